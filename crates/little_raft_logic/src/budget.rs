@@ -33,6 +33,10 @@ pub(crate) struct Budget {
 impl Budget {
     /// Divides a budget of `bytes` into shares. They add up to three quarters, and the last quarter
     /// is for the results that sessions keep.
+    ///
+    /// The exact split is a judgement call. Queries get little because they are small, and
+    /// `replication` gets the most because a follower has to hold one window of entries while it
+    /// receives the next.
     pub(crate) fn new(bytes: usize) -> Budget {
         let share = |parts: usize| Share { used: Arc::default(), limit: bytes.div_ceil(parts) };
         Budget {

@@ -130,9 +130,12 @@ pub struct Timeouts {
     pub first_contact: Duration,
     /// We give up on connecting to an address after this long.
     pub connect: Duration,
-    /// Every connection between peers carries a message at least this often.
+    /// Every connection between peers carries a message at least this often. A client also waits
+    /// this long for a status that another node relays.
     pub keepalive: Duration,
-    /// We close a connection between peers if nothing arrives on it for this long.
+    /// We close a connection between peers if nothing arrives on it for this long. This is also how
+    /// long we give a node that may just be starting, before we warn about it or give up on a
+    /// bootstrap.
     pub peer_silence: Duration,
     /// A client must send its handshake within this time, and must not stall for longer than this
     /// while it is sending or reading a frame.
@@ -160,6 +163,8 @@ pub struct Timeouts {
     /// How often we verify the checksum of the latest snapshot.
     pub scrub: Duration,
     /// We abandon the transfer of a snapshot or a backup if it makes no progress for this long.
+    /// This is also the longest pause after a failed export, and the pause between the handovers of
+    /// a leader whose snapshots fail.
     pub chunk: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,

@@ -616,11 +616,14 @@ impl<T: Clone> Session<T> {
         if is_admin
             && matches!(code, Code::NoLeader | Code::Blocked | Code::Unavailable | Code::Refused)
         {
-            // These replies prove that this attempt had no effect.
+            // These replies prove that this attempt had no effect. The call goes back to `Unsent`,
+            // unless an earlier attempt may have had one.
             call.delivery.reject();
         }
         let outcome = match code {
             Code::Done => Ok(Response { result: body.to_vec(), index }),
+            // An earlier attempt may have taken a step, so we cannot report `NotDone`. The wait
+            // ends as `Unknown` instead.
             Code::Refused if is_admin && call.delivery != Delivery::Unsent => {
                 call.obstacle = Some(Obstacle { code, since: now, reason: reason() });
                 return self.end_wait(tag);
@@ -801,6 +804,9 @@ impl<T: Clone> Session<T> {
             }
             (Request::Command { .. }, _) if self.commands_wait => return,
             (Request::Command { method, arguments, key }, Some(session)) => {
+                // Tell the cluster two things about our other commands. We no longer need the
+                // results of any before the oldest one in flight. And this one must not run before
+                // the one in flight just ahead of it, where 0 means that there is none.
                 let first = self.calls.iter().find(|(_, call)| call.is_command());
                 let answered = first.map_or(tag, |(first, _)| *first);
                 let mut earlier = self.calls.range(..tag).rev();

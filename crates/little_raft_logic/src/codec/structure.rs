@@ -20,8 +20,10 @@ use std::cell::RefCell;
 /// The name of a struct or a variant, and the name of one of its fields.
 pub(crate) type Field = (&'static str, &'static str);
 
-/// Each kind of value seeds its digest with a different, arbitrary number. This is the one for
-/// maps.
+/// Each kind of value seeds its digest with a different, arbitrary number, so that an empty list
+/// differs from an empty map, for example. Those are the literals from 3 to 14 in the serializer
+/// below. The one for maps has a name because structs use it too. Digests are stored and compared
+/// across releases, so none of the numbers may ever change.
 const MAP: u64 = 12;
 
 /// What we have found out about a value.
@@ -95,6 +97,9 @@ struct Parts<'a> {
     skips_blanks: bool,
 }
 
+/// Combines two numbers into a hash, by multiplying them and folding the two halves of the product
+/// together. The constants are arbitrary bit patterns, which keep small inputs such as 0 from
+/// wiping out the product. This is not a cryptographic hash.
 pub(crate) fn mix(a: u64, b: u64) -> u64 {
     let product = u128::from(a ^ 0x9e37_79b9_7f4a_7c15) * u128::from(b ^ 0xd6e8_feb8_6659_fd93);
     (product as u64) ^ ((product >> 64) as u64)

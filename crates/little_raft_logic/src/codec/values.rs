@@ -189,7 +189,8 @@ pub fn as_bytes(bytes: &[u8]) -> &serde_bytes::Bytes {
     serde_bytes::Bytes::new(bytes)
 }
 
-/// The first byte of a state in MessagePack. RON never starts with this byte.
+/// The first byte of a state in MessagePack. MessagePack itself never uses this byte, and it is not
+/// valid UTF-8, so RON cannot start with it either.
 const MESSAGE_PACK_STATE: u8 = 0xc1;
 
 /// Written after a state, so that whoever loads it can check that it came back unchanged.

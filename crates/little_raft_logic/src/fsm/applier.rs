@@ -343,11 +343,12 @@ impl Applier {
         if self.machine.program.is_durable {
             self.views.drain_if_busy_for(now, self.timeouts.view);
         }
-        let method = self.machine.next_timer().map(|(time, _)| time);
+        let timer_due_at = self.machine.next_timer().map(|(time, _)| time);
         // Keys only expire when an entry is applied. If the cache is full, the leader refuses new
         // keys and there may be no other entries, so ask for one when the next key is due.
-        let key = self.machine.next_key_expiry().filter(|_| self.shared.limits.keys_are_full());
-        let timer = method.into_iter().chain(key).min();
+        let keys_are_full = self.shared.limits.keys_are_full();
+        let key_expires_at = if keys_are_full { self.machine.next_key_expiry() } else { None };
+        let timer = timer_due_at.into_iter().chain(key_expires_at).min();
         if replace(&mut self.timer, timer) != timer {
             (self.replies.report)(Report::Timer(timer));
         }

@@ -143,8 +143,8 @@ impl Machine {
         &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
     ) -> Result<Option<Digest>, Error> {
         let index = id.index;
-        let previous = replace(&mut self.system.header.last, id);
-        if id.term != previous.term {
+        let last = replace(&mut self.system.header.last, id);
+        if id.term != last.term {
             self.interrupt_migration();
         }
         if let Some(roster) = &batch.roster {

@@ -179,7 +179,9 @@ impl Sessions {
     ///
     /// We go through the sessions starting with the most recently used. Each keeps about `limit`
     /// bytes of its latest results, until we have kept about 1.5 times `limit` in total. That way,
-    /// one client cannot push out the results of all the others.
+    /// one client cannot push out the results of all the others. Together with the half that
+    /// arrives before we next look, that makes about twice `limit`, which is the quarter of the
+    /// memory budget that is set aside for results.
     ///
     /// It is fine if nodes drop different results, because a call whose result was dropped still
     /// does not run again.

@@ -133,8 +133,10 @@ impl Captured {
             }
             Err(error) => error,
         };
-        // Cloning a state that is nested too deeply would overflow the stack sooner or later, and
-        // only a capture as RON checks the depth first. So such a state stays with RON.
+        // After a failure, the next capture tries the other format. That includes going back to
+        // MessagePack, because the state may have changed so that only MessagePack works now. The
+        // exception is a state that is nested too deeply. Cloning it would overflow the stack
+        // sooner or later, and only a capture as RON checks the depth first, so it stays with RON.
         let is_too_deep = error.kind() == ErrorKind::InvalidInput;
         needs_ron.store(!is_ron || is_too_deep, Ordering::Relaxed);
         if is_ron { Err(error) } else { Ok(None) }

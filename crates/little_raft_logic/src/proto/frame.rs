@@ -242,6 +242,8 @@ pub fn check_length(length: usize) -> Result<(), String> {
 /// Whether a connection starts with a TLS record. Read as the length of a frame, these bytes would
 /// be larger than any handshake of ours, so the two cannot be confused.
 pub fn is_tls(input: &[u8]) -> bool {
+    // The record type is an alert (21) or a handshake (22), and the version is 3.1 to 3.4, which
+    // stands for TLS 1.0 to 1.3.
     matches!(input, [21 | 22, 3, 1..=4, ..])
 }
 

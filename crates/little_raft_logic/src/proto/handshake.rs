@@ -62,9 +62,12 @@ pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
     /// The node's address, according to its own list.
     pub(crate) address: String,
-    /// This and the next two fields come from the latest roster in the node's log.
+    /// The members, according to the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
+    /// The clusters from whose backups the node's cluster was restored, according to that roster.
     pub(crate) predecessors: Vec<ClusterID>,
+    /// How many *moves* that roster records, meaning that a member changed its address.
+    /// `server/forks.rs` uses this to recognize old machines.
     pub(crate) moves: u64,
     /// The log indices of the moves that the node knows to be committed.
     pub(crate) committed_moves: Vec<Index>,

@@ -36,7 +36,7 @@ use std::time::Duration;
 /// Why a change is not complete.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Incomplete {
-    /// A step has been taken, so it may complete without this client.
+    /// We have taken a step, so the change may complete even if this client gives up.
     InProgress(String),
     /// The next step is impossible at the moment.
     Blocked(String),
@@ -44,7 +44,7 @@ pub(super) enum Incomplete {
     Unavailable(String),
     /// The next step is impossible.
     Refused(String),
-    /// The change was tried, has failed, and has left nothing behind.
+    /// A migration was tried and failed, so asking again won't help.
     Failed(String),
 }
 
@@ -77,7 +77,7 @@ pub(super) struct Admin<'a> {
     pub(super) upgrade: &'a mut Upgrade,
     pub(super) catch_up: &'a CatchUp,
     pub(super) config: &'a Config,
-    /// The clocks of a quorum, if the cluster time is far ahead of them.
+    /// The time on the clocks of a quorum, if the cluster time is far ahead of it.
     pub(super) overtaken_clocks: Option<u64>,
 }
 
@@ -96,7 +96,9 @@ impl Admin<'_> {
     }
 
     fn step(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
-        // What the next step is depends on the outcome of earlier ones, of earlier leaders too.
+        // The next step depends on how the earlier ones turned out, including those of earlier
+        // leaders. We only know that once the first entry of our term, at index `since`, is
+        // committed, along with any change that is in progress.
         if matches!(self.raft.role, Role::Leader { since, .. } if since > self.raft.commit) {
             return Err(Blocked("the leader is new".into()));
         }
@@ -150,7 +152,8 @@ impl Admin<'_> {
         Err(InProgress("the new time is not committed yet".into()))
     }
 
-    /// Takes the next step of each change that needs no client. Returns what holds one of them up.
+    /// Advances the changes that need no client: moves, promotions and auto-joins. If one of them
+    /// is held up, returns the reason.
     pub(super) fn tick(&mut self) -> Option<String> {
         self.record_moves();
         let mut obstacle = None;
@@ -196,7 +199,7 @@ impl Admin<'_> {
         if replica == self.raft.id { Some(self.peers.own()) } else { self.peers.info(replica) }
     }
 
-    /// The requests that were begun, and whose learners do not vote yet.
+    /// An `Add` request for each learner that the roster says should vote.
     fn pending_promotions(&self) -> Vec<AdminRequest> {
         let mut requests = Vec::new();
         for learner in &self.raft.log.membership().learners {
@@ -213,7 +216,7 @@ impl Admin<'_> {
         requests
     }
 
-    /// What to do for a node that has dialed us, if it has auto-join and is no member.
+    /// If `peer` has auto-join enabled and is not a member, returns the request that would add it.
     fn join_request(&self, peer: &PeerInfo) -> Result<Option<AdminRequest>, String> {
         let PeerInfo { identity, address, .. } = peer;
         let is_member = self.raft.log.membership().members().contains(&identity.replica);
@@ -223,8 +226,8 @@ impl Admin<'_> {
         let node = identity.node;
         let member = self.rosters.replica_of(self.raft, node).and_then(|it| self.rosters.get(it));
         let votes = match member {
-            // If the member were at the same address, it would be gone for sure. Elsewhere, it may
-            // only be cut off.
+            // If the member had the same address, we could be sure that it is gone. At another
+            // address, it may just be partitioned.
             Some(member) if member.address != *address => {
                 return Err(format!(
                     "node {node} at {address} asks to join, but a member with that ID is at {}. If \
@@ -250,8 +253,9 @@ impl Admin<'_> {
         let RosterEntry { node, should_vote, .. } = entry;
         let member = self.rosters.replica_of(self.raft, node);
         let mut next = Membership::clone(self.raft.log.membership());
-        // A voter at an unchanged address is not probed if it is this leader, or if it loses its
-        // vote: then it may be down.
+        // We normally probe the address to find out which replica is there. There are two
+        // exceptions, both for a voter whose address stays the same. The leader does not have to
+        // probe itself, and demoting a voter has to work even while it is down.
         let is_unmoved_voter = |id: &ReplicaID| {
             let is_unmoved = self.rosters.get(*id).is_some_and(|it| it.address == entry.address);
             is_unmoved && next.voters.contains(id)
@@ -267,8 +271,9 @@ impl Admin<'_> {
         let is_learner = next.learners.contains(&replica);
         let keeps_vote = should_vote && next.voters.contains(&replica);
         if !is_learner && !keeps_vote {
-            // This follows the roster at once, so that the client is not needed in between. The
-            // same joint change takes out a lost replica with this node ID.
+            // Append the membership right after the roster, so that the change completes even if
+            // the client disappears now. If the node ID belongs to a lost replica, the same joint
+            // change removes that one.
             next.voters.retain(|id| Some(*id) != member);
             next.learners.retain(|id| Some(*id) != member);
             next.learners.insert(replica);
@@ -277,7 +282,8 @@ impl Admin<'_> {
         if !is_listed {
             return Err(InProgress("the roster is not committed yet".into()));
         }
-        // It may have the log and be unable to apply it, or have just lost its machine.
+        // Having the log is not enough. The node may be unable to apply it, or may have just gone
+        // down.
         let is_current = self.info(replica).is_some_and(|peer| peer.is_current);
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
             return Err(match keeps_vote {
@@ -293,7 +299,8 @@ impl Admin<'_> {
         self.change(next)
     }
 
-    /// The replica that answers at an address, if it can take the place of `member`.
+    /// Probes the address in `entry`, and returns the replica that answers there if it may be
+    /// added. `member` is the replica that currently has this node ID, if any.
     fn identify(
         &mut self, entry: &RosterEntry, member: Option<ReplicaID>,
     ) -> Result<ReplicaID, Incomplete> {
@@ -344,6 +351,7 @@ impl Admin<'_> {
         self.change(next)
     }
 
+    /// Asks the core for a new membership, unless that would leave the cluster without a quorum.
     fn change(&mut self, next: Membership) -> Result<(), Incomplete> {
         let Membership { voters, learners, .. } = next;
         if voters.is_empty() {
@@ -352,6 +360,7 @@ impl Admin<'_> {
         }
         let is_up = |id: &ReplicaID| *id == self.raft.id || self.peers.connection_to(*id).is_some();
         let down = self.nodes(voters.iter().filter(|id| !is_up(id)));
+        // The voters that are up must be a majority.
         if 2 * down.len() >= voters.len() {
             let all = self.nodes(voters.iter());
             return Err(Unavailable(format!(
@@ -359,7 +368,8 @@ impl Admin<'_> {
                  they are no quorum: remove or repair those first"
             )));
         }
-        // A leader does not take its own vote away. The next one does.
+        // A leader never removes or demotes itself. It hands over, and the next leader makes the
+        // change.
         if !voters.contains(&self.raft.id) {
             if !transfer_leadership(self.raft, self.peers) {
                 return Err(Blocked("no other node can take the leadership over".into()));

@@ -10,19 +10,24 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-/// A command whose result is expected to have more bytes needs capacity among the replies.
+/// If we expect a command's result to be larger than this, we reserve room for it in the share for
+/// replies. Smaller results are charged along with their command, so that ordinary writes never
+/// wait for other clients' replies. The value is arbitrary.
 pub(super) const LARGE_RESULT: usize = 1 << 10;
 
-/// While others wait for its capacity, an upload must bring so many bytes a second, after a grace time.
+/// While other clients are waiting to upload, an upload has to average this many bytes per second,
+/// or we close its connection. Otherwise a few stalled clients could hold the whole share. The
+/// value is arbitrary, and lets the largest call take about 40 seconds.
 const MIN_UPLOAD_RATE: f64 = 100_000.0;
+/// The rate only counts after this long, which gives TCP time to speed up.
 const UPLOAD_GRACE: Duration = Duration::from_secs(2);
 
 /// What the next frame of a client needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Need {
-    /// Only that its client reads its replies.
+    /// No share of the budget. The client only has to be reading its replies.
     Nothing,
-    /// Capacity to arrive.
+    /// Room to buffer a large frame while it arrives.
     Upload,
     Command {
         result_bytes: usize,
@@ -45,10 +50,12 @@ struct Upload {
 #[derive(Debug)]
 pub(super) struct Admission {
     budget: Budget,
-    /// The large frames that may arrive. Each counts until it is handled.
+    /// The large frames that we have admitted. Each is charged to the budget until we have handled
+    /// it.
     uploads: BTreeMap<ConnectionID, Upload>,
     paused: BTreeMap<ConnectionID, Need>,
-    /// The connection that was last admitted after a pause. The one after it is next.
+    /// The connection that we last admitted after a pause. We resume connections round-robin,
+    /// starting after this one.
     latest: ConnectionID,
 }
 
@@ -68,7 +75,8 @@ impl Admission {
             Need::Nothing => true,
             Need::Upload => uploads.has_capacity(),
             Need::Command { result_bytes } if result_bytes > LARGE_RESULT => {
-                // Other clients' replies hold up only a client that has some to read itself.
+                // Unsent replies only count against a client that has some itself. Otherwise,
+                // clients that never read could fill the share and lock out those that do.
                 let unsent = if io.unsent(connection) > 0 { io.unsent_to_clients() } else { 0 };
                 commands.has_capacity() && replies.used() + unsent < replies.limit
             }
@@ -78,6 +86,7 @@ impl Admission {
         has_share && !io.is_backlogged(connection)
     }
 
+    /// Admits the next frame of a connection, or pauses the connection until there is room for it.
     pub(super) fn admit(
         &mut self, connection: ConnectionID, need: Need, io: &Outbox,
     ) -> Result<(), Paused> {
@@ -91,7 +100,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Lets a large frame of this length arrive, of which so many bytes have.
+    /// Admits a large frame of `length` bytes, of which we have received `arrived` so far.
     pub(super) fn admit_upload(
         &mut self, now: Duration, connection: ConnectionID, length: usize, arrived: usize,
         io: &Outbox,
@@ -121,7 +130,7 @@ impl Admission {
         }
     }
 
-    /// A frame was handled.
+    /// Releases the reservation for a large frame, once we have handled it.
     pub(super) fn end_upload(&mut self, connection: ConnectionID) {
         self.uploads.remove(&connection);
     }
@@ -131,8 +140,7 @@ impl Admission {
         self.paused.keys().chain(self.uploads.keys()).copied()
     }
 
-    /// Resumes, in turn, the connections for which there is capacity. Returns whether there are
-    /// any.
+    /// Resumes the paused connections for which there is room now. Returns true if there were any.
     pub(super) fn poll(&mut self, io: &mut Outbox) -> bool {
         self.uploads.retain(|connection, _| io.is_open(*connection));
         self.paused.retain(|connection, _| io.is_open(*connection));

@@ -36,8 +36,9 @@ pub const SEGMENT_SUFFIX: &str = ".entries";
 /// A segment ends once its entries take this much memory. We hold one in memory for each follower
 /// that is reading the archive, so it is about as large as the largest entry.
 const SEGMENT_BYTES: u64 = 4 << 20;
-/// The archive may be this many times as large as a snapshot. The state is exported, sent and
-/// imported, and if each of these three is faster than the writes, each adds less than its size.
+/// The archive may be this many times as large as a snapshot. A transfer has three phases: export,
+/// download and import. If each of them moves bytes faster than clients write them, the log grows
+/// by less than one snapshot during each.
 const SNAPSHOTS: u64 = 3;
 /// On top of that, it may be this many times as large as the log. That is arbitrary, and covers the
 /// pauses that do not depend on the size of the state, such as a follower's restart.
@@ -45,7 +46,7 @@ const LOGS: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Archive {
-    /// By the index of their first entry.
+    /// The segments, keyed by the index of their first entry.
     segments: BTreeMap<Index, Segment>,
     /// The size of all segments.
     bytes: u64,
@@ -144,11 +145,14 @@ impl Archive {
         self.writes > 0
     }
 
-    /// Writes the entries of the log that come after `position`, up to `last`. The caller must
-    /// compact the log up to `last` next, which deletes a checkpoint of `freed` bytes.
+    /// Archives the entries after `position`, up to and including `last`. `position` is the [oldest
+    /// position](Server::oldest_position) of any follower, so there may be nothing to write. The
+    /// caller must then compact the log up to `last`, which deletes a checkpoint of `freed` bytes.
     pub(super) fn add(
         &mut self, position: Index, last: Index, freed: u64, raft: &NodeRaft, io: &mut Outbox,
     ) {
+        // Nobody needs the existing segments any more, and keeping them could leave a gap before
+        // the new ones.
         if position >= raft.log.base.index {
             self.segments.clear();
             self.contexts.clear();
@@ -258,7 +262,9 @@ impl Archive {
 }
 
 impl Server {
-    /// The index after which some follower needs all entries, among those that we can still serve.
+    /// The position of the follower that is furthest behind, which needs all entries after this
+    /// index. We ignore followers that are too far behind for the archive. Returns `Index::MAX` if
+    /// nobody needs anything.
     ///
     /// A follower that is down counts only in the middle of a transfer. Otherwise we would write
     /// every entry twice for a node that may never come back.

@@ -47,7 +47,8 @@ impl Backups {
         had_any
     }
 
-    /// Writes a backup of the state after the tasks so far, unless there are too many.
+    /// Starts writing a backup, unless too many are in progress. It will contain every entry that
+    /// the applier has been given so far.
     pub(super) fn begin(&mut self, origin: Origin, io: &mut Outbox) {
         // A client that has just finished one may already be back for the next, before any tick.
         self.written.retain(|backup| io.is_open(backup.client));
@@ -79,7 +80,8 @@ impl Backups {
         }
     }
 
-    /// A client asks for a chunk. Returns the file, unless it is no backup of this client.
+    /// A client asks for a chunk. Returns the file, or `None` if it is not one of this client's
+    /// backups.
     pub(super) fn fetch(
         &mut self, now: Duration, client: ConnectionID, name: &str,
     ) -> Option<SnapshotFile> {
@@ -89,7 +91,8 @@ impl Backups {
         Some(backup.file.clone())
     }
 
-    /// Lets go of those whose client has gone, or has not fetched anything for `timeout`.
+    /// Abandons the backups whose client has disconnected, or has not fetched anything for
+    /// `timeout`.
     pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &Outbox) {
         self.written.retain(|backup| io.is_open(backup.client) && now - backup.used_at <= timeout);
     }

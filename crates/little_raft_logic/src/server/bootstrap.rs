@@ -73,7 +73,7 @@ impl Bootstrap {
         let nodes = request.nodes.as_ref().unwrap_or(&config.seeds);
         let founders = match survey(now, nodes, request.backup.as_ref(), config, peers) {
             Ok(founders) => founders,
-            // Scripts start the nodes and bootstrap them in one breath, so give them some time.
+            // Scripts start the nodes and bootstrap them right away, so give them some time.
             Err(Unavailable(reason)) if now - began_at < config.timeouts.peer_silence => {
                 return Err(Blocked(reason));
             }
@@ -85,12 +85,15 @@ impl Bootstrap {
         if let Some((node, _)) = founders.iter().find(|(_, it)| it.has_just_started) {
             return Err(Blocked(format!("waiting to see whether a cluster looks for node {node}")));
         }
+        // Steps 1 and 3 at the top of this file. `founders` is sorted by node ID, so the first
+        // rival has the lowest one. We keep our flag up only if our ID is lower still.
         let mut rivals =
             founders.iter().filter(|(node, it)| **node != config.node && it.is_bootstrapping);
         if let Some((&rival, _)) = rivals.next() {
             self.is_bootstrapping &= config.node < rival;
             return Err(Blocked(format!("node {rival} was asked to bootstrap, too")));
         }
+        // No other flag is up, so raise ours and look again (step 2).
         if !self.is_bootstrapping && nodes.len() > 1 {
             self.is_bootstrapping = true;
             peers.redial(nodes.values(), io);

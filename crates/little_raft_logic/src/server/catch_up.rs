@@ -16,9 +16,10 @@ use std::time::Duration;
 
 #[derive(Debug)]
 pub(super) struct CatchUp {
-    /// At the leader, those of the other members. At a follower, its own.
+    /// The current round of each replica that we track. The leader tracks all members, and a
+    /// follower only itself.
     rounds: BTreeMap<ReplicaID, Round>,
-    /// The highest commit index that a leader has told us since the start.
+    /// The highest commit index that we have heard from a leader since we started.
     leader_commit: Option<Index>,
     timeouts: Timeouts,
 }

@@ -66,7 +66,7 @@ impl Clock {
         self.time.advance(clocks.unwrap_or_default(), now.monotonic)
     }
 
-    /// Takes in a cluster time that a leader has used in `epoch`.
+    /// Records a cluster time that a leader has used in `epoch`.
     pub(super) fn see(&mut self, now: Duration, epoch: u32, time: u64, rosters: &Rosters) {
         self.follow_epoch(rosters);
         if epoch == self.epoch {
@@ -168,7 +168,7 @@ struct ClusterTime {
     by_monotonic: u64,
 }
 
-/// What a clock has shown.
+/// What a peer's wall clock showed, and when we learned that on our monotonic clock.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     clock: u64,
@@ -176,31 +176,36 @@ struct Reading {
 }
 
 impl ClusterTime {
-    /// Takes in the clocks of a quorum, and returns the cluster time.
+    /// Returns the cluster time, given the time on the clocks of a quorum.
     ///
     /// Normally that is just `clocks`. While we are ahead of them, there are two ways to tell what
     /// the slewed time should be, `by_monotonic` and `clocks + ahead`. They agree as long as all
     /// clocks run true, and we take the smaller one, because a time that is too late can never be
     /// taken back. When the clocks step, both start again from where the time should be by now.
     fn advance(&mut self, clocks: u64, now: Duration) -> u64 {
+        // Bring both estimates up to date. Slewed time runs at 99%, so it gives up 1% of its lead.
         let passed = microseconds_between(self.at, now);
         let slower = passed - passed / 100;
         self.ahead = self.ahead.saturating_sub(passed / 100);
         self.by_monotonic = self.by_monotonic.saturating_add(slower);
+        // If nobody has touched the clocks, `clocks + ahead` is about where our own time has got
+        // to. Say that they were just set back by 20 s. Then it is 20 s short, so `ahead` becomes
+        // 20 s and the time carries on from `expected`. If they were set forward past our time,
+        // `ahead` becomes 0 and the time jumps to `clocks` below.
         let expected = self.latest.saturating_add(slower);
         if expected.abs_diff(clocks.saturating_add(self.ahead)) > MAX_STEP {
             self.ahead = expected.saturating_sub(clocks);
             self.by_monotonic = expected;
         }
-        // Either may run too fast: the monotonic clock on a bad machine, and the clocks when their
-        // messages are less late than before.
+        // Either estimate can run too fast: `by_monotonic` if this machine's clock is bad, and
+        // `clocks` if messages start to arrive with less delay than before.
         let by_both = self.by_monotonic.min(clocks.saturating_add(self.ahead));
         self.latest = self.latest.max(clocks).max(by_both);
         self.at = now;
         self.latest
     }
 
-    /// Takes in a time that a leader has used.
+    /// Records a time that a leader has used, so that we never go back before it.
     fn see(&mut self, time: u64, now: Duration) {
         if time > self.latest {
             self.latest = time;

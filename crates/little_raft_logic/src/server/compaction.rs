@@ -45,8 +45,9 @@ use rand::{Rng, RngExt};
 use std::mem::take;
 use std::time::Duration;
 
-/// The limit of the log is this many times the nominal growth between two checkpoints. The log spans
-/// two intervals of up to 1.5 times that each, and we allow as much again before writes wait.
+/// The log is full at this many times the nominal growth between two checkpoints. It normally spans
+/// two intervals, each of up to 1.5 times that growth, which makes 3. We allow twice that before
+/// writes have to wait.
 const LIMIT: u64 = 6;
 /// The pause between attempts to replace a corrupt file, or to get a full log compacted. The next
 /// attempt may well fail too, and each one serializes the whole state.
@@ -177,7 +178,7 @@ impl Compaction {
     }
 
     fn scrub(&mut self, now: Duration, period: Duration, raft: &NodeRaft, io: &mut Outbox) {
-        // The file that is there at the start has just been loaded.
+        // Skip the check at startup, when we have just loaded the file anyway.
         let is_due = self.scrubs.is_due(now, period) && now >= period;
         if is_due && let Some(file) = latest_file(raft) {
             io.push(Action::VerifySnapshot(file.clone()));
@@ -186,17 +187,24 @@ impl Compaction {
 
     /// Leaves `Idle` if a checkpoint is due.
     fn begin(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) -> Stage {
-        // The core takes a checkpoint only if it ends after the latest one.
-        let is_possible = raft.applied > raft.log.snapshot_last().index;
-        // After an import, only a checkpoint of its own lets a durable state delete the file.
+        // The core only accepts a checkpoint that is newer than its latest one.
+        if raft.applied <= raft.log.snapshot_last().index {
+            return Stage::Idle;
+        }
+        // After an import, a durable state has its data twice, in its store and in the file. We can
+        // delete the file once a checkpoint has replaced it.
         let has_spare_file = self.is_durable && latest_file(raft).is_some();
         let is_urgent = self.is_over_limit() || has_spare_file || self.is_corrupt(raft);
         let must_pause = self.error.is_some() || self.is_corrupt(raft);
-        if !is_possible || (self.growth < self.threshold && !is_urgent) {
-            return Stage::Idle;
-        }
-        if self.growth < self.threshold && must_pause && !self.retries.is_due(now, RETRY_PAUSE) {
-            return Stage::Idle;
+        if self.growth < self.threshold {
+            // It is too early, unless there is an urgent reason. Such a reason outlasts a failed
+            // attempt, so after trouble we pause rather than try again on every tick.
+            if !is_urgent {
+                return Stage::Idle;
+            }
+            if must_pause && !self.retries.is_due(now, RETRY_PAUSE) {
+                return Stage::Idle;
+            }
         }
         self.growth = 0;
         io.push(Action::Apply(Task::Checkpoint));
@@ -215,7 +223,7 @@ impl Compaction {
 }
 
 impl Server {
-    /// What the log and the messages say about a state that ends with `last`.
+    /// Builds the core's description of a snapshot whose last entry is `last`.
     pub(super) fn snapshot(&self, last: LogId, file: Option<SnapshotFile>) -> NodeSnapshot {
         // There is no roster only if the leader has sent a newer snapshot, which supersedes this.
         let roster = self.rosters.at(last.index).cloned().unwrap_or_default();
@@ -252,6 +260,9 @@ impl Server {
             Stage::Confirmed(next) if !archive.is_writing() => {
                 debug_assert!(raft.log.contains(next.last()) && next.last().index <= raft.applied);
                 shared.metrics.snapshot_bytes.set(next.data.size() as f64);
+                // Compacting deletes the previous checkpoint's file, unless a follower is still
+                // fetching it. The archive may count that space as free, or a tight disk would
+                // refuse entries that are about to fit.
                 let is_offered = self.transfers.files().any(|it| Some(it) == latest_file(raft));
                 let freed = if is_offered { 0 } else { compaction.snapshot_size(raft) };
                 archive.add(position, latest.index, freed, raft, io);
@@ -267,7 +278,8 @@ impl Server {
             waiting => waiting,
         };
         shared.metrics.log_bytes.set(compaction.bytes as f64);
-        // On an idle cluster, a corrupt file could never be replaced by one that ends later.
+        // Only a newer checkpoint can replace a corrupt file, so on an idle cluster we have to
+        // append an entry first.
         if self.leads() && self.compaction.is_corrupt(&self.raft) && self.raft.log.last() == latest
         {
             self.proposals.force();

@@ -17,7 +17,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The core, as it was when the node stopped. `commit` counts as applied: the caller replays it.
+/// Restores the core from the WAL. The core treats everything up to `commit` as already applied, so
+/// the caller has to replay those entries itself.
 pub(super) fn load_raft(
     config: &Config, replica: ReplicaID, log: Option<NodeUpdate>, commit: LogId, seed: u64,
 ) -> Result<NodeRaft, Error> {
@@ -26,7 +27,9 @@ pub(super) fn load_raft(
     let noop = Default::default();
     let mut raft =
         NodeRaft::new(replica, BTreeSet::new(), noop, timeouts.heartbeat, election, seed);
-    // The core puts no entries into its Appends, because `window.rs` sends them.
+    // A batch size of 0 keeps the core from putting entries into its Appends, because `window.rs`
+    // sends them. The second limit then only says how many entries a follower may lack and still
+    // count as caught up.
     raft.set_limits(0, MIN_LAG);
     if raft.load(log, commit.index).is_err() || !raft.log.contains_or_compacted(commit) {
         let text = format!(
@@ -74,13 +77,15 @@ impl Server {
         Ok(())
     }
 
-    /// Whether our applier, our disk and compaction keep up with what a leader sends.
+    /// Whether our applier, our disk and compaction are keeping up, so that we can accept more
+    /// entries from the leader.
     fn has_room_for_entries(&self) -> bool {
         let share = &self.shared.budget.replication;
         let waiting = || share.used() + replication::unpersisted(&self.raft);
         self.leads() || (waiting() <= share.limit && !self.compaction.is_full())
     }
 
+    /// Hands a message to the core, after showing it to the components that track replication.
     pub(super) fn step(&mut self, message: RaftMessage) {
         self.recovery.observe(&message);
         self.windows.observe(&message, &self.raft, &self.archive);
@@ -90,6 +95,8 @@ impl Server {
         self.handle_leader_change();
     }
 
+    /// Sends the core's messages. An `InstallSnapshot` goes to `transfers` instead, which sends it
+    /// once there is a file to offer.
     pub(super) fn route(&mut self, messages: Vec<RaftMessage>) {
         for message in messages {
             match message.body {
@@ -105,7 +112,8 @@ impl Server {
         }
     }
 
-    /// Acts on a change of the leader or the term.
+    /// Checks whether the leader, the term or our connection to the leader has changed. If so, the
+    /// requests that depended on the old one have to start over.
     pub(super) fn handle_leader_change(&mut self) {
         let (previous, _) = self.schedule.leadership;
         let leadership = (self.leader(), self.raft.term);
@@ -127,7 +135,16 @@ impl Server {
         }
     }
 
-    /// One iteration of the core: proposes, sends, persists and applies.
+    /// Runs one iteration of the core, in five steps:
+    ///
+    /// 1. Give the core its input: the Appends that we held back, new commands and new reads.
+    /// 2. If the core has a new snapshot, have the applier load it.
+    /// 3. Start the next WAL write, and send the core's messages.
+    /// 4. Hand the committed entries to the applier.
+    /// 5. Hand the applier the reads that are ready.
+    ///
+    /// The order lets an entry be sent in the same iteration in which it is proposed, and queues
+    /// each read behind the entries that it has to see.
     pub(super) fn replicate(&mut self) {
         let now = self.now.monotonic;
         while !self.held_appends.is_empty()
@@ -136,7 +153,9 @@ impl Server {
         {
             self.step(message);
         }
-        // New reads wait for the WAL write in flight too, for `slow_fsync` at most.
+        // While a WAL write is in flight, new commands and reads pile up, for at most `slow_fsync`,
+        // and then share one entry and one round of heartbeats. If commands are still pouring in,
+        // we leave the entry open and ask to be polled again at once.
         if self.wal.admits_entries(now) {
             self.schedule.is_busy = self.proposals.is_growing();
             if !self.schedule.is_busy {
@@ -147,10 +166,12 @@ impl Server {
                 self.reads.begin(time, &mut self.raft);
             }
         }
+
         self.files.observe(&self.raft);
         if self.raft.take_restore().is_some() {
             self.import();
         }
+
         if let Some(mut messages) = self.wal.poll(now, &mut self.raft, &mut self.io) {
             self.windows.fill(&mut messages, &self.raft, &self.archive);
             self.archive.load(&self.windows.next_in_archive(&self.raft), &mut self.io);
@@ -158,9 +179,10 @@ impl Server {
         }
         self.rosters.scan(&self.raft);
         self.handle_leader_change();
+
         let is_loading = self.recovery.is_loading(&self.raft);
-        // `raft.applied` is what the applier has been given, and `progress.applied()` what it has
-        // done.
+        // To the core, an entry is applied as soon as we queue it for the applier. How far the
+        // applier has really got is in `shared.progress`.
         while self.raft.next_to_apply().is_some() {
             let id = self.raft.entry_applied();
             self.apply(id.index, is_loading);
@@ -173,7 +195,9 @@ impl Server {
         if self.leads() {
             self.upgrade.poll(&self.raft, &mut self.io);
         }
-        // A read sees the members as they are when it is confirmed.
+
+        // Publish a new membership before we release any reads, so that a program which reads and
+        // then looks at the status never finds older members there.
         if !Arc::ptr_eq(&self.schedule.membership, self.raft.log.membership()) {
             self.schedule.membership = self.raft.log.membership().clone();
             self.publish();
@@ -181,7 +205,9 @@ impl Server {
         if let Some(leader) = self.forwarder.leader() {
             self.reads.ask(leader, &mut self.io);
         }
-        // Another node may lead before the state is loaded. Then the clients ask there.
+        // While the state is loading, reads stay with us rather than in the applier's queue, where
+        // they could be stuck for minutes. Here they can time out, so that their clients try
+        // another node.
         if !is_loading {
             self.reads.poll(
                 now,
@@ -200,10 +226,11 @@ impl Server {
         }
     }
 
+    /// Queues the committed entry at `index` for the applier.
     pub(super) fn apply(&mut self, index: usize, is_replay: bool) {
         let Some(entry) = self.raft.log.entry(index) else { return };
         let id = LogId { term: entry.term, index };
-        // An entry has one batch, or changes the membership.
+        // An entry has at most one batch. One that only changes the membership has none.
         let batch = entry.transitions.first().cloned().unwrap_or_default();
         self.compaction.count(batch.commands.len());
         self.divergence.count(batch.commands.len());
@@ -211,7 +238,8 @@ impl Server {
         self.proposals.apply(self.now.monotonic, id, batch, is_replay, metrics, &mut self.io);
     }
 
-    /// What only the leader does periodically.
+    /// The leader's periodic work: upgrades, the cluster time, timers, and stepping aside if it
+    /// cannot serve.
     pub(super) fn tick_leader(&mut self) {
         let now = self.now.monotonic;
         if !self.recovery.is_loading(&self.raft) {
@@ -225,17 +253,20 @@ impl Server {
         self.upgrade.tick(now, cluster, timeouts, proposals, &mut self.io);
         let skew = self.clock.check(self.now, raft, rosters, timeouts.max_clock_skew);
         self.shared.metrics.clock_skew.set(skew.as_secs_f64());
-        // The next leader goes on from the cluster time in the latest heartbeat.
+        // Advance the time even when we are idle. Heartbeats carry it, and the next leader
+        // continues from the latest one that it has seen.
         let time = self.clock.advance(self.now, raft, rosters);
         if self.schedule.timer.is_some_and(|timer| timer <= time)
             && self.schedule.timer_entries.is_due(now, timeouts.propose_again)
         {
             proposals.force();
         }
-        // A leader answers nothing while it is stuck, or before its state is loaded.
+        // A leader cannot answer anything while its state is loading or a call is stuck, so it
+        // hands over to a node that can.
         let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
-        // Nor does it take writes while its log is full and its snapshots fail. The next leader's
-        // may fail too, so we pass the leadership on only now and then.
+        // It also hands over if its log is full and its snapshots keep failing. The next leader's
+        // may fail too, so we only do that once per `timeouts.chunk`, which gives each leader time
+        // for several attempts.
         let cannot_compact = self.compaction.is_full()
             && self.compaction.error().is_some()
             && self.schedule.handovers.is_due(now, timeouts.chunk);
@@ -247,7 +278,8 @@ impl Server {
         }
     }
 
-    /// The state has all entries of the terms before `term`, and the last of them has this time.
+    /// Called when the applier reaches the barrier of `term`, so that the state contains everything
+    /// from earlier terms. `time` is the cluster time of its latest entry.
     pub(super) fn handle_barrier(&mut self, term: Term, time: u64) {
         self.upgrade.reach_barrier(term);
         // A later leader may have reset the time since we asked for this barrier.

@@ -1,5 +1,5 @@
-//! The divergence check: finds a node whose methods return something else than those of a quorum,
-//! because a method is not deterministic, a program was changed, or a state is damaged.
+//! The divergence check: finds a node whose methods return different results than those of a
+//! quorum, because a method is not deterministic, a program was changed, or a state is damaged.
 //!
 //! Hashing the state would cost as much as the state is large, so we compare results. Each state
 //! keeps one running digest of all its results (`fsm/results.rs`), and the check goes through the

@@ -26,13 +26,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
 use std::time::Duration;
 
-/// The tag of a request for a chunk is this bit, and a counter.
+/// This bit is set in the tag of a request for a chunk, so that we recognize the reply. The other
+/// bits are a counter.
 pub(super) const FETCH_TAG: u64 = 1 << 63;
 /// The most chunks that a follower may ask for at once. With chunks of 1 MB, this fills a link of
 /// 1 Gbit/s at a round trip of 100 ms.
 pub(super) const MAX_CHUNKS: usize = 16;
-/// A reply may be this much later still before we take it for a sign of a queue. Otherwise a busy
-/// disk or an unsteady link would keep the window shut. The value is arbitrary.
+/// A reply suggests a queue if it takes twice as long as the fastest one, plus this margin. Without
+/// the margin, a busy disk or an unsteady link would keep the window shut. The value is arbitrary.
 const JITTER: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
@@ -74,7 +75,8 @@ struct Active {
 }
 
 impl Download {
-    /// `found` are the files on the disk at the start.
+    /// `found` lists the files that were on the disk at startup. The newest may be a download that
+    /// the restart interrupted, so we keep it for as long as it is ahead of the log.
     pub(super) fn new(found: &BTreeSet<String>, max_bytes: usize) -> Download {
         Download {
             active: None,
@@ -254,7 +256,9 @@ impl Server {
             Some(file) if SnapshotFile::index_in(&file.name) == index => file.clone(),
             file => return malformed(format!("a snapshot with the file {file:?}")),
         };
-        // We need the file of the previous snapshot until it is imported, and have room for one.
+        // Ignore the offer while the applier is still importing the previous snapshot. We cannot
+        // delete that file yet, and don't want to need room for two. The leader will repeat the
+        // offer.
         if self.shared.progress.applied() < self.raft.log.snapshot_last().index {
             return Ok(None);
         }

@@ -20,7 +20,8 @@ use std::collections::BTreeSet;
 pub(super) struct Files {
     /// The files that may be on the disk, in whole or in part.
     known: BTreeSet<String>,
-    /// The file with which the log begins, and the earlier ones with which the WAL may still begin.
+    /// The file of the log's snapshot, plus those of earlier snapshots that the WAL on disk may
+    /// still refer to. A restart would need them.
     of_log: BTreeSet<String>,
 }
 
@@ -62,6 +63,8 @@ impl Server {
             return;
         }
         let latest = self.raft.log.snapshot_last().index;
+        // Once the WAL has the latest snapshot, a restart no longer needs the earlier files.
+        // `observe` adds the latest one back.
         if self.wal.snapshot() == latest {
             self.files.of_log.clear();
         }
@@ -114,7 +117,8 @@ impl Server {
         if !self.io.begin_fetch(origin.connection, limit) {
             return self.io.reply(origin, Code::Refused, "fetch one chunk at a time");
         }
-        // A follower starts over if the file arrived corrupt, but only we can replace it.
+        // A follower starts over if the file arrived corrupt. Our copy may be the bad one, so
+        // verify it, or the follower would keep fetching it.
         if starts_over {
             self.io.push(Action::VerifySnapshot(file.clone()));
         }

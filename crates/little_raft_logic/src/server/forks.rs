@@ -6,9 +6,15 @@
 //! directory has forked. That alone does not say which side is the real one:
 //!
 //! ```text
-//!   rollback:  1 ── 2 ── 3          a move:  1 ── 2' ── 3'    on the new machine, with new writes
-//!              └─── 2'  restored             └─── 2           the old machine boots again
+//!   a rollback:  1 ── 2 ── 3    the real history, which the witness has met
+//!                └─── 2'        started from an old copy of the directory
+//!
+//!   a move:      1 ── 2 ── 3    the real history, which continues on a new machine
+//!                └─── 2'        the old machine boots again
 //! ```
+//!
+//! The numbers are the incarnations of one replica. A *move* means that the operator has copied its
+//! directory to a machine with another address.
 //!
 //! After a rollback, the replica has forgotten votes and writes, and must stop. After a move, the
 //! old copies meet each other and become witnesses too, but against the nodes that have the newest
@@ -24,7 +30,7 @@
 //! A restored cluster is the other way in which old machines come back. It has a cluster ID of its
 //! own, and its roster names the clusters that it descends from.
 //!
-//! In doubt, nobody stops. The two sides merely refuse to talk to each other.
+//! If in doubt, nobody stops. The two sides merely refuse to talk to each other.
 
 use crate::proto::handshake::{Identity, PeerInfo};
 use little_raft::Index;
@@ -59,15 +65,20 @@ pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo, past: Past<'_>) -
 /// Finding another copy there is not enough, because we may be the one that has moved, and the old
 /// machine has booted again. So we wait until a quorum has accepted the other copy, which it shows by
 /// having a leader. Until then we do no harm, unless we are a quorum all by ourselves.
-pub(super) fn is_original(peer: &PeerInfo, own: &PeerInfo, is_only_voter: bool) -> bool {
+pub(super) fn must_give_way_to(peer: &PeerInfo, own: &PeerInfo, is_only_voter: bool) -> bool {
     peer.identity.is_clone_of(&own.identity)
         && peer.moves >= own.moves
         && (peer.leader.is_some() || is_only_voter)
 }
 
-/// Whether `peer`, which answers at `address`, is the copy that stayed behind when its replica moved.
-/// A node that is new to the cluster has met no incarnation of that replica yet, and its list of
-/// nodes may still have the old address.
+/// Whether `peer`, which answers at `address`, is the copy that stayed behind when its replica
+/// moved. Incarnations cannot tell us that if we are new to the cluster and have never met the
+/// replica, and our list of nodes may still have its old address.
+///
+/// So we compare the peer with the roster in `own`, which is our handshake or that of a better
+/// informed leader. An old copy has missed a move, is not where that roster lists it, and does not
+/// know the listed address either. The real replica may be behind on moves too, but it would pass
+/// one of the other two tests.
 pub(super) fn has_moved_away(peer: &PeerInfo, address: &str, own: &PeerInfo) -> bool {
     let replica = &peer.identity.replica;
     let Some(listed) = own.members.get(replica) else {

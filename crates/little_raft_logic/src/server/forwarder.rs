@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 pub(super) struct Forwarder {
     /// The connection to the leader.
     through: Option<ConnectionID>,
-    /// By the tag that we gave them.
+    /// The requests that are waiting for a reply, keyed by the tag that we gave them.
     in_flight: BTreeMap<u64, Forwarded>,
     latest_tag: u64,
 }
@@ -27,7 +27,9 @@ pub(super) struct Forwarder {
 struct Forwarded {
     origin: Origin,
     through: ConnectionID,
-    /// Only a command has any. A query may wait for a command, so it must not keep that away.
+    /// What a command has reserved in the budget. This is empty for all other requests, because a
+    /// blocking query that held on to the budget could keep out the very command that it is waiting
+    /// for.
     reservations: Vec<Reservation>,
     /// The other node has said [`Code::Running`].
     is_running: bool,
@@ -81,7 +83,8 @@ impl Forwarder {
     }
 
     pub(super) fn handle_reply(&mut self, reply: Frame<'_>, io: &mut Outbox) {
-        // The client need not know. If it loses us, the query is not what brought us down.
+        // We don't pass `Running` on. The query runs on another node, so if the client loses its
+        // connection to us, the query is not to blame and may be resent.
         if let Some((_, Code::Running, _)) = reply.reply() {
             self.in_flight.entry(reply.tag).and_modify(|request| request.is_running = true);
             return;
@@ -89,7 +92,8 @@ impl Forwarder {
         let Some(Forwarded { origin, reservations, .. }) = self.in_flight.remove(&reply.tag) else {
             return;
         };
-        // The leader does not know that this client reads slowly. Its results must not pile up.
+        // The leader cannot tell that this client is not reading, so its results would pile up
+        // here. A command has reserved room for its result, but anything else has to be retried.
         if reservations.is_empty() && io.is_backlogged(origin.connection) {
             return io.reply(origin, Code::Retry, "");
         }

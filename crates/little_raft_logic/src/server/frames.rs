@@ -2,8 +2,9 @@
 //!
 //! Anybody can connect to a node and claim to be anything, so we only trust a connection as far as
 //! we have to. Until its handshake arrives, it may send nothing else. A client is read only while
-//! there is memory for its requests. A node that is no member may send small frames, and gets no
-//! service. Only members are always read, because heartbeats must never wait behind backpressure.
+//! there is memory for its requests. A node that is not a member may only send small frames, and we
+//! don't serve its requests. Only members are always read, because heartbeats must never wait
+//! behind backpressure.
 
 use super::Server;
 use super::admission::{Need, Paused};
@@ -25,14 +26,16 @@ pub(super) const MAX_CALL_HEADER: usize = 1 << 10;
 /// What [`Server::receive`] has done with the bytes of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Received {
-    /// So many are used. If that is more than there were, skip the rest when it arrives.
+    /// How many bytes of the input we have consumed. This exceeds the length of the input if we
+    /// have rejected a frame that is still arriving. In that case, discard the difference as it
+    /// arrives.
     pub used: usize,
-    /// Read more only while the rest has fewer bytes than this. With 0, wait for
-    /// [`Action::Resume`](super::Action::Resume).
+    /// Stop reading from the connection once this many unconsumed bytes are buffered. If it is 0,
+    /// the connection is paused until [`Action::Resume`](super::Action::Resume).
     pub limit: usize,
     /// The other side has sent its handshake.
     pub is_known: bool,
-    /// It is a replica of this cluster.
+    /// The other side is a member of this cluster.
     pub is_member: bool,
 }
 
@@ -59,8 +62,8 @@ pub(super) fn malformed<V>(what: impl Into<String>) -> Result<V, Unhandled> {
 }
 
 impl Server {
-    /// Handles the frames at the beginning of what has arrived through a connection. Call it again
-    /// with the rest when more has arrived.
+    /// Handles the complete frames at the start of a connection's input. When more bytes arrive,
+    /// call this again with the unconsumed rest followed by the new bytes.
     pub fn receive(&mut self, now: Now, connection: ConnectionID, input: &[u8]) -> Received {
         self.now = now;
         let mut used = 0;
@@ -78,7 +81,8 @@ impl Server {
             self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
         }
         let is_member = party == Party::Peer && self.peers.is_route(connection);
-        // Members are always read. Of others, nothing more is after a paused or malformed frame.
+        // We always keep reading from members. For anybody else, a paused or malformed frame stops
+        // the input.
         let limit = if is_member { usize::MAX } else { result.unwrap_or(0) };
         Received { used, limit, is_known: party != Party::Unknown, is_member }
     }
@@ -108,7 +112,8 @@ impl Server {
         Ok(())
     }
 
-    /// Looks at a frame that is still arriving. Returns how many bytes the input may have.
+    /// Inspects the header of a frame that is still arriving, so that we can reject the frame or
+    /// charge it to the budget before we buffer it. Returns the new [`Received::limit`].
     fn handle_partial_frame(
         &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
     ) -> Result<usize, Unhandled> {
@@ -137,8 +142,9 @@ impl Server {
         if kind == Some(Kind::Reply) {
             self.download.heard(now, connection);
         }
-        // A long Append is a sign of life, in both directions. Its tag is its term, which is so
-        // known before the body has arrived.
+        // Heartbeats queue up behind a long Append, so its bytes have to count as a sign of life,
+        // both for us and for the leader. We cannot decode it yet, which is why the sender puts the
+        // term into the frame's tag.
         if kind == Some(Kind::Raft)
             && tag == self.raft.term as u64
             && let Some(leader) = self.peers.sender(connection)
@@ -155,7 +161,8 @@ impl Server {
     ) -> Result<(), Unhandled> {
         let is_dialed = self.peers.is_dialed(id);
         let handshake = Handshake::read(frame).inspect_err(|_| {
-            // So the other side can say why the connection is closed.
+            // Send our protocol versions before we hang up, so that the other side can report the
+            // mismatch too.
             self.io.write(id, |to| write_value(to, Kind::Handshake, 0, &VERSIONS));
         })?;
         let allowed = self.io.get(id).map(|connection| connection.allowed).unwrap_or_default();
@@ -176,7 +183,8 @@ impl Server {
         Ok(())
     }
 
-    /// Decides whether a frame of this kind is handled. If not, it has been answered.
+    /// Checks that `party` may send this kind of frame right now. Returns false if we have already
+    /// replied with a refusal, in which case the caller must skip the frame.
     pub(super) fn screen(
         &mut self, origin: Origin, party: Party, kind: Kind,
     ) -> Result<bool, Unhandled> {

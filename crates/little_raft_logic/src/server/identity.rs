@@ -1,7 +1,7 @@
 //! The identity of this replica and its incarnations, which the file `node` stores.
 //!
-//! Invariant: peers are told only what is durable. So a replica never forgets a cluster that it has
-//! joined, or an incarnation from which it has taken messages.
+//! Invariant: we only tell peers what is already durable. A replica therefore never forgets a
+//! cluster that it has joined, or an incarnation that it has accepted messages from.
 
 use super::io::{Action, Outbox};
 use crate::config::Config;
@@ -15,13 +15,14 @@ use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;
 
-/// So many incarnations are kept. A peer that remembers an older one proves nothing.
+/// How many incarnations we remember. The history is in every handshake, so it needs a bound, but
+/// the value is arbitrary. A peer that last met an older incarnation cannot prove a rollback.
 const MAX_HISTORY: usize = 64;
 
-/// What a data directory holds at a start.
+/// What a node finds in its data directory at startup.
 #[derive(Clone, Debug, Default)]
 pub struct Stored {
-    /// Nothing if the directory is new.
+    /// `None` if the directory is new.
     pub metadata: Option<Metadata>,
     /// The content of the WAL.
     pub log: Option<NodeUpdate>,
@@ -31,19 +32,19 @@ pub struct Stored {
     pub checkpoint: LogId,
     /// The names of the snapshots on the disk, including those of which only a part was stored.
     pub files: BTreeSet<String>,
-    /// The call in which the previous process has ended.
+    /// The call that was running when the previous process died, if any.
     pub crashed_in: Option<CallSite>,
 }
 
 impl Stored {
-    /// Whether no node has ever started with this.
+    /// Whether no node has ever started in this directory.
     pub fn is_new(&self) -> bool {
         self.metadata.is_none() && self.log.as_ref().is_none_or(|log| log.term == 0)
     }
 
     /// Begins the next incarnation. If the directory is new, this creates a replica, and returns
     /// the first update of its WAL. Persist that, and then the metadata, before the server starts.
-    /// So metadata without a WAL always means that the WAL was lost.
+    /// In that order, metadata without a WAL always means that the WAL was lost.
     ///
     /// # Errors
     /// If the directory belongs to another node, or a part of it is missing.
@@ -55,6 +56,8 @@ impl Stored {
             let identity = Identity {
                 cluster_name: config.cluster.clone(),
                 node: config.node,
+                // A `ReplicaID` is a `usize`, which may only have 32 bits. Bootstrapping and `add`
+                // refuse a replica whose ID collides with a member's.
                 replica: random.random::<u32>() as ReplicaID,
                 ..Identity::default()
             };
@@ -98,7 +101,7 @@ pub fn check_usable(metadata: &Metadata, config: &Config) -> Result<(), Error> {
     }
 }
 
-/// What to do with a data directory that is lost.
+/// Tells the operator how to replace a data directory that is unusable.
 pub(super) fn replacement_advice(config: &Config) -> String {
     let node = config.node;
     format!("To replace it, start node {node} with an empty data directory, and `add` it again")
@@ -116,7 +119,8 @@ pub(super) fn empty_update() -> NodeUpdate {
     }
 }
 
-/// The metadata of this replica, as it is on the disk and as it will be.
+/// Keeps this replica's metadata, and writes it out when it changes. Changes go into `next`, a copy
+/// of which is `in_flight` while it is being written, and then becomes `durable`.
 #[derive(Debug)]
 pub(super) struct MetadataKeeper {
     durable: Metadata,
@@ -144,7 +148,7 @@ impl MetadataKeeper {
         self.next.identity.cluster
     }
 
-    /// This replica belongs to this cluster, for good.
+    /// Records that this replica belongs to `cluster`, which is permanent.
     pub(super) fn join(&mut self, cluster: ClusterID) {
         let previous = self.next.identity.cluster.replace(cluster);
         debug_assert!(previous.is_none_or(|it| it == cluster), "a replica never changes clusters");
@@ -161,7 +165,7 @@ impl MetadataKeeper {
         self.next.has_joined = true;
     }
 
-    /// Remembers the present incarnation of a peer. Returns whether that is durable.
+    /// Remembers a peer's current incarnation. Returns true once that is durable.
     pub(super) fn remember(&mut self, peer: &Identity) -> bool {
         let incarnation = peer.incarnation();
         let previous = self.next.identity.peers.insert(peer.replica, incarnation);
@@ -169,13 +173,13 @@ impl MetadataKeeper {
         self.identity().peers.get(&peer.replica) == Some(&incarnation)
     }
 
-    /// Whether we have met a start of this peer that its own history lacks.
+    /// Whether we have met an incarnation of this peer that is missing from its own history.
     pub(super) fn finds_stale(&self, peer: &Identity) -> bool {
         peer.is_stale_to(&self.next.identity)
     }
 
-    /// Persists the proof that this directory is stale: at a later start, the witness may be down.
-    /// Returns the error with which the node must stop.
+    /// Persists the proof that this directory is stale, because the peer that supplied it may be
+    /// down the next time we start. Returns the error that the node must stop with.
     pub(super) fn mark_stale(&mut self, proof: &str, config: &Config, io: &mut Outbox) -> Error {
         let text = format!(
             "{} is an older copy of the data directory of node {}: {proof}. It may have forgotten \

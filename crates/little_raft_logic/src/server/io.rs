@@ -1,4 +1,4 @@
-//! The border of the server: the events that it takes, and the actions that it returns.
+//! The interface of the server: the events that it takes, and the actions that it returns.
 
 use crate::budget::Budget;
 use crate::config::NodeID;
@@ -15,7 +15,8 @@ use little_raft::LogId;
 use std::collections::HashMap;
 use std::mem::take;
 
-/// So many bytes may wait for any connection, whatever the others hold.
+/// Every connection may have this many unsent bytes, even if the budget for replies is used up.
+/// That way, a few clients that don't read their replies cannot block all the others.
 const FREE_OUTPUT: usize = 64 << 10;
 
 /// What the other side of a connection may claim to be in its handshake.
@@ -41,29 +42,30 @@ impl Allowed {
 #[derive(Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum Event {
-    /// Somebody has connected. The ID must be even.
+    /// We have accepted a connection. Its ID must be even.
     Accepted { connection: ConnectionID, remote: String, allowed: Allowed },
-    /// A connection has ended, or could not be opened. `is_refused` means that the machine has
-    /// answered, and nothing listens at the address.
+    /// A connection was closed, or could not be opened. `is_refused` means that the other machine
+    /// responded, but nothing is listening at the address.
     Closed { connection: ConnectionID, reason: String, is_refused: bool },
-    /// So many bytes of [`Action::Send`] have not left yet.
+    /// This many bytes from [`Action::Send`] are still waiting to be sent.
     Unsent { connection: ConnectionID, bytes: usize },
-    /// A function of this process wants to see the state.
+    /// The program in this process wants to read the state.
     Read { consistency: Consistency, read: InProcessRead },
     /// [`Action::PersistLog`] is durable.
     LogPersisted,
     /// [`Action::PersistMetadata`] is durable.
     MetadataPersisted,
-    /// The applier reports this.
+    /// A report from the applier.
     Report(Report),
     /// [`Action::WriteSnapshot`] finished. On success, we get the last entry in the snapshot, and
     /// its file.
     SnapshotWritten { purpose: Purpose, result: Result<(LogId, SnapshotFile), String> },
     /// [`Action::VerifySnapshot`] has found that the file with this name is corrupt or missing.
     SnapshotCorrupt(String),
-    /// [`Action::ReadChunk`] has ended. There is no chunk if the file is gone.
+    /// [`Action::ReadChunk`] finished. `chunk` is `None` if the file is gone.
     ChunkRead { origin: Origin, chunk: Option<Vec<u8>> },
-    /// [`Action::StoreChunk`] has ended, with how many bytes of the file are here.
+    /// [`Action::StoreChunk`] finished. On success, we get the number of bytes that the file has so
+    /// far.
     ChunkStored(Result<u64, String>),
     /// [`Action::WriteEntries`] finished.
     EntriesWritten(Result<(), String>),
@@ -73,28 +75,28 @@ pub enum Event {
     DiskMeasured(Option<DiskUsage>),
     /// The WAL or the applier has failed, so the node must stop.
     Failed(Error),
-    /// The node is to stop. If it leads, it transfers the leadership first.
+    /// The node has been asked to stop. If it is the leader, it transfers the leadership first.
     Shutdown,
 }
 
-/// Something to do. Actions for the same connection, for the WAL and the metadata, or for the
-/// applier must be done in their order.
+/// Something for the runtime to do. Order matters within each of three groups: the actions for one
+/// connection, those for the WAL and the metadata, and those for the applier.
 #[derive(Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum Action {
-    /// Connect to a node. The ID is odd. Bytes that are sent meanwhile wait.
+    /// Connect to a node. The ID is odd. Queue any bytes that are sent before the connection is up.
     Dial { connection: ConnectionID, node: NodeID, address: String },
     /// Send whole frames.
     Send { connection: ConnectionID, bytes: Vec<u8> },
     /// Give [`Server::receive`](super::Server::receive) the input of this connection again.
     Resume(ConnectionID),
-    /// Close a connection, after an attempt to send what is left.
+    /// Close a connection, after one last attempt to send its remaining output.
     Close(ConnectionID),
     /// Append this to the WAL, and fsync it.
     PersistLog(NodeUpdate),
     /// Replace the metadata, atomically and durably.
     PersistMetadata(Metadata),
-    /// Record the commit position. It may get lost.
+    /// Record the commit position. This does not have to be durable.
     RecordCommit(LogId),
     /// Give the applier a task.
     Apply(Task),
@@ -105,16 +107,16 @@ pub enum Action {
     WriteSnapshot(Purpose),
     /// Read a snapshot, and check its checksum.
     VerifySnapshot(SnapshotFile),
-    /// Read a chunk of a snapshot. Chunks must be read in their order.
+    /// Read a chunk of a snapshot. Chunks must be read in the order in which we ask for them.
     ReadChunk { origin: Origin, name: String, offset: u64 },
-    /// Append a chunk, which may be empty, to a snapshot that is being fetched. When it is
-    /// complete, make it durable, and check that it can be loaded. A backup may be of any program,
-    /// so it must be loaded on trial even if the state is a durable one, for which that takes long.
+    /// Append a chunk, which may be empty, to a snapshot that we are receiving. Once the file is
+    /// complete, make it durable and check that it can be loaded. That check is slow for a durable
+    /// state, so it is skipped unless `is_backup` is set: a backup could come from any program.
     StoreChunk { file: SnapshotFile, chunk: Vec<u8>, is_backup: bool },
     /// Write entries to a file beside the snapshots, unless that would use the reserve. The file
     /// need not survive a crash. `freed` bytes count as free, because they are about to be deleted.
     WriteEntries { name: String, entries: Vec<NodeEntry>, freed: u64 },
-    /// Read such a file, and check that it is what was written.
+    /// Read a file from `WriteEntries`, and verify its checksum.
     ReadEntries(String),
     /// Find out how full the disk is.
     MeasureDisk,
@@ -123,27 +125,27 @@ pub enum Action {
     DeleteFile(String),
     /// The status has changed.
     Publish(Box<NodeStatus>),
-    /// Stop the node, when the actions before this one are done.
+    /// Stop the node, once the earlier actions have been carried out.
     Stop(Result<(), Error>),
 }
 
 /// How full the disk of the data directory is, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// What this process can still write.
+    /// The space that is available to this process.
     pub free: u64,
     /// The size of the file system.
     pub size: u64,
-    /// What the store of a durable state takes. It is 0 for a state in memory.
+    /// The size of a durable state's store, or 0 for an in-memory state.
     pub store: u64,
 }
 
-/// What a snapshot file is written for. The file is the same in each case.
+/// Why we are writing a snapshot. The file is the same in each case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// The checkpoint of a state in memory.
     Checkpoint,
-    /// For followers that need entries which are compacted.
+    /// For followers that need entries that we have compacted.
     Export,
     /// For the client that has sent this request.
     Backup(Origin),
@@ -152,7 +154,7 @@ pub enum Purpose {
 /// Who is at the other end of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Party {
-    /// It has sent no handshake yet, or the connection is closed.
+    /// The other side has not sent its handshake yet, or the connection is closed.
     #[default]
     Unknown,
     /// A client.
@@ -165,7 +167,7 @@ pub(super) enum Party {
 #[derive(Debug, Default)]
 pub(super) struct Connection {
     party: Party,
-    /// Where the other side is, for messages.
+    /// Describes the other side, for log messages.
     pub(super) remote: String,
     pub(super) allowed: Allowed,
     /// Frames for the next [`Action::Send`].
@@ -176,20 +178,20 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// What it adds to the unsent replies of all clients.
+    /// How many bytes this connection contributes to `Outbox::unsent_to_clients`.
     fn charge(&self) -> usize {
         if self.party == Party::Client { self.unsent + self.frames.len() } else { 0 }
     }
 }
 
-/// The open connections, and the actions that were not returned yet.
+/// The open connections, and the actions that the next poll will return.
 #[derive(Debug)]
 pub(super) struct Outbox {
     budget: Budget,
-    /// The sum of all charges.
+    /// The total of the unsent bytes on all client connections.
     unsent_to_clients: usize,
     connections: HashMap<ConnectionID, Connection, FixedState>,
-    /// The connections that may have frames.
+    /// The connections that we have written frames to since the last poll.
     written: Vec<ConnectionID>,
     actions: Vec<Action>,
     dialed: u64,
@@ -207,7 +209,8 @@ impl Outbox {
         }
     }
 
-    /// Changes a connection, unless it is closed.
+    /// Changes a connection, and keeps `unsent_to_clients` up to date. Returns `None` if the
+    /// connection is closed.
     fn update<R>(
         &mut self, connection: ConnectionID, change: impl FnOnce(&mut Connection) -> R,
     ) -> Option<R> {
@@ -243,7 +246,7 @@ impl Outbox {
         self.push(Action::Close(connection));
     }
 
-    /// The other side has closed a connection.
+    /// Removes a connection without asking the runtime to close it.
     pub(super) fn forget(&mut self, connection: ConnectionID) -> Option<Connection> {
         let closed = self.connections.remove(&connection)?;
         self.unsent_to_clients -= closed.charge();
@@ -299,16 +302,20 @@ impl Outbox {
         self.update(connection, |open| open.unsent = bytes);
     }
 
-    /// Whether the other side must read its replies before it gets more. One connection may hold
-    /// half of the share.
+    /// Whether the other side has to read its replies before we take more requests from it.
+    ///
+    /// One connection may normally fill half of the share for replies, which leaves the other half
+    /// for everybody else. Once all clients together have used up the share, each is down to
+    /// [`FREE_OUTPUT`].
     pub(super) fn is_backlogged(&self, connection: ConnectionID) -> bool {
         let Some(open) = self.get(connection) else { return false };
         let limit = self.budget.replies.limit;
         let is_exhausted = open.party == Party::Client && self.unsent_to_clients > limit;
-        open.unsent + open.frames.len() > FREE_OUTPUT.max(if is_exhausted { 0 } else { limit / 2 })
+        let allowance = FREE_OUTPUT.max(if is_exhausted { 0 } else { limit / 2 });
+        open.unsent + open.frames.len() > allowance
     }
 
-    /// Whether so much waits for a peer that it gets no more entries or requests.
+    /// Whether a peer has so much unsent output that we stop sending it entries and requests.
     pub(super) fn is_congested(&self, peer: ConnectionID) -> bool {
         self.unsent(peer) > FREE_OUTPUT.max(self.budget.replication.limit)
     }
@@ -325,9 +332,13 @@ impl Outbox {
         }
     }
 
-    /// Appends replies whose size was not known when their requests were admitted. If they overrun
-    /// the budget, their client is told to ask again. A command's session still has its result.
-    /// Returns whether there was capacity.
+    /// Queues replies for sending, or replaces them with `Retry` and returns false if there is no
+    /// room.
+    ///
+    /// We cannot know the size of a reply when we admit its request, so admission alone does not
+    /// bound the memory. This is the hard limit behind it. It only applies at twice the share for
+    /// replies, because slowing clients down is much cheaper than throwing results away. Retrying
+    /// is safe, since a command's result is still in its session.
     pub(super) fn deliver(&mut self, connection: ConnectionID, frames: Vec<u8>) -> bool {
         let is_overrun = match self.party(connection) {
             Party::Peer => self.is_congested(connection),
@@ -361,13 +372,13 @@ impl Outbox {
         }
     }
 
-    /// Stops the node, after the frames so far.
+    /// Stops the node, after sending the frames that are already queued.
     pub(super) fn stop(&mut self, result: Result<(), Error>) {
         self.actions = self.take_actions();
         self.push(Action::Stop(result));
     }
 
-    /// All actions so far, with one `Send` for each connection.
+    /// Takes the queued actions, and adds one `Send` for each connection that has frames.
     pub(super) fn take_actions(&mut self) -> Vec<Action> {
         for connection in take(&mut self.written) {
             if let Some(bytes) = self.update(connection, |open| take(&mut open.frames)) {

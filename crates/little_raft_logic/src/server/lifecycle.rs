@@ -26,8 +26,9 @@ impl Server {
         }
     }
 
-    /// A leader first hands over, so that its clients need not wait for an election. The core gives
-    /// a transfer up after an election timeout, so we have time for two attempts.
+    /// Continues a shutdown. A leader first hands over the leadership, so that its clients don't
+    /// have to wait for an election. The core abandons a transfer after an election timeout, so we
+    /// allow time for two attempts.
     pub(super) fn tick_shutdown(&mut self) {
         let Some(since) = self.schedule.shutdown_at else { return };
         let has_time = self.now.monotonic - since < 2 * self.config.timeouts.max_election;

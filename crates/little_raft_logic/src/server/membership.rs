@@ -42,8 +42,9 @@ impl Server {
             }
             let is_only_voter =
                 self.raft.log.membership().reached_by_quorum(|voter| voter == self.raft.id);
-            // Once we have had a leader, a quorum has chosen us over the other process.
-            if forks::is_original(&peer, own, is_only_voter) && !self.schedule.has_had_leader {
+            // If we have had a leader since we started, a quorum has chosen us over the other
+            // process, and we stay.
+            if forks::must_give_way_to(&peer, own, is_only_voter) && !self.schedule.has_had_leader {
                 return self.stop_as_clone();
             }
             self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
@@ -93,8 +94,8 @@ impl Server {
     fn update_phase(&mut self) {
         match self.phase {
             Phase::Empty(_) => self.join_or_wait(),
-            // A cluster that is at work must never be stopped by the restore of an old backup, so
-            // only nodes that have had no leader since their start give way.
+            // Restoring an old backup must never stop a cluster that is running, so only nodes that
+            // have had no leader since their start give way.
             Phase::Member if !self.schedule.has_had_leader && self.peers.leader().is_none() => {
                 let own = self.peers.own();
                 let successor = self.peers.dialed().find(|peer| forks::is_successor(peer, own));
@@ -107,6 +108,9 @@ impl Server {
         }
     }
 
+    /// On an empty node, joins the cluster of any peer whose roster lists us. Failing that, tries
+    /// to found a cluster if the node is configured to, and otherwise notes what we are waiting
+    /// for.
     fn join_or_wait(&mut self) {
         let lists_us = |peer: &&PeerInfo| {
             let entry = peer.members.get(&self.raft.id);
@@ -181,6 +185,8 @@ impl Server {
         Ok(())
     }
 
+    /// Takes the next step towards founding a cluster. Returns `Ok` once we have begun to write its
+    /// first entry.
     fn found(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
         let now = self.now.monotonic;
         if let Some(backup) = &request.backup {
@@ -204,7 +210,7 @@ impl Server {
         Ok(())
     }
 
-    /// The first update of the new cluster is durable.
+    /// Called when the first update of the new cluster is durable. Restarts the core from it.
     pub(super) fn finish_founding(&mut self, update: NodeUpdate) {
         let seed = self.random.random();
         match load_raft(&self.config, self.raft.id, Some(update), LogId::default(), seed) {
@@ -216,7 +222,9 @@ impl Server {
         if let Some(roster) = self.rosters.latest() {
             self.metadata.join(roster.cluster);
         }
-        // No other node can campaign yet, so we only wait for the connections to come up.
+        // The other nodes have empty logs, so they don't know that they are voters and cannot
+        // campaign. There is no risk of a split vote, so instead of an election timeout we only
+        // wait for the connections to come up.
         self.raft.campaign_at(self.now.monotonic + self.config.timeouts.heartbeat);
     }
 

@@ -8,8 +8,10 @@
 //!    in an event.
 //! 3. Sleep until something arrives, but no longer than until the [`deadline`](Server::deadline).
 //!
-//! This file only routes frames and events. The rules are in the components, which each have a file
-//! and own their fields. `tests` has scripted tests for them.
+//! This file only dispatches frames and events. Five files wire the components together, and are
+//! the best ones to read next: `frames`, `requests`, `consensus`, `membership` and `lifecycle`. The
+//! rules are in the components, each of which has a file of its own and owns its fields. `tests`
+//! has scripted tests for them.
 
 mod admin;
 mod admission;
@@ -138,48 +140,56 @@ pub struct Server {
     schedule: Schedule,
 }
 
+/// Where the node is in its life. `membership.rs` has a diagram.
 #[derive(Debug)]
 enum Phase {
-    /// It belongs to no cluster. The text says what it waits for.
+    /// The node belongs to no cluster yet. The text tells the operator what it is waiting for.
     Empty(String),
-    /// This first update of a new cluster is being persisted.
+    /// The node is founding `cluster`, and is waiting for `update`, the first write to its WAL, to
+    /// become durable.
     Founding { cluster: ClusterID, update: NodeUpdate },
-    /// It takes part in its cluster.
+    /// The node takes part in its cluster.
     Member,
     /// The node with this ID belongs to a cluster that was restored from ours, so we serve nothing.
     Superseded(NodeID),
-    /// Its WAL or its applier has failed. It serves nothing, and stops when its peers can be told.
+    /// The WAL or the applier failed. The node serves nothing, and stops as soon as it can tell its
+    /// peers why.
     Failed(Error),
-    /// It has returned [`Action::Stop`].
+    /// The server has returned [`Action::Stop`].
     Stopped,
 }
 
-/// What is due when.
+/// The timers and the bookkeeping that belong to no single component.
 #[derive(Debug, Default)]
 struct Schedule {
     tick_at: Duration,
-    /// Requests keep arriving, so the next poll must follow at once.
+    /// True if the next poll must follow immediately, because we are holding an entry open for more
+    /// commands or have just resumed a connection.
     is_busy: bool,
     /// The leader and the term at the previous poll.
     leadership: (Option<ReplicaID>, Term),
-    /// This node has known a leader at some time since its start.
+    /// Whether this node has known a leader at any time since it started.
     has_had_leader: bool,
     /// The membership that was last published.
     membership: Arc<Membership>,
-    /// The cluster time at which the state needs an entry.
+    /// The cluster time at which the state's next timer is due. Timers only fire when an entry is
+    /// applied, so the leader appends an empty one then.
     timer: Option<u64>,
-    /// Spaces the entries that are proposed for that.
+    /// Rate-limits those empty entries, so that we don't propose one on every tick until the first
+    /// has been applied.
     timer_entries: Interval,
-    /// When the state was last seen not to be loading.
+    /// The last tick at which the state was fully loaded, which tells us how long it has been
+    /// loading.
     loaded_at: Duration,
-    /// Spaces the transfers of a leader that cannot compact its log.
+    /// Rate-limits the leadership transfers of a leader that cannot compact its log.
     handovers: Interval,
+    /// When we were asked to shut down.
     shutdown_at: Option<Duration>,
-    /// Spaces the signs of life while a long Append arrives.
+    /// Rate-limits the signs of life that we send while a long Append is arriving.
     receiving: Interval,
-    /// Spaces the handshakes that tell waiting clients that this node is alive.
+    /// Rate-limits the handshakes that tell throttled clients that this node is alive.
     pings: Interval,
-    /// The last time that no promotion and no auto-join was held up.
+    /// The last tick at which nothing was holding up a promotion or an auto-join.
     unobstructed_at: Duration,
     obstacles: Warning,
     malformed: Warning,
@@ -187,8 +197,9 @@ struct Schedule {
 }
 
 impl Server {
-    /// Starts with a data directory whose [next incarnation](Stored::next_incarnation) is durable.
-    /// The monotonic clock must begin at zero now.
+    /// Creates a server from the contents of a data directory, whose [next
+    /// incarnation](Stored::next_incarnation) must already be durable. The monotonic clock must
+    /// start at zero with this call.
     ///
     /// # Errors
     /// If the log contradicts itself or the commit position.
@@ -202,7 +213,7 @@ impl Server {
         let commit = max_by_key(stored.commit, stored.checkpoint, |id| id.index);
         let raft = load_raft(&config, replica, stored.log, commit, random.random())?;
         let rosters = Rosters::of(&raft);
-        // A crash may have come between the founding entry and the metadata.
+        // A founder writes its first entry before its metadata, and may have crashed in between.
         if let Some(roster) = rosters.latest() {
             metadata.join(roster.cluster);
         }
@@ -229,6 +240,8 @@ impl Server {
             forwarder: Forwarder::default(),
             recovery: Recovery::new(&raft, shared.progress.clone()),
             compaction: Compaction::new(&config, program.is_durable, &raft, &mut random),
+            // A download gets as much memory as the entries that would otherwise be in flight to
+            // us.
             download: Download::new(&stored.files, shared.budget.replication.limit / 2),
             transfers: Transfers::default(),
             archive: Archive::default(),
@@ -252,7 +265,7 @@ impl Server {
         Ok(server)
     }
 
-    /// The core, to look at.
+    /// The Raft core, for inspection.
     pub fn raft(&self) -> &NodeRaft {
         &self.raft
     }
@@ -268,6 +281,8 @@ impl Server {
             return Duration::ZERO;
         }
         let deadline = self.schedule.tick_at.min(self.peers.deadline());
+        // A silent node does not run the core's timers, so their deadline would stay in the past
+        // and make the event loop spin.
         let is_silent = !self.is_member() || self.wal.is_lagging(self.now.monotonic);
         if is_silent { deadline } else { deadline.min(self.raft.deadline()) }
     }
@@ -357,6 +372,8 @@ impl Server {
             Kind::Handshake => self.handle_handshake(connection, frame)?,
             Kind::Raft => self.handle_raft(connection, frame.decode()?)?,
             Kind::Peer => self.handle_peer_message(connection, frame.decode()?),
+            // We only send requests to members, so we ignore replies from anybody else. Three
+            // components send requests, and the top two bits of the tag say whose reply this is.
             Kind::Reply | Kind::Result if !self.peers.is_route(connection) => {}
             Kind::Reply if frame.tag & FETCH_TAG != 0 => {
                 self.download.handle_reply(now, frame, &mut self.io);
@@ -383,6 +400,8 @@ impl Server {
         Ok(())
     }
 
+    /// Apart from `Subscribe`, a message only counts if it arrives on a connection that we dialed
+    /// ourselves, which is when `sender` knows who it is from.
     fn handle_peer_message(&mut self, connection: ConnectionID, message: PeerMessage) {
         let now = self.now.monotonic;
         match (message, self.peers.sender(connection)) {
@@ -408,7 +427,8 @@ impl Server {
         }
     }
 
-    /// Acts on all that has arrived, and on the timers. Returns what to do.
+    /// Acts on everything that has arrived and on the timers that are due, and returns the actions
+    /// to carry out.
     pub fn poll(&mut self, now: Now) -> Vec<Action> {
         self.now = now;
         if now.monotonic >= self.schedule.tick_at && !matches!(self.phase, Phase::Stopped) {
@@ -430,7 +450,7 @@ impl Server {
         self.io.take_actions()
     }
 
-    /// What is done periodically, and at once when the leader changes.
+    /// The periodic work. It also runs immediately when the leader changes.
     fn tick(&mut self) {
         let now = self.now.monotonic;
         if let Phase::Failed(error) = &self.phase {

@@ -15,6 +15,10 @@
 //! second lets a node that slept through a replacement find the new member. The third lets all
 //! nodes move at once.
 //!
+//! A node also dials the address that the roster has for the node itself. If it answers its own
+//! call, all is well. If another process with its replica ID answers, one of the two is a clone.
+//! And if nobody answers, the node has probably moved.
+//!
 //! We subscribe only to an incarnation whose history includes the last one that we met, and only
 //! after our metadata has recorded it durably. `forks` explains why.
 
@@ -31,27 +35,31 @@ use little_raft::ReplicaID;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Each probe needs a thread and a socket.
+/// The most addresses that we probe at a time. The value is arbitrary, but each probe needs a
+/// thread and a socket, and clients decide what we probe.
 const MAX_PROBES: usize = 8;
-/// A node that asks to join dials so many of the members that others report.
+/// A node that wants to join dials at most this many of the members that others tell it about. The
+/// value is arbitrary, and far larger than a real cluster.
 const MAX_REPORTED_MEMBERS: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Peers {
-    /// What this node has told all peers.
+    /// Our own handshake, as we last sent it to all peers.
     own: PeerInfo,
     /// The addresses that this node dials.
     links: BTreeMap<String, Link>,
     /// The connections that peers have dialed.
     inbound: BTreeMap<ConnectionID, Inbound>,
     routes: BTreeMap<ReplicaID, Route>,
-    /// Addresses that are dialed for a while, although no member has them.
+    /// Addresses that we are dialing for `add` or `bootstrap`, each with the node that we expect
+    /// there and the time at which we stop.
     probes: BTreeMap<String, (NodeID, Duration)>,
-    /// The addresses at which a peer answers that [was left behind](forks::is_left_behind).
+    /// The addresses of peers that were [left behind](forks::is_left_behind) by a move.
     forked: BTreeSet<String>,
     /// The members without a route.
     outages: BTreeMap<ReplicaID, Outage>,
-    /// The address at which this node has dialed itself, and found no clone.
+    /// The address at which we dialed ourselves and reached this very process. We don't have to
+    /// dial it again.
     found_itself_at: Option<String>,
     /// Something has changed that may change the routes.
     is_dirty: bool,
@@ -68,12 +76,12 @@ struct Link {
     peer: Option<PeerInfo>,
     is_subscribed: bool,
     heard_at: Duration,
-    /// When it was dialed, or will be.
+    /// When we dialed the current connection or, if there is none, when we will dial next.
     dial_at: Duration,
     backoff: Duration,
-    /// Why the latest connection has ended, unless a later one has worked.
+    /// Why the last connection failed. The next successful handshake clears this.
     error: Option<String>,
-    /// Who has last answered there.
+    /// The replica that last answered at this address.
     last_replica: Option<ReplicaID>,
 }
 
@@ -90,13 +98,13 @@ struct Inbound {
     heard_at: Duration,
 }
 
-/// The way to a replica and back.
+/// The pair of connections between us and one replica.
 #[derive(Debug)]
 struct Route {
     address: String,
     /// The connection that this node has dialed. The replica's messages arrive through it.
     receive: ConnectionID,
-    /// The one that the same incarnation has dialed. Messages to it leave through it.
+    /// The connection that the same incarnation has dialed to us. We send our messages over it.
     send: Option<ConnectionID>,
 }
 
@@ -112,7 +120,18 @@ struct Outage {
     warning: Warning,
 }
 
-/// What is at an address.
+/// The outcome of trying one of a replica's addresses.
+#[derive(Debug, PartialEq, Eq)]
+enum Candidate {
+    /// The replica answers there, and this is now its route.
+    Routed,
+    /// We don't know yet, so it is too early to fall back to the next address.
+    Pending,
+    /// Nobody answers there, or the wrong process does.
+    Failed,
+}
+
+/// What we found at an address.
 #[derive(Debug)]
 pub(super) enum Probe<'a> {
     /// The expected node. It belongs to this cluster, or to none.
@@ -170,7 +189,7 @@ impl Peers {
         self.routes.get(&replica)?.send
     }
 
-    /// The replica whose messages are taken from this connection.
+    /// The replica whose messages we accept from this connection, if any.
     pub(super) fn sender(&self, connection: ConnectionID) -> Option<ReplicaID> {
         let mut routes = self.routes.iter();
         routes.find(|(_, route)| route.receive == connection).map(|(replica, _)| *replica)
@@ -214,13 +233,15 @@ impl Peers {
         self.forked.contains(address)
     }
 
-    /// The members that are not at the address in the roster, and where they are instead.
+    /// The members that are not at their address in the roster, and where they are instead. The
+    /// leader records a move once a quorum reports the same new address.
     pub(super) fn found_elsewhere(&self) -> BTreeMap<ReplicaID, String> {
         let mut found = BTreeMap::new();
         for (replica, RosterEntry { address: listed, .. }) in &self.own.members {
             let address = if *replica == self.own.identity.replica {
-                let has_failed = self.links.get(listed).is_some_and(Link::has_been_tried);
-                let is_gone = has_failed && self.found_itself_at.as_ref() != Some(listed);
+                // We have moved if we dialed our listed address and did not reach ourselves.
+                let has_tried = self.links.get(listed).is_some_and(Link::has_been_tried);
+                let is_gone = has_tried && self.found_itself_at.as_ref() != Some(listed);
                 is_gone.then_some(&self.own.address)
             } else {
                 self.address(*replica)
@@ -257,7 +278,7 @@ impl Peers {
         io.write(connection, |to| Handshake::Peer(Box::new(self.own.clone())).write(to));
     }
 
-    /// Tells all peers what this node is now, if that has changed.
+    /// Resends our handshake to all peers if it has changed.
     pub(super) fn announce(&mut self, own: PeerInfo, io: &mut Outbox) {
         if self.own != own {
             self.own = own;
@@ -334,7 +355,7 @@ impl Peers {
         })
     }
 
-    /// Bytes have arrived.
+    /// Records that bytes have arrived on a connection.
     pub(super) fn heard(&mut self, now: Duration, connection: ConnectionID) {
         if let Some(inbound) = self.inbound.get_mut(&connection) {
             inbound.heard_at = now;
@@ -364,7 +385,8 @@ impl Peers {
         } else if let Some(inbound) = self.inbound.get_mut(&connection) {
             inbound.peer = peer;
         } else {
-            // A peer has started, so there is no need to wait any longer.
+            // A new inbound connection suggests that a peer has just started, so skip the backoff
+            // and redial now.
             for link in self.links.values_mut().filter(|link| link.connection.is_none()) {
                 link.dial_at = now;
             }
@@ -380,8 +402,8 @@ impl Peers {
         }
     }
 
-    /// A connection has ended. Returns the replica that may be down: the last one seen at this
-    /// address, unless it is reachable at another.
+    /// Handles a closed connection. Returns the replica that may be down, which is the one that
+    /// last answered at this address, unless we can reach it at another.
     pub(super) fn handle_closed(
         &mut self, now: Duration, connection: ConnectionID, reason: &str,
     ) -> Option<ReplicaID> {
@@ -399,14 +421,14 @@ impl Peers {
         last_replica.filter(|replica| self.info(*replica).is_none())
     }
 
-    /// When the next address is dialed.
+    /// When [`poll`](Self::poll) next has something to do.
     pub(super) fn deadline(&self) -> Duration {
         let idle = self.links.values().filter(|link| link.connection.is_none());
         let dial_at = idle.map(|link| link.dial_at).min().unwrap_or(Duration::MAX);
         if self.is_dirty { Duration::ZERO } else { dial_at }
     }
 
-    /// Keeps connections alive, closes those that are silent, and warns of what lasts.
+    /// Sends keepalives, closes silent connections, and warns about problems that persist.
     pub(super) fn tick(&mut self, now: Duration, metadata: &MetadataKeeper, io: &mut Outbox) {
         if !self.keepalives.is_due(now, self.timeouts.keepalive) {
             return;
@@ -414,13 +436,15 @@ impl Peers {
         self.broadcast(&PeerMessage::Keepalive, io);
         self.warn_of_outages(now, metadata);
         self.warn_of_clones(now);
-        // An old address may have led to us for a while after a move. If members no longer find us
-        // there, we have to notice too, or the move would never be recorded.
+        // After a move, our old address may keep leading to us for a while, for example through a
+        // DNS cache. If we lose touch with a member, that may have stopped, so we forget the result
+        // and dial ourselves again. Otherwise we would never report our own move.
         if !self.reaches_all() {
             self.found_itself_at.take_if(|address| *address != self.own.address);
         }
-        // A link to anybody but a member counts as silent. The address may lead elsewhere next
-        // time.
+        // If we have not subscribed to whoever answered, we count the silence from when we dialed,
+        // whatever they send. That closes the link after a while, and the address may lead to the
+        // right process next time.
         let heard_at = |link: &Link| if link.is_subscribed { link.heard_at } else { link.dial_at };
         let dialed =
             self.links.values().filter_map(|link| Some((link.connection?, heard_at(link))));
@@ -494,12 +518,12 @@ impl Peers {
         candidates
     }
 
-    /// Where a node looks for a leader that can add it: in its list, and wherever others say that
-    /// there are members.
-    fn leads_for_joining(&self, config: &Config) -> BTreeMap<String, NodeID> {
+    /// The addresses at which a node that is not a member looks for its cluster: those in its own
+    /// list and, with auto-join, those of the members that other nodes report.
+    fn addresses_for_joining(&self, config: &Config) -> BTreeMap<String, NodeID> {
         let own = &self.own.identity;
         let asks_to_join = self.own.join.is_some() && self.own.leader.is_none();
-        let mut leads = BTreeMap::new();
+        let mut addresses = BTreeMap::new();
         if asks_to_join {
             let is_ours = |peer: &&PeerInfo| {
                 let is_same_cluster = own.cluster.is_none() || peer.identity.cluster == own.cluster;
@@ -507,22 +531,24 @@ impl Peers {
             };
             let peers = self.dialed().chain(self.inbound()).filter(is_ours);
             for entry in peers.flat_map(|peer| peer.members.values()) {
-                if leads.len() < MAX_REPORTED_MEMBERS {
-                    leads.insert(entry.address.clone(), entry.node);
+                if addresses.len() < MAX_REPORTED_MEMBERS {
+                    addresses.insert(entry.address.clone(), entry.node);
                 }
             }
         }
         if asks_to_join || own.cluster.is_none() {
-            leads.extend(config.seeds.iter().map(|(node, address)| (address.clone(), *node)));
+            addresses.extend(config.seeds.iter().map(|(node, address)| (address.clone(), *node)));
         }
-        leads.retain(|_, node| *node != config.node);
-        leads
+        addresses.retain(|_, node| *node != config.node);
+        addresses
     }
 
-    /// A leader that knows of more moves than we do. While we are catching up, our roster is an old
-    /// one, and leads us straight to the copies that were left behind.
+    /// Finds a leader that knows of more moves than we do. While we are catching up, our roster is
+    /// out of date, and may still have the addresses of old machines. We use this leader's roster
+    /// to recognize those.
     ///
-    /// As long as we have a leader, we do not listen to another one, which may be leading copies.
+    /// If we are already connected to a leader, or are the leader, we consider no other. It could
+    /// have been elected by a set of copies.
     fn better_informed_leader(&self, past: Past<'_>) -> Option<&PeerInfo> {
         let leads = |peer: &&PeerInfo| peer.leader == Some(peer.identity.replica);
         let is_better_informed = |peer: &&PeerInfo| {
@@ -556,20 +582,23 @@ impl Peers {
         }
         self.is_dirty = false;
         self.find_forks();
-        let mut wanted = self.leads_for_joining(config);
+        // Rebuild all routes from scratch, and collect the addresses that we want to stay connected
+        // to along the way.
+        let mut wanted = self.addresses_for_joining(config);
         let leader = self.better_informed_leader(past).cloned();
         self.routes.clear();
         for (replica, (node, addresses)) in self.candidates(config) {
             for address in addresses {
-                let keeps_address =
+                let candidate =
                     self.try_route(replica, &address, leader.as_ref(), past, metadata, io);
                 wanted.insert(address, node);
-                if keeps_address {
+                if candidate != Candidate::Failed {
                     break;
                 }
             }
         }
         wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
+        // Dial our own address too, as the top of this file explains.
         if let Some(own) = self.own.members.get(&self.own.identity.replica)
             && self.found_itself_at.as_ref() != Some(&own.address)
         {
@@ -586,16 +615,15 @@ impl Peers {
         self.outages = outages;
     }
 
-    /// Makes an address the route to a replica, if that answers there. Returns false if the address
-    /// has failed, so that the next one is tried. True is also for one that is still being dialed.
-    /// `leader` is given if it knows of more moves than we do.
+    /// Makes `address` the route to `replica`, if the right process answers there. `leader` is the
+    /// [better informed leader](Self::better_informed_leader), if there is one.
     fn try_route(
         &mut self, replica: ReplicaID, address: &str, leader: Option<&PeerInfo>, past: Past<'_>,
         metadata: &mut MetadataKeeper, io: &mut Outbox,
-    ) -> bool {
-        let Some(link) = self.links.get_mut(address) else { return true };
+    ) -> Candidate {
+        let Some(link) = self.links.get_mut(address) else { return Candidate::Pending };
         let (Some(receive), Some(peer)) = (link.connection, &link.peer) else {
-            return link.error.is_none();
+            return if link.error.is_none() { Candidate::Pending } else { Candidate::Failed };
         };
         let identity = &peer.identity;
         let is_member =
@@ -605,15 +633,17 @@ impl Peers {
             metadata.finds_stale(identity) || forks::has_moved_away(peer, address, best_informed);
         let is_forked = self.forked.contains(address) || past.contradicts(peer);
         if !is_member || is_outdated || is_forked {
-            return false;
+            return Candidate::Failed;
         }
+        // We may only subscribe once this incarnation is durable in our metadata.
         if !metadata.remember(identity) {
-            return true;
+            return Candidate::Pending;
         }
         if !link.is_subscribed {
             link.is_subscribed = true;
             io.write(receive, |to| write_value(to, Kind::Peer, 0, &PeerMessage::Subscribe));
         }
+        // Find the newest connection that the same process has dialed to us.
         let send = self.inbound.iter().rev().find(|(_, inbound)| {
             inbound.is_subscribed && inbound.peer.identity.incarnation() == identity.incarnation()
         });
@@ -624,7 +654,7 @@ impl Peers {
             "we take messages only from an incarnation that we will remember after a crash"
         );
         self.routes.insert(replica, Route { address: address.into(), receive, send });
-        true
+        Candidate::Routed
     }
 
     /// Keeps a connection to each of these addresses, and to no other.

@@ -1,7 +1,8 @@
 //! Commands at the leader, from their arrival until the applier gets them.
 //!
-//! Invariant: each origin gets exactly one reply. The applier sends it if this very entry is
-//! committed while this node leads. Otherwise it is `Retry`, and the session deduplicates.
+//! Invariant: each command gets exactly one reply. If its entry is committed while this node is
+//! still the leader, the applier sends the result. Otherwise we send `Retry`, which is safe because
+//! the client's session detects duplicates.
 
 use super::admission::LARGE_RESULT;
 use super::io::{Action, Outbox, Party};
@@ -16,9 +17,11 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An entry has no more bytes than this, unless a single command is larger.
+/// The maximum size of an entry, unless a single command is larger. It matches the limit for a
+/// call's arguments, and for the same reason: heartbeats have to queue behind it.
 pub(super) const MAX_ENTRY: usize = 4 << 20;
-/// An entry with this many commands is proposed even if more keep arriving.
+/// We propose an entry with this many commands even if more keep arriving. The value is arbitrary.
+/// By then, each command's share of the fsync is small, and waiting only adds latency.
 const ENOUGH_COMMANDS: usize = 200;
 /// The origin of the leader's own commands. No connection has this ID.
 const NOBODY: Origin = Origin { connection: ConnectionID(0), tag: 0 };
@@ -27,7 +30,8 @@ const NOBODY: Origin = Origin { connection: ConnectionID(0), tag: 0 };
 pub(super) struct Proposals {
     budget: Budget,
     next: NextEntry,
-    /// How many commands that had at the previous poll.
+    /// The number of commands in `next` at the previous poll, so that we can tell whether it is
+    /// still filling.
     earlier_commands: usize,
     in_flight: BTreeMap<LogId, Proposed>,
 }
@@ -35,10 +39,10 @@ pub(super) struct Proposals {
 #[derive(Debug, Default)]
 struct NextEntry {
     commands: Vec<u8>,
-    /// Who waits for each of them.
+    /// Where the reply to each command goes.
     origins: Vec<Origin>,
     reservations: Vec<Reservation>,
-    /// It is proposed even if it is empty.
+    /// If true, we propose the entry even if it has no commands.
     is_due: bool,
 }
 
@@ -49,7 +53,12 @@ struct Proposed {
     reservations: Vec<Reservation>,
 }
 
-/// Charges a command, and the result that it is expected to have.
+/// Charges a command and its expected result to the budget, and adds the reservations to `to`.
+///
+/// Commands that a peer has forwarded use `replication`, a share that the leader has little other
+/// use for, so they don't compete with those of our own clients. A client's large result is charged
+/// to `replies`, which is where admission looks for room. Any other result is charged along with
+/// its command.
 pub(super) fn reserve(
     budget: &Budget, party: Party, bytes: usize, result_bytes: usize, to: &mut Vec<Reservation>,
 ) {
@@ -100,7 +109,8 @@ impl Proposals {
     pub(super) fn is_growing(&mut self) -> bool {
         let commands = self.next.origins.len();
         let earlier = replace(&mut self.earlier_commands, commands);
-        // One new command may be that of a lone client, which must not wait.
+        // It takes two new commands to count as growth. A single one may come from a lone client,
+        // which would gain nothing from waiting.
         commands >= earlier + 2 && commands < ENOUGH_COMMANDS
     }
 
@@ -120,8 +130,9 @@ impl Proposals {
         }
     }
 
-    /// Hands a committed entry to the applier. Entries that are replayed cost no budget: the
-    /// cluster may need this node to persist more meanwhile.
+    /// Hands a committed entry to the applier. Entries that we replay while the state is loading
+    /// are not charged to the budget. They could fill it, and the cluster may need this node to
+    /// accept new entries in the meantime.
     pub(super) fn apply(
         &mut self, now: Duration, id: LogId, batch: Batch, is_replay: bool, metrics: &Metrics,
         io: &mut Outbox,
@@ -132,13 +143,14 @@ impl Proposals {
                 metrics.commit_seconds.record(now - at);
                 (origins, reservations)
             }
-            // Another node has admitted these commands, but they wait here as well.
+            // Another node admitted these commands, but they take up our memory until they are
+            // applied.
             None => (Vec::new(), vec![self.budget.replication.reserve(bytes)]),
         };
         io.push(Action::Apply(Task::Apply { id, batch, origins, reservations }));
     }
 
-    /// This node has stopped leading.
+    /// Called when this node stops being the leader. Tells all waiting clients to retry.
     pub(super) fn abandon(&mut self, io: &mut Outbox) {
         for proposed in take(&mut self.in_flight).into_values() {
             io.retry(proposed.origins);

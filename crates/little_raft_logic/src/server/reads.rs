@@ -1,8 +1,13 @@
 //! Reads, from their arrival until the applier gets them (ReadIndex, thesis §6.4).
 //!
-//! Invariant: the applier gets a linearizable read only after all entries that were committed when
-//! it arrived, and after a quorum has confirmed that the leader who said so still led then. It gets
-//! no read before the state is current.
+//! A linearizable read starts in `new`. On the leader it then waits in `unconfirmed` for a round of
+//! heartbeats, and on a follower it waits in `asked` for the leader to do that round. Either way it
+//! learns a log index, and waits in `behind` until the applier has been given the entries up to
+//! there. Other reads go straight to `behind`.
+//!
+//! Invariant: a linearizable read reaches the applier only after a quorum has confirmed the leader,
+//! and behind all entries that were committed when the read arrived. No read reaches the applier
+//! before the state is current.
 
 use super::backups::Backups;
 use super::io::{Action, Outbox};
@@ -19,10 +24,11 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 
-/// The tag of a request for a [`ReadPoint`] is this bit, and a counter.
+/// This bit is set in the tag of a request for a [`ReadPoint`], so that we recognize the reply. The
+/// other bits are a counter.
 pub(super) const READ_TAG: u64 = 1 << 62;
 
-/// Something that needs the state to be new enough.
+/// A request that has to wait until the state is fresh enough.
 #[derive(Debug)]
 pub(super) enum Read {
     Query(PendingQuery, Reservation),
@@ -42,17 +48,20 @@ struct Pending {
 pub(super) struct Reads {
     /// Linearizable reads for which no ReadIndex has begun.
     new: Vec<Pending>,
-    /// At the leader: those that wait for a quorum, and their cluster time.
+    /// On the leader, the reads that are waiting for a quorum, and the cluster time at which they
+    /// will run.
     unconfirmed: BTreeMap<ReadIndex, (u64, Vec<Pending>)>,
-    /// At a follower: those that wait for the leader's reply. One request is in flight at a time.
+    /// On a follower, the reads that are waiting for the leader's reply. Only one request is in
+    /// flight at a time.
     asked: Vec<Pending>,
+    /// How many requests we have sent to a leader. Only the reply to the latest one counts.
     requests: u64,
-    /// Those that wait until this index is applied.
+    /// The reads that are waiting for the log to be applied, keyed by the index that they need.
     behind: BTreeMap<Index, Vec<Pending>>,
 }
 
 impl Pending {
-    /// A query is run at this cluster time.
+    /// If this is a query, sets the cluster time that it will see.
     fn set_time(&mut self, now: Duration, time: u64) {
         if let Read::Query(query, _) = &mut self.read {
             query.time = time;
@@ -75,7 +84,7 @@ impl Pending {
 }
 
 impl Reads {
-    /// Delays a read until the state has all that is committed now.
+    /// Delays a read until the state contains everything that is committed now.
     pub(super) fn add_linearizable(&mut self, now: Duration, read: Read) {
         self.new.push(Pending { read, arrived_at: now });
     }
@@ -91,15 +100,15 @@ impl Reads {
         !self.new.is_empty()
     }
 
-    /// At the leader: begins one ReadIndex for all new reads. Its messages tell a quorum the
-    /// cluster time, so no later leader begins before it.
+    /// On the leader, starts one ReadIndex for all new reads. Its heartbeats also tell a quorum the
+    /// cluster time, so no later leader can go back to a time before these reads.
     pub(super) fn begin(&mut self, time: u64, raft: &mut NodeRaft) {
         let (latest, reads) = self.unconfirmed.entry(raft.read_index()).or_default();
         *latest = time;
         reads.append(&mut self.new);
     }
 
-    /// At a follower: asks the leader for all new reads.
+    /// On a follower, asks the leader for one [`ReadPoint`] that serves all new reads.
     pub(super) fn ask(&mut self, leader: ConnectionID, io: &mut Outbox) {
         if self.asked.is_empty() && self.has_new() {
             self.asked = take(&mut self.new);
@@ -130,7 +139,8 @@ impl Reads {
         self.behind.entry(point.index).or_default().append(&mut reads);
     }
 
-    /// Hands over the reads that are confirmed, and for which the applier has got all entries.
+    /// Hands the applier the reads that are confirmed, once it has been given all the entries that
+    /// they must see.
     pub(super) fn poll(
         &mut self, now: Duration, raft: &NodeRaft, is_current: bool, backups: &mut Backups,
         io: &mut Outbox,
@@ -139,6 +149,8 @@ impl Reads {
             && let Some(first) = self.unconfirmed.first_entry()
             && raft.read_state(*first.key()) == Some(ReadState::Ready)
         {
+            // A new leader's commit index may lag behind its predecessor's. The first entry of its
+            // own term, at `since`, comes after everything that was committed before (thesis §6.4).
             let index = first.key().commit.max(since);
             let (time, reads) = first.remove();
             let point = ReadPoint { index, time };
@@ -172,7 +184,8 @@ impl Reads {
         }
     }
 
-    /// The way to the leader has changed. What it has not confirmed begins again.
+    /// Called when the leader or our connection to it changes. The reads that it has not confirmed
+    /// have to start over.
     pub(super) fn abandon(&mut self, io: &mut Outbox) {
         let mut reads = take(&mut self.new);
         reads.append(&mut self.asked);
@@ -180,7 +193,8 @@ impl Reads {
         self.begin_again(reads, io);
     }
 
-    /// Clients ask again by themselves. Reads of this process have no client.
+    /// Tells clients to retry. An in-process read has no client to do that, so we requeue it
+    /// ourselves.
     fn begin_again(&mut self, reads: Vec<Pending>, io: &mut Outbox) {
         for pending in reads {
             match pending.read {
@@ -190,8 +204,9 @@ impl Reads {
         }
     }
 
-    /// Gives up the reads for which this state stays too old, and those of this process for which
-    /// there is no leader. For the others, a slow leader is better than none.
+    /// Times out the reads that have waited too long for this node's state, because another node
+    /// may do better. A read that is waiting for the leader only times out if it is in-process. A
+    /// client has its own timeout, and would just come back to the same leader.
     pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &mut Outbox) {
         let is_late = |pending: &mut Pending| now - pending.arrived_at > timeout;
         let is_own = |pending: &mut Pending| matches!(pending.read, Read::InProcess(_));

@@ -2,8 +2,9 @@
 //!
 //! Meanwhile the node votes and persists what the leader sends, because that needs only the log.
 //!
-//! Invariant: the state is marked as current only when it is no older than any that this replica
-//! has shown before. Those were all in the log that it found at its start, and were committed.
+//! Invariant: we only mark the state as current once it is at least as new as any that this replica
+//! showed before it restarted. Those states only contained committed entries from the log that we
+//! found at startup, so it is enough to apply that whole log or to catch up with a leader.
 
 use super::compaction::latest_file;
 use super::io::{Action, Outbox};
@@ -22,7 +23,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Recovery {
     progress: Progress,
-    /// The last index of the log at the start. Nothing if it was empty.
+    /// The last index of the log at startup, or `None` if the log was empty.
     found: Option<Index>,
     /// The term of the latest leader, and the commit index in its first Append.
     leader_term: Term,
@@ -32,7 +33,7 @@ pub(super) struct Recovery {
     last: Index,
     /// The bytes of the snapshot, and of the entries after it.
     size: u64,
-    /// The bytes that the state had taken in before.
+    /// The value of `progress.bytes()` when the loading began.
     earlier: u64,
     meter: Meter,
 }
@@ -56,7 +57,8 @@ impl Recovery {
         recovery
     }
 
-    /// The state must load the latest snapshot, if there is one, and the log after it.
+    /// Starts measuring the progress of loading the latest snapshot, if there is one, and the log
+    /// after it.
     fn begin_loading(&mut self, raft: &NodeRaft) {
         let log = &raft.log;
         self.last = log.last().index;
@@ -72,7 +74,7 @@ impl Recovery {
         self.progress.applied() < self.last.min(raft.commit)
     }
 
-    /// How far the state is, while it is loading.
+    /// The progress of loading the state, or `None` if it is loaded.
     pub(super) fn loading(&self, raft: &NodeRaft) -> Option<status::Progress> {
         self.is_loading(raft).then(|| self.meter.progress())
     }
@@ -98,7 +100,8 @@ impl Recovery {
         }
     }
 
-    /// Marks the state as current, after the entries that the applier has got so far.
+    /// Once the applier has been given enough entries, queues a task behind them that marks the
+    /// state as current.
     pub(super) fn poll(&mut self, raft: &NodeRaft, io: &mut Outbox) {
         if self.is_marked_current {
             return;
@@ -129,7 +132,9 @@ impl Server {
             );
             return Err(Error::new(ErrorKind::Corrupt, text));
         }
-        // If the recorded commit position is before the snapshot, the core asks for the import.
+        // Load the snapshot if the state is older. The exception is a snapshot that is ahead of the
+        // recorded commit position. The core does not count that one as applied, and asks us to
+        // load it through `take_restore`.
         if checkpoint < last && self.raft.applied >= last {
             self.import();
         }

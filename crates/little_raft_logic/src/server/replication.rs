@@ -1,4 +1,5 @@
-//! Raft messages on their way out and in, and what they can prove about lost data.
+//! Sends Raft messages, holds back incoming Appends that we have no room for, and checks messages
+//! for proof that a node has lost data.
 
 use super::io::Outbox;
 use crate::proto::frame::{ConnectionID, Kind, write_value};
@@ -11,13 +12,13 @@ use std::iter::once;
 /// Roughly what an entry adds to a message beside its commands: a term, a time and some lengths.
 const ENTRY_HEADER: u64 = 32;
 
-/// Sends a message, after the clock of this node.
+/// Sends a Raft message, preceded by a reading of this node's clock.
 pub(super) fn send(
     message: RaftMessage, clock: &PeerMessage, connection: ConnectionID, io: &mut Outbox,
 ) {
     io.write(connection, |to| write_value(to, Kind::Peer, 0, clock));
     let tag = if let Body::Append { .. } = message.body { message.term as u64 } else { 0 };
-    // Otherwise Raft sends it again.
+    // If the connection is congested, we drop the message. Raft copes with lost messages.
     if !io.is_congested(connection) {
         io.write(connection, |to| write_value(to, Kind::Raft, tag, &message));
     }
@@ -65,21 +66,24 @@ impl HeldAppends {
         self.messages.is_empty()
     }
 
-    /// Takes the entries out of an Append, and leaves a heartbeat. Once we hold `limit` bytes, we
-    /// drop them after all. The leader finds that out later, and sends them again.
+    /// Queues a copy of an Append for later, and turns `message` into a heartbeat that the core can
+    /// answer now. If we already hold `limit` bytes, we drop the entries after all. The leader
+    /// finds that out later, and resends them.
     pub(super) fn hold(&mut self, message: &mut RaftMessage, limit: usize, raft: &NodeRaft) {
         let original = message.clone();
         let Body::Append { prev, entries, .. } = &mut message.body else { return };
         if self.messages.front().is_some_and(|held| held.term < message.term) {
             *self = HeldAppends::default();
         }
-        // The core rejects this one, and the sooner the leader learns where our log ends, the better.
+        // Let an Append through if the core is going to reject it anyway. The sooner the leader
+        // learns where our log ends, the better.
         if self.is_empty() && !raft.log.contains_or_compacted(*prev) {
             return;
         }
         let last = raft.log.last();
         let is_new_leader = last.term != message.term;
-        // A new leader cannot even serve reads until its no-op is committed, so we make room.
+        // A new leader cannot even serve reads until its no-op is committed, so we let entries
+        // without commands through.
         if is_new_leader && self.is_empty() && entries.iter().all(|it| command_bytes(it) == 0) {
             return;
         }
@@ -87,8 +91,10 @@ impl HeldAppends {
             self.bytes += entries.iter().map(wire_size).sum::<u64>();
             self.messages.push_back(original);
         }
-        // A leader has all entries of its own term (§5.3) and all committed ones (§5.4.3), so it
-        // could have sent this heartbeat.
+        // The original `prev` may be an entry that we are still holding, and the core would reject
+        // that. So we point the heartbeat at an entry that both logs are sure to have: our last one
+        // if it is from this leader's term (§5.3), and otherwise our last committed one (§5.4.3).
+        // The leader could have sent exactly this heartbeat itself.
         *prev = if is_new_leader { raft.log.id(raft.commit).unwrap_or(*prev) } else { last };
         entries.clear();
     }
@@ -113,7 +119,8 @@ fn rejection(raft: &NodeRaft, message: &RaftMessage) -> Option<Index> {
     is_current.then_some(last.index)
 }
 
-/// At the leader: what a follower has acknowledged, if this response proves that it has lost it.
+/// On the leader, checks whether a response proves that the follower has lost entries. If so,
+/// returns the index that it had acknowledged.
 pub(super) fn lost_entries(raft: &NodeRaft, message: &RaftMessage) -> Option<Index> {
     let last = rejection(raft, message)?;
     Some(progress(raft, message)?.matched).filter(|matched| last < *matched)

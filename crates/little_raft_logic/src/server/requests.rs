@@ -34,12 +34,14 @@ impl Server {
             _ => return malformed("a command that only the leader may write"),
         };
         let call = command.call();
+        // A small call can have a large result, so we budget for the result that we expect.
         let result_bytes =
             call.map_or(0, |call| self.shared.limits.result_sizes.expected(call.method));
         if party == Party::Client {
             self.admission.admit(origin.connection, Need::Command { result_bytes }, &self.io)?;
         }
-        // Peers are always read, so what they forward beyond their share is refused.
+        // We cannot pause a peer's connection as we would a client's. If peers forward more than
+        // their share, we tell them to retry instead.
         let is_excess = party == Party::Peer && !self.shared.budget.replication.has_capacity();
         let is_log_full = self.divergence.is_full() || self.compaction.is_full();
         let mut checked = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER));
@@ -54,8 +56,13 @@ impl Server {
             proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
         } else if !self.upgrade.has_enabled_capabilities() || is_excess || is_log_full {
+            // All of these are temporary. A new cluster is about to enable its methods, and the
+            // applier, the divergence check and compaction will make room.
             self.io.retry([origin]);
         } else {
+            // If our program cannot decode the call, we log a `Refuse` in its place. We cannot just
+            // reply, because an earlier leader may have proposed this same call, and only the
+            // client's session knows whether that one ran.
             let refusal = call.and_then(|call| self.upgrade.program.refusal(call, previous));
             let bytes = match (refusal, command) {
                 (Some(refusal), _) => Cow::Owned(refusal),
@@ -83,11 +90,15 @@ impl Server {
             self.refuse_unreadable(origin);
             return Ok(());
         };
-        // One that waits for an index must not take the capacity of those that can run.
+        // A query that has to wait for a log index is charged to `parked`, so that it does not
+        // crowd out the queries that can run right away.
         let waits = matches!(consistency, Consistency::AtLeast(index) if index > self.raft.applied);
         let budget = &self.shared.budget;
         let share = if waits { &budget.parked } else { &budget.queries };
         let needs_leader = matches!(consistency, Consistency::Leader | Consistency::Local);
+        // A follower normally forwards only `Leader` reads. But if it cannot serve the others
+        // itself, it tries to forward those too. Without a leader, that ends in `NoLeader`, and the
+        // client moves on to another node.
         let cannot_serve_reads = !self.is_member()
             || self.watchdog.stuck_in().is_some()
             || (needs_leader && self.leader().is_none());
@@ -96,6 +107,7 @@ impl Server {
         } else if !self.leads() && (consistency == Consistency::Leader || cannot_serve_reads) {
             self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
         } else if (waits || party == Party::Peer) && !share.has_capacity() {
+            // Admission has only checked `queries`, and only for clients.
             self.io.retry([origin]);
         } else {
             let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);
@@ -150,8 +162,9 @@ impl Server {
         self.reads.add_at(now, ReadPoint { index, time: self.clock.latest() }, read);
     }
 
-    /// Sends what the applier has answered. For a client that does not read, the applier then holds
-    /// its queries back, until [`tick_clients`](Self::tick_clients) sees that it has caught up.
+    /// Sends the applier's replies. If a client is not reading them, we mark it as backlogged, and
+    /// the applier holds back its queries until [`tick_clients`](Self::tick_clients) sees that it
+    /// has caught up.
     pub(super) fn deliver_replies(&mut self, replies: BTreeMap<ConnectionID, Vec<u8>>) {
         for (connection, frames) in replies {
             let had_capacity = self.io.deliver(connection, frames);

@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct Rosters {
-    /// That of the latest snapshot and all later ones, each by the index from which it is in force.
+    /// The snapshot's roster and all later ones, keyed by the index at which each takes effect.
     by_index: BTreeMap<Index, Arc<Roster>>,
-    /// The log was searched up to this entry.
+    /// The last entry that we have checked for a roster.
     scanned: LogId,
 }
 
@@ -28,7 +28,7 @@ impl Rosters {
         rosters
     }
 
-    /// Takes in what has changed in the log.
+    /// Brings the rosters up to date with the log.
     pub(super) fn scan(&mut self, raft: &NodeRaft) {
         let log = &raft.log;
         if !log.contains(self.scanned) {
@@ -53,6 +53,7 @@ impl Rosters {
         self.at(Index::MAX)
     }
 
+    /// The moves that we know to be committed, for comparison with a peer's. See `forks`.
     pub(super) fn past(&self, raft: &NodeRaft) -> Past<'_> {
         let moves = self.at(raft.commit).map_or(&[][..], |roster| &roster.moves);
         Past { commit: raft.commit, moves }
@@ -67,8 +68,8 @@ impl Rosters {
         self.latest()?.replicas.get(&replica)
     }
 
-    /// The replicas that may still count. The latest membership may never be committed, so those
-    /// before it are included.
+    /// The members of every membership from the commit index on. The latest one could still be
+    /// truncated, so we have to stay in touch with the members of the earlier ones.
     pub(super) fn members(&self, raft: &NodeRaft) -> BTreeMap<ReplicaID, RosterEntry> {
         let replicas = raft.log.memberships_from(raft.commit).flat_map(|one| one.members());
         replicas.filter_map(|replica| Some((replica, self.get(replica)?.clone()))).collect()
@@ -81,7 +82,7 @@ impl Rosters {
         replicas.find(|replica| self.get(*replica).is_some_and(|member| member.node == node))
     }
 
-    /// How often the cluster time has been reset, see `clock.rs`.
+    /// How many times the cluster time has been reset. See `clock.rs`.
     pub(super) fn time_epoch(&self) -> u32 {
         self.latest().map_or(0, |roster| roster.time_epoch)
     }

@@ -5,8 +5,9 @@
 //! free space that only the WAL and checkpoints may use:
 //!
 //! * Whoever writes a file that can wait stops when the free space is down to the reserve.
-//! * If the free space then falls below the reserve, because the state has grown or somebody else is
-//!   using the disk, we delete such files: backups first, and then whatever we keep for followers.
+//! * The free space may keep falling, because the state grows or somebody else is using the disk.
+//!   Once even the WAL's part of the reserve is at risk, we delete such files: backups first, and
+//!   then whatever we keep for followers.
 //! * The status says that the disk is short as soon as another copy of the state would not fit. That
 //!   is well before the node is in danger, and it is when replacing a node stops being possible.
 
@@ -43,7 +44,11 @@ impl Server {
         self.space.is_measuring = false;
         let Some(DiskUsage { free, size, store }) = usage else { return };
         let now = self.now.monotonic;
-        // Otherwise a small disk could never hold a backup, however small the state is.
+        // There are three thresholds, from lowest to highest. Below `for_log` we delete files,
+        // below `reserve` we stop writing them, and below `needed` we alert the operator.
+        //
+        // The WAL gets at most half of the disk, or a small disk could never hold a backup, however
+        // small the state is.
         let for_log = self.config.disk_reserve.min(size / 2);
         // The next checkpoint of a state in memory is a whole new file.
         let snapshot = self.compaction.snapshot_size(&self.raft);
@@ -65,7 +70,8 @@ impl Server {
         self.shared.metrics.disk_free_bytes.set(free as f64);
         self.shared.metrics.disk_needed_bytes.set(needed as f64);
 
-        // Bringing a follower back matters more than a backup, and its archive is still growing.
+        // During a transfer, backups already have to go at the highest threshold. Bringing a
+        // follower back matters more, and its archive is still growing.
         let backups_must_go = free < for_log || (free < needed && self.transfers.is_active());
         let has_freed_space = backups_must_go && self.backups.abandon();
         if free < for_log && !has_freed_space {

@@ -102,11 +102,12 @@ struct FollowerMeter {
     meter: Meter,
     /// The bytes that the follower had acknowledged when this step began.
     acknowledged: u64,
-    /// When it fell behind, if it needed a snapshot for that. Otherwise it is not worth logging.
+    /// When we noticed that the follower needs a snapshot, so that we can log how long it took to
+    /// catch up. `None` if it only lacks entries, which is not worth logging.
     since: Option<Duration>,
 }
 
-/// What the states of the members are derived from.
+/// Everything that we need in order to describe the members.
 pub(super) struct Members<'a> {
     pub(super) now: Duration,
     pub(super) raft: &'a NodeRaft,
@@ -121,7 +122,8 @@ impl Members<'_> {
         let membership = self.raft.log.membership();
         let committed = self.raft.log.membership_at(self.raft.commit);
         let mut members = BTreeMap::new();
-        // During a replacement, two replicas have one node ID. The new one comes last, and counts.
+        // During a replacement, two replicas have the same node ID. The new one comes later in this
+        // order, so it overwrites the old one.
         for &replica in
             membership.outgoing.iter().chain(&membership.voters).chain(&membership.learners)
         {
@@ -279,7 +281,8 @@ impl Server {
             committed_moves: self.rosters.past(&self.raft).moves.to_vec(),
             found_elsewhere: self.peers.found_elsewhere(),
             leader: self.leader(),
-            // Peers learn of our cluster only when that is durable. The flag bridges the gap.
+            // Peers only learn our cluster ID once it is durable. Until then we would look empty to
+            // them, so we keep the flag up.
             is_bootstrapping: match is_empty {
                 true => self.bootstrap.is_bootstrapping(),
                 false => identity.cluster.is_none(),
@@ -376,8 +379,8 @@ impl Server {
         }
     }
 
-    /// Logs why this node serves nothing, unless it has only just started, and whether a peer has
-    /// another engine.
+    /// Periodically logs why this node is not serving, unless it has only just started. Also warns
+    /// if a peer runs a different engine.
     pub(super) fn repeat_notice(&mut self) {
         let now = self.now.monotonic;
         if let Some(notice) = &self.publisher.status().notice

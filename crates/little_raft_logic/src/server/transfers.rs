@@ -1,4 +1,4 @@
-//! The leader's side of bringing a follower back that needs entries which we have compacted (§7).
+//! The leader's side of sending a snapshot to a follower that needs entries we have compacted (§7).
 //!
 //! The core asks us to send its latest snapshot. We hold that `InstallSnapshot` back until we have
 //! a file to offer in it, which the follower then fetches in chunks (`download.rs`):
@@ -77,7 +77,8 @@ struct Transfer {
     offer: Option<NodeSnapshot>,
     /// Its log matched ours up to here when we last heard from it.
     matched: Index,
-    /// It has installed a snapshot, or for another reason lacks only entries that we can send.
+    /// True if the follower only lacks entries that we can send, usually because it has installed
+    /// the snapshot.
     is_past_snapshot: bool,
     /// The offset of the latest chunk that it has asked for.
     offset: Option<u64>,
@@ -120,7 +121,7 @@ impl Transfers {
         matches!(self.export, Export::Writing { .. })
     }
 
-    /// The text completes "node 1 ...".
+    /// Why the latest export failed. The text completes "node 1 ...".
     pub(super) fn error(&self) -> Option<&String> {
         self.error.as_ref()
     }
@@ -129,8 +130,8 @@ impl Transfers {
         self.state_size
     }
 
-    /// The last index of each snapshot that is on its way, and of each follower's log. Somebody
-    /// needs the entries after each of them.
+    /// The indices after which somebody will need all entries: the end of each follower's log, and
+    /// the end of each snapshot that we are writing or offering.
     pub(super) fn positions(&self) -> impl Iterator<Item = Index> {
         let export = match &self.export {
             Export::None => None,
@@ -152,7 +153,8 @@ impl Transfers {
         snapshot.data.file.as_ref()
     }
 
-    /// Takes an `InstallSnapshot` of the core. A later tick sends it.
+    /// Holds back an `InstallSnapshot` from the core. A later tick sends it, once there is a file
+    /// to offer.
     pub(super) fn request(&mut self, now: Duration, message: RaftMessage) {
         let new = Transfer { began_at: now, ..Transfer::default() };
         let transfer = self.followers.entry(message.to_id).or_insert(new);
@@ -183,6 +185,8 @@ impl Transfers {
             }
             Err(error) => {
                 self.export = Export::None;
+                // Wait at least as long as for any other retry, but no longer than a stalled
+                // transfer would.
                 let pause = (PAUSE * duration).clamp(timeouts.propose_again, timeouts.chunk);
                 self.fail(&error, now + pause);
             }
@@ -229,8 +233,10 @@ impl Transfers {
                     let latest = raft.log.snapshot_last().index;
                     peers.get(follower).is_none_or(|peer| peer.matched >= latest)
                 }
-                // If this follower is our quorum, any hiccup makes us step down, and then nobody
-                // else can be elected. All that we send is committed, so we can go on afterwards.
+                // We are no longer the leader, but we only give up once another node is. If we need
+                // this follower for a quorum, any hiccup makes us step down, and we may well be the
+                // only node that can be elected. A snapshot only contains committed entries, so the
+                // transfer is still valid then.
                 _ => raft.leader.is_some(),
             };
             // On a thin link, it may take long to respond, because heartbeats wait behind chunks.

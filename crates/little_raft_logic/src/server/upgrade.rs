@@ -52,11 +52,12 @@ use std::time::Duration;
 const MAX_REASON: usize = 500;
 
 impl Program {
-    /// The command that takes the place of a call that it cannot read. A node has to stop at such a
-    /// call in its log.
+    /// If this program cannot decode `call`, returns the encoded `Refuse` command that the leader
+    /// logs in its place. The call itself must not get into the log, because every node would have
+    /// to stop when it got there.
     pub(super) fn refusal(&self, call: SessionCall<'_>, previous: Option<u64>) -> Option<Vec<u8>> {
         let SessionCall { method, arguments, .. } = call;
-        // The types of users may panic at what they cannot read.
+        // The user's `Deserialize` may panic on bad input.
         let reason = match with_new_arguments(|| (self.check)(method, arguments)) {
             Ok(Ok(())) => return None,
             Ok(Err(NoResult::Method)) => not_yet_callable(method),
@@ -100,17 +101,19 @@ pub(super) struct Upgrade {
     trial: Trial,
     /// The operator's latest request to try the migration again, until the state has seen it.
     request: Option<u64>,
-    /// The latest term for which the applier has got a barrier,
+    /// The latest term for which we have sent the applier a barrier.
     barrier_sent: Term,
-    /// and has reached it. In that term, the state has all that earlier leaders have written.
+    /// The latest term whose barrier the applier has reached. From then on, the state contains
+    /// everything that earlier leaders wrote.
     barrier_reached: Term,
+    /// Rate-limits our proposals, which we repeat until the state shows their effect.
     proposals: Interval,
     /// At the leader: the nodes whose program lacks something, and what.
     old_programs: BTreeMap<NodeID, String>,
     warning: Warning,
 }
 
-/// At the leader: how far the trial of the pending migration is.
+/// On the leader, the progress of the pending migration's trial.
 #[derive(Debug)]
 enum Trial {
     NotBegun,
@@ -177,8 +180,9 @@ impl Upgrade {
         &self.old_programs
     }
 
-    /// What a peer's program lacks although it is in use. The text completes "node 1 ...". A method
-    /// stays enabled after a release has dropped it, so only those count that we have ourselves.
+    /// If a peer's program lacks a capability that is in use, says so in a text that completes
+    /// "node 1 ...". A method stays enabled even after a release has dropped it, so we only count
+    /// the capabilities that our own program has.
     pub(super) fn lack_of(&self, peer: &PeerInfo) -> Option<String> {
         let mut in_use = self.state.enabled.intersection(&self.program.capabilities);
         in_use.find(|it| !peer.capabilities.contains(*it)).map(|missing| lacks(missing))
@@ -207,6 +211,7 @@ impl Upgrade {
         let common = self.common_capabilities(now, cluster);
         let error: String;
         let command = if let Some(attempt) = self.state.pending_migration() {
+            // The state is frozen. Start the trial, wait for it, and log its verdict.
             let Trial::Over(verdict) = &self.trial else {
                 if let Trial::NotBegun = replace(&mut self.trial, Trial::Running) {
                     io.push(Action::Apply(Task::TryMigration));
@@ -222,13 +227,17 @@ impl Upgrade {
                 }
             }
         } else if common.is_subset(&self.state.enabled) {
+            // There is nothing new to enable.
             self.proposals = Interval::default();
             return;
         } else if !self.program.has_migration || version_in(&common) <= self.state.version {
+            // No data has to be migrated, so we need no trial.
             Command::Enable { capabilities: names(&common) }
         } else if self.state.migration.is_none() || self.request.is_some() {
+            // This is the first attempt to migrate, or the operator has asked for another.
             Command::Prepare { request: self.request, capabilities: names(&common) }
         } else {
+            // The last attempt failed, and only the operator may start the next one.
             return;
         };
         if self.proposals.is_due(now, timeouts.propose_again) {
@@ -236,8 +245,9 @@ impl Upgrade {
         }
     }
 
-    /// The capabilities of this program that are enabled, or that every member has. Also notes who
-    /// holds up the others.
+    /// Returns the capabilities of our program that may be enabled: those that already are, those
+    /// that all founders had, and those that every member has now. For each of the others, this
+    /// records a member that is holding it up.
     fn common_capabilities(&mut self, now: Duration, cluster: Cluster<'_>) -> BTreeSet<String> {
         let Cluster { raft, peers, rosters } = cluster;
         let mut common = BTreeSet::new();
@@ -246,29 +256,34 @@ impl Upgrade {
                 id == raft.id
                     || peers.info(id).is_some_and(|it| it.capabilities.contains(capability))
             };
-            let old = raft.log.membership().members().into_iter().find(|id| !has_it(*id));
             let all_had_it = self.state.enabled.contains(capability)
                 || rosters.latest().is_some_and(|it| it.capabilities.contains(capability));
-            let Some(old) = old.filter(|_| !all_had_it) else {
+            if all_had_it {
+                common.insert(capability.clone());
+                continue;
+            }
+            let members = raft.log.membership().members();
+            let Some(lacking) = members.into_iter().find(|id| !has_it(*id)) else {
                 common.insert(capability.clone());
                 continue;
             };
-            let node = rosters.get(old).map_or(NodeID(0), |member| member.node);
+            let node = rosters.get(lacking).map_or(NodeID(0), |member| member.node);
             let lack = lacks(capability);
             let text =
                 format!("node {node} {lack}, or does not answer: it is used when all have it");
             self.warning.remind(now, &text);
-            if peers.info(old).is_some() {
+            if peers.info(lacking).is_some() {
                 self.old_programs.insert(node, lack);
             }
         }
         common
     }
 
-    /// Has the next tick try the migration again, unless the request with this ID has had its try.
+    /// Asks the next tick to try the migration again, unless we have already tried it for the
+    /// request with this ID.
     ///
     /// # Errors
-    /// Why that try has failed.
+    /// The reason why the attempt for this request failed.
     pub(super) fn request_migration(&mut self, id: u64) -> Result<(), String> {
         match &self.state.migration {
             Some(Attempt { request, error: Some(error), .. }) if *request == Some(id) => {
@@ -280,7 +295,7 @@ impl Upgrade {
         Ok(())
     }
 
-    /// This node has stopped leading.
+    /// Called when this node stops being the leader.
     pub(super) fn abandon(&mut self) {
         self.old_programs.clear();
         self.request = None;

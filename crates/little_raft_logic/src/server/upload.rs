@@ -28,7 +28,8 @@ struct Transfer {
 
 #[derive(Debug, PartialEq, Eq)]
 enum State {
-    /// The disk has the chunk of the latest request. This bounds its queue.
+    /// The latest chunk is being written. We accept no other until then, which bounds the disk's
+    /// queue.
     Storing,
     Incomplete,
     Complete,
@@ -74,7 +75,7 @@ impl Upload {
         }
     }
 
-    /// Whether all of this file is here. If so, we keep it for another while.
+    /// Whether we have all of `file`. This counts as using the upload, so it restarts the timeout.
     pub(super) fn confirm(&mut self, now: Duration, file: &SnapshotFile) -> bool {
         let Some(transfer) = &mut self.transfer else { return false };
         transfer.used_at = now;
@@ -86,7 +87,7 @@ impl Upload {
         self.transfer.as_ref().map(|transfer| &transfer.file)
     }
 
-    /// Lets go of a backup that nobody has asked about for a while.
+    /// Abandons a backup that nobody has asked about for `timeout`.
     pub(super) fn tick(&mut self, now: Duration, timeout: Duration) {
         self.transfer.take_if(|it| it.state != State::Storing && now - it.used_at > timeout);
     }

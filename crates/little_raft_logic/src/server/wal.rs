@@ -1,5 +1,5 @@
-//! The writes to the WAL. One is in flight at a time, and all that arrives meanwhile shares the
-//! next one (group commit).
+//! Schedules the writes to the WAL. Only one is in flight at a time, and everything that arrives in
+//! the meantime shares the next one (group commit).
 //!
 //! Invariant: no message of `Ready::after_persist` leaves before its update is durable.
 
@@ -15,7 +15,7 @@ pub(super) struct Wal {
     in_flight: Option<Write>,
     /// The last index of the latest snapshot that we know to be in the WAL.
     snapshot: Index,
-    /// When this node last had everything durable that is committed.
+    /// The last time at which all committed entries were durable on this node.
     kept_up_at: Duration,
     /// The commit position that was last recorded.
     recorded: Index,
@@ -55,8 +55,8 @@ impl Wal {
         self.in_flight.as_ref().is_none_or(|write| now - write.began > self.timeouts.slow_fsync)
     }
 
-    /// Whether the disk trails those of a quorum for so long that this node should fall silent, and
-    /// let another one lead.
+    /// Whether our disk has trailed the commit index for so long that we should go silent and let
+    /// another node lead.
     pub(super) fn is_lagging(&self, now: Duration) -> bool {
         self.in_flight.is_some() && now - self.kept_up_at > self.timeouts.max_disk_lag
     }
@@ -72,7 +72,9 @@ impl Wal {
         if self.is_lagging(now) {
             return None;
         }
-        // Only a message with a later time than a ReadIndex can confirm it.
+        // The core stamps each heartbeat with the time, and only lets it confirm reads that started
+        // strictly earlier. A read may have started in this very poll, so make sure that the core's
+        // clock advances.
         let mut ready = raft.ready(now.max(raft.now + Duration::from_nanos(1)));
         if let Some(update) = ready.update {
             debug_assert!(self.in_flight.is_none(), "one write is in flight at a time");
@@ -91,9 +93,11 @@ impl Wal {
         let Some(write) = self.in_flight.take() else { return Vec::new() };
         self.snapshot = write.snapshot;
         raft.persisted();
-        // An election waits for two fsyncs, the candidate's and then the voters' (§5.6). So nodes
-        // with slow disks wait longer, and the range widens, so that candidates stay apart. A
-        // leader must still notice soon that it is partitioned.
+        // An election waits for two fsyncs, the candidate's and then the voters', and the timeout
+        // has to be longer than that (§5.6). So we add two to the minimum. We add three times as
+        // much to the maximum, so that the range is wide enough for one election to finish before
+        // the next candidate starts. A leader adds nothing, because it uses the timeout to notice
+        // that it is partitioned.
         let Timeouts { min_election, max_election, max_fsync, .. } = self.timeouts;
         let leads = raft.leader == Some(raft.id);
         let fsync = if leads { Duration::ZERO } else { max_fsync.min(now - write.began) };
@@ -101,7 +105,8 @@ impl Wal {
         write.messages
     }
 
-    /// Records how far the log is applied, which is committed and durable here.
+    /// Records the commit position for the next restart. We use the applied index, because it is
+    /// both committed and durable on this node.
     pub(super) fn record_commit(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) {
         if raft.applied > self.recorded
             && let Some(position) = raft.log.id(raft.applied)

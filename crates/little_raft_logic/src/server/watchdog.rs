@@ -1,6 +1,7 @@
 //! Watches the applier, and names a call that does not return.
 //!
-//! Time proves nothing, so a node that is stuck does not stop. It says so, and gets out of the way.
+//! A slow call may still return, so a node that is stuck does not stop itself. It reports the call,
+//! disconnects its clients and, if it is the leader, hands over to another node.
 
 use super::io::Outbox;
 use crate::config::Timeouts;
@@ -13,8 +14,9 @@ use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
-    /// The call that ran at the latest tick, and for how long it has been seen.
+    /// The serial number of the call that was running at the last tick.
     serial: u64,
+    /// How long we have seen that call running.
     seen_for: Duration,
     ticked_at: Duration,
     stuck_in: Option<CallSite>,
@@ -45,7 +47,9 @@ impl Watchdog {
         &mut self, now: Duration, shared: &Shared, timeouts: &Timeouts, io: &mut Outbox,
     ) {
         self.crashed_in.take_if(|call| shared.progress.applied() > call.index);
-        // If the whole process was paused, the call is not to blame.
+        // A long gap between two ticks means that the whole process was paused, which is not the
+        // call's fault. So one gap counts for at most a keepalive interval, which is far more than
+        // a tick and, by default, far less than `stuck`.
         let passed = (now - replace(&mut self.ticked_at, now)).min(timeouts.keepalive);
         let running = shared.activity.running();
         let serial = running.as_ref().map_or(0, |running| running.serial);
@@ -63,14 +67,17 @@ impl Watchdog {
         }
         let text = format!("{} has not returned for {} s", running.site, self.seen_for.as_secs());
         self.warning.remind(now, &format!("{text}: see \"A call that is stuck\" in the runbook"));
+        // The rest only happens once, when we first find that the call is stuck.
         if self.stuck_in.replace(running.site).is_some() {
             return;
         }
-        // Otherwise its client would ask the next node, which would be stuck too.
+        // If the call is a query, refuse it. Otherwise its client would take it to the next node,
+        // which would get stuck too.
         if let Some(origin) = running.origin {
             io.reply(origin, Code::Refused, format!("{text}: correct it, or raise --stuck-after"));
         }
-        // Their calls wait behind this one. They send them again, to whoever leads then.
+        // The other clients' calls are queued behind this one. Disconnecting them makes them resend
+        // those calls to another node.
         for client in io.clients() {
             io.close(client);
         }

@@ -28,15 +28,15 @@ use std::time::Duration;
 
 /// However small the memory budget is, a window has room for a few dozen small entries.
 const MIN_WINDOW: usize = 8 << 10;
-/// A follower that lacks no more entries than this is close enough, however idle the cluster is. The
-/// number is arbitrary.
+/// A follower that is at most this many entries behind always counts as caught up, even on an idle
+/// cluster. The value is arbitrary.
 pub(super) const MIN_LAG: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Windows {
-    /// The bytes in flight to one follower. They exceed this by one entry at most.
+    /// How many bytes may be in flight to one follower. We exceed this by at most one entry.
     limit: usize,
-    /// The term in which we led when `followers` were opened.
+    /// The term that the windows in `followers` belong to.
     term: Term,
     followers: BTreeMap<ReplicaID, Window>,
     /// The commit index when we last measured the rate of entries.
@@ -48,7 +48,8 @@ pub(super) struct Windows {
 struct Window {
     /// The follower's log matches ours up to here. It is `None` until the follower responds.
     matched: Option<Index>,
-    /// When we last learned that. A rejection of something that we sent earlier is old news.
+    /// When we last updated `matched`. We ignore the rejection of anything that we sent before
+    /// then.
     updated_at: Duration,
     /// The bytes that the follower has acknowledged in this term.
     acknowledged: u64,
@@ -69,8 +70,9 @@ impl Windows {
         self.limit
     }
 
-    /// The core refuses changes that depend on a follower which lacks too many entries. A healthy
-    /// follower lacks whatever is in flight, so we allow what is committed in one `period`.
+    /// Tells the core how many entries a follower may lack and still count as caught up, which it
+    /// checks before a membership change. A healthy follower always lacks whatever is in flight, so
+    /// we allow as many as were committed in the last `period`.
     pub(super) fn tick(&mut self, now: Duration, period: Duration, raft: &mut NodeRaft) {
         if self.measurements.is_due(now, period) {
             let recent = raft.commit.saturating_sub(self.earlier_commit);
@@ -95,7 +97,8 @@ impl Windows {
         next.filter(|next| *next <= raft.log.base.index).collect()
     }
 
-    /// Sees a message before the core does.
+    /// If a message is a follower's response, advances or rewinds that follower's window. Call this
+    /// before the core sees the message.
     pub(super) fn observe(&mut self, message: &RaftMessage, raft: &NodeRaft, archive: &Archive) {
         let Body::AppendResponse { success, last, commit, sent_at } = message.body else { return };
         let Some(window) = self.followers.get_mut(&message.from_id) else { return };
@@ -103,11 +106,15 @@ impl Windows {
             return;
         }
         window.updated_at = raft.now;
-        // A rejection names the follower's last entry. If we have it too, the logs match (§5.3).
+        // Every response names an entry that the follower has. If we have it too, the logs match up
+        // to there (§5.3).
         let shared = archive.contains(last, raft).then_some(last.index);
         if success {
             window.acknowledge(shared.unwrap_or(0));
         } else {
+            // Otherwise the follower's log ends in entries that we don't have, so we go back to the
+            // latest point that is sure to match. That is its commit index, or whatever it has
+            // acknowledged to us in this term.
             let committed = commit.min(raft.log.last().index);
             let acknowledged = window.matched.unwrap_or(0).min(last.index);
             window.rewind(shared.unwrap_or(committed.max(acknowledged)));
@@ -129,7 +136,8 @@ impl Windows {
             let opened = || Window { next: peer.next, ..Window::default() };
             let window = self.followers.entry(to_id).or_insert_with(opened);
             loop {
-                // A follower that lacks the base rejects this, and gets a snapshot.
+                // If even the archive does not go back far enough, we name the base of our log. The
+                // follower rejects that, and the core then asks for a snapshot.
                 let prev = archive.id(window.next - 1, raft).unwrap_or(raft.log.base);
                 let sent = window.take(self.limit, raft, archive);
                 if sent.is_empty() && !is_heartbeat_due {

@@ -146,6 +146,7 @@ impl Cluster {
 
     /// Runs `wait`, and in the meantime logs the progress of the backup that the node is writing.
     fn while_reporting_writes<R>(&self, address: &str, wait: impl FnOnce() -> R) -> R {
+        // Nothing is ever sent. Returning drops the sender, which tells the thread to stop.
         let (_is_waiting, has_finished) = crossbeam_channel::bounded::<()>(0);
         let cluster = self.clone();
         let address = address.to_string();

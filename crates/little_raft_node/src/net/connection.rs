@@ -211,6 +211,8 @@ impl Connection {
                 Err(error) => return Err(error),
             }
         }
+        // Removing the sent bytes moves all the others, so wait until they are more than half of
+        // the buffer. That keeps the total cost linear.
         if self.sent > self.output.len() / 2 {
             self.output.drain(..self.sent);
             self.sent = 0;

@@ -493,12 +493,17 @@ impl Network {
         }
         connection.to_skip += used.saturating_sub(input.len());
         input.drain(..used.min(input.len()));
+        // For a client, a limit above `FREE_INPUT` is the size of a large request that the server
+        // has charged to the budget. Allocate exactly that, since a growing `Vec` could take twice
+        // as much, and give the memory back afterwards. Nodes are few, and keep their buffers.
         if !connection.is_node && limit > FREE_INPUT {
             input.reserve_exact(limit.saturating_sub(input.len()));
         } else if !connection.is_node && input.capacity() > 2 * FREE_INPUT {
-            // Shrinking it in place would leave a hole that is just too small for the next upload.
+            // Copy the rest to a new buffer. Shrinking this one in place would leave the allocator
+            // with a hole that is just too small for the next upload.
             input = input.to_vec();
         }
+        // If we had paused the connection, its silence so far was our own doing.
         if replace(&mut connection.input_limit, limit) == 0 {
             connection.heard_at = Instant::now();
         }

@@ -67,7 +67,7 @@ struct Files {
     certificate: PathBuf,
     key: PathBuf,
     /// The user's rule, if nodes are known by their hosts rather than by [`NODE_NAME`].
-    is_host: Option<IsNode>,
+    host_rule: Option<IsNode>,
 }
 
 /// Says whether a certificate in DER format, which the CA has signed, is that of a node.
@@ -119,16 +119,16 @@ impl Tls {
     /// your program. Ask again for each connection, so that renewed files take effect. Clients may
     /// present a certificate from the CA, and must do so if `requires_certificate` is true.
     pub fn server_config(&self, requires_certificate: bool) -> ServerConfig {
-        let loaded = self.present();
+        let loaded = self.current();
         let config = if requires_certificate { &loaded.server } else { &loaded.lenient_server };
         ServerConfig::clone(config)
     }
 
     fn load(
-        ca: &Path, certificate: &Path, key: &Path, is_host: Option<IsNode>,
+        ca: &Path, certificate: &Path, key: &Path, host_rule: Option<IsNode>,
     ) -> Result<Tls, NodeError> {
         let files =
-            Files { ca: ca.into(), certificate: certificate.into(), key: key.into(), is_host };
+            Files { ca: ca.into(), certificate: certificate.into(), key: key.into(), host_rule };
         let loaded = Arc::new(Mutex::new(files.load().map_err(to_node_error)?));
         let files = Arc::new(files);
         let watched = files.clone();
@@ -139,37 +139,37 @@ impl Tls {
 
     /// The configuration for new connections. This never touches a file, so the event loop may call
     /// it.
-    fn present(&self) -> MutexGuard<'_, Loaded> {
+    fn current(&self) -> MutexGuard<'_, Loaded> {
         lock(&self.loaded)
     }
 
     /// Fails unless the certificate is a node's.
     pub(crate) fn check_node(&self) -> Result<(), NodeError> {
-        if self.present().is_node { Ok(()) } else { Err(to_node_error(self.files.needs_node())) }
+        if self.current().is_node { Ok(()) } else { Err(to_node_error(self.files.needs_node())) }
     }
 
     /// When the certificate, or any certificate in its chain, expires.
     pub(crate) fn expires_at(&self) -> Option<SystemTime> {
-        let expires_at = self.present().expires_at?;
+        let expires_at = self.current().expires_at?;
         Some(UNIX_EPOCH + Duration::from_secs(expires_at.as_secs()))
     }
 
     /// Starts the server side of a session, for a connection that we have accepted.
     pub(crate) fn accept(&self) -> io::Result<Box<TlsSession>> {
         let session =
-            ServerConnection::new(self.present().server.clone()).map_err(io::Error::other)?;
+            ServerConnection::new(self.current().server.clone()).map_err(io::Error::other)?;
         Ok(Box::new(TlsSession { session: session.into(), is_node: self.files.is_node() }))
     }
 
     /// Starts the client side of a session, for a connection that we have opened to a node.
     pub(crate) fn connect(&self, address: &str) -> io::Result<Box<TlsSession>> {
         let mut name = node_name();
-        if self.files.is_host.is_some() {
+        if self.files.host_rule.is_some() {
             let (host, _port) = address.rsplit_once(':').unwrap_or_default();
             let host = host.trim_matches(['[', ']']).to_string();
             name = ServerName::try_from(host).map_err(io::Error::other)?;
         }
-        let config = self.present().client.clone();
+        let config = self.current().client.clone();
         let session = ClientConnection::new(config, name).map_err(io::Error::other)?;
         Ok(Box::new(TlsSession { session: session.into(), is_node: self.files.is_node() }))
     }
@@ -207,7 +207,7 @@ impl Files {
 
     /// The error for a node that was given the certificate of a client.
     fn needs_node(&self) -> io::Error {
-        let error = match self.is_host {
+        let error = match self.host_rule {
             None => format!("a node needs one that is valid for the name {NODE_NAME}"),
             Some(_) => "a node needs one that was issued to a server, for its host".into(),
         };
@@ -215,7 +215,7 @@ impl Files {
     }
 
     fn is_node(&self) -> IsNode {
-        self.is_host.unwrap_or(has_node_name)
+        self.host_rule.unwrap_or(has_node_name)
     }
 
     fn changed_at(&self) -> [Option<SystemTime>; 3] {
@@ -226,7 +226,7 @@ impl Files {
     fn load(&self) -> io::Result<Loaded> {
         // Note the times before reading, so that a file which changes in between is read again.
         let changed_at = self.changed_at();
-        let Files { ca, certificate, key, is_host } = self;
+        let Files { ca, certificate, key, host_rule } = self;
         let authorities = read_certificates(ca)?;
         let mut roots = RootCertStore::empty();
         for root in &authorities {
@@ -251,12 +251,12 @@ impl Files {
         let dates = chain.iter().filter_map(not_after);
         let mut expires_at = dates.filter(|date| *date >= now).min();
         // rustls ignores the dates of a CA, but the other programs that use host certificates don't.
-        if is_host.is_some() {
+        if host_rule.is_some() {
             let latest_ca = authorities.iter().filter_map(not_after).max();
             expires_at = expires_at.into_iter().chain(latest_ca).min();
         }
         let is_node = self.is_node()(&chain[0]);
-        if is_node && is_host.is_none() {
+        if is_node && host_rule.is_none() {
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone());
             let verifier = verifier.build().map_err(|error| invalid(ca, &error.to_string()))?;

@@ -189,8 +189,9 @@ impl ApplyThread {
         // Discard the old store first, so that the disk does not have to hold both. The WAL already
         // begins with the snapshot, so if we crash now, we find an empty store and import again.
         let empty = self.dirs.create()?;
-        // We delete the files first, so that a store which is dropped can tell that they are not
-        // needed any more. Windows refuses that while they are open, so we try again afterwards.
+        // Delete the old store's files before `discard` closes it. A store may flush or compact its
+        // files when it is closed, and this lets it see that there is no point. Windows refuses to
+        // delete open files, so we ignore an error here and try again afterwards.
         let _ = self.dirs.keep_only(&empty);
         fsm.discard(&empty)?;
         self.dirs.keep_only(&empty)?;

@@ -251,6 +251,8 @@ impl<S> NodeBuilder<S> {
 }
 
 impl Setup {
+    /// Opens the data directory and the network, starts the apply thread and the event loop, and
+    /// waits until the latest snapshot is loaded.
     fn start_threads(self) -> Result<Arc<Inner>, Error> {
         self.validate()?;
         let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
@@ -263,6 +265,7 @@ impl Setup {
         if read_metadata(&self.config.data_dir)?.is_none() {
             socket.map(TcpListener::bind).transpose().map_err(cannot_listen)?;
         }
+
         let mut shared = Shared::new(&self.config, self.program.commands);
         let (mut stored, wal, snapshots) = self.open_data_dir(&shared)?;
         let mut network = Network::open(socket, self.host.tls.clone()).map_err(cannot_listen)?;
@@ -280,21 +283,28 @@ impl Setup {
             transport.start(Arrivals { ids: network.accepted_ids.clone(), take });
             network.transport = Some(transport);
         }
+
+        // Start the apply thread before the server, which has to know where a durable state ends in
+        // order to replay the rest of the log.
         shared.activity.journal = Some(Arc::new(call_recorder(&config.data_dir)?));
         let snapshot = stored.log.as_ref().and_then(|log| log.snapshot.as_ref());
-        let must_load = snapshot.map_or(0, |snapshot| snapshot.last_included_index);
+        let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.last_included_index);
         let began = Instant::now();
 
-        let counters = shared.clone();
-        let reports = inputs.clone();
-        let failures = inputs.clone();
         let timeouts = config.timeouts;
-        let applied = program.clone();
-        let open = move |dir: &Path| {
-            let report = Box::new(move |report| reports.report(report));
-            Applier::open(&applied, dir, counters, timeouts, report)
+        let open = {
+            let program = program.clone();
+            let shared = shared.clone();
+            let inputs = inputs.clone();
+            move |dir: &Path| {
+                let report = Box::new(move |report| inputs.report(report));
+                Applier::open(&program, dir, shared, timeouts, report)
+            }
         };
-        let fail = move |error| failures.event(Event::Failed(error));
+        let fail = {
+            let inputs = inputs.clone();
+            move |error| inputs.event(Event::Failed(error))
+        };
         let dirs = StateDirs::new(&config.data_dir, program.is_durable);
         let (apply, apply_thread, checkpoint) =
             ApplyQueue::start(open, dirs, snapshots.clone(), began, timeouts, fail)?;
@@ -312,7 +322,8 @@ impl Setup {
 
         let published = Arc::new(Observed::default());
         published.update(|it: &mut Published| it.status = server.status().clone());
-        // The recorder may be local to this thread, so register all that we can here.
+        // The program's metrics recorder may be local to this thread, so register as many metrics
+        // as we can here rather than on the event loop.
         let others = config.seeds.keys().filter(|id| **id != config.node);
         let event_loop = EventLoop {
             traffic: others.map(|id| (*id, shared.metrics.traffic(*id))).collect(),
@@ -337,8 +348,10 @@ impl Setup {
         let inner = Inner { address, pipes, inputs, published, apply, disk: shared.disk.clone() };
         let node = Node::<()> { inner: Arc::new(inner), service: PhantomData };
 
+        // The node is now taking part in its cluster. Wait until it has loaded its snapshot, or has
+        // failed to.
         while node.is_running() {
-            if shared.progress.applied() >= must_load {
+            if shared.progress.applied() >= snapshot_index {
                 return Ok(node.inner);
             }
             thread::sleep(timeouts.min_backoff);

@@ -355,6 +355,8 @@ impl EventLoop {
     /// which could discard what we have sent.
     fn linger(&mut self) {
         let Timeouts { tick, .. } = self.config.timeouts;
+        // Five ticks are 100 ms. That is arbitrary, but enough for a round trip on most networks,
+        // and short enough not to delay a restart.
         let end = Instant::now() + 5 * tick;
         while Instant::now() < end {
             self.network.flush();

@@ -2,7 +2,7 @@
 
 use super::apply_thread::ApplyQueue;
 use super::event_loop::{Input, Inputs, Published};
-use super::observed::{Observed, keep};
+use super::observed::{Observed, try_fulfil};
 use super::offline::with_large_stack;
 use super::pending::{Pending, pending, stopped};
 use crate::client::{Bootstrap, Call, Client, Connect};
@@ -199,7 +199,7 @@ impl<S: Service> Node<S> {
         let (promise, pending) = pending();
         let mut promise = Some(promise);
         self.watch(move |state| {
-            let is_over = keep(&mut promise, || show(state, &mut look).transpose());
+            let is_over = try_fulfil(&mut promise, || show(state, &mut look).transpose());
             if is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         pending

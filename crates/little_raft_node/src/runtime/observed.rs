@@ -41,7 +41,9 @@ impl<V: Clone> Observed<V> {
     ) -> Pending<R> {
         let (promise, pending) = pending();
         let mut promise = Some(promise);
-        self.lock().waiters.push(Box::new(move |value| keep(&mut promise, || outcome(value))));
+        self.lock()
+            .waiters
+            .push(Box::new(move |value| try_fulfil(&mut promise, || outcome(value))));
         // Run the new waiter. This also removes waiters whose `Pending` has been dropped.
         self.update(|_| {});
         pending
@@ -50,7 +52,7 @@ impl<V: Clone> Observed<V> {
 
 /// Fulfils `promise` if `outcome` returns a result. Returns true if there is nothing left to do,
 /// because the promise is fulfilled or nobody is waiting for it any more.
-pub(super) fn keep<R>(
+pub(super) fn try_fulfil<R>(
     promise: &mut Option<Promise<R>>, outcome: impl FnOnce() -> Option<Result<R, Error>>,
 ) -> bool {
     if promise.as_ref().is_none_or(Promise::is_closed) {

@@ -128,9 +128,11 @@ fn recover_with(
             let text = format!("{} has an empty log: take another node's", dir.display());
             return Err(Error::new(ErrorKind::InvalidConfig, text));
         }
-        let deadly =
+        // The only committed entry at which we may cut the log is a write that crashed the node.
+        let crashing_write =
             summary.crashed_in.as_ref().filter(|call| call.is_write).map(|call| call.index);
-        if let Some(index) = before.filter(|it| *it <= summary.commit_index && Some(*it) != deadly)
+        if let Some(index) =
+            before.filter(|it| *it <= summary.commit_index && Some(*it) != crashing_write)
         {
             let text = format!(
                 "entry {index} is committed, and the latest process has not ended in a write \

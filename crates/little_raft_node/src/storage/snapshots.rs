@@ -168,8 +168,9 @@ impl Snapshots {
         let path = self.dir.join(&part);
         let mut to = private_file().create(true).append(true).open(&path)?;
         let before = to.metadata()?.len();
-        // The node cannot go on without this file, so it may use most of the reserve. What is left
-        // is for a vote or a checkpoint, either of which would otherwise stop the node.
+        // The node cannot go on without this file, so it may use most of the reserve. We only leave
+        // 16 MB, which is a guess at enough for recording a vote or checkpointing a durable state.
+        // Either would stop the node if it hit a full disk.
         let missing = file.size.saturating_sub(before);
         check_room(&self.dir, missing, self.counters.reserve().min(2 * STEP))
             .map_err(|error| explained(&error, format!("it takes {} more", in_bytes(missing))))?;
