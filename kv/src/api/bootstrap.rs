@@ -66,8 +66,12 @@ impl Operator for Arc<Server> {
         }
         match self.database.cluster().bootstrap(bootstrap).await {
             Ok(()) => Ok(Response::new(Empty {})),
-            Err(CallError::NotDone(reason)) => Err(Status::failed_precondition(reason)),
-            // Not `Unavailable`, which would make the client go on to the next node.
+            Err(CallError::NotDone(reason) | CallError::Invalid(reason)) => {
+                Err(Status::failed_precondition(reason))
+            }
+            // The cluster may or may not exist now, which `kv bootstrap` recognizes by `Aborted`.
+            // With `Unavailable`, it would assume that nothing was done, and go on to the next
+            // node.
             Err(error) => Err(Status::aborted(format!("{error}; see `kv status`"))),
         }
     }

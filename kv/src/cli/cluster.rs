@@ -9,8 +9,8 @@ use kv::api::NO_LEADER;
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::{
-    Empty, Member, MemberAddRequest, MemberChange, MemberListRequest, MembersResponse,
-    MoveLeaderRequest, StatusResponse,
+    Empty, Member, MemberAddRequest, MemberChange, MemberListRequest, MoveLeaderRequest,
+    StatusResponse,
 };
 use kv::proto::kv::operator_client::OperatorClient;
 use serde_json::json;
@@ -203,8 +203,16 @@ fn find(members: Vec<Member>, name: &str) -> Result<Member, Failure> {
     found.ok_or_else(|| Failure::usage(format!("{name} is not a member; see `kv members`")))
 }
 
-/// Adds a node and waits for it to catch up. Returns its ID.
-async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<u64, Failure> {
+/// The result of adding a node.
+struct Added {
+    id: u64,
+    /// The members afterwards, from the same response. If we asked for them separately and that
+    /// request failed, we would report a failure for a change that has been made.
+    members: Vec<Member>,
+}
+
+/// Adds a node and waits for it to catch up.
+async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<Added, Failure> {
     let (id, peer_ur_ls) = match (node.id, &node.raft) {
         (Some(id), Some(raft)) => (id, vec![raft.clone()]),
         _ => {
@@ -215,7 +223,7 @@ async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<u64, F
     let request = MemberAddRequest { peer_ur_ls, is_learner, id };
     let adding = client.call(Repeat::No, request, ClusterClient::new, ClusterClient::member_add);
     tokio::select! {
-        added = adding => added.map(|_| id),
+        added = adding => added.map(|response| Added { id, members: response.members }),
         obstacle = report_progress(client, Some(id)) => Err(obstacle),
     }
 }
@@ -246,10 +254,37 @@ async fn report_progress(client: &Client, new_member: Option<u64>) -> Failure {
     }
 }
 
-async fn remove(client: &Client, name: &str) -> Result<MembersResponse, Failure> {
-    let id = find(list(client).await?, name)?.id;
+/// Removes a member, and returns the remaining ones.
+async fn remove(client: &Client, id: u64) -> Result<Vec<Member>, Failure> {
     let change = MemberChange { id, peer_ur_ls: Vec::new() };
-    client.call(Repeat::No, change, ClusterClient::new, ClusterClient::member_remove).await
+    let removal = client.call(Repeat::No, change, ClusterClient::new, ClusterClient::member_remove);
+    Ok(removal.await?.members)
+}
+
+/// Adds `node`, removes the member with the ID `old`, and returns the resulting members.
+async fn replace(client: &Client, old: u64, node: &NewNode) -> Result<Vec<Member>, Failure> {
+    let added = add(client, node, false).await?;
+    // If the new node has the same ID, it has already replaced the old one.
+    if added.id == old {
+        return Ok(added.members);
+    }
+    // We cannot pass on a failure of the removal as it is. Exit codes 1 to 3 tell a script that
+    // nothing was done, but the cluster has one more voter by now.
+    remove(client, old).await.map_err(|failure| {
+        let name = &node.name;
+        if failure.kind == Kind::OutcomeUnknown {
+            let message = format!(
+                "{name} was added, but member {old} may or may not have been removed. If `kv \
+                 members` still lists it, run `kv members remove {old}`. The removal failed with: \
+                 {failure}"
+            );
+            return Failure::new(Kind::OutcomeUnknown, "outcome_unknown", message);
+        }
+        Failure::other(format!(
+            "{name} was added, but member {old} was not removed. To finish, run `kv members \
+             remove {old}`. The removal failed with: {failure}"
+        ))
+    })
 }
 
 pub(crate) async fn members(
@@ -259,20 +294,14 @@ pub(crate) async fn members(
     patient.timeout = patient.timeout.max(CHANGE_TIMEOUT);
     let members = match members.change {
         None => list(client).await?,
-        Some(Change::Add { node, learner }) => {
-            add(&patient, &node, learner).await?;
-            list(client).await?
+        Some(Change::Add { node, learner }) => add(&patient, &node, learner).await?.members,
+        Some(Change::Remove { name }) => {
+            let member = find(list(&patient).await?, &name)?;
+            remove(&patient, member.id).await?
         }
-        Some(Change::Remove { name }) => remove(&patient, &name).await?.members,
         Some(Change::Replace { old, node }) => {
             let old = find(list(client).await?, &old)?;
-            let new = add(&patient, &node, false).await?;
-            // If the new node has the same ID, it has already replaced the old one.
-            if new == old.id {
-                list(client).await?
-            } else {
-                remove(&patient, &old.id.to_string()).await?.members
-            }
+            replace(&patient, old.id, &node).await?
         }
     };
     let mut rows = Vec::new();

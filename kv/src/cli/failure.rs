@@ -89,6 +89,8 @@ impl From<Status> for Failure {
             Code::Unimplemented => (Kind::Usage, "unimplemented"),
             Code::ResourceExhausted => (Kind::Unavailable, "no_space"),
             Code::Unavailable => (Kind::Unavailable, "unavailable"),
+            // Only `Operator.Bootstrap` answers with this code.
+            Code::Aborted => (Kind::OutcomeUnknown, "outcome_unknown"),
             _ => (Kind::Other, "failed"),
         };
         let message = match status.message() {

@@ -5,6 +5,7 @@ mod cli;
 mod common;
 mod config;
 mod conformance;
+mod exit_codes;
 mod formats;
 mod http;
 mod lock;

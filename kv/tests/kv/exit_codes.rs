@@ -1,0 +1,125 @@
+//! Checks what the `kv` program reports when a request fails at an awkward moment. A real cluster
+//! cannot be made to fail exactly then, so the program talks to a scripted node.
+
+use crate::cli::{Ran, run};
+use futures_util::stream;
+use kv::api::TIMED_OUT;
+use kv::proto::etcdserverpb::cluster_server::{Cluster, ClusterServer};
+use kv::proto::etcdserverpb::{
+    Empty, Member, MemberAddRequest, MemberAddResponse, MemberChange, MemberListRequest,
+    MembersResponse, StatusResponse,
+};
+use kv::proto::health::health_server::{Health, HealthServer};
+use kv::proto::health::{CheckRequest, CheckResponse};
+use kv::proto::kv::BackupPiece;
+use kv::proto::kv::operator_server::{Operator, OperatorServer};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::net::TcpListener;
+use tonic::transport::Server;
+use tonic::{Request, Response, Status, Streaming};
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// The only member of its cluster, `node1`. It lets a client list the members and add one. From
+/// then on, and for any other request, it answers with `failure`.
+struct ScriptedNode {
+    failure: Status,
+    has_added: AtomicBool,
+}
+
+fn member(id: u64) -> Member {
+    Member { id, name: format!("node{id}"), ..Member::default() }
+}
+
+#[tonic::async_trait]
+impl Cluster for ScriptedNode {
+    async fn member_list(&self, _: Request<MemberListRequest>) -> RpcResult<MembersResponse> {
+        if self.has_added.load(Ordering::SeqCst) {
+            return Err(self.failure.clone());
+        }
+        Ok(Response::new(MembersResponse { header: None, members: vec![member(1)] }))
+    }
+
+    async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
+        self.has_added.store(true, Ordering::SeqCst);
+        let mut members = vec![member(1), member(request.get_ref().id)];
+        members.dedup();
+        Ok(Response::new(MemberAddResponse { members, ..MemberAddResponse::default() }))
+    }
+
+    async fn member_remove(&self, _: Request<MemberChange>) -> RpcResult<MembersResponse> {
+        Err(self.failure.clone())
+    }
+
+    async fn member_update(&self, _: Request<MemberChange>) -> RpcResult<MembersResponse> {
+        Err(self.failure.clone())
+    }
+
+    async fn member_promote(&self, _: Request<MemberChange>) -> RpcResult<MembersResponse> {
+        Err(self.failure.clone())
+    }
+}
+
+#[tonic::async_trait]
+impl Operator for ScriptedNode {
+    async fn bootstrap(&self, _: Request<Streaming<BackupPiece>>) -> RpcResult<Empty> {
+        Err(self.failure.clone())
+    }
+
+    async fn status(&self, _: Request<Empty>) -> RpcResult<StatusResponse> {
+        Err(self.failure.clone())
+    }
+}
+
+#[tonic::async_trait]
+impl Health for ScriptedNode {
+    async fn check(&self, _: Request<CheckRequest>) -> RpcResult<CheckResponse> {
+        Ok(Response::new(CheckResponse::default()))
+    }
+}
+
+/// Runs `kv COMMAND` against a new [`ScriptedNode`].
+async fn run_with_failure(failure: Status, command: &'static str) -> Ran {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let connections = stream::poll_fn(move |context| {
+        listener.poll_accept(context).map_ok(|(connection, _)| connection).map(Some)
+    });
+    let node = Arc::new(ScriptedNode { failure, has_added: AtomicBool::new(false) });
+    let server = Server::builder()
+        .add_service(ClusterServer::from_arc(node.clone()))
+        .add_service(OperatorServer::from_arc(node.clone()))
+        .add_service(HealthServer::from_arc(node));
+    tokio::spawn(server.serve_with_incoming(connections));
+    // The node runs on this thread, so we must not block it.
+    let arguments: Vec<&str> = command.split(' ').collect();
+    tokio::task::spawn_blocking(move || run(&address, &arguments)).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_bootstrap_with_an_unknown_outcome_exits_with_4() {
+    let ran = run_with_failure(Status::aborted("no answer"), "bootstrap --output json").await;
+    ran.fails(4, "outcome_unknown");
+}
+
+#[tokio::test]
+async fn an_addition_that_was_made_is_a_success_even_if_the_node_fails_right_after_it() {
+    let refused = || Status::failed_precondition("refused");
+    let added = run_with_failure(refused(), "members add node2 --id 2 --raft host:7101").await;
+    assert!(added.code == 0 && added.out.contains("node2"), "{added:?}");
+
+    let same_id = "members replace node1 node1 --id 1 --raft host:7101";
+    let replaced = run_with_failure(refused(), same_id).await;
+    assert!(replaced.code == 0 && replaced.out.contains("node1"), "{replaced:?}");
+}
+
+#[tokio::test]
+async fn a_replacement_that_fails_halfway_does_not_exit_as_if_nothing_was_done() {
+    let replace = "members replace node1 node2 --id 2 --raft host:7101";
+    let refused = run_with_failure(Status::failed_precondition("refused"), replace).await;
+    refused.fails(5, "kv members remove 1");
+
+    let timed_out = run_with_failure(Status::unavailable(TIMED_OUT), replace).await;
+    timed_out.fails(4, "kv members remove 1");
+}
