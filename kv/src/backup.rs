@@ -46,6 +46,7 @@ const CHECKSUM: usize = 32;
 /// The padding and the length field for a backup of `length` bytes. The sender appends the
 /// checksum.
 pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
+    // The 8 bytes are for the length field.
     let zeros = BACKUP_BLOCK - (length + 8) % BACKUP_BLOCK;
     let mut trailer = vec![0; zeros as usize];
     trailer.extend_from_slice(&length.to_le_bytes());
@@ -59,7 +60,7 @@ fn length_without_trailer(mut file: &File) -> io::Result<u64> {
     let has_magic = file.read_exact_at(&mut magic, BBOLT_PAGE_HEADER).is_ok();
     if has_magic && magic == BBOLT_MAGIC.to_le_bytes() {
         return Err(io::Error::other(
-            "it is a database of etcd; start etcd on it, and convert the data with `kv import \
+            "it is an etcd database; start etcd on it, and convert the data with `kv import \
              FILE --from HOST:PORT`",
         ));
     }

@@ -15,9 +15,9 @@ use tokio::time::{Instant, timeout_at};
 
 /// We only wait if we expect at least this many requests. With fewer, the delay is not worth the
 /// calls that it saves. The exact threshold is a judgement call.
-pub(crate) const MANY: usize = 8;
+pub(crate) const MIN_EXPECTED: usize = 8;
 /// We stop waiting at this many requests, because by then the cost of the call is spread thin.
-pub(crate) const ENOUGH: usize = 200;
+pub(crate) const MAX_EXPECTED: usize = 200;
 /// We wait for twice as long as the last call took, but never longer than this. It bounds the
 /// latency that batching adds when the clients do not come back.
 pub(crate) const MAX_WAIT: Duration = Duration::from_millis(10);
@@ -44,8 +44,8 @@ impl<R> Batches<R> {
             let Some(first) = self.new.recv().await else { return false };
             self.gathered.push_back(first);
         }
-        while self.expected >= MANY
-            && self.gathered.len() < self.expected.min(ENOUGH)
+        while self.expected >= MIN_EXPECTED
+            && self.gathered.len() < self.expected.min(MAX_EXPECTED)
             && let Ok(Some(next)) = timeout_at(self.deadline, self.new.recv()).await
         {
             self.gathered.push_back(next);
@@ -92,7 +92,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn few_clients_never_wait() {
-        assert_eq!(next_call(MANY - 1, 5, &[1; 20]).await, (1, 1));
+        assert_eq!(next_call(MIN_EXPECTED - 1, 5, &[1; 20]).await, (1, 1));
     }
 
     #[tokio::test(start_paused = true)]

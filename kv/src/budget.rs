@@ -6,17 +6,18 @@
 //! memory back when they are dropped. The README lists the shares and their sizes.
 //!
 //! A request always takes its shares in the same order (requests, responses, writes), so waiting
-//! cannot deadlock. A slow client could still sit on its share, so while others are waiting, we
-//! close connections that transfer their large messages too slowly.
+//! cannot deadlock.
+//!
+//! A slow client could still sit on its share. So each large message gets a deadline according to
+//! its size, and while others are waiting, we close a connection that misses it. For a 40 MB list,
+//! that deadline is most of a minute away, which is too long to wait for a client that has stopped
+//! reading altogether. That is why we also check that the bytes of a response keep moving.
 //!
 //! Small messages never wait, which keeps health checks, lease renewals and most reads going under
 //! overload. We count them per connection instead, and if they add up to too much, we close the
 //! connection that has the most.
 //!
 //! Responses wait in two separate lines, so that a 20 KB value does not queue behind 40 MB lists.
-//! Such a list may legitimately take a minute, so with only a deadline, a client that has stopped
-//! reading could hold up the line for that long. That is why we also check that its bytes are
-//! moving.
 
 use crate::lock;
 use bytes::Bytes;
@@ -35,8 +36,9 @@ pub(crate) const SMALL: usize = 16 << 10;
 pub(crate) const REQUEST_WINDOW: u32 = 256 << 10;
 /// The flow control window for a whole connection, which has room for 16 such requests.
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
-/// How many of a connection's requests may wait unread. They must leave part of its window free, or
-/// the requests that they are waiting for could never finish arriving.
+/// How many of a connection's requests may wait unread. Each can fill its own window, and we keep
+/// two windows' worth of the connection's window free. Otherwise the requests that they are waiting
+/// for could never finish arriving.
 const MAX_UNREAD_REQUESTS: usize = (CONNECTION_WINDOW / REQUEST_WINDOW) as usize - 2;
 /// A rough estimate of the memory that an open request takes, not counting its messages.
 pub(crate) const REQUEST_OVERHEAD: usize = 2 << 10;
@@ -145,7 +147,9 @@ fn register<T>(list: &Mutex<Vec<Weak<T>>>, element: &Arc<T>) {
 }
 
 impl Budget {
-    /// Divides `bytes` into shares. A quarter is left for [`Self::replication_share`].
+    /// Divides `bytes` into shares: a quarter each for incoming data (requests and writes),
+    /// responses and small things. The last quarter is [`Self::replication_share`]. The split is a
+    /// judgement call.
     pub(crate) fn new(bytes: usize, max_wait: Duration) -> Arc<Budget> {
         Arc::new(Budget {
             requests: Share::new(bytes / 8),
@@ -318,8 +322,8 @@ impl RequestMemory {
             Some(charge) => charge,
             None => {
                 // While we wait, the client can fill its window, and that takes memory too. We
-                // refuse before the small share is full, so that waiting does not get anyone
-                // evicted.
+                // refuse once the small share is seven eighths full, so that waiting does not get
+                // anyone evicted.
                 let unread = bytes.min(REQUEST_WINDOW as usize);
                 let small_bytes = budget.small_bytes.load(Ordering::Relaxed);
                 if small_bytes + unread > budget.small_limit / 8 * 7 {
@@ -336,7 +340,8 @@ impl RequestMemory {
     }
 
     /// Extends the deadline of a large request that has fully arrived. The client has done its
-    /// part, and the request now needs time to wait for other shares and to run.
+    /// part, so we allow one timeout for each thing that the request may still wait for: the store,
+    /// the share for its response, the share for writes, and the commit.
     pub(crate) fn request_has_arrived(&self, charge: &mut Charge) {
         let budget = self.budget();
         budget.requests.begin_transfer(charge, self.account(), 4 * budget.max_wait, None);

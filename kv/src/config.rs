@@ -34,7 +34,7 @@ pub const MAX_TRANSACTION: usize = 2 << 20;
 /// # Ok::<(), kv::config::ConfigError>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default = "unnamed")]
+#[serde(deny_unknown_fields, default = "defaults")]
 pub struct Config {
     /// The name of the cluster. A node refuses peers that have a different one.
     pub cluster: String,
@@ -151,7 +151,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
-            transaction_bytes: 3 << 19,
+            transaction_bytes: 1536 << 10,
             key_bytes: 32 << 10,
             transaction_steps: 128,
             memory_bytes: 256 << 20,
@@ -247,7 +247,8 @@ fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Er
     Ok(Option::deserialize(from)?.map(Duration::from_secs))
 }
 
-fn unnamed() -> Config {
+/// The values for everything that a configuration file leaves out.
+fn defaults() -> Config {
     Config::new("", Vec::new(), Path::new("data"))
 }
 
@@ -429,6 +430,7 @@ fn is_loopback(address: &str) -> bool {
 /// whole cluster is on one machine.
 fn describe_metrics_address(node: &NodeConfig, metrics: &str) -> String {
     let is_local = is_loopback(metrics) || ip_of(metrics).is_some_and(|ip| ip.is_unspecified());
+    // If it equals the node's own client address, we keep the plain form, so that those two clash.
     if is_local && !is_loopback(&node.raft) && metrics != node.http {
         return format!("the address {metrics} on {}", without_port(&node.raft));
     }

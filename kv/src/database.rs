@@ -10,7 +10,7 @@
 //! address, and finish membership changes. Each of them polls for something to do, and acts by
 //! proposing a command, so it does not matter if leadership changes halfway through.
 
-use crate::batches::{Batches, ENOUGH, MANY, MAX_WAIT};
+use crate::batches::{Batches, MAX_EXPECTED, MAX_WAIT, MIN_EXPECTED};
 use crate::budget::{Budget, Charge};
 use crate::config::{Config, NodeConfig};
 use crate::metrics::Metrics;
@@ -47,8 +47,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// so a lease granted in the meantime cannot be overdue when we wake up.
 const LEASE_CHECK: Duration = Duration::from_secs(1);
 /// If the cluster time gains more than this on our monotonic clock between two readings, we
-/// conclude that the clocks were set forward. It is twice the jitter that the node itself
-/// tolerates, and a tenth of the shortest lease.
+/// conclude that the clocks were set forward. It is twice the 100 ms that the library puts down to
+/// network jitter, and a tenth of the shortest lease.
 const MAX_CLOCK_GAIN: Duration = Duration::from_millis(200);
 /// How long the leader waits for a member that has not started, before it tries the next one. The
 /// number is arbitrary.
@@ -72,7 +72,8 @@ pub struct Database {
     /// The disk is nearly full, so backups have to give their space back.
     pub(crate) is_disk_short: AtomicBool,
     store: Stores,
-    /// The log index of the latest write that this node has acknowledged.
+    /// The log index of the latest write that this node has acknowledged to a client.
+    /// [`own_store`](Self::own_store) waits for `applied` to reach it.
     answered: Arc<AtomicUsize>,
     /// A log index that `store` is known to include.
     applied: AtomicUsize,
@@ -98,10 +99,13 @@ struct Role {
     term: u64,
     /// When `leader` last changed.
     since: Instant,
-    /// The node is not taking part in a cluster and is not current, so we must not serve its store.
-    is_sidelined: bool,
-    /// The node is empty, was removed, or belongs to a cluster that was restored elsewhere.
+    /// The node is empty, was removed, or belongs to a cluster that was restored elsewhere. We turn
+    /// its clients away, but may still use its store to report its status.
     is_outsider: bool,
+    /// The node is an outsider, and the library does not vouch for its state either, so we must not
+    /// use the last published store at all. This holds for every outsider except a node that was
+    /// merely removed after it had become current.
+    is_store_invalid: bool,
 }
 
 /// Keeps the [`Role`] up to date. The node drops it when it stops.
@@ -113,22 +117,23 @@ struct RolePublisher {
 
 impl RolePublisher {
     fn publish(&self, status: &NodeStatus) {
-        let is_sidelined = !status.is_current && status.notice.is_some();
+        // A notice is the library's explanation of why the node is not part of a cluster.
         let is_outsider = status.notice.is_some();
+        let is_store_invalid = is_outsider && !status.is_current;
         let mut has_new_leader = false;
         self.role.send_if_modified(|role| {
             has_new_leader = role.leader != status.leader;
             let is_news = has_new_leader || role.is_outsider != is_outsider;
             let since = if has_new_leader { Instant::now() } else { role.since };
             let term = status.term as u64;
-            *role = Role { leader: status.leader, term, since, is_sidelined, is_outsider };
+            *role = Role { leader: status.leader, term, since, is_store_invalid, is_outsider };
             is_news
         });
         if has_new_leader && status.leader.is_some() {
             self.leader_changes.increment(1);
         }
         // Wake up everyone who follows the store, so that they notice that it is no longer valid.
-        self.store.send_if_modified(|store| is_sidelined && store.is_some());
+        self.store.send_if_modified(|store| is_store_invalid && store.is_some());
     }
 }
 
@@ -205,19 +210,20 @@ impl Database {
             leader: None,
             term: 0,
             since: Instant::now(),
-            is_sidelined: false,
+            is_store_invalid: false,
             is_outsider: false,
         };
         let (publish_role, role) = watch::channel(unknown);
         let leader_changes = metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
         let publisher =
             RolePublisher { role: publish_role, store: publish.clone(), leader_changes };
-        let builder = open(&config, &own, tls.clone());
+        let builder = node_builder(&config, &own, tls.clone());
         let builder = builder.on_status(move |status| publisher.publish(status));
         let registry = metrics.clone();
         let starting = tokio::task::spawn_blocking(move || registry.scope(|| builder.start()));
         let node = starting.await.map_err(io::Error::other)??;
 
+        // This runs on the apply thread: once the node is current, and then after every change.
         node.watch(move |state: &DurableStore| {
             if !state.store().is_restored() {
                 publish.send_replace(Some(Arc::new(state.store().clone())));
@@ -304,7 +310,7 @@ impl Database {
     /// # Errors
     /// Fails if the node's state is not [current](NodeStatus::is_current), or its file is damaged.
     pub fn store(&self) -> Result<Arc<Store>, Failure> {
-        if self.role.borrow().is_sidelined {
+        if self.role.borrow().is_store_invalid {
             return Err(Failure::NotCurrent);
         }
         let store = self.store.borrow().clone().ok_or(Failure::NotCurrent)?;
@@ -426,6 +432,7 @@ impl Database {
             return Ok(());
         }
         let mut role = self.role.clone();
+        // One election timeout to start an election, and another in case the vote is split.
         let max_wait = (2 * self.config.election_timeout.1).saturating_sub(since.elapsed());
         match timeout(max_wait, role.wait_for(|role| role.leader.is_some())).await {
             Ok(Ok(_)) => Ok(()),
@@ -514,7 +521,7 @@ impl Database {
 }
 
 /// Translates our configuration into a builder for the node.
-fn open(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuilder<DurableStore> {
+fn node_builder(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuilder<DurableStore> {
     let nodes = config.nodes.iter().filter(|node| node.id == own.id || !node.joining);
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
     let builder = Node::open(config.data_directory.join(&own.name))
@@ -576,6 +583,7 @@ async fn carry_out_writes(
         while size < MAX_BATCH
             && let Some(mut next) = writes.gathered.pop_front()
         {
+            // The outcomes travel between the nodes too, so they count towards the batch.
             size += next.command.len() + next.response_limit;
             result_bytes += next.response_limit;
             commands.push(take(&mut next.command));
@@ -590,7 +598,7 @@ async fn carry_out_writes(
         // We only wait after a medium-sized call, so that whatever arrives in the meantime shares
         // the next one. A few clients are served faster if their calls overlap, and a full call
         // cannot grow anyway.
-        if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
+        if (MIN_EXPECTED..MAX_EXPECTED).contains(&requests) && size < MAX_BATCH {
             let _ = timeout(MAX_WAIT, completing).await;
         }
         writes.count_call(began, requests);
@@ -649,7 +657,8 @@ async fn complete_reads(database: Arc<Database>, mut reads: Batches<Reply<Arc<St
 
 /// Waits until this node's store has everything that is committed right now.
 async fn latest_store(database: &Database) -> Result<Arc<Store>, Failure> {
-    // The node gives up after three seconds, but our own timeout may be longer.
+    // `Local` is a linearizable read that runs on this node instead of the leader. It gives up
+    // after three seconds, but our own timeout may be longer.
     while database.node.read_with(Consistency::Local, |_| ()).await.is_err() {
         tokio::time::sleep(TICK).await;
     }
@@ -790,19 +799,24 @@ async fn add_unstarted_members(database: Arc<Database>) {
             let Some(member) = unstarted(id) else { continue };
             let UnstartedMember { raft, is_learner } = &member;
             let mut changes = database.follow();
-            let withdrawn = async {
+            // The plan goes away when the new member announces itself, or if an operator changes or
+            // cancels it.
+            let plan_is_gone = async {
                 while unstarted(id).as_ref() == Some(&member) && changes.changed().await.is_ok() {}
             };
             let adding = match is_learner {
                 true => cluster.add_learner(id, raft),
                 false => cluster.add_node(id, raft),
             };
+            // If the call succeeds, we still wait for the plan to go away, or we would repeat the
+            // call at every tick. That wait is longer than the call's own timeout, so that we get
+            // to see its error.
             tokio::select! {
                 Err(error) = adding => {
                     log::info!("member {id} at {raft} has not started: {error}");
                     tokio::time::sleep(ADD_ATTEMPT).await;
                 }
-                _ = timeout(2 * ADD_ATTEMPT, withdrawn) => {}
+                _ = timeout(2 * ADD_ATTEMPT, plan_is_gone) => {}
             }
         }
     }

@@ -1,13 +1,14 @@
 //! A replicated key-value database that speaks etcd's API, built on [`little_raft_node`].
 //!
-//! `ARCHITECTURE.md` explains the design, and follows one write through the code. After that, we
-//! suggest reading the modules in this order:
+//! `ARCHITECTURE.md` explains the design, defines the terms that we use, and follows one write
+//! through the code. After that, we suggest reading the modules in this order:
 //!
 //! 1. [`store`] is the replicated state machine.
 //! 2. [`database`] runs a node with that store, and batches requests for it.
 //! 3. [`api`] implements etcd's gRPC services.
 //! 4. [`http`] serves them on the client port, along with JSON, metrics and the status page.
 //! 5. `budget`, `space` and `dispatcher` put bounds on memory, disk space and the cost of watches.
+//! 6. [`config`], [`backup`] and the program's `cli` can each be read on their own.
 
 pub mod api;
 pub mod backup;

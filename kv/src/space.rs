@@ -16,6 +16,10 @@
 //! quota = what the store holds now + room / EXPANSION
 //! ```
 //!
+//! To know how many pages are in use, we have to read the whole file. So as long as there is plenty
+//! of room, we simply assume that all of them are. Once that leaves little room, we call the disk
+//! *tight*. We then count the pages, and ask all nodes to collect their garbage urgently.
+//!
 //! We only assume the worst case for data that is yet to be written. So the quota grows as the data
 //! turns out to need less, and settles where the room is used up. Deleting always works, because we
 //! set aside the space for it. The file does not shrink afterwards, but its free pages count as
@@ -55,8 +59,7 @@ const OVERDRAFT: i64 = 32 << 20;
 /// With less free space than this, we call the disk full whatever our calculation says. Free pages
 /// inside the file are no use to the log, and may be too scattered for a large value.
 const MIN_FREE: i64 = 24 << 20;
-/// A disk is tight when its room is less than this, or less than the size of the file. Counting the
-/// file's free pages means reading all of it, so we only do that on a tight disk.
+/// A disk is always tight when it has less room than this. See [`Usage::is_tight`].
 const TIGHT_ROOM: i64 = 192 << 20;
 /// With less free space than this, we abort backups before they cause puts to be refused. It is
 /// below the 256 MB at which the node stops writing a backup, so one that only just fits can still
@@ -112,6 +115,8 @@ impl Usage {
         })
     }
 
+    /// The room in the diagram above. The whole bar is `free + other_files + file`, and the pages
+    /// in use are `file - reusable`, so `file` cancels out.
     fn room(&self) -> i64 {
         self.free.saturating_add(self.other_files + self.reusable - self.deletion - RESERVE)
     }
@@ -124,6 +129,9 @@ impl Usage {
         self.room() < -OVERDRAFT || self.free < MIN_FREE
     }
 
+    /// Whether the free pages in the file matter. We judge that by the room without them, so that
+    /// the answer does not depend on whether we have counted them. If that room exceeds the size of
+    /// the file, ignoring them underestimates it by half at most.
     fn is_tight(&self) -> bool {
         self.room() - self.reusable < self.file.max(TIGHT_ROOM)
     }

@@ -5,7 +5,7 @@
 //! of the password, and the SHA-256 of the token. The token itself is derived from the password,
 //! which means that every login produces the same one. Only the first login needs a write, any node
 //! can check a token with one cheap hash, and changing the password invalidates it. The trade-off
-//! is that tokens do not expire, as etcd's do.
+//! is that our tokens never expire, whereas etcd's do.
 //!
 //! This file only works out who is calling. What that caller may do is decided in
 //! `store/access.rs`.

@@ -39,10 +39,10 @@ impl Caller {
 
 impl Server {
     fn members(&self) -> Vec<Member> {
-        let has_tls = |is_used: bool| if is_used { "https" } else { "http" };
+        let scheme = |has_tls: bool| if has_tls { "https" } else { "http" };
         let tls = self.database.config().tls.as_ref();
-        let raft_scheme = has_tls(tls.is_some());
-        let http_scheme = has_tls(tls.is_some_and(|tls| tls.clients));
+        let raft_scheme = scheme(tls.is_some());
+        let http_scheme = scheme(tls.is_some_and(|tls| tls.clients));
         let mut members = Vec::new();
         for (id, member) in self.database.node_status().unwrap_or_default().members {
             let (name, http) = self.database.name_and_http(id);
@@ -241,6 +241,8 @@ impl Cluster for Arc<Server> {
         let client = client_of(&request)?;
         self.store_for_root(&client.caller).await?;
         let MemberAddRequest { peer_ur_ls, is_learner, mut id } = request.into_inner();
+        // `id` is our own addition to etcd's request. `kv members add` sets it for a node that is
+        // already running. etcd's tools leave it at 0, and start the node afterwards.
         if id == 0 {
             let raft = address(&peer_ur_ls)?;
             id = self.plan_member(&client, UnstartedMember { raft, is_learner }).await?;

@@ -19,7 +19,7 @@ use crate::proto::etcdserverpb::{
     TxnResponse,
 };
 use crate::proto::kv::command::Action;
-use crate::proto::kv::outcome::Result as Outcome;
+use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, Refusal};
 use crate::store::{self, Allowance, Span, Store, check_transaction, only_reads, puts};
 use bytes::Bytes;
@@ -63,6 +63,7 @@ fn expected_response_bytes(txn: &TxnRequest, store: &Store) -> usize {
             return RANGE_BYTES;
         }
         let value = store.get(key).map_or(0, |entry| entry.value_bytes);
+        // Allow an eighth more, in case the value grows before the write is applied.
         KEY_BYTES + key.len() + value + value / 8
     };
     let mut bytes = 0;
@@ -107,7 +108,7 @@ impl Server {
             Ok(RangeResponse { header: store.header(), ..store.range(&request, allowance)? })
         };
         let mut response = self.respond_from_disk(client, build).await?;
-        self.complete(&mut response.header);
+        self.complete_header(&mut response.header);
         Ok(response)
     }
 
@@ -128,10 +129,13 @@ impl Server {
 
         let build = move |store: &Store, allowance: &mut Allowance| {
             store.access().check_transaction(&caller, &txn)?;
-            Ok(TxnResponse { header: store.header(), ..store.look(txn.clone(), allowance)? })
+            Ok(TxnResponse {
+                header: store.header(),
+                ..store.read_transaction(txn.clone(), allowance)?
+            })
         };
         let mut response = self.respond_from_disk(client, build).await?;
-        self.complete(&mut response.header);
+        self.complete_header(&mut response.header);
         Ok(response)
     }
 
@@ -159,14 +163,15 @@ impl Server {
                 false => None,
             };
             match self.propose(client, &command).await? {
-                Outcome::Txn(mut response) => {
+                CommandResult::Txn(mut response) => {
                     if let Some(charge) = charge {
                         client.memory.attach(charge);
                     }
-                    self.complete(&mut response.header);
+                    self.complete_header(&mut response.header);
                     return Ok(response);
                 }
-                Outcome::ResponseBytes(bytes) => limit = (bytes + bytes / 8) as usize,
+                // Ask for an eighth more, because the data may grow again before the retry.
+                CommandResult::ResponseBytes(bytes) => limit = (bytes + bytes / 8) as usize,
                 _ => return Err(mismatched_response()),
             }
         }
@@ -246,6 +251,7 @@ impl RangeCursor {
         let build = move |store: &Store, allowance: &mut Allowance| cursor.chunk(store, allowance);
         let chunk = self.server.respond_from_disk(&self.client, build).await?;
         if let Some(last) = chunk.kvs.last() {
+            // Appending a zero byte gives the smallest key after this one.
             self.request.key = [&last.key[..], &[0]].concat().into();
             self.sent += chunk.kvs.len() as i64;
         }

@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::{
     LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use crate::proto::kv::command::Action;
-use crate::proto::kv::outcome::Result as Outcome;
+use crate::proto::kv::outcome::Result as CommandResult;
 use bytes::Bytes;
 use futures_util::stream::TryStreamExt;
 use std::sync::Arc;
@@ -34,13 +34,16 @@ impl Server {
         self.store_for_user(&client.caller).await?;
         self.check_space().await?;
         if request.id == 0 {
-            request.id = rand::random::<i64>() & i64::MAX | 1;
+            // The client leaves the choice to us. Like etcd, we pick a positive ID: we clear the
+            // sign bit, and set the lowest bit to rule out 0.
+            request.id = (rand::random::<i64>() & i64::MAX) | 1;
         }
-        let Outcome::Grant(mut response) = self.change(client, Action::Grant(request)).await?
+        let CommandResult::Grant(mut response) =
+            self.change(client, Action::Grant(request)).await?
         else {
             return Err(mismatched_response());
         };
-        self.complete(&mut response.header);
+        self.complete_header(&mut response.header);
         Ok(response)
     }
 
@@ -49,12 +52,12 @@ impl Server {
     ) -> Result<LeaseKeepAliveResponse, Status> {
         // A stream is charged as one request, but each renewal in flight takes memory too.
         let _pending = client.memory.charge_small(REQUEST_OVERHEAD);
-        let Outcome::KeepAlive(mut response) =
+        let CommandResult::KeepAlive(mut response) =
             self.change(client, Action::KeepAlive(lease)).await?
         else {
             return Err(mismatched_response());
         };
-        self.complete(&mut response.header);
+        self.complete_header(&mut response.header);
         Ok(response)
     }
 

@@ -7,7 +7,9 @@
 //! ours exclude each other.
 //!
 //! The hard part is a caller that gives up while it waits. Its key has to leave the queue, or it
-//! would get the lock later without anyone knowing. [`Place`] takes care of that.
+//! would get the lock later without anyone knowing. [`Place`] takes care of that. The exception is
+//! a key that has already reached the front, which a retry may have claimed. That key stays until
+//! it is unlocked or its lease ends, just as if the response had been lost.
 
 use crate::api::{
     Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
@@ -134,16 +136,16 @@ impl Server {
     ///
     /// A caller without a lease gets one that it knows nothing about, so this node has to renew it,
     /// and to revoke it if the call is cancelled.
-    async fn obtain(
+    async fn acquire(
         self: &Arc<Self>, request: Request<LockRequest>, value: Option<Bytes>,
     ) -> Result<(LeaderKey, i64), Status> {
         let client = client_of(&request)?;
         let LockRequest { name, mut lease } = request.into_inner();
-        let (obtained_sender, obtained) = oneshot::channel();
+        let (acquired_sender, acquired) = oneshot::channel();
         if lease == 0 {
             let grant = LeaseGrantRequest { ttl: OWN_TTL, id: 0 };
             lease = self.grant(&client, grant).await?.id;
-            tokio::spawn(self.clone().maintain_lease(client.clone(), lease, obtained));
+            tokio::spawn(self.clone().maintain_lease(client.clone(), lease, acquired));
         }
         // If the call were cancelled in the middle of this write, the key could be created with no
         // `Place` to remove it. A separate task always finishes, and then drops the place.
@@ -151,7 +153,7 @@ impl Server {
         let mut place = entering.await.map_err(|_| Failure::Stopped)??;
         self.wait_for_turn(&place).await?;
         place.is_kept = true;
-        let _ = obtained_sender.send(());
+        let _ = acquired_sender.send(());
         let leader = LeaderKey { name, key: place.key.clone(), rev: place.created, lease };
         Ok((leader, place.asked))
     }
@@ -237,14 +239,14 @@ impl Server {
         }
     }
 
-    /// Keeps alive a lease that we created for a caller. If the sender of `obtained` is dropped
+    /// Keeps alive a lease that we created for a caller. If the sender of `acquired` is dropped
     /// without a message, the call was cancelled, and we revoke the lease.
     async fn maintain_lease(
-        self: Arc<Self>, client: Arc<Client>, id: i64, obtained: oneshot::Receiver<()>,
+        self: Arc<Self>, client: Arc<Client>, id: i64, acquired: oneshot::Receiver<()>,
     ) {
         tokio::select! {
             () = self.renew_while_connected(&client, id) => {}
-            Err(_) = obtained => {
+            Err(_) = acquired => {
                 // If this fails, the lease simply expires.
                 let _ = self.change_only(&client, Action::Revoke(LeaseId { id })).await;
             }
@@ -272,7 +274,7 @@ impl Server {
 #[tonic::async_trait]
 impl Lock for Arc<Server> {
     async fn lock(&self, request: Request<LockRequest>) -> RpcResult<LockResponse> {
-        let (LeaderKey { key, .. }, _) = self.obtain(request, None).await?;
+        let (LeaderKey { key, .. }, _) = self.acquire(request, None).await?;
         let header = self.header(self.database.store()?.revision());
         Ok(Response::new(LockResponse { header, key }))
     }
@@ -307,7 +309,7 @@ impl Election for Arc<Server> {
         let value = request.get_ref().value.clone();
         let request =
             request.map(|CampaignRequest { name, lease, .. }| LockRequest { name, lease });
-        let (leader, asked) = self.obtain(request, Some(value)).await?;
+        let (leader, asked) = self.acquire(request, Some(value)).await?;
         Ok(Response::new(CampaignResponse { header: self.header(asked), leader: Some(leader) }))
     }
 
@@ -366,7 +368,7 @@ impl Election for Arc<Server> {
         let changes = self.dispatcher.follow(Span::new(&start, &end), &store);
         let interrupted = self.interrupted(&client);
         let observer =
-            Observer { server: self.clone(), client, changes, name, latest: None, unread: None };
+            Observer { server: self.clone(), client, changes, name, reported: None, unread: None };
         let leaders = stream::try_unfold(observer, |mut observer| async {
             Ok(Some((observer.next().await?, observer)))
         });
@@ -385,7 +387,7 @@ struct Observer {
     changes: Subscription,
     name: Bytes,
     /// The key and entry that we sent last. Its value may no longer be on the disk.
-    latest: Option<(Key, Entry)>,
+    reported: Option<(Key, Entry)>,
     /// The first change to the election that we may still have to report.
     unread: Option<Sequence>,
 }
@@ -409,7 +411,7 @@ impl Observer {
             let (store, pending) = self.changes.take()?;
             self.unread = self.unread.or(pending.values().map(|changes| changes.start).min());
             check_election(&store, &self.client.caller, &self.name)?;
-            let Some(news) = self.news(&store)? else {
+            let Some(proclamation) = self.next_proclamation(&store)? else {
                 self.unread = None;
                 charge = None;
                 capacity = SMALL;
@@ -417,7 +419,7 @@ impl Observer {
                 self.changes.changed().await;
                 continue;
             };
-            let Proclamation { key, entry, revision, unread } = news;
+            let Proclamation { key, entry, revision, unread } = proclamation;
             let bytes = entry.response_bytes(&key, true);
             if bytes > capacity {
                 drop(store);
@@ -427,7 +429,7 @@ impl Observer {
                 continue;
             }
             let kv = Some(store.key_value(&key, &entry)?);
-            self.latest = Some((key, entry));
+            self.reported = Some((key, entry));
             self.unread = unread;
             if let Some(charge) = charge {
                 self.client.memory.attach(charge);
@@ -436,34 +438,38 @@ impl Observer {
         }
     }
 
-    /// Finds the next value to report. If the leader that we reported last has proclaimed another
-    /// value, that comes first, even if it has been replaced since. Otherwise we report the current
-    /// leader, if it is new.
-    fn news(&self, store: &Store) -> Result<Option<Proclamation>, DiskError> {
-        let is_latest = |key: &Key, entry: &Entry| {
-            self.latest
+    /// Finds the next value to report, or returns `None` if the observer is up to date.
+    ///
+    /// Say that we reported leader A with the value 1, and since then A has proclaimed 2 and
+    /// resigned, and B has taken over. The observer should see 2 before it sees B. So we first
+    /// search the history for further puts by the leader that we reported last, and only report the
+    /// current leader once there are none.
+    fn next_proclamation(&self, store: &Store) -> Result<Option<Proclamation>, DiskError> {
+        let is_reported = |key: &Key, entry: &Entry| {
+            self.reported
                 .as_ref()
                 .is_some_and(|(own, it)| own == key && it.modified == entry.modified)
         };
-        let present = leader(store, &self.name);
-        if present.as_ref().is_some_and(|(key, entry)| is_latest(key, entry)) {
+        let current = leader(store, &self.name);
+        if current.as_ref().is_some_and(|(key, entry)| is_reported(key, entry)) {
             return Ok(None);
         }
-        if let Some((latest_key, latest)) = &self.latest
+        if let Some((reported_key, reported)) = &self.reported
             && let Some(unread) = self.unread
         {
             let changes = store.history().slice(unread..store.history().end());
             for (sequence, change) in (unread..).zip(changes.into_iter().flatten()) {
                 let Change { key, new, revision, .. } = change?;
-                if key != *latest_key {
+                if key != *reported_key {
                     continue;
                 }
-                let Some(entry) = new.filter(|it| it.created == latest.created) else { break };
+                // If the key was deleted, that leader has nothing more to say.
+                let Some(entry) = new.filter(|it| it.created == reported.created) else { break };
                 return Ok(Some(Proclamation { key, entry, revision, unread: Some(sequence + 1) }));
             }
         }
         let revision = store.revision();
-        Ok(present.map(|(key, entry)| Proclamation { key, entry, revision, unread: None }))
+        Ok(current.map(|(key, entry)| Proclamation { key, entry, revision, unread: None }))
     }
 }
 

@@ -62,6 +62,7 @@ fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
     }
     let hash = context.finish();
     let first = hash.as_ref().first_chunk().copied().unwrap_or_default();
+    // A hash of 0 would be left out of the response, like any field with its default value.
     Ok(u32::from_be_bytes(first).max(1))
 }
 
@@ -122,6 +123,7 @@ impl Server {
             errors.push(NO_LEADER.to_string());
         }
         errors.extend(self.database.notice());
+        // This is how etcd prints an alarm, down to the trailing space.
         errors.extend(alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE ")));
         Ok(Response::new(StatusResponse {
             notes: notes(&node),
@@ -193,6 +195,8 @@ impl Server {
     /// and so does the snapshot that a follower needs in order to catch up.
     fn needs_space_of_backups(&self) -> bool {
         let node = self.database.node_status().unwrap_or_default();
+        // Every step of catching up, other than replaying the log, involves a snapshot. A member
+        // that is loading one may still need ours if we are its leader.
         let needs_snapshot = |member: &Member| match member.state {
             MemberState::CatchingUp { step, .. } => step != CatchUpStep::Log,
             MemberState::LoadingState { .. } => node.leader == Some(node.id),
@@ -281,7 +285,7 @@ impl Maintenance for Arc<Server> {
                 BTreeSet::from([member])
             }
             (AlarmAction::Activate, AlarmType::Corrupt) => {
-                let message = "kv has no alarm CORRUPT, because a node that finds corruption stops";
+                let message = "kv has no CORRUPT alarm, because a node that finds corruption stops";
                 return Err(Status::unimplemented(message));
             }
             (AlarmAction::Deactivate, AlarmType::Nospace) => {
@@ -352,6 +356,7 @@ impl Maintenance for Arc<Server> {
             let _permit = permit;
             server.send_backup(backup, &client, &sender).await
         });
+        // The stream consists of the pieces, followed by the task's error if it has one.
         let failure = stream::once(sending).filter_map(async |sent| sent.ok()?.err().map(Err));
         let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
         Ok(Response::new(until(interrupted, pieces.map(Ok).chain(failure))))

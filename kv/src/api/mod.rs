@@ -4,16 +4,29 @@
 //! all need: proposing a command, getting a store that is recent enough for a request, and building
 //! a response within the memory budget.
 //!
+//! A request gets its store in one of these ways, depending on how recent it has to be:
+//!
+//! | Method | The store includes | Asks the leader |
+//! | --- | --- | --- |
+//! | `Database::store` | whatever this node has applied | no |
+//! | `Database::own_store` | also the writes that it has acknowledged, if that is quick | no |
+//! | `Database::read` | every acknowledged write | yes |
+//!
+//! `own_store_for`, `store_for_user` and `store_for_root` build on these, and take the caller's
+//! permissions into account. Many handlers call one of them only in order to wait, and drop the
+//! result. They fetch the store again when they build the response, because holding on to one
+//! while they wait for memory would pin old data. The later store is at least as recent.
+//!
 //! etcd's clients recognize errors by their text, so every message that starts with `etcdserver:`
 //! is part of the protocol and must not be reworded.
 
 mod access;
-mod bootstrap;
 mod cluster;
 mod keys;
 mod lease;
 mod lock;
 mod maintenance;
+mod operator;
 mod watch;
 
 pub use access::{new_token, sha256};
@@ -30,7 +43,7 @@ use crate::proto::etcdserverpb::{Done, ResponseHeader};
 use crate::proto::health::health_server::HealthServer;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::operator_server::OperatorServer;
-use crate::proto::kv::outcome::Result as Outcome;
+use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, Refusal};
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
@@ -255,9 +268,8 @@ impl Server {
     }
 
     /// Fills in a header that came from the store, which only sets the revision.
-    fn complete(&self, header: &mut Option<ResponseHeader>) {
+    fn complete_header(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
-
         *header = self.header(revision);
     }
 
@@ -273,6 +285,8 @@ impl Server {
             return Ok(store);
         }
         match self.database.read().await {
+            // An anonymous caller has no token that we could be missing. Our own store tells it to
+            // log in, which is more useful than "no leader".
             Err(_) if caller.credential.is_none() => Ok(store),
             latest => latest,
         }
@@ -348,7 +362,7 @@ impl Server {
     }
 
     /// Waits for room in the budget, proposes `command`, and returns its outcome.
-    async fn propose(&self, client: &Client, command: &Command) -> Result<Outcome, Status> {
+    async fn propose(&self, client: &Client, command: &Command) -> Result<CommandResult, Status> {
         let bytes = command.encoded_len() + command.response_limit as usize;
         let charge = match command.action {
             // Renewals never wait, or heavy writing by others could make a lease expire.
@@ -356,14 +370,14 @@ impl Server {
             _ => Some(client.memory.charge_write(bytes).await?),
         };
         match self.database.write(command, charge).await? {
-            Outcome::Refusal(refusal) => Err(refusal.into()),
+            CommandResult::Refusal(refusal) => Err(refusal.into()),
             outcome => Ok(outcome),
         }
     }
 
     /// Proposes `action` on behalf of a client. The check that counts is the store's, when it
     /// applies the command. The one here only keeps unauthenticated requests out of the log.
-    async fn change(&self, client: &Client, action: Action) -> Result<Outcome, Status> {
+    async fn change(&self, client: &Client, action: Action) -> Result<CommandResult, Status> {
         self.store_for_user(&client.caller).await?;
         let caller = Some(client.caller.clone());
         self.propose(client, &Command { caller, action: Some(action), ..Command::default() }).await
@@ -371,10 +385,10 @@ impl Server {
 
     /// Like [`Self::change`], for an action whose response is only a header.
     async fn change_only(&self, client: &Client, action: Action) -> RpcResult<Done> {
-        let Outcome::Done(mut done) = self.change(client, action).await? else {
+        let CommandResult::Done(mut done) = self.change(client, action).await? else {
             return Err(mismatched_response());
         };
-        self.complete(&mut done.header);
+        self.complete_header(&mut done.header);
         Ok(Response::new(done))
     }
 

@@ -204,7 +204,8 @@ async fn next_request(
     pending().await
 }
 
-async fn reach(time: Option<Instant>) {
+/// Sleeps until `time`, or forever if it is `None`.
+async fn sleep_until_some(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
         None => pending().await,
@@ -235,7 +236,7 @@ impl WatchStream {
             tokio::select! {
                 request = next_request(&mut self.requests) => self.handle(request?).await?,
                 () = self.subscription.changed() => {}
-                () = reach(self.next_progress) => {}
+                () = sleep_until_some(self.next_progress) => {}
             }
             self.begin_round()?;
         }
@@ -314,6 +315,8 @@ impl WatchStream {
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
+                // Wait until we have applied the writes that we have acknowledged, so that the next
+                // round, and the revision that it reports, includes the client's own writes.
                 self.server.database.own_store().await?;
                 self.is_progress_requested = true;
             }
@@ -323,6 +326,7 @@ impl WatchStream {
     }
 
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
+        // As in etcd, an empty key stands for the smallest possible one.
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
@@ -330,6 +334,8 @@ impl WatchStream {
         let may_read = |store: &Store| check_permission(store, caller, &request);
         let store = self.server.own_store_for(caller, may_read).await?;
         let span = Span::new(&request.key, &request.range_end);
+        // A refusal only cancels this watch, and not the stream. The texts are etcd's, including
+        // the way in which Go prints a status.
         let refusal = if request.start_revision < 0 {
             Some(COMPACTED.to_string())
         } else if let Err(status) = may_read(&store).map_err(Status::from) {
@@ -349,6 +355,7 @@ impl WatchStream {
 
         let watch_id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
         self.notices.push_back(WatchResponse { watch_id, ..created });
+        // We hold the keys three times: in the request, and as the dispatcher's range and prefix.
         let charge = self.client.memory.charge_small(WATCH_OVERHEAD + 3 * request.encoded_len());
         let start = match request.start_revision {
             0 => store.revision() + 1,
@@ -391,7 +398,7 @@ impl WatchStream {
             return Ok(None);
         };
         // When memory is short, send one revision at a time. That is usually a small message, which
-        // does not have to wait.
+        // does not have to wait. We test for twice the limit, because a message can overshoot it.
         let max_bytes =
             if client.memory.has_capacity_for_response(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
         let filter = watch.filter.clone();
@@ -400,7 +407,7 @@ impl WatchStream {
             filter.next_part(store, &reader.caller, changes.clone(), max_bytes, allowance)
         };
         let part = server.respond_from_disk(client, build).await?;
-        let header = server.header(part.complete_until().unwrap_or(*revision));
+        let header = server.header(part.header_revision(*revision));
         // This has to come after the `await`. `finish` may interrupt us there, and must still see
         // these changes as unsent.
         self.pending.remove(&id);
@@ -434,17 +441,20 @@ impl Part {
         Part { response: WatchResponse { canceled: true, ..response }, rest: 0..0 }
     }
 
-    /// The revision to put in the header, or `None` if this part completes the round. Some clients
+    /// The revision to put in the header, in a round that sends changes up to `round`. Some clients
     /// resume after the header's revision when they reconnect, so it must not be ahead of what we
     /// have sent.
-    fn complete_until(&self) -> Option<i64> {
+    fn header_revision(&self, round: i64) -> i64 {
         if self.response.canceled {
-            return Some(0);
+            // The watch may have missed changes, so we claim no progress at all.
+            return 0;
         }
-        if self.rest.is_empty() {
-            return None;
+        let last_sent = self.response.events.last().and_then(|event| event.kv.as_ref());
+        match last_sent {
+            Some(kv) if !self.rest.is_empty() => kv.mod_revision,
+            // The watch has had all of this round, or there is no event and we send nothing.
+            _ => round,
         }
-        Some(self.response.events.last()?.kv.as_ref()?.mod_revision)
     }
 }
 
@@ -513,7 +523,8 @@ impl Filter {
                 continue;
             }
             // The events of one revision belong in one message, unless the client has said that it
-            // can reassemble fragments.
+            // can reassemble fragments. Even then we fill half of a small message first, or a
+            // `max_bytes` of 0 would give each event a fragment of its own.
             let may_split = !is_same_write || (self.request.fragment && bytes > SMALL / 2);
             if bytes > max_bytes && may_split {
                 response.fragment = is_same_write;

@@ -143,8 +143,11 @@ impl Client {
         method: impl AsyncFn(&mut S, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, Failure> {
         let deadline = Instant::now() + self.timeout;
-        let mut latest =
-            Failure::usage("no nodes to connect to; list them with --nodes or KV_NODES");
+        let no_nodes =
+            || Failure::usage("no nodes to connect to; list them with --nodes or KV_NODES");
+        // The best explanation so far of why nothing was done.
+        let mut not_done = None;
+        // The failure of the latest attempt that may have taken effect.
         let mut unknown = None;
         while !self.nodes.is_empty() {
             let first = self.preferred.load(Ordering::Relaxed);
@@ -154,7 +157,7 @@ impl Client {
                 let mut left = deadline.saturating_duration_since(Instant::now());
                 if left.is_zero() {
                     // If any attempt may have succeeded, we must not claim that nothing was done.
-                    return Err(unknown.unwrap_or(latest));
+                    return Err(unknown.or(not_done).unwrap_or_else(no_nodes));
                 }
                 left = match repeat {
                     // Split the remaining time, so that a silent node cannot use it all up.
@@ -176,25 +179,27 @@ impl Client {
                     Err(_) => Status::unavailable(TIMED_OUT),
                 };
                 let address = &node.address;
-                if status.source().is_some_and(is_refused) {
-                    if latest.kind == Kind::Usage {
-                        latest = unreachable(address, &status);
-                    }
-                } else if status.source().is_some() || status.message() == TIMED_OUT {
+                // Only a status that tonic made from a transport error has a source. One that the
+                // node sent has none.
+                let transport_error = status.source();
+                if transport_error.is_some_and(is_refused) {
+                    // This says less than an answer from another node, so it does not replace one.
+                    not_done.get_or_insert_with(|| unreachable(address, &status));
+                } else if transport_error.is_some() || status.message() == TIMED_OUT {
                     let failure = no_response(address, &status);
                     if repeat == Repeat::No {
                         return Err(failure);
                     }
                     unknown = Some(failure);
                 } else if status.code() == Code::Unavailable {
-                    latest = status.into();
+                    not_done = Some(status.into());
                 } else {
                     return Err(status.into());
                 }
             }
             tokio::time::sleep(PAUSE).await;
         }
-        Err(latest)
+        Err(no_nodes())
     }
 }
 

@@ -69,8 +69,8 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
         }
         Err(failure) => return Err(failure),
     };
-    let end = nodes.iter().filter_map(|(_, status)| status.as_ref());
-    let end = end.map(|status| status.raft_index).max().unwrap_or_default();
+    let statuses = nodes.iter().filter_map(|(_, status)| status.as_ref());
+    let committed = statuses.map(|status| status.raft_index).max().unwrap_or_default();
     let mut rows = Vec::new();
     let mut report = Vec::new();
     let mut notices = String::new();
@@ -91,7 +91,7 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
             notice = status.errors.iter().find(|error| *error != NO_LEADER);
             let applied = status.raft_applied_index;
             let revision = status.header.map_or(0, |header| header.revision) as u64;
-            numbers = [status.raft_term, applied, end.saturating_sub(applied), revision];
+            numbers = [status.raft_term, applied, committed.saturating_sub(applied), revision];
         }
         row.push(role.to_string());
         for number in numbers {

@@ -118,7 +118,8 @@ impl Guarded {
 
     /// Waits until the program and all its descendants have exited. Returns its exit code.
     pub(super) async fn wait(&mut self) -> io::Result<ExitCode> {
-        // If the guard is still there after the kill time, it must be frozen, and we take over.
+        // If the guard is still there ten polls after the kill time, it must be frozen, and we take
+        // over.
         let left = self.kill_time.saturating_sub(machine_time()) + 10 * POLL;
         if tokio::time::timeout(left, self.guard.wait()).await.is_err() {
             self.guard.start_kill()?;
@@ -159,12 +160,17 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     // reaches the program but not the guard.
     setpgid(None, None).map_err(io::Error::from)?;
     let mut exit_code = KILLED;
-    let mut is_ending = false;
+    let mut has_sent_sigterm = false;
+    // Everything follows from `kill_time`: we send SIGTERM one grace period before it, and SIGKILL
+    // from then on. To start a shutdown, we move it to one grace period from now.
     loop {
         match read_time(&mut socket) {
-            Ok(next) if is_ending => kill_time = kill_time.min(next),
+            // Once the program is shutting down, a late renewal cannot save it.
+            Ok(next) if has_sent_sigterm => kill_time = kill_time.min(next),
             Ok(next) => kill_time = next,
+            // Nothing has arrived within `POLL`.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            // `kv lock` is gone. A closed socket does not block, so we have to sleep ourselves.
             Err(_) => {
                 kill_time = kill_time.min(machine_time() + grace);
                 std::thread::sleep(POLL);
@@ -174,6 +180,7 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
         if let Some(code) = program_code {
             exit_code = code;
             program = None;
+            // The program has exited, and whatever it left running must not outlive the lock.
             kill_time = kill_time.min(machine_time() + grace);
         }
         if !has_children {
@@ -181,8 +188,8 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
         }
         if machine_time() >= kill_time {
             signal_descendants(program, Signal::KILL);
-        } else if machine_time() + grace >= kill_time && !is_ending {
-            is_ending = true;
+        } else if machine_time() + grace >= kill_time && !has_sent_sigterm {
+            has_sent_sigterm = true;
             signal_descendants(program, Signal::TERM);
         }
     }

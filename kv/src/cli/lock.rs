@@ -37,6 +37,14 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response};
 
+/// Caps the time between SIGTERM and SIGKILL for long leases. It is Kubernetes' default too.
+const MAX_GRACE: Duration = Duration::from_secs(30);
+/// The pause before a retry. It is short, so that even a three-second lease gets several attempts.
+const RETRY: Duration = Duration::from_millis(100);
+/// How long a single `Campaign` call may wait. We then just call again, so the number hardly
+/// matters.
+const MAX_WAIT: Duration = Duration::from_secs(3600);
+
 #[derive(Args)]
 pub(crate) struct Lock {
     /// The name of the lock, shared with `etcdctl lock`
@@ -90,7 +98,7 @@ impl From<Loss> for Failure {
             Loss::Ended(reason) => reason,
             Loss::Expiring(reason) => reason.as_str(),
         };
-        let message = format!("the key is not held any more: {reason}");
+        let message = format!("the key is no longer held: {reason}");
         Failure::new(Kind::Unavailable, "lock_lost", message)
     }
 }
@@ -170,9 +178,11 @@ async fn take(
             Err(failure) if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) => {
                 log::debug!("{failure}");
             }
-            // A node that shuts down removes our key from the queue, which looks like a lost lease.
-            // If the lease is really gone, the next renewal will tell us. The API has no code for
-            // this error, so we have to match its text.
+            // When a call is cut short, for example by a shutdown, the node takes our key out of
+            // the queue (see `Place` in `api/lock.rs`). If our retry has found that key first, it
+            // sees the key vanish, and reports that the lease is gone. So we just try again; if the
+            // lease is really gone, the next renewal will tell us. The API has no code for this
+            // error, so we have to match its text.
             Err(failure) if failure.to_string() == NO_LEASE => tokio::time::sleep(RETRY).await,
             Err(failure) => return Err(failure),
         }
@@ -230,10 +240,11 @@ impl Held {
             };
         };
         let environment = [("KV_KEY", self.key), ("KV_REVISION", self.revision.to_string())];
-        let mut guarded =
-            Guarded::start(command, environment, MAX_GRACE.min(self.ttl / 5))
-                .await
-                .map_err(|error| Failure::other(format!("{program} cannot be started: {error}")))?;
+        // A fifth of the TTL takes us from SIGTERM at 3/4 to SIGKILL at 19/20.
+        let grace = MAX_GRACE.min(self.ttl / 5);
+        let mut guarded = Guarded::start(command, environment, grace)
+            .await
+            .map_err(|error| Failure::other(format!("{program} cannot be started: {error}")))?;
         tokio::pin!(lost, stop);
         let failure = loop {
             let deadline = *self.deadline.borrow_and_update();
@@ -266,14 +277,6 @@ impl Held {
         Err(failure)
     }
 }
-
-/// Caps the time between SIGTERM and SIGKILL for long leases. It is Kubernetes' default too.
-const MAX_GRACE: Duration = Duration::from_secs(30);
-/// The pause before a retry. It is short, so that even a three-second lease gets several attempts.
-const RETRY: Duration = Duration::from_millis(100);
-/// How long a single `Campaign` call may wait. We then just call again, so the number hardly
-/// matters.
-const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// Renews the lease four times per TTL, moving `deadline` each time. Only returns once the lock is
 /// lost.

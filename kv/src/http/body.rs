@@ -63,6 +63,7 @@ async fn collect(
             Framing::Http => content_length,
             Framing::Grpc => grpc_frame_length(&bytes),
         };
+        // If we do not know the length, we have to reserve memory for the worst case.
         let length = announced.unwrap_or(limit);
         if bytes.len() > length.min(limit) {
             return Err(too_large(length.min(limit)));
@@ -86,7 +87,8 @@ async fn collect(
     Ok(Received { bytes: bytes.freeze(), _charge: large })
 }
 
-/// Reads and drops the rest of a body, but gives up at a few times `limit`.
+/// Reads and drops the rest of a body. We give up at four times `limit`, which is arbitrary, so
+/// that a client cannot keep us reading.
 async fn discard(mut body: Incoming, limit: usize) {
     let mut discarded = 0;
     while discarded < 4 * limit

@@ -1,10 +1,10 @@
 //! Accepts client connections, runs HTTP on them, and decides when to close them.
 //!
-//! Each connection takes a file descriptor, and if clients used them all
-//! up, the node could not open its next log file. So we cap their number, and at the cap we close
-//! the connection that has been idle the longest to make room for a new one. We also close a
-//! connection when the memory budget evicts it, when its certificate expires, and when this node
-//! shuts down or leaves the cluster.
+//! Each connection takes a file descriptor, and if clients used them all up, the node could not
+//! open its next log file. So we cap their number, and at the cap we close the connection that has
+//! been idle the longest to make room for a new one. We also close a connection when the memory
+//! budget evicts it, when its certificate expires, and when this node shuts down or leaves the
+//! cluster.
 
 use crate::api::{Client, Server};
 use crate::budget::{Account, CONNECTION_WINDOW, REQUEST_WINDOW};
@@ -33,7 +33,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-/// File descriptors that we leave to the node: 48 for its connections, and 64 for its files.
+/// File descriptors that we leave to the node: 48 for its connections, and 64 for its files. Both
+/// are rough allowances.
 const OTHER_FILES: u64 = 48 + 64;
 /// A cap for when file descriptors are plentiful, because each connection also has buffers outside
 /// the memory budget. The number is arbitrary.
@@ -76,6 +77,7 @@ struct Activity {
 /// Resets a connection's idle time, so that we do not close it. Returns false if it is already
 /// closed.
 fn keep_open(activity: &Weak<Activity>) -> bool {
+    // Dropping the `Busy` right away is what resets the time.
     activity.upgrade().map(Busy::new).is_some()
 }
 
@@ -118,6 +120,7 @@ pub async fn serve(
         () = stop => {}
         () = accept(Some(&listener), Audience::Clients, &port, &connections) => {}
         () = accept(monitoring.as_ref(), Audience::Monitoring, &port, &connections) => {}
+        // The checks only end once the node has stopped, so this is how we notice that it failed.
         _ = checks => {}
     }
     drop(listener);
@@ -267,6 +270,8 @@ impl Accepted {
             })
         };
         let mut builder = auto::Builder::new(TokioExecutor::new());
+        // An outsider closes the connection after each response, so that the client's next request
+        // can reach another node.
         builder.http1().max_buf_size(PIECE).keep_alive(!port.server.database.is_outsider());
         builder
             .http2()
@@ -329,6 +334,8 @@ async fn check_regularly(server: Arc<Server>, connections: Arc<Connections>) {
 impl Connections {
     fn new() -> Connections {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(MAX_CONNECTIONS);
+        // However low the limit on files is, we admit a few clients, so that an operator can get
+        // in.
         let limit = files.saturating_sub(OTHER_FILES).clamp(10, MAX_CONNECTIONS);
         Connections {
             started: Instant::now(),

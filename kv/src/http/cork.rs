@@ -76,7 +76,8 @@ impl Corked {
             if is_finished {
                 return Poll::Ready(serving.as_mut().take_output().unwrap_or(Ok(())));
             }
-            // The socket has become writable in the meantime, so it will not wake the server.
+            // The server was waiting for the socket, but we have just emptied the buffer ourselves.
+            // The socket will not wake it for that, so we have to.
             if std::mem::take(&mut buffered.is_server_waiting) {
                 context.waker().wake_by_ref();
             }

@@ -91,8 +91,9 @@ impl Port {
         &self, request: hyper::Request<Incoming>, client: &Arc<Client>, audience: Audience,
     ) -> (Response, Option<GrpcCall>) {
         let kind = request.headers().get(CONTENT_TYPE);
-        // gRPC skips the origin checks. That is safe without TLS, because browsers only speak
-        // HTTP/2 over TLS, so a web page cannot pass its request off as gRPC.
+        // gRPC skips the origin checks, because another site's page cannot send it. Without TLS,
+        // browsers do not speak HTTP/2. With TLS, this content type needs a CORS preflight, which
+        // we never approve, and DNS rebinding fails at our certificate.
         let is_grpc = request.version() == Version::HTTP_2
             && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         if !is_grpc || audience == Audience::Monitoring {
@@ -234,7 +235,7 @@ impl Port {
     async fn handle_json(
         &self, call: &str, parts: &Parts, body: Incoming, client: &Arc<Client>,
     ) -> Result<Response, Status> {
-        origin::check_page(parts, self.server.database.config())?;
+        origin::check_if_from_browser(parts, self.server.database.config())?;
         if parts.method != Method::POST {
             return Ok(wrong_method("POST"));
         }

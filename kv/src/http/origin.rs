@@ -41,7 +41,7 @@ pub(super) fn check(parts: &Parts, config: &Config) -> Result<(), Status> {
 
 /// Checks a POST request, but only if it comes from a browser. Browsers always send `Origin` with a
 /// POST and other clients do not, so those can reach the node under any name.
-pub(super) fn check_page(parts: &Parts, config: &Config) -> Result<(), Status> {
+pub(super) fn check_if_from_browser(parts: &Parts, config: &Config) -> Result<(), Status> {
     if parts.headers.contains_key(ORIGIN) { check(parts, config) } else { Ok(()) }
 }
 

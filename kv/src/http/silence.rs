@@ -1,9 +1,10 @@
 //! How a node that cannot serve keeps gRPC clients away, and still answers its operators.
 //!
-//! etcd's Go client takes turns among all endpoints to which it has a connection, and does not retry
-//! a write that is refused. So if an empty or removed node accepted connections, a third of all writes
-//! would fail. etcd simply exits in those states. We cannot close the port, because `kv bootstrap`,
-//! `kv status`, the health checks and the page need it most at exactly that time.
+//! etcd's Go client takes turns among all endpoints to which it has a connection, and does not
+//! retry a write that is refused. So if one of three nodes were empty or removed and still accepted
+//! connections, a third of all writes would fail. etcd simply exits in those states. We cannot
+//! close the port, because `kv bootstrap`, `kv status`, the health checks and the page need it most
+//! at exactly that time.
 //!
 //! We can tell the two kinds of client apart by who speaks first. A load-balancing client only
 //! considers a connection ready once the server has sent its HTTP/2 settings, and sends no request

@@ -43,20 +43,23 @@ pub struct Access {
     pub(crate) roles: OrdMap<String, Permissions>,
 }
 
+/// The kind of access that a role grants to each range of keys. A range is given by its start and
+/// its end, which are encoded as in a [`Span`].
 pub(crate) type Permissions = OrdMap<(Bytes, Bytes), Type>;
 
-/// The exclusive end of a range of keys. `None` means unbounded, and sorts after everything else.
+/// The exclusive end of a range of keys. `Unbounded` sorts after every other end.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum End<'a> {
     Before(Cow<'a, [u8]>),
-    None,
+    Unbounded,
 }
 
 impl End<'_> {
     fn of(span: Span<'_>) -> End<'_> {
         match span.end {
+            // Appending a zero byte gives the smallest key after this one.
             [] => End::Before([span.start, &[0]].concat().into()),
-            [0] => End::None,
+            [0] => End::Unbounded,
             end => End::Before(end.into()),
         }
     }
@@ -224,7 +227,7 @@ impl Access {
     /// caller's permissions must already have been checked.
     pub(crate) fn change(&mut self, action: Action) -> Result<(), Refusal> {
         let mut changed = self.clone();
-        changed.carry_out(action)?;
+        changed.apply(action)?;
         if changed.revision != self.revision && changed.bytes() > MAX_BYTES {
             let message = "users, roles and permissions would exceed their combined limit of \
                            16 MB, so nothing was done; delete some first";
@@ -248,7 +251,7 @@ impl Access {
         bytes
     }
 
-    fn carry_out(&mut self, action: Action) -> Result<(), Refusal> {
+    fn apply(&mut self, action: Action) -> Result<(), Refusal> {
         match action {
             Action::EnableAccess(true) => self.enable()?,
             Action::EnableAccess(false) => self.is_enabled = false,

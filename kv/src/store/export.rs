@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::{GrantPermissionRequest, Permission};
 use crate::proto::kv::record::Content;
 use crate::proto::kv::{self, Record, Summary};
 use crate::store::disk::{Disk, DiskError, corrupt};
-use crate::store::{Span, Store};
+use crate::store::{BEFORE_HISTORY, Entry, Span, Store};
 use bytes::Bytes;
 use little_raft_node::StoreResult;
 use prost::Message;
@@ -57,6 +57,7 @@ fn read_message(from: &mut dyn Read) -> StoreResult<Bytes> {
 
 pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
     let history = &store.history;
+    // The index only holds the present, so we undo the history to get the keys that it starts from.
     let mut keys = store.keys.clone();
     history.undo(&mut keys, Span::ALL, history.first(), |_| Ok::<(), DiskError>(()))?;
     let summary = Summary {
@@ -69,9 +70,15 @@ pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
     for lease in store.leases().filter_map(|id| store.leases.record(id)) {
         write(Content::Lease(lease))?;
     }
+    // A change has a field for its key, so we do not repeat the key next to the value.
+    let without_key = |entry: &Entry| store.key_value(&[], entry);
     for (key, entry) in Span::ALL.of(&keys) {
-        let new = Some(store.key_value(&[], entry)?);
-        write(Content::Change(kv::Change { revision: 0, time: 0, key: key.to_vec().into(), new }))?;
+        write(Content::Change(kv::Change {
+            revision: BEFORE_HISTORY,
+            time: 0,
+            key: key.to_vec().into(),
+            new: Some(without_key(entry)?),
+        }))?;
     }
     for change in history.changes(history.first()..history.end()) {
         let change = change?;
@@ -79,7 +86,7 @@ pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
             revision: change.revision,
             time: change.time,
             key: change.key.to_vec().into(),
-            new: change.new.map(|entry| store.key_value(&[], &entry)).transpose()?,
+            new: change.new.as_ref().map(without_key).transpose()?,
         }))?;
     }
     // Another thread may have found damage in the meantime. Without the end marker, no node will

@@ -283,8 +283,9 @@ struct Replaced {
     totals: Totals,
 }
 
-/// Takes the ranks that fall into the next child off the front of `ranks`. Both the result and what
-/// remains count from the beginning of their own child.
+/// Helps to split a range of ranks among the children of a branch, from left to right. Returns the
+/// part of `ranks` that falls into `child`, and makes `ranks` relative to the next child. For a
+/// child with 10 keys, `7..15` returns `7..10` and becomes `0..5`.
 fn take_ranks(ranks: &mut Range<usize>, child: &Subtree) -> Range<usize> {
     let len = child.totals.keys;
     let own = ranks.start.min(len)..ranks.end.min(len);

@@ -47,8 +47,8 @@ pub struct Entry {
     pub lease: i64,
     /// The length of the value, in bytes.
     pub value_bytes: usize,
-    /// The sequence number under which the value is stored. An import renumbers old values, so this
-    /// can differ between nodes.
+    /// The sequence number under which the value is stored. Loading a snapshot renumbers old
+    /// values, so this can differ between nodes.
     pub(super) value_id: Sequence,
 }
 
@@ -81,6 +81,8 @@ impl Entry {
     /// An upper bound on the size of this entry and its key in a response.
     pub(crate) fn response_bytes(&self, key: &[u8], with_value: bool) -> usize {
         let value_bytes = if with_value { self.value_bytes } else { 0 };
+        // In protobuf, each field starts with a tag of one byte and a varint. That is either the
+        // number itself, or a length: of the key, of the value, and of the `KeyValue` around them.
         let numbers = [self.created, self.modified, self.version, self.lease].map(|it| it as u64);
         let lengths = [key.len(), value_bytes, key.len() + value_bytes].map(|it| it as u64);
         let fields = numbers.into_iter().chain(lengths).map(|it| 1 + encoded_len_varint(it));
@@ -178,7 +180,7 @@ fn is_between(number: i64, least: i64, greatest: i64) -> bool {
     number >= least && (greatest == 0 || number <= greatest)
 }
 
-fn passes(request: &RangeRequest, entry: &Entry) -> bool {
+fn passes_filter(request: &RangeRequest, entry: &Entry) -> bool {
     is_between(entry.modified, request.min_mod_revision, request.max_mod_revision)
         && is_between(entry.created, request.min_create_revision, request.max_create_revision)
 }
@@ -211,7 +213,7 @@ fn sort<T, K: Ord>(items: &mut [T], request: &RangeRequest, by: impl Fn(&T) -> K
 fn select<'a>(
     keys: &'a Keys, ranks: Range<usize>, request: &RangeRequest, limit: usize,
 ) -> Vec<(&'a [u8], &'a Entry)> {
-    let is_wanted = |(_, entry): &(&[u8], &Entry)| passes(request, entry);
+    let is_wanted = |(_, entry): &(&[u8], &Entry)| passes_filter(request, entry);
     // Taking one more than the limit tells us whether to set `more`.
     let needed = limit.saturating_add(1);
     let number: fn(&Entry) -> i64 = match request.sort_target() {
@@ -357,11 +359,14 @@ impl Store {
         if revision < self.history.compacted() {
             return refuse(Code::OutOfRange, COMPACTED)?;
         }
+        // A single key that has not changed since then needs no history.
         if span.end.is_empty() && self.get(span.start).is_some_and(|it| it.modified <= revision) {
             return Ok(self.keys.clone());
         }
         let first = self.history.sequence_of(revision + 1)?;
         let changes = self.history.end() - first;
+        // We charge for these even if the cache then spares us from reading them. Overestimating is
+        // safe, and usually just moves the read to a blocking thread.
         allowance.read_changes(changes)?;
         if !allowance.is_write
             && let Some(keys) = self.old_keys.get(revision, span, self.time)

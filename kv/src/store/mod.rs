@@ -4,6 +4,9 @@
 //! nothing in here may depend on the local configuration, on random numbers or on the machine's
 //! clock. Whatever a command needs of those comes through the log: see [`Retention`], for example.
 //!
+//! Commands arrive in batches. Each batch is one *call*, which is one entry of the log. The only
+//! clock that we use is the *cluster time*, which comes with the call and is the same on all nodes.
+//!
 //! The apply thread owns the [`DurableStore`], and requests read from clones of its [`Store`]. A
 //! clone is a consistent snapshot that shares its memory with the original, so reading needs no
 //! lock.
@@ -67,8 +70,8 @@ const LEASE_OVERHEAD: u64 = 200;
 /// How many times a key's bytes count towards the quota. On disk, a long key can be in a leaf of
 /// the B-tree, in a branch above it, and once more in the history when it is deleted.
 const KEY_COPIES: u64 = 3;
-/// The most that a deletion writes in addition to its key: a [`Change`] with every number at its
-/// longest encoding.
+/// The most that a deletion writes in addition to its key. Its [`Change`] has nine numbers, which
+/// take up to ten bytes each.
 const DELETION_BYTES: u64 = 90;
 /// The shortest TTL of a lease, in seconds. Shorter ones are rounded up, as with etcd's defaults.
 const MIN_TTL: i64 = 2;
@@ -86,6 +89,9 @@ const REVISION_EPOCH: i64 = 1_735_689_600_000;
 /// The revision jumps by at least this much, in case the clocks are wrong. That is eleven days at a
 /// thousand writes a second.
 const MIN_REVISION_JUMP: i64 = 1_000_000_000;
+/// The revision of a change that only serves to load a key which is older than the history. Real
+/// revisions start at 1, so such a change counts as compacted, and no watch sees it.
+const BEFORE_HISTORY: i64 = 0;
 
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
@@ -141,8 +147,8 @@ pub struct Store {
     nodes: OrdMap<u64, NodeRecord>,
     /// The members for which an operator has raised the NOSPACE alarm.
     alarms: OrdSet<u64>,
-    /// The latest report from each member whose disk is tight, or too small for the configured
-    /// quota.
+    /// The latest report from each member whose disk is close to full, or too small for the
+    /// configured quota. See `space.rs`.
     space: OrdMap<u64, SpaceReport>,
 }
 
@@ -233,14 +239,24 @@ impl Store {
     /// Compacts as much history as is needed to stay within the quota.
     fn retain(&mut self, retention: Retention) -> Result<(), DiskError> {
         self.history_milliseconds = retention.milliseconds;
+        // The history only gets half of what is free, because compacted changes stay on the disk
+        // for a while, and new puts need room in the meantime.
         let limit = self.quota(retention.quota_bytes).saturating_sub(self.size()) / 2;
         self.history.compact_to_size(limit, self.revision)?;
-        // Compaction keeps the changes of the current revision, for watches that start there. If
-        // that revision deleted everything, those changes hold all the space, and while a disk is
-        // full no put can supersede them. So we advance to a revision that has no changes.
-        let is_stuck = self.space.values().any(|report| report.is_full)
-            && self.history.bytes() > limit.max(disk::CHUNK_SPAN);
-        if is_stuck {
+        self.unpin_last_write(limit)
+    }
+
+    /// Gets a cluster with a full disk going again after a large delete.
+    ///
+    /// Say that a disk is full, and an operator deletes all keys in one request. The deleted values
+    /// now belong to the changes of the current revision, which compaction always keeps, for
+    /// watches that start there. Normally the next write would make them compactable, but puts are
+    /// refused until the space is back. We break that cycle by advancing to a revision without any
+    /// changes, and compacting up to it.
+    fn unpin_last_write(&mut self, history_limit: u64) -> Result<(), DiskError> {
+        // Garbage is collected in whole chunks, so less than one is not worth a revision.
+        let is_too_large = self.history.bytes() > history_limit.max(disk::CHUNK_SPAN);
+        if is_too_large && self.space.values().any(|report| report.is_full) {
             self.revision += 1;
             self.history.compact(self.revision)?;
         }
@@ -309,10 +325,13 @@ impl Store {
             Action::ActivateAlarm(member) => drop(self.alarms.insert(member)),
             Action::DeactivateAlarm(member) => {
                 self.alarms.remove(&member);
+                // The alarm may stem from the member's report instead. If the member is running
+                // and its disk is still full, it will report that again.
                 self.space.remove(&member);
             }
             Action::ReportSpace(report) => {
                 self.history.is_collection_urgent |= report.is_tight;
+                // A report without a quota means that the disk has plenty of space again.
                 if report.quota_bytes.is_some() {
                     self.space.insert(report.member, report);
                 } else {
@@ -321,7 +340,7 @@ impl Store {
             }
             Action::ExpireLeases(time) => {
                 while let Some(lease) = self.leases.take_expired(time) {
-                    self.delete_all(&lease);
+                    self.delete_leased_keys(&lease);
                 }
             }
             Action::Import(import) => self.import(import)?,
@@ -339,7 +358,7 @@ impl Store {
             self.leases.insert(lease.id, waiting);
         }
         for kv in import.keys {
-            self.load_key(&kv.key.clone(), kv, 0);
+            self.load_key(&kv.key.clone(), kv, BEFORE_HISTORY);
         }
         self.history.compact(import.revision)
     }
@@ -387,7 +406,7 @@ impl Store {
     fn revoke(&mut self, caller: &Caller, id: i64) -> Result<(), Refusal> {
         self.check_leases(caller, [id], Type::Write)?;
         let Some(lease) = self.leases.remove(id) else { return refuse(Code::NotFound, NO_LEASE) };
-        self.delete_all(&lease);
+        self.delete_leased_keys(&lease);
         Ok(())
     }
 
@@ -400,7 +419,7 @@ impl Store {
     }
 
     /// Deletes the keys of a lease that expired or was revoked.
-    fn delete_all(&mut self, lease: &Lease) {
+    fn delete_leased_keys(&mut self, lease: &Lease) {
         let next = self.revision + 1;
         for key in &lease.keys {
             self.delete_keys(Span::new(key, &[]), next);
@@ -424,7 +443,8 @@ impl Store {
         self.history.add(change, value);
     }
 
-    /// Puts a key from an import, keeping the revisions that it already has.
+    /// Puts a key that comes from an export or from `kv import`. The key keeps the revisions that
+    /// it has in `kv`, and the history records the change under `revision`.
     fn load_key(&mut self, key: &[u8], kv: KeyValue, revision: i64) {
         let KeyValue { create_revision: created, mod_revision: modified, version, lease, .. } = kv;
         let entry = Entry { created, modified, version, lease, ..Entry::default() };
@@ -530,13 +550,13 @@ impl Store {
         announced.map(|node| node.id).chain(self.space.keys().copied())
     }
 
-    /// What a member last reported about its disk. `None` if the configured quota fits on it.
+    /// What a member last reported about its disk, or `None` if the disk has plenty of space.
     pub(crate) fn space_report(&self, member: u64) -> Option<SpaceReport> {
         self.space.get(&member).copied()
     }
 
     /// How much the file would grow if all keys were deleted, in bytes. Each deletion is a change
-    /// in the history, on pages that may be half empty.
+    /// in the history, and we count it twice because its page may be half empty.
     pub(crate) fn deletion_bytes(&self) -> u64 {
         let mut keys = self.keys.totals();
         keys += self.history.unwritten_deletions();
@@ -553,7 +573,8 @@ impl Store {
         self.size() + self.history.bytes()
     }
 
-    /// The same, plus the compacted changes that this node has not collected yet.
+    /// Like [`size_with_history`](Self::size_with_history), but also including the compacted
+    /// changes that this node has not collected yet.
     pub(crate) fn held_bytes(&self) -> u64 {
         self.size_with_history() + self.history.garbage_bytes()
     }

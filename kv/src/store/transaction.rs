@@ -6,14 +6,14 @@
 //!
 //! 1. [`check_transaction`] rejects it if it is malformed, before it reaches the log.
 //! 2. `plan` evaluates all compares, including nested ones, against the state before any write.
-//! 3. `carry_out_plan` runs the chosen operations. All their changes share one revision.
+//! 3. `execute` runs the chosen operations. All their changes share one revision.
 //!
 //! An operation can still fail halfway through, for example because its lease does not exist. There
 //! is no undo log for that: we keep a clone of the store from before, and put it back.
 
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request as Op;
-use crate::proto::etcdserverpb::response_op::Response as Done;
+use crate::proto::etcdserverpb::response_op::Response as OpResponse;
 use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
     RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
@@ -21,7 +21,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::Refusal;
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::store::keys::ROW_BYTES;
-use crate::store::{Allowance, Entry, Error, Key, NO_LEASE, Span, Store, refuse};
+use crate::store::{Allowance, Entry, Error, Key, NO_LEASE, Span, Store, TOO_LARGE, refuse};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -70,15 +70,17 @@ impl Store {
     }
 
     /// Answers a read-only transaction.
-    pub(crate) fn look(
+    pub(crate) fn read_transaction(
         &self, txn: TxnRequest, allowance: &mut Allowance,
     ) -> Result<TxnResponse, Error> {
         let plan = self.plan(txn, allowance)?;
-        match self.clone().carry_out_plan(plan, self.revision + 1, allowance) {
-            Err(error @ Error::TooLarge(bytes))
-                if bytes > self.size_with_history() as usize + MORE_THAN_ALL =>
-            {
-                Err(error.into_refusal()?.into())
+        let max_response = self.size_with_history() as usize + MORE_THAN_ALL;
+        // `execute` also runs writes, so it needs a mutable store and the next revision. This plan
+        // does not write, so we give it a clone, which is cheap.
+        match self.clone().execute(plan, self.revision + 1, allowance) {
+            // After `TooLarge`, the caller reserves more memory and retries. A refusal is final.
+            Err(Error::TooLarge(bytes)) if bytes > max_response => {
+                refuse(Code::ResourceExhausted, TOO_LARGE)?
             }
             result => result,
         }
@@ -98,7 +100,7 @@ impl Store {
             matches!(plan.steps[..], [Step::Put(PutRequest { prev_kv: false, .. })]);
         let before = if is_single_put { None } else { Some(self.clone()) };
 
-        let failure = match self.carry_out_plan(plan, self.revision + 1, &mut allowance) {
+        let failure = match self.execute(plan, self.revision + 1, &mut allowance) {
             Ok(mut response)
                 if is_single_put || response.encoded_len() as u64 <= response_limit =>
             {
@@ -141,15 +143,16 @@ impl Store {
         for (_, entry) in self.span(Span::new(&compare.key, &compare.range_end)) {
             is_empty = false;
             allowance.visit_keys(1)?;
-            if !self.fulfils(entry, compare, allowance)? {
+            if !self.entry_satisfies(entry, compare, allowance)? {
                 return Ok(false);
             }
         }
         let has_value = compare.target() == CompareTarget::Value;
-        Ok(!is_empty || (!has_value && self.fulfils(&Entry::default(), compare, allowance)?))
+        Ok(!is_empty
+            || (!has_value && self.entry_satisfies(&Entry::default(), compare, allowance)?))
     }
 
-    fn fulfils(
+    fn entry_satisfies(
         &self, entry: &Entry, compare: &Compare, allowance: &mut Allowance,
     ) -> Result<bool, Error> {
         let (number, value): (i64, &[u8]) = match &compare.target_union {
@@ -169,6 +172,7 @@ impl Store {
             CompareTarget::Create => entry.created.cmp(&number),
             CompareTarget::Mod => entry.modified.cmp(&number),
             CompareTarget::Lease => entry.lease.cmp(&number),
+            // Values of different lengths cannot be equal, so we need not read from disk.
             CompareTarget::Value if is_equality && entry.value_bytes != value.len() => {
                 entry.value_bytes.cmp(&value.len())
             }
@@ -185,31 +189,34 @@ impl Store {
         })
     }
 
-    fn carry_out_plan(
+    /// Runs the steps of `plan`, and records their changes under the revision `next`. If this
+    /// fails, the caller has to roll back.
+    fn execute(
         &mut self, plan: Plan, next: i64, allowance: &mut Allowance,
     ) -> Result<TxnResponse, Error> {
         let mut responses = Vec::new();
         for step in plan.steps {
-            let mut done = match step {
-                Step::Range(range) => Done::ResponseRange(self.range(&range, allowance)?),
-                Step::Put(put) => Done::ResponsePut(self.put(put, next, allowance)?),
+            let mut response = match step {
+                Step::Range(range) => OpResponse::ResponseRange(self.range(&range, allowance)?),
+                Step::Put(put) => OpResponse::ResponsePut(self.put(put, next, allowance)?),
                 Step::Delete(delete) => {
-                    Done::ResponseDeleteRange(self.delete_range(&delete, next, allowance)?)
+                    OpResponse::ResponseDeleteRange(self.delete_range(&delete, next, allowance)?)
                 }
-                Step::Nested(plan) => {
-                    Done::ResponseTxn(self.carry_out_plan(plan, next, allowance)?)
-                }
+                Step::Nested(plan) => OpResponse::ResponseTxn(self.execute(plan, next, allowance)?),
             };
             let has_written = self.history.latest() == next;
             let revision = if has_written { next } else { self.revision };
             let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-            match &mut done {
-                Done::ResponseRange(done) => done.header = header,
-                Done::ResponsePut(done) => done.header = header,
-                Done::ResponseDeleteRange(done) => done.header = header,
-                Done::ResponseTxn(done) => done.header = Some(ResponseHeader::default()),
+            match &mut response {
+                OpResponse::ResponseRange(response) => response.header = header,
+                OpResponse::ResponsePut(response) => response.header = header,
+                OpResponse::ResponseDeleteRange(response) => response.header = header,
+                // As in etcd, a nested transaction has an empty header.
+                OpResponse::ResponseTxn(response) => {
+                    response.header = Some(ResponseHeader::default());
+                }
             }
-            responses.push(ResponseOp { response: Some(done) });
+            responses.push(ResponseOp { response: Some(response) });
         }
         Ok(TxnResponse { header: None, succeeded: plan.succeeded, responses })
     }
@@ -287,6 +294,8 @@ struct Written<'a> {
 }
 
 impl<'a> Written<'a> {
+    /// Whether one of our deletions covers one of `puts`. For each range, it is enough to test the
+    /// first put at or after its start.
     fn deletes_any(&self, puts: &BTreeSet<&[u8]>) -> bool {
         self.deletions.iter().any(|span| {
             let from = (Bound::Included(span.start), Bound::Unbounded);
@@ -318,7 +327,7 @@ pub fn check_transaction(txn: &TxnRequest, max_steps: usize) -> Result<(), Refus
     if count_steps(txn) > max_steps.saturating_mul(MAX_LISTS) || depth(txn) > MAX_DEPTH {
         return refuse(Code::InvalidArgument, TOO_MANY);
     }
-    written_by(txn, max_steps).map(drop)
+    check_branches(txn, max_steps).map(drop)
 }
 
 fn depth(txn: &TxnRequest) -> usize {
@@ -342,7 +351,7 @@ fn count_steps(txn: &TxnRequest) -> usize {
 }
 
 /// Validates a transaction, and returns the keys that it may write.
-fn written_by(txn: &TxnRequest, max_steps: usize) -> Result<Written<'_>, Refusal> {
+fn check_branches(txn: &TxnRequest, max_steps: usize) -> Result<Written<'_>, Refusal> {
     let lists = [txn.compare.len(), txn.success.len(), txn.failure.len()];
     if lists.iter().any(|list| *list > max_steps) {
         return refuse(Code::InvalidArgument, TOO_MANY);
@@ -351,15 +360,15 @@ fn written_by(txn: &TxnRequest, max_steps: usize) -> Result<Written<'_>, Refusal
         return refuse(Code::InvalidArgument, "etcdserver: key is not provided");
     }
     // Only one of the two branches runs, so it is fine for both to write the same key.
-    let mut written = written(&txn.success, max_steps)?;
-    let other = self::written(&txn.failure, max_steps)?;
+    let mut written = check_operations(&txn.success, max_steps)?;
+    let other = check_operations(&txn.failure, max_steps)?;
     written.puts.extend(other.puts);
     written.deletions.extend(other.deletions);
     Ok(written)
 }
 
 /// Validates a list of operations, and returns the keys that they write.
-fn written(operations: &[RequestOp], max_steps: usize) -> Result<Written<'_>, Refusal> {
+fn check_operations(operations: &[RequestOp], max_steps: usize) -> Result<Written<'_>, Refusal> {
     let mut all = Written::default();
     for RequestOp { request } in operations {
         let mut one = Written::default();
@@ -380,9 +389,10 @@ fn written(operations: &[RequestOp], max_steps: usize) -> Result<Written<'_>, Re
                 &delete.key
             }
             Some(Op::RequestTxn(txn)) => {
-                all.add(written_by(txn, max_steps)?)?;
+                all.add(check_branches(txn, max_steps)?)?;
                 continue;
             }
+            // The text is misleading, but it is what etcd answers to an empty operation.
             None => return refuse(Code::InvalidArgument, "etcdserver: key not found"),
         };
         if key.is_empty() {
