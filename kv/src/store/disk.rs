@@ -176,8 +176,7 @@ fn checksum(key: &[u8], row: &[u8]) -> [u8; 4] {
     hasher.finalize().to_le_bytes()
 }
 
-/// Appends our own checksum to a row, because redb only verifies its checksums when it opens the
-/// file.
+/// Appends our own checksum to a row. See "Damage" at the top of this file.
 fn append_checksum(key: &[u8], mut row: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(key, &row);
     row.extend(checksum);
@@ -260,6 +259,7 @@ impl Disk {
             let on_disk = bytes_on_disk(&self.path.metadata()?);
             // Counting the pages means reading all of them, which would take most of a restart. So we
             // only do that if the file is larger than its contents can explain, or if space is short.
+            // `EXPANSION` is the most file that one byte of contents can need.
             let is_oversized = on_disk / EXPANSION as u64 > summary.held_bytes;
             let is_tight = summary.space.iter().any(|report| report.is_tight);
             if on_disk <= WORTH_SHRINKING || !(is_oversized || is_tight) {
@@ -403,6 +403,7 @@ impl Writer {
                 debug_assert!(replaced.is_none(), "each change is written only once");
                 Ok::<(), DiskError>(())
             };
+            // New values always go at the end, so a cursor saves us a search for each.
             let mut end_of_values = values.upper_bound_mut(Bound::<Sequence>::Unbounded)?;
             let mut row = Vec::new();
             let mut chunk = Vec::new();
@@ -416,11 +417,14 @@ impl Writer {
                     row = append_checksum(&sequence.to_le_bytes(), row);
                     end_of_values.insert_before(sequence, &row[..])?;
                 }
-                let length = chunk.len();
+                // We only learn a change's length by encoding it. So we append it to the chunk, and
+                // if it does not fit, split it off again to begin the next one.
+                let previous_length = chunk.len();
                 chunk = postcard::to_extend(change, chunk).map_err(corrupt)?;
-                let span = change.offset - *chunk_offset.get_or_insert(change.offset);
-                if (chunk.len() > CHUNK_BYTES || span >= CHUNK_SPAN) && length > 0 {
-                    let next = chunk.split_off(length);
+                let quota_bytes = change.offset - *chunk_offset.get_or_insert(change.offset);
+                let is_overfull = chunk.len() > CHUNK_BYTES || quota_bytes >= CHUNK_SPAN;
+                if is_overfull && previous_length > 0 {
+                    let next = chunk.split_off(previous_length);
                     insert_chunk(chunk_start, chunk)?;
                     chunk = next;
                     chunk_start = sequence;

@@ -81,13 +81,14 @@ impl DurableStore {
         let store = &mut self.store;
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in commands {
-            let result = decode(command).and_then(|it| store.carry_out(it, retention.quota_bytes));
+            let result =
+                decode(command).and_then(|it| store.apply_command(it, retention.quota_bytes));
             let result =
                 Some(result.or_else(|it| it.into_refusal().map(CommandResult::Refusal)).or_stop());
             let outcome = Outcome { result, digest: store.digest() };
             outcomes.push(outcome.encode_to_vec().into());
         }
-        store.retain(retention).or_stop();
+        store.limit_history(retention).or_stop();
         outcomes
     }
 
@@ -126,8 +127,8 @@ impl DurableStore {
 
     fn begin_call(&mut self) -> Result<(), DiskError> {
         self.store.check()?;
-        // We flush at the start of the next call rather than at the end of this one, so that
-        // watches still find the latest changes in memory.
+        // This flushes the changes of earlier calls. If we flushed at the end of a call instead,
+        // its changes would leave memory just before the watches come to read them.
         self.store.history.flush_if_due(&self.disk, self.store.time)?;
         self.store.begin_call(cluster_time(), term() as u64)
     }
@@ -149,6 +150,8 @@ impl Durable for DurableStore {
         for row in disk.leases()? {
             store.leases.load(kv::Lease::decode(&row[..]).map_err(corrupt)?);
         }
+        // Loading has marked every lease as changed, but the next checkpoint need not write them
+        // again.
         store.leases.take_changed();
         keys.visit_leased(0..keys.len(), |key, entry| store.leases.attach(entry.lease, key));
         store.keys = keys;

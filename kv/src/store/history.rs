@@ -45,12 +45,13 @@ const CHANGE_WORK: u64 = 1000;
 /// We flush once this much work has piled up in memory. A larger number would mean fewer commits,
 /// but a longer pause for each.
 const FLUSH_WORK: u64 = 1 << 20;
-/// How many changes a flush between checkpoints writes, on top of an allowance for its puts. This
-/// spreads a delete of a million keys over many flushes. A delete of fewer keys is not worth a
-/// [`Deletion`].
+/// How many changes a flush between checkpoints writes, plus one for each `CHANGE_WORK` of its
+/// puts, so that it always keeps up with them. The limit spreads a delete of a million keys over
+/// many flushes. A delete of fewer keys than this is not worth a [`Deletion`].
 const FLUSH_SLICE: u64 = 2000;
-/// Each flush collects garbage worth this many times the work of its puts. A put creates at most
-/// twice its own work in garbage, so the collector catches up and the file stops growing.
+/// Each flush collects garbage worth this many times the work of its puts. A put leads to at most
+/// two changes that we have to collect: its own, and the deletion of its key. That is at most twice
+/// its own work, so the collector catches up and the file stops growing.
 const COLLECTION_RATE: u64 = 3;
 /// A flush counts as at least this much work, so that garbage is collected even if there are few
 /// puts.
@@ -65,7 +66,8 @@ pub(crate) type Sequence = u64;
 /// A change to one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Change {
-    /// The revision of the write that made this change, or 0 if the key was imported.
+    /// The revision of the write that made this change. It is 0 if the change only loaded a key
+    /// that is older than the history, from a snapshot, a backup or `kv import`.
     pub revision: i64,
     /// The cluster time of that write, in milliseconds since 1970.
     pub time: u64,
@@ -108,19 +110,23 @@ pub(crate) struct History {
     start: Sequence,
     /// The oldest change that is not compacted.
     first: Sequence,
-    /// At most the value of `first` at the last checkpoint. We may only collect changes before
-    /// this, because a crash would undo any later compaction.
+    /// We may only collect the changes before this, because a restart from the last checkpoint
+    /// needs the others. It is the value of `first` at that checkpoint, since a crash would undo
+    /// any later compaction, or the start of that checkpoint's first gap if that is earlier.
     collectable: Sequence,
     /// If true, the next checkpoint collects a large slice, and ignores [`GRACE_BYTES`].
     pub(super) is_collection_urgent: bool,
-    /// The offsets of the oldest change on disk, of `first`, and of `end()`.
+    /// The [offset](Change::offset) of the oldest change that has not been collected.
     oldest_offset: u64,
+    /// The offset of the change `first`.
     first_offset: u64,
+    /// The offset that the next change will get.
     end_offset: u64,
     /// The oldest revision that can be read. We also keep that revision's own changes, for watches
     /// that start there.
     compacted: i64,
-    /// The time of the first change after `compacted`.
+    /// When the revision `compacted` stopped being the current one, which is the time of the first
+    /// later change. Compaction by age counts from here.
     superseded_at: Option<u64>,
     /// The revision of the latest change.
     latest: i64,
@@ -193,18 +199,21 @@ impl History {
     pub(super) fn open(
         disk: Reader, summary: &Summary, keys: &mut Keys,
     ) -> Result<History, DiskError> {
-        let Summary { history_start: start, history_end: end, unwritten_deletions: gaps, .. } =
-            summary;
-        let oldest = disk.oldest()?.unwrap_or(*end).min(gaps.first().map_or(*end, |it| it.start));
-        let start = *start;
+        let end = summary.history_end;
+        // A large deletion that was not fully written has left a gap in the changes on disk.
+        let gaps = &summary.unwritten_deletions;
+        // We replay from the oldest change that has not been collected, which may be in a gap.
+        let oldest = disk.oldest()?.unwrap_or(end).min(gaps.first().map_or(end, |it| it.start));
+        // Some changes may have been collected since the summary was made.
+        let start = summary.history_start.max(oldest);
         let mut history = History {
             disk: Arc::new(disk),
             end: oldest,
             unflushed: OrdMap::new(),
             deletions: OrdMap::new(),
             put_work: 0,
-            start: start.max(oldest),
-            first: start.max(oldest),
+            start,
+            first: start,
             collectable: 0,
             is_collection_urgent: false,
             oldest_offset: 0,
@@ -218,7 +227,7 @@ impl History {
             history.replay_until(gap.start, keys)?;
             history.push_deletion(Deletion::redo(gap, keys)?);
         }
-        history.replay_until(*end, keys)?;
+        history.replay_until(end, keys)?;
         history.oldest_offset = history.get(oldest)?.map_or(history.end_offset, |it| it.offset);
         Ok(history)
     }
@@ -235,8 +244,8 @@ impl History {
         Ok(())
     }
 
-    /// Prepares an empty history for an import whose changes begin at `start`. The `keys` that
-    /// existed before then are imported as changes too, and get the numbers just below it.
+    /// Prepares an empty history for loading an export whose changes begin at `start`. The `keys`
+    /// that existed before then are loaded as changes too, and get the numbers just below it.
     pub(super) fn begin_at(&mut self, start: Sequence, keys: u64) -> Result<(), DiskError> {
         self.end = start.checked_sub(keys).ok_or_else(|| corrupt("more keys than changes"))?;
         self.start = start;
@@ -411,7 +420,7 @@ impl History {
         if self.bytes() <= bytes {
             return Ok(());
         }
-        // Compact a little extra, so that we do not have to do this on every call.
+        // Compact a sixteenth more than we must, so that we do not have to do this on every call.
         let keep_from = self.end_offset - (bytes - bytes / 16);
         match self.last_with(|change| change.offset < keep_from)? {
             Some(change) => self.compact(current.min(change.revision + 1)),
@@ -441,6 +450,7 @@ impl History {
             // A key's first change has the entry that we want, so we skip its later ones.
             if span.contains(&change.key) && undone.insert(change.key.clone()) {
                 Change { new: change.old, ..change }.redo(keys);
+                // The span is a single key, and we have found it.
                 if span.end.is_empty() {
                     break;
                 }
@@ -474,6 +484,8 @@ impl History {
         }
         summary.unwritten_deletions = self.deletions.values().map(Deletion::record).collect();
         self.disk = Arc::new(disk.checkpoint(writer, &summary)?);
+        // After a crash, we rebuild a gap's changes from the keys as they were just before it. So
+        // we must not fold any later change into the base, even once the gap has been filled.
         let first_gap = self.deletions.keys().next().copied();
         self.collectable = self.first.min(first_gap.unwrap_or(self.end));
         self.is_collection_urgent = false;

@@ -237,7 +237,7 @@ impl Store {
     }
 
     /// Compacts as much history as is needed to stay within the quota.
-    fn retain(&mut self, retention: Retention) -> Result<(), DiskError> {
+    fn limit_history(&mut self, retention: Retention) -> Result<(), DiskError> {
         self.history_milliseconds = retention.milliseconds;
         // The history only gets half of what is free, because compacted changes stay on the disk
         // for a while, and new puts need room in the meantime.
@@ -264,7 +264,7 @@ impl Store {
     }
 
     /// Applies a command. `quota` is the configured quota, in bytes.
-    fn carry_out(&mut self, command: Command, quota: u64) -> Result<CommandResult, Error> {
+    fn apply_command(&mut self, command: Command, quota: u64) -> Result<CommandResult, Error> {
         let caller = &command.caller.unwrap_or_default();
         let Some(action) = command.action else {
             return refuse(Code::Internal, "the command has no action")?;
