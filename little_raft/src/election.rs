@@ -14,9 +14,8 @@
 use crate::{Body, Hint, LogId, ReplicaID, Role, Term, raft::Raft};
 use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};
 
-/// A follower that suspects its leader divides its election timeout by this. With the usual
-/// timeouts that leaves a few tens of milliseconds, which is still enough to keep two candidates
-/// apart.
+/// A follower that suspects its leader divides its election timeout by this. A timeout of 500 to
+/// 1,000 ms becomes 16 to 31 ms, which is still enough to keep two candidates apart.
 const SUSPICION_SPEEDUP: u32 = 32;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
@@ -39,9 +38,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Whether this replica suspects that its leader is down. We don't need a field for this. A
-    /// follower normally keeps its leader at least until the lease expires, so if the leader is
-    /// gone while the lease is still running, we take it that a [`Hint::Down`] removed it.
+    /// Whether this replica suspects that its leader is down, which is the case if it has given up
+    /// on the leader before the lease expired. [`Hint::Down`] makes it do that, whereas an ordinary
+    /// election timeout never fires before the lease is over. The suspicion ends when we hear from
+    /// a leader, enter a new term, or the lease expires.
     pub fn suspects(&self) -> bool {
         self.leader.is_none() && self.now < self.lease_until
     }
@@ -54,9 +54,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         if leader.is_some() {
             self.lease_until = self.now.saturating_add(*self.election_timeout.start());
         }
-        // The timeout is random so that two replicas rarely campaign at the same time. If we
-        // already believe that the leader is down, that is the only reason left to wait, and a few
-        // milliseconds are enough.
+        // The timeout is random so that two replicas rarely campaign at the same time. If we have
+        // given up on the leader while its lease is still running, we suspect that it is down. Then
+        // avoiding a tie is the only reason left to wait, and a few milliseconds are enough.
         let timeout = self.random.random_range(self.election_timeout.clone());
         let timeout = if self.suspects() { timeout / SUSPICION_SPEEDUP } else { timeout };
         self.election_at = self.now.saturating_add(timeout);
@@ -80,8 +80,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         if !matches!(self.role, Role::Leader { .. }) && self.now >= self.election_at {
             // Forget the leader and restart the timer, so that we try again if this attempt fails.
             self.follow(None);
-            // Ask for pre-votes, and mark the request as early if we suspect that the leader is
-            // down.
+            // Ask for pre-votes. The request is early if we suspect that the leader is down.
             self.request_votes(true, self.suspects());
             // A pre-vote promises nothing, so our own counts without waiting for the disk.
             self.on_vote(self.id, true);
@@ -99,6 +98,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     fn request_votes(&mut self, pre_vote: bool, early: bool) {
+        // Even a learner takes this role, which tells the driver that we have given up waiting for
+        // a leader. It cannot win, because only the votes of voters count.
         self.role = Role::Candidate { pre_vote, votes: BTreeSet::new() };
         // Learners never ask for votes. A voter that is being removed still does until it knows
         // that its removal is committed, because the cluster may need it to lead (thesis §4.2.2).

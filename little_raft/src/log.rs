@@ -21,8 +21,8 @@ pub struct Log<T, D> {
     pub base: LogId,
     /// The entries after the base.
     entries: VecDeque<Entry<T>>,
-    /// The membership at the base and all later ones, keyed by the index at which each takes
-    /// effect. The first key may therefore be less than the index of the base.
+    /// The membership in effect at the base and all later ones, keyed by the index at which each
+    /// took effect. The first one may come from an entry that has since been compacted.
     memberships: BTreeMap<Index, Arc<Membership>>,
     /// The latest snapshot. It ends at the base or at a later entry.
     pub snapshot: Option<Snapshot<D>>,

@@ -136,13 +136,13 @@ pub enum Body<T, D = Vec<u8>> {
     /// A snapshot for a follower that needs entries the leader has already compacted (§7), along
     /// with the membership as of the snapshot's last entry.
     InstallSnapshot { snapshot: Snapshot<D>, membership: Arc<Membership>, sent_at: Duration },
-    /// The response to `Append` and `InstallSnapshot`. `success` is false if the follower does not
-    /// have `prev`, and `commit` is the follower's commit index.
+    /// The response to `Append` and `InstallSnapshot`. `last` is an entry that the follower has
+    /// made durable, so if the leader has that entry too, their logs match up to there (§5.3).
     ///
     /// On success, `last` is the last entry that the leader's message covered (`prev`, for a
-    /// heartbeat). On failure, it is the last entry of the follower's log. Either way, that log is
-    /// durable up to `last`, so if the leader has that entry too, the two logs match up to there
-    /// (§5.3).
+    /// heartbeat). If the follower does not have `prev`, `success` is false and `last` is the end
+    /// of its own log. `commit` is the follower's commit index, which tells the leader how far back
+    /// it may have to go after a rejection.
     AppendResponse { success: bool, last: LogId, commit: Index, sent_at: Duration },
     /// The leader tells the receiver to start an election right away (thesis §3.10).
     TimeoutNow,

@@ -43,7 +43,7 @@ pub struct ReadIndex {
 pub struct Raft<T, D = Vec<u8>> {
     /// The id of this replica.
     pub id: ReplicaID,
-    /// The content of the entry that this replica appends whenever it is elected.
+    /// The no-op that this replica appends whenever it is elected.
     pub noop: Arc<Vec<T>>,
     /// The interval between a leader's heartbeats.
     pub heartbeat_timeout: Duration,
@@ -53,7 +53,7 @@ pub struct Raft<T, D = Vec<u8>> {
     pub election_timeout: RangeInclusive<Duration>,
     /// A message is full when its entries hold this many transitions. At least 1.
     pub max_batch: usize,
-    /// We stop sending entries to a peer while this many are unacknowledged. At least 1.
+    /// A peer that has this many unacknowledged entries gets only heartbeats. At least 1.
     pub max_inflight: usize,
     /// Randomizes the election timeouts. It is seeded, so that a run can be reproduced.
     pub random: Xoshiro256PlusPlus,
@@ -100,7 +100,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// and from one start to the next.
     ///
     /// # Panics
-    /// If `election_timeout` is an empty range, either here or in a later call.
+    /// Later calls panic if `election_timeout` is an empty range.
     pub fn new(
         id: ReplicaID, voters: BTreeSet<ReplicaID>, noop: T, heartbeat_timeout: Duration,
         election_timeout: RangeInclusive<Duration>, seed: u64,
@@ -173,17 +173,19 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // limit could never elect again. A quarter is arbitrary: no real replica is that far
         // behind.
         let is_corrupt = message.term.saturating_sub(self.term) > Term::MAX / 4;
+        // A follower that hears from its leader grants it a *lease*: for the minimum election
+        // timeout, it won't help anybody replace that leader (thesis §4.2.3).
         let is_led = self.leader == Some(self.id) || self.now < self.lease_until;
         // The order matters: each arm may assume that none of those above it applied.
         match message.body {
             _ if message.to_id != self.id || is_corrupt => return,
             _ if message.term < self.term => return self.send(message.from_id, Body::NewerTerm),
-            // While we have a healthy leader, a vote request does not even advance our term. The
-            // `election` module explains this lease.
+            // While we lead or the lease runs, a vote request does not even advance our term.
             Body::RequestVote { early: false, .. } if is_led => return,
-            // An early pre-vote means that the sender was told the leader is down, and we only go
-            // along if we were told so too. An early request for a real vote needs no such check:
-            // either a quorum has already agreed, or the leader has handed over.
+            // An `early` request overrides the lease. For a pre-vote, it means that the sender's
+            // transport reported the leader as down, and we only go along if ours did too
+            // (`suspects`). A real vote needs no such check: either a quorum has already agreed, or
+            // the leader has handed over.
             Body::RequestVote { pre_vote: true, early: true, .. } if !self.suspects() => return,
             _ if message.term > self.term => self.enter_term(message.term),
             _ => {}
@@ -246,8 +248,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Call this once the current term and vote are durable, along with the log up to `durable`.
     pub fn persisted(&mut self, durable: Index) {
         self.log.durable = durable;
-        // A candidate's own vote only counts once it is durable, like that of any other voter.
-        // Otherwise a lone voter could lead a term, crash, forget it, and lead the same term again.
+        // If we are a candidate past the pre-vote, our vote for ourselves is now durable, so we
+        // count it. In any other role this does nothing. If we counted it sooner, a lone voter
+        // could lead a term, crash, forget it, and lead the same term again.
         self.on_vote(self.id, false);
         self.advance_commit();
     }

@@ -69,9 +69,13 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     since_snapshot: usize,
     /// How many transitions of the next entry have been applied already.
     applied_in_entry: usize,
-    /// Tells `apply` when to pause. `run` sets a new alarm for each time slice, and a timer thread
-    /// puts a message into this channel when the slice is over. `apply` checks before every
-    /// transition, and looking at a channel is far cheaper than reading the clock.
+    /// Tells `apply` when to pause: a timer thread puts a message into this channel when the time
+    /// slice is over. `apply` checks before every transition, and looking at a channel is far
+    /// cheaper than reading the clock.
+    ///
+    /// `run` sets a new alarm for each slice. A repeating one won't do, because the `timer` crate
+    /// follows the wall clock: it would fall silent when that clock is set back, and fire once for
+    /// every skipped slice when it is set ahead.
     alarm: Receiver<()>,
 }
 
@@ -168,13 +172,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// slice, whichever comes first. So we don't sleep on a backlog: `apply` only leaves entries
     /// behind when the slice is over, and then the wait returns at once.
     ///
-    /// We yield before we wait, because `Select` spins for a few microseconds before
-    /// it sleeps, which would hold up the thread that picks up our messages if it shares this core.
-    /// We clone an `Arc` before locking it wherever the guard must not borrow `self`.
-    ///
-    /// Each slice gets an alarm of its own, because the `timer` crate follows the wall clock. A
-    /// repeating alarm would fall silent when that clock is set back, and make up for a whole year
-    /// of ticks when it is set a year ahead.
+    /// `Select` spins for a few microseconds before it sleeps, so we call `yield_now` first, in
+    /// case the thread that picks up our messages is waiting for this core.
     fn run(&mut self, mut messages: Receiver<()>, mut transitions: Receiver<()>) -> Result<()> {
         let slice = self.raft.heartbeat_timeout / SLICES_PER_HEARTBEAT;
         let delay = chrono::Duration::from_std(slice).map_err(Error::other)?;
@@ -267,8 +266,9 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 Self::register(state_machine, &batch, Abandoned(NotLeader));
             }
         }
-        // These reads are stamped with `raft.now`, which may be from the previous iteration. That
-        // is safe: no message so far has a later timestamp, so only future ones can confirm them.
+        // A read is stamped with `raft.now`, which may date from the previous iteration. Even so, a
+        // message that we sent before the read cannot confirm it: that takes a timestamp later than
+        // `raft.now`, and no message has one yet.
         for id in state_machine.get_pending_reads() {
             self.reads.entry(self.raft.read_index()).or_default().push(id);
         }
@@ -334,9 +334,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
             let last = self.raft.entry_applied();
             state_machine.register_applied_index(last.index, last.term);
             self.proposals.remove(&last);
-            // Ids are ordered by term and then by index, so they only grow along a log. A proposal
-            // with a smaller id than this entry can never be applied now: another leader replaced
-            // it.
+            // Ids are ordered by term and then by index, so they only grow along a log. Any
+            // proposal with a smaller id than this entry must have been replaced by another leader.
             self.abandon(..last, Abandoned(ConflictWithLeader), state_machine);
             // A snapshot must not contain half an entry, so we only take one between entries.
             if self.since_snapshot >= self.snapshot_delta {
@@ -375,6 +374,8 @@ fn take_notifications(channel: &mut Receiver<()>) -> bool {
 
 /// Locks one of the user's mutexes. A poisoned mutex is an error, because the thread that panicked
 /// may have left the data half updated.
+///
+/// The guard borrows `mutex`, so a caller that also needs `&mut self` passes a clone of the `Arc`.
 fn lock<M>(mutex: &Mutex<M>) -> Result<MutexGuard<'_, M>> {
     mutex.lock().map_err(|_| Error::other("a thread panicked while it held a replica's mutex"))
 }

@@ -20,8 +20,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// idle one still apply almost immediately.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
-/// A leader steps down after this many election timeouts without hearing from a quorum. One would do
-/// for a partition, but followers whose disks are busy can take longer than that to respond.
+/// A leader steps down after this many election timeouts without hearing from a quorum. A single
+/// timeout would be enough to detect a partition, but followers whose disks are busy can take
+/// longer than that to respond.
 const CHECK_QUORUM_TIMEOUTS: u32 = 3;
 
 /// We consider a snapshot lost after this many heartbeat timeouts. It may be large, so we would
@@ -128,8 +129,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // If `prev` has been compacted, fall back to the base. A peer that doesn't have the
             // base will reject the message, and then we send it a snapshot.
             let prev = self.log.id(peer.next - 1).unwrap_or(self.log.base);
-            // Until a peer first responds, `matched` is 0, and its whole log seems to be in flight.
-            // So if the log is long, we only probe with heartbeats until we know where the peer is.
+            // Until we learn where a peer is, `matched` is 0, so all our entries up to `prev` count
+            // as in flight. If there are `max_inflight` or more, the peer only gets heartbeats
+            // until its response tells us where to continue.
             let in_flight = prev.index - peer.matched;
             let is_paused = in_flight >= self.max_inflight || peer.snapshot_sent_at.is_some();
             let max_batch = if is_paused { 0 } else { self.max_batch };
@@ -147,7 +149,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Appends the leader's entries, provided that our log contains the entry just before them.
     pub(crate) fn on_append(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::Append { prev, entries, commit, sent_at } = body else { return };
-        // Compacted entries are committed, so the leader has the same ones.
+        // A compacted `prev` counts as a match: it was committed, so the leader has the same entry.
         if !self.log.contains_or_compacted(prev) {
             let last = self.log.last();
             let body = Body::AppendResponse { success: false, last, commit: self.commit, sent_at };
@@ -201,11 +203,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 log::warn!("replica {from} has lost its data: add it again with a new id");
                 peer.matched = 0;
             }
-            // Jump to what both logs must share. The `min` only matters for a corrupt response.
+            // Rewind to what both logs must share. The `min` only matters for a corrupt response.
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
         peer.updated_at = self.now;
-        // A rejection helps here too, because it names the peer's last entry (Log Matching, §5.3).
+        // If we have `last` too, the logs match up to there (§5.3). This records a success, and
+        // after a rejection it moves `next` forward again, past what the peer already has.
         if self.log.contains(last) {
             peer.snapshot_sent_at = None;
             peer.matched = peer.matched.max(last.index);

@@ -147,9 +147,9 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     fn register_applied_index(&mut self, _last_index: usize, _last_term: usize) {}
 
     /// Returns the initial state of a new cluster, if it should not start out empty. This is only
-    /// called on the very first start, and all replicas must return the same state. The replica
-    /// assigns it a term and an index, and hands it back through
-    /// [`set_snapshot`](Self::set_snapshot).
+    /// called on the very first start, and all replicas must return the same snapshot. You can
+    /// leave its term and index at 0: the replica always uses term 0, and raises the index to at
+    /// least 1. It then hands the snapshot back through [`set_snapshot`](Self::set_snapshot).
     fn get_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }
