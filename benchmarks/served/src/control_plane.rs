@@ -34,6 +34,8 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long small writes go on after a compaction or a deletion has returned.
 const AFTERMATH: Duration = Duration::from_secs(5);
+/// We leave threads out of the report if they take fewer microseconds per update than this.
+const BUSY_THREAD_MICROS: f64 = 0.5;
 
 type Client = KvClient<Channel>;
 /// The latest revision of each object.
@@ -87,6 +89,8 @@ async fn create_update_and_list(
         ..Default::default()
     };
     let watchers = count_events(3, watch, &events).await?;
+    let leader = &servers[leader().await?];
+    let threads_before = leader.cpu_time_by_thread()?;
     let cpu_before = cpu_time(servers)?;
     let updates = write(&clients, &revisions, Some(Instant::now() + UPDATE_TIME)).await?;
     let all_events = async {
@@ -99,7 +103,15 @@ async fn create_update_and_list(
     let cpu = cpu_time(servers)? - cpu_before;
     add(UPDATES, updates.calls as f64 / updates.elapsed.as_secs_f64());
     add("update p99 latency, ms", milliseconds(updates.p99));
-    add("CPU time per update, µs", cpu.as_secs_f64() * 1e6 / updates.calls as f64);
+    let per_update = |cpu: Duration| cpu.as_secs_f64() * 1e6 / updates.calls as f64;
+    add("CPU time per update, µs", per_update(cpu));
+    for (name, cpu) in leader.cpu_time_by_thread()? {
+        let micros =
+            per_update(cpu.saturating_sub(threads_before.get(&name).copied().unwrap_or_default()));
+        if micros >= BUSY_THREAD_MICROS {
+            add(&format!("of that, in the leader's threads named `{name}`"), micros);
+        }
+    }
     let old_list = list(&clients[0], before_updates, objects).await?;
     add("list at the revision before the updates, ms", milliseconds(old_list));
     Ok(())

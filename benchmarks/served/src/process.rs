@@ -1,6 +1,7 @@
 //! The processes of the servers.
 
 use crate::load::Result;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -91,13 +92,19 @@ impl Process {
     /// User and system time of all threads.
     pub fn cpu_time(&self) -> Result<Duration> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
-        let (_, fields) = stat.rsplit_once(')').ok_or("/proc has no name for a process")?;
-        let mut ticks = 0;
-        // `utime` and `stime`, in ticks of 10 ms.
-        for field in fields.split_whitespace().skip(11).take(2) {
-            ticks += field.parse::<u64>()?;
+        cpu_time_in(&stat)
+    }
+
+    /// The same for the threads that are running now, summed up by their names.
+    pub fn cpu_time_by_thread(&self) -> Result<BTreeMap<String, Duration>> {
+        let mut times = BTreeMap::new();
+        for thread in fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
+            let read = |file| fs::read_to_string(thread.as_ref().ok()?.path().join(file)).ok();
+            // The thread may have exited since we listed it.
+            let (Some(name), Some(stat)) = (read("comm"), read("stat")) else { continue };
+            *times.entry(name.trim().to_string()).or_default() += cpu_time_in(&stat)?;
         }
-        Ok(Duration::from_millis(10 * ticks))
+        Ok(times)
     }
 
     /// A field of `/proc/PID/status` that is in kB.
@@ -108,6 +115,16 @@ impl Process {
             line.ok_or(format!("/proc has no {field} for a process"))?.trim_end_matches("kB");
         Ok(kibibytes.trim().parse::<f64>()? * 1024.0 / 1e6)
     }
+}
+
+/// Adds up `utime` and `stime` in the contents of a `stat` file, which counts in ticks of 10 ms.
+fn cpu_time_in(stat: &str) -> Result<Duration> {
+    let (_, fields) = stat.rsplit_once(')').ok_or("/proc has no name for a process")?;
+    let mut ticks = 0;
+    for field in fields.split_whitespace().skip(11).take(2) {
+        ticks += field.parse::<u64>()?;
+    }
+    Ok(Duration::from_millis(10 * ticks))
 }
 
 /// Builds a package of a workspace with the profile `release`.

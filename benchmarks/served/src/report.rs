@@ -69,6 +69,9 @@ fn sorted_values(samples: &[&Sample], row: &str, column: &str) -> Vec<f64> {
 fn cell(samples: &[&Sample], row: &str, column: &str) -> String {
     let values = sorted_values(samples, row, column);
     let (Some(&min), Some(&max)) = (values.first(), values.last()) else { return String::new() };
+    if values.len() == 1 {
+        return number(min);
+    }
     format!("{} ({} to {})", number(values[values.len() / 2]), number(min), number(max))
 }
 

@@ -13,7 +13,7 @@
 use crate::error::is_of_machine;
 use crate::functions::Inputs;
 use crate::rules::Author;
-use crate::sandbox::{Sandbox, own, run_to_end, temp_store};
+use crate::sandbox::{Sandbox, run_to_end, temp_store};
 use little_raft_node::StoreResult;
 use rusqlite::types::Value;
 use rusqlite::{Connection, ErrorCode, Params, Statement};
@@ -53,13 +53,13 @@ impl Step {
             Step::Begin => {
                 // In this order, the savepoint need not keep a copy of the scratch table's page.
                 reset_counters(sandbox)?;
-                sandbox.execute_own(own!("SAVEPOINT little_raft_call"), [])?;
+                sandbox.execute_own("SAVEPOINT little_raft_call", [])?;
             }
             Step::End { keeps_changes } => {
                 if !keeps_changes {
-                    sandbox.execute_own(own!("ROLLBACK TO little_raft_call"), [])?;
+                    sandbox.execute_own("ROLLBACK TO little_raft_call", [])?;
                 }
-                sandbox.execute_own(own!("RELEASE little_raft_call"), [])?;
+                sandbox.execute_own("RELEASE little_raft_call", [])?;
             }
             Step::Write { write, has_failed } => match write.run(sandbox) {
                 Ok(()) if *has_failed => {
@@ -85,10 +85,10 @@ impl Step {
 /// unsafe code is to run statements that leave them at 0.
 fn reset_counters(sandbox: &Sandbox) -> rusqlite::Result<()> {
     if sandbox.connection.last_insert_rowid() != 0 {
-        sandbox.execute_own(own!("REPLACE INTO little_raft_scratch (rowid) VALUES (0)"), [])?;
+        sandbox.execute_own("REPLACE INTO little_raft_scratch (rowid) VALUES (0)", [])?;
     }
     if sandbox.connection.changes() != 0 {
-        sandbox.execute_own(own!("DELETE FROM little_raft_scratch WHERE false"), [])?;
+        sandbox.execute_own("DELETE FROM little_raft_scratch WHERE false", [])?;
     }
     Ok(())
 }
@@ -123,10 +123,8 @@ pub(crate) fn values_of(
     connection: &Connection, statement: &Statement<'_>, params: impl Params,
 ) -> rusqlite::Result<Vec<Value>> {
     // The first row keeps the statement valid if there are no parameters.
-    let count = statement.parameter_count();
-    let mut sql = String::with_capacity(16 + 8 * count);
-    sql.push_str("VALUES (NULL)");
-    for position in 1..=count {
+    let mut sql = String::from("VALUES (NULL)");
+    for position in 1..=statement.parameter_count() {
         sql.extend([", (", statement.parameter_name(position).unwrap_or("?"), ")"]);
     }
     connection.prepare_cached(&sql)?.query_map(params, |row| row.get(0))?.skip(1).collect()

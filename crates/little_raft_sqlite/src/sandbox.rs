@@ -15,16 +15,8 @@ use std::collections::BTreeSet;
 use std::mem::{replace, take};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// Marks a statement as ours. That keeps it apart from those of the user in the cache, whose key is
-/// the text.
-macro_rules! own {
-    ($sql:literal) => {
-        concat!("/* little_raft */", $sql)
-    };
-}
-pub(crate) use own;
-
-const OWN_MARK: &str = own!("");
+/// Keeps our statements apart from those of the user in the cache, whose key is the text.
+const OWN_MARK: &str = "/* little_raft */";
 /// How many compiled statements we keep. It is arbitrary, but more than most programs have.
 const CACHED_STATEMENTS: usize = 256;
 /// SQLite calls the progress handler after this many instructions of its virtual machine.
@@ -184,10 +176,9 @@ impl Sandbox {
         Ok(())
     }
 
-    /// Runs a statement of our own that is needed often. `sql` must come from [`own!`].
+    /// Runs a statement of our own that is needed often.
     pub(crate) fn execute_own(&self, sql: &str, params: impl Params) -> rusqlite::Result<()> {
-        debug_assert!(sql.starts_with(OWN_MARK));
-        self.connection.prepare_cached(sql)?.execute(params).map(drop)
+        self.connection.prepare_cached(&[OWN_MARK, sql].concat())?.execute(params).map(drop)
     }
 
     /// Compiles a statement of a method, or takes it from the cache.

@@ -8,7 +8,7 @@ use crate::database::{Database, Place};
 use crate::functions::Inputs;
 use crate::redo::{self, Step};
 use crate::rules::Author;
-use crate::sandbox::{Sandbox, own};
+use crate::sandbox::Sandbox;
 use crate::schema;
 use little_raft_node::{Export, Records, StoreResult};
 use rusqlite::backup::{Backup, StepResult};
@@ -243,12 +243,12 @@ pub fn checkpoint(
     database.restore_transaction()?;
     let sandbox = &database.sandbox;
     for record in changed {
-        sandbox.execute_own(own!("REPLACE INTO little_raft_records VALUES (?, ?)"), record)?;
+        sandbox.execute_own("REPLACE INTO little_raft_records VALUES (?, ?)", record)?;
     }
     for key in removed {
-        sandbox.execute_own(own!("DELETE FROM little_raft_records WHERE key = ?"), [key])?;
+        sandbox.execute_own("DELETE FROM little_raft_records WHERE key = ?", [key])?;
     }
-    let update = own!("UPDATE little_raft_state SET engine = ?, draws = ?");
+    let update = "UPDATE little_raft_state SET engine = ?, draws = ?";
     sandbox.execute_own(update, (engine(), database.draws))?;
     sandbox.connection.execute_batch("COMMIT; BEGIN IMMEDIATE")?;
     database.steps.get_mut().clear();

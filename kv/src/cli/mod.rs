@@ -19,6 +19,7 @@ use failure::Failure;
 use output::Output;
 use std::io;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -200,9 +201,16 @@ pub(crate) fn run() -> ExitCode {
 fn runtime(threads: usize) -> io::Result<Runtime> {
     // With a single thread, no request is ever handed from one thread to another.
     if threads == 1 {
-        return Builder::new_current_thread().enable_all().build();
+        return Builder::new_current_thread().thread_name("blocking").enable_all().build();
     }
-    Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+    // The names tell an operator in `top -H` whether more client threads would help. tokio starts
+    // its workers first, and adds threads for blocking work later.
+    let started = AtomicUsize::new(0);
+    let name = move || match started.fetch_add(1, Ordering::Relaxed) {
+        number if number < threads => format!("clients-{number}"),
+        _ => "blocking".to_string(),
+    };
+    Builder::new_multi_thread().worker_threads(threads).thread_name_fn(name).enable_all().build()
 }
 
 fn fail(output: Output, failure: &Failure) -> ExitCode {

@@ -37,8 +37,10 @@
 //!   into a [`DiskError`].
 //!
 //! The first error of any kind, on any thread, blows the [`Fuse`]. From then on nothing is read,
-//! committed or exported. The next start then does let redb verify the whole file, so that a node
-//! which is restarted automatically does not return to service with a file that is known to be bad.
+//! committed or exported, and a marker file says that the store is suspect. A node that is restarted
+//! automatically must not return to service with a file that is known to be bad, so with that marker
+//! we do read everything at startup. Both kinds of checksum are needed for that. Only redb's cover
+//! its own bookkeeping, but when a put rewrites a damaged page, it gives it a valid checksum again.
 
 use crate::proto::kv::Summary;
 use crate::space::EXPANSION;
@@ -240,16 +242,22 @@ impl Disk {
             File::open(dir)?.sync_all()?;
         }
         let fuse = Fuse { marker: Arc::new(dir.join("store.suspect")), ..Fuse::default() };
-        let is_suspect = fuse.marker.exists();
         let database = fuse.guard(|| {
             let mut builder = Database::builder();
-            builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(is_suspect);
+            builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(fuse.marker.exists());
             Ok(builder.open(&path)?)
         })?;
-        if is_suspect {
-            std::fs::remove_file(&*fuse.marker)?;
-        }
         Ok(Disk { database, fuse, write_back: start_write_back(&path)?, path })
+    }
+
+    /// Whether an earlier run failed while it was using this file.
+    pub(super) fn is_suspect(&self) -> bool {
+        self.fuse.marker.exists()
+    }
+
+    /// Records that all of the file has been read since that failure, and found intact.
+    pub(super) fn clear_suspicion(&self) -> Result<(), DiskError> {
+        Ok(std::fs::remove_file(&*self.fuse.marker)?)
     }
 
     /// Gives unused pages back to the file system, if there are many. redb cannot do that while

@@ -30,7 +30,7 @@ use little_raft_node::{
     Durable, Export, OrStop, Records, StoreResult, now, replicated, term, version,
 };
 use prost::Message;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::Code;
@@ -156,6 +156,11 @@ impl Durable for DurableStore {
         keys.visit_leased(0..keys.len(), |key, entry| store.leases.attach(entry.lease, key));
         store.keys = keys;
         store.adopt_summary(summary)?;
+        if disk.is_suspect() {
+            // We have read everything but the values by now, and an export reads all of those.
+            export::write(&store, &mut io::sink())?;
+            disk.clear_suspicion()?;
+        }
         Ok(DurableStore { store, disk })
     }
 
@@ -249,6 +254,42 @@ mod tests {
         assert!(earlier_export(&mut Vec::new()).is_err());
         assert!(store.export().is_err());
         assert!(store.checkpoint(&Records::new(), &[]).is_err());
+    }
+
+    #[test]
+    fn an_intact_file_is_only_suspect_until_it_has_been_opened_again() {
+        let dir = TempDir::new().unwrap();
+        let store = about_to_panic(&dir);
+        assert!(store.store().value(store.store().get(b"b").unwrap()).is_err());
+        assert!(store.disk.is_suspect());
+        drop(store);
+        assert!(!DurableStore::open(dir.path()).unwrap().disk.is_suspect());
+    }
+
+    #[test]
+    fn a_damaged_value_keeps_the_file_closed_even_if_its_page_has_been_rewritten() {
+        let dir = TempDir::new().unwrap();
+        let mut store = DurableStore::open(dir.path()).unwrap();
+        let put =
+            PutRequest { key: "a".into(), value: "brown fox".into(), ..PutRequest::default() };
+        let success = vec![RequestOp { request: Some(Op::RequestPut(put)) }];
+        apply(&mut store, Action::Txn(TxnRequest { success, ..TxnRequest::default() }));
+        store.checkpoint(&Records::new(), &[]).unwrap();
+        drop(store);
+        let path = dir.path().join("store.redb");
+        let mut file = std::fs::read(&path).unwrap();
+        let value = file.windows(9).position(|bytes| bytes == b"brown fox").unwrap();
+        file[value] = b'c';
+        std::fs::write(&path, file).unwrap();
+
+        let mut store = DurableStore::open(dir.path()).unwrap();
+        // The new value goes into the same page, for which redb then computes a new checksum.
+        apply(&mut store, swap(&["b"]));
+        store.checkpoint(&Records::new(), &[]).unwrap();
+        assert!(store.store().value(store.store().get(b"a").unwrap()).is_err());
+        drop(store);
+        let error = DurableStore::open(dir.path()).err().unwrap();
+        assert!(error.to_string().contains("does not match its checksum"), "{error}");
     }
 
     #[test]

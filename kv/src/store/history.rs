@@ -466,7 +466,7 @@ impl History {
             let writer = disk.begin()?;
             let slice = (FLUSH_SLICE + self.put_work / CHANGE_WORK) as usize;
             self.flush(&writer, slice, now)?;
-            self.flush_deletions(&writer, slice)?;
+            self.flush_deletions(&writer, slice as u64 * CHANGE_WORK)?;
             self.disk = Arc::new(disk.commit(writer)?);
         }
         Ok(())
@@ -480,7 +480,7 @@ impl History {
         self.flush(&writer, usize::MAX, summary.time)?;
         // The values of deleted keys can only be collected once their changes are on the disk.
         if self.is_collection_urgent {
-            self.flush_deletions(&writer, (URGENT_COLLECTION / CHANGE_WORK) as usize)?;
+            self.flush_deletions(&writer, URGENT_COLLECTION)?;
         }
         summary.unwritten_deletions = self.deletions.values().map(Deletion::record).collect();
         self.disk = Arc::new(disk.checkpoint(writer, &summary)?);
@@ -515,20 +515,24 @@ impl History {
         Ok(())
     }
 
-    /// Writes at most `max_changes` changes of the oldest deletions.
-    fn flush_deletions(
-        &mut self, writer: &Writer, mut max_changes: usize,
-    ) -> Result<(), DiskError> {
-        while max_changes > 0
+    /// Writes the changes of the oldest deletions, until it has done `work_left` of [`work`].
+    fn flush_deletions(&mut self, writer: &Writer, mut work_left: u64) -> Result<(), DiskError> {
+        while work_left > 0
             && let Some(oldest) = self.deletions.values().next().cloned()
         {
-            let changes: Vec<Change> = oldest.changes(0).take(max_changes).collect();
+            let mut changes = Vec::new();
+            for change in oldest.changes(0) {
+                work_left = work_left.saturating_sub(work(&change.key, 0));
+                changes.push(change);
+                if work_left == 0 {
+                    break;
+                }
+            }
             writer.append(oldest.start, changes.iter().map(|change| (change, None)))?;
             self.deletions.remove(&oldest.start);
             if let Some(rest) = oldest.skip(changes.len()) {
                 self.deletions.insert(rest.start, rest);
             }
-            max_changes -= changes.len();
         }
         Ok(())
     }

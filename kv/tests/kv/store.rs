@@ -533,21 +533,36 @@ fn a_large_delete_is_whole_at_every_stage_of_being_written() {
     assert_eq!(read(&mut store, 2).unwrap().count, 18_000);
 }
 
+/// How often `key` occurs in the store's file.
+fn mentions(store: &Replica, key: &str) -> usize {
+    let content = std::fs::read(store.file()).unwrap();
+    regex::bytes::Regex::new(key).unwrap().find_iter(&content).count()
+}
+
 #[test]
 fn a_checkpoint_does_not_wait_for_a_large_delete() {
     let mut store = after_a_large_delete();
     store.checkpoint();
-    let mentions = |store: &Replica| {
-        let content = std::fs::read(store.file()).unwrap();
-        regex::bytes::Regex::new("a15999").unwrap().find_iter(&content).count()
-    };
-    let before = mentions(&store);
-    for _ in 0..7 {
+    let before = mentions(&store, "a15999");
+    for _ in 0..8 {
         put(&mut store, "other", "");
     }
     store.checkpoint();
     assert_eq!(before, 1, "only its put is in the file");
-    assert!(mentions(&store) > 1, "later writes have added its deletion");
+    assert!(mentions(&store, "a15999") > 1, "later writes have added its deletion");
+}
+
+#[test]
+fn a_slice_of_a_large_delete_has_fewer_keys_if_they_are_long() {
+    let mut store = Replica::new();
+    let put_long = |key| put_op(&format!("a{key:04}{}", "x".repeat(1500)), "", 0);
+    transact(&mut store, (0..2000).map(put_long).collect()).unwrap();
+    let all = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+    transact(&mut store, vec![Op::RequestDeleteRange(all)]).unwrap();
+    put(&mut store, "other", "");
+    store.checkpoint();
+    assert_eq!(mentions(&store, "a0500x"), 2, "its put and its deletion are in the file");
+    assert_eq!(mentions(&store, "a1500x"), 1, "only its put is in the file");
 }
 
 #[test]

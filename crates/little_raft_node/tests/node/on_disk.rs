@@ -59,13 +59,16 @@ fn files(dir: &Path) -> Vec<String> {
 fn add_many(notes: &Client, mut count: u64) -> u64 {
     // Compaction waits for the divergence check of each second.
     for _ in 0..3 {
-        for _ in 0..20 {
+        for _ in 0..19 {
             count += 1;
             add(notes, count);
         }
-        let committed = || notes.status().wait().unwrap().best().map(|best| best.committed);
+        // There is only a check after a change, so we have to look before we make the last one.
+        let committed = || notes.status().wait().unwrap().best().map_or(0, |best| best.committed);
         let before = committed();
-        wait_for("a check", || (committed() > before).then_some(()));
+        count += 1;
+        add(notes, count);
+        wait_for("a check", || (committed() > before + 1).then_some(()));
     }
     count
 }
