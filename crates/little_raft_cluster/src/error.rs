@@ -50,15 +50,19 @@ impl Error {
     pub fn is_definite(&self) -> bool {
         // A refused transition had no effect either, but a retry would only be refused again.
         self.is_worth_retrying()
-            || matches!(self, Error::Unreadable | Error::TooLarge | Error::TooDeep)
+            || matches!(
+                self,
+                Error::Rejected(_) | Error::Unreadable | Error::TooLarge | Error::TooDeep
+            )
     }
 
     /// Whether the same call is safe to repeat, and may succeed later or at another replica.
     pub(crate) fn is_worth_retrying(&self) -> bool {
-        matches!(
-            self,
-            Error::NotLeader { .. } | Error::NotMember | Error::Overwritten | Error::Rejected(_)
-        )
+        match self {
+            Error::NotLeader { .. } | Error::NotMember | Error::Overwritten => true,
+            Error::Rejected(reason) => *reason != RejectionReason::InvalidTransferee,
+            _ => false,
+        }
     }
 }
 

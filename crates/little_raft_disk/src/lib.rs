@@ -137,7 +137,8 @@ impl<T, D> DiskStorage<T, D> {
 
     /// Uses segments of this many bytes instead of 64 MiB. Small ones are useful in tests.
     pub fn with_segment_size(mut self, bytes: u64) -> DiskStorage<T, D> {
-        self.segment_size = bytes;
+        // With a size of 0, a segment would be full before it has its first record.
+        self.segment_size = bytes.max(1);
         self
     }
 

@@ -89,7 +89,8 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
 
     /// Limits replication. A message is full once its entries hold `max_batch` transitions, and a
     /// peer gets no more entries while `max_inflight` of them are unacknowledged. Both default to
-    /// 4,096, and must be at least 1.
+    /// 4,096. `max_inflight` must be at least 1. A `max_batch` of 0 keeps all entries out of the
+    /// messages, which is only useful if you send them yourself.
     pub fn set_limits(&mut self, max_batch: usize, max_inflight: usize) {
         self.raft.max_batch = max_batch;
         self.raft.max_inflight = max_inflight;

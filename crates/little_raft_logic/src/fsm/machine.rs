@@ -487,7 +487,7 @@ impl Machine {
             header.migration = None;
             machine.held_back = program.queries.to_vec();
             machine.system.results = Results::default();
-            machine.state.restored();
+            machine.context().run(|| machine.state.restored());
         }
         machine.checkpoint()?;
         Ok(machine)

@@ -52,7 +52,7 @@ pub trait State: Send + 'static {
         Self: Sized;
 
     /// Called when a new cluster starts from a backup that contains this state. This must be
-    /// deterministic.
+    /// deterministic. [`now`](crate::fsm::context::now) returns the time of the backup here.
     fn restored(&mut self) {}
 
     /// Captures the current state, and returns a function that writes it out. That function runs on

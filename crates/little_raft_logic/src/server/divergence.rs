@@ -30,7 +30,7 @@ use crate::proto::log::{Command, Digest, ENTRY_OVERHEAD, NodeRaft};
 use crate::proto::message::PeerMessage;
 use crate::time::{Interval, Warning};
 use little_raft::{Index, ReplicaID};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Under load we append a marker after this many bytes, so that compaction does not have to wait
@@ -92,8 +92,8 @@ impl Divergence {
                  runbook"
             ),
             None if self.is_full() => {
-                "no quorum has confirmed the latest results. Look for voters \
-                                       that are down, stuck or still loading their state"
+                "no quorum has confirmed the latest results. Look for voters that are \
+                 down, stuck or still loading their state"
                     .into()
             }
             None => return None,
@@ -134,11 +134,17 @@ impl Divergence {
 
     /// Called when a replica's process exits. If the operator stopped it to settle a dispute, the
     /// others may need an export before they can commit again, so the dispute must not outlive it.
-    pub(super) fn forget(&mut self, replica: ReplicaID) {
-        for reports in self.reports.values_mut() {
-            reports.remove(&replica);
-        }
+    /// But a dispute between two other voters stays.
+    pub(super) fn forget(&mut self, replica: ReplicaID, raft: &NodeRaft) {
+        let voters = raft.log.membership().all_voters();
         self.dispute = None;
+        for (&index, reports) in &mut self.reports {
+            reports.remove(&replica);
+            let digests: BTreeSet<_> = voters.iter().filter_map(|id| reports.get(id)).collect();
+            if digests.len() > 1 {
+                self.dispute = self.dispute.or(Some(index));
+            }
+        }
     }
 
     /// At the leader: appends a marker now and then, for as long as any result is unconfirmed.

@@ -224,7 +224,7 @@ impl Server {
         self.io.forget(connection);
         let replica = self.peers.handle_closed(now, connection, reason);
         if is_refused && let Some(replica) = replica {
-            self.divergence.forget(replica);
+            self.divergence.forget(replica, &self.raft);
             self.raft.hint(now, Hint::Down(replica));
             self.handle_leader_change();
         }

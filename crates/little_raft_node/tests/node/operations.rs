@@ -621,6 +621,56 @@ fn a_backup_that_needs_the_second_format_can_be_restored() {
     new.client().work().wait().unwrap();
 }
 
+/// Remembers how many microseconds after 1970 it was restored.
+struct RestoredAt(u64);
+
+impl State for RestoredAt {
+    fn create() -> RestoredAt {
+        RestoredAt(0)
+    }
+
+    fn restored(&mut self) {
+        self.0 = now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros() as u64;
+    }
+
+    fn capture(&self) -> Capture {
+        let bytes = self.0.to_le_bytes();
+        Box::new(move |to| to.write_all(&bytes))
+    }
+
+    fn load(from: &mut dyn Read) -> io::Result<RestoredAt> {
+        let mut bytes = [0; 8];
+        from.read_exact(&mut bytes)?;
+        Ok(RestoredAt(u64::from_le_bytes(bytes)))
+    }
+}
+
+#[replicated]
+impl RestoredAt {
+    pub fn take(&mut self) -> u64 {
+        std::mem::take(&mut self.0)
+    }
+}
+
+#[test]
+fn every_node_sees_the_same_time_when_it_restores_a_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().join("backup");
+    let open = |name| {
+        Node::<RestoredAt>::open(directory.path().join(name)).member(1, [(1, free_address())])
+    };
+    let old = open("old").bootstrap().start().unwrap();
+    old.client().take().wait().unwrap();
+    old.backup(&backup).unwrap();
+    let [one, other] = ["one", "other"].map(|name| {
+        let new = open(name).start().unwrap();
+        restore(&new, &backup).unwrap();
+        new.client().take().wait().unwrap()
+    });
+    assert!(one > 0);
+    assert_eq!(one, other);
+}
+
 /// One large text, which each call replaces.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Page {

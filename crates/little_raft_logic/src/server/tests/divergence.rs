@@ -55,6 +55,19 @@ fn without_a_quorum_for_either_result_nobody_stops_or_compacts() {
 }
 
 #[test]
+fn a_dispute_stays_while_a_third_node_refuses_connections() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    rig.make_faulty(2);
+    rig.write(1, UNLUCKY);
+    rig.until(|rig| rig.server(1).divergence.is_disputed());
+    for _ in 0..100 {
+        rig.advance(SECOND / 20);
+        assert!(rig.server(1).divergence.is_disputed());
+    }
+}
+
+#[test]
 fn a_node_that_has_just_imported_a_snapshot_breaks_a_tie() {
     let mut rig = Rig::with_follower_left_behind();
     rig.make_faulty(2);
