@@ -26,8 +26,8 @@ pub struct Log<T, D> {
     memberships: BTreeMap<Index, Arc<Membership>>,
     /// The latest snapshot. It ends at the base or at a later entry.
     pub snapshot: Option<Snapshot<D>>,
-    /// The log is durable up to this index. Installing a snapshot from the leader resets it to 0
-    /// until that snapshot is durable.
+    /// The log is durable up to this index. When a snapshot from the leader replaces the log, none
+    /// of the new log is on disk, not even its base, so this is 0 until the snapshot is persisted.
     pub durable: Index,
 }
 

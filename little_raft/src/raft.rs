@@ -155,8 +155,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
         self.commit = applied.max(self.log.snapshot_last().index);
         self.applied = applied;
-        // The snapshot must end at an entry that we know. Without a snapshot, this checks that
-        // nothing has been compacted.
+        // The snapshot must end at the base or at one of our entries, or there would be a hole
+        // between it and the log. A missing snapshot counts as ending at index 0, so in that case
+        // the base must be 0 too.
         let is_consistent = !has_gap && self.log.contains(self.log.snapshot_last());
         // We persist a term no later than its entries, and an entry before we apply it. So if the
         // log is ahead of the term, or the state machine is ahead of the log, data has been lost.
@@ -180,12 +181,13 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         match message.body {
             _ if message.to_id != self.id || is_corrupt => return,
             _ if message.term < self.term => return self.send(message.from_id, Body::NewerTerm),
-            // While we lead or the lease runs, a vote request does not even advance our term.
+            // While we lead or the lease runs, a vote request does not even advance our term. Only
+            // an `early` request gets past this arm.
             Body::RequestVote { early: false, .. } if is_led => return,
-            // An `early` request overrides the lease. For a pre-vote, it means that the sender's
-            // transport reported the leader as down, and we only go along if ours did too
-            // (`suspects`). A real vote needs no such check: either a quorum has already agreed, or
-            // the leader has handed over.
+            // An early pre-vote means that the sender's transport reported the leader as down. It
+            // could be wrong, so we drop the request unless ours has just reported the same, which
+            // is what `suspects` checks. An early request for a real vote needs no such check:
+            // either a quorum has already agreed, or the leader has handed over.
             Body::RequestVote { pre_vote: true, early: true, .. } if !self.suspects() => return,
             _ if message.term > self.term => self.enter_term(message.term),
             _ => {}

@@ -18,8 +18,8 @@ use std::{io::Error, io::Result, sync::Arc, sync::Mutex, sync::MutexGuard, threa
 /// Identifies a replica in its cluster.
 pub type ReplicaID = usize;
 
-/// We apply transitions in slices of this fraction of the heartbeat timeout, and attend to the
-/// network in between. So a long backlog delays a heartbeat by a quarter of its timeout at most.
+/// We divide the heartbeat timeout into this many time slices, and attend to the network after
+/// each. So a long backlog delays a heartbeat by a quarter of its timeout at most.
 const SLICES_PER_HEARTBEAT: u32 = 4;
 
 /// Runs one replica, keeping your state machine in sync with those of the other replicas.
@@ -168,9 +168,13 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// The main loop: waits for work, handles everything that has arrived, persists once, and
     /// applies.
     ///
-    /// We wait for a notification, the protocol's next deadline or the end of the current time
-    /// slice, whichever comes first. So we don't sleep on a backlog: `apply` only leaves entries
-    /// behind when the slice is over, and then the wait returns at once.
+    /// Time slices follow one another whether or not there is anything to apply. This loop knows
+    /// the end of the current slice as `slice_ends_at`, while `apply` learns of it from `alarm`.
+    /// When a slice is over, we renew both just before we apply again.
+    ///
+    /// We wait for a notification, the protocol's next deadline or the end of the slice, whichever
+    /// comes first. So we don't sleep on a backlog: `apply` only leaves entries behind when the
+    /// slice is over, and then the wait returns at once.
     ///
     /// `Select` spins for a few microseconds before it sleeps, so we call `yield_now` first, in
     /// case the thread that picks up our messages is waiting for this core.
@@ -266,9 +270,9 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 Self::register(state_machine, &batch, Abandoned(NotLeader));
             }
         }
-        // A read is stamped with `raft.now`, which may date from the previous iteration. Even so, a
-        // message that we sent before the read cannot confirm it: that takes a timestamp later than
-        // `raft.now`, and no message has one yet.
+        // Only a message that we send after a read has started may confirm the read. We don't need
+        // a fresh clock reading to ensure that: the read is stamped with `raft.now`, confirming it
+        // takes a strictly later `sent_at`, and no message so far is later than `raft.now`.
         for id in state_machine.get_pending_reads() {
             self.reads.entry(self.raft.read_index()).or_default().push(id);
         }

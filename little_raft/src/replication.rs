@@ -105,7 +105,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.send_appends(true);
         self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
         self.announce_commit_at = Duration::MAX;
-        // Keep the election timer ahead of us, so we don't campaign the moment we are deposed.
+        // Keep restarting the election timer, or we would campaign the moment we are deposed.
         self.election_at = self.now.saturating_add(*self.election_timeout.end());
         self.complete_membership_change();
     }
@@ -177,14 +177,18 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.send(from, Body::AppendResponse { success: true, last, commit: self.commit, sent_at });
     }
 
-    /// Updates a peer's progress from its response, and sends it a snapshot if it needs entries
-    /// that we have compacted (§7).
+    /// Updates a peer's progress from its response. There are three cases:
     ///
-    /// After a rejection, we don't back up one entry at a time (§5.3). The two logs must agree up
-    /// to `matched`, and also up to the peer's `commit`, because a leader has every committed entry
-    /// (§5.4). So we rewind to the greater of the two. One lost message makes the peer reject all
-    /// that follow it, and we only want to rewind once, so we ignore the rejection of any message
-    /// that was sent before `updated_at`.
+    /// * The peer accepted our message, so `matched` advances to `last`.
+    /// * It rejected the message, and we have its `last` entry. Its log is merely shorter than
+    ///   ours, so `matched` advances to `last` here too, and we resend from there.
+    /// * It rejected the message, and we don't have `last`. Rather than back up one entry at a time
+    ///   (§5.3), we resend from `matched` or the peer's `commit`, whichever is greater. The logs
+    ///   agree up to both, because a leader has every committed entry (§5.4). If we have compacted
+    ///   the entries that follow, we send a snapshot instead (§7).
+    ///
+    /// One lost message makes the peer reject all that follow it. We only want to rewind once, so
+    /// we ignore the rejection of any message that was sent before `updated_at`.
     pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::AppendResponse { success, last, commit, sent_at } = body else { return };
         let Role::Leader { peers, transferee, .. } = &mut self.role else { return };
@@ -203,12 +207,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 log::warn!("replica {from} has lost its data: add it again with a new id");
                 peer.matched = 0;
             }
-            // Rewind to what both logs must share. The `min` only matters for a corrupt response.
+            // Assume the third case for now. The `min` only matters for a corrupt response.
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
         peer.updated_at = self.now;
-        // If we have `last` too, the logs match up to there (§5.3). This records a success, and
-        // after a rejection it moves `next` forward again, past what the peer already has.
+        // The first two cases: the logs match up to `last` (§5.3). The peer can continue from our
+        // log, so we also stop waiting for it to install a snapshot.
         if self.log.contains(last) {
             peer.snapshot_sent_at = None;
             peer.matched = peer.matched.max(last.index);

@@ -147,9 +147,12 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     fn register_applied_index(&mut self, _last_index: usize, _last_term: usize) {}
 
     /// Returns the initial state of a new cluster, if it should not start out empty. This is only
-    /// called on the very first start, and all replicas must return the same snapshot. You can
-    /// leave its term and index at 0: the replica always uses term 0, and raises the index to at
-    /// least 1. It then hands the snapshot back through [`set_snapshot`](Self::set_snapshot).
+    /// called on the very first start, and all replicas must return the same snapshot. The replica
+    /// hands it back through [`set_snapshot`](Self::set_snapshot).
+    ///
+    /// You can leave its term and index at 0. The replica always uses term 0, because no leader
+    /// created this state. It raises the index to at least 1, because index 0 means an empty log,
+    /// and a replica that joins later would seem to have the state already.
     fn get_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }
