@@ -188,7 +188,9 @@ fn is_news(report: SpaceReport, known: Option<SpaceReport>, size: u64) -> bool {
     let (Some(new), Some(old)) = (report.quota_bytes, known.quota_bytes) else { return true };
     // The closer the store is to its quota, the more precise the quota has to be.
     let headroom = new.min(old).saturating_sub(size);
-    report.is_full != known.is_full || new.abs_diff(old) > MIN_CHANGE.max(headroom / 8)
+    report.is_full != known.is_full
+        || report.is_tight != known.is_tight
+        || new.abs_diff(old) > MIN_CHANGE.max(headroom / 8)
 }
 
 /// Keeps this member's space report up to date for as long as the node runs.

@@ -68,7 +68,7 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
     /// no-op and the timeouts. `seed` must differ between replicas, and from one start to the next.
     ///
     /// # Panics
-    /// If `election_timeout` is an empty range, either here or in a later call.
+    /// Later calls panic if `election_timeout` is an empty range.
     pub fn new(
         id: ReplicaID, voters: BTreeSet<ReplicaID>, noop: T, heartbeat_timeout: Duration,
         election_timeout: RangeInclusive<Duration>, seed: u64,

@@ -147,8 +147,8 @@ impl Client {
             || Failure::usage("no nodes to connect to; list them with --nodes or KV_NODES");
         // The best explanation so far of why nothing was done.
         let mut not_done = None;
-        // The failure of the latest attempt that may have taken effect.
-        let mut unknown = None;
+        // The failure of the latest attempt that got no answer.
+        let mut unanswered = None;
         while !self.nodes.is_empty() {
             let first = self.preferred.load(Ordering::Relaxed);
             for asked in 0..self.nodes.len() {
@@ -156,8 +156,8 @@ impl Client {
                 let node = &self.nodes[position];
                 let mut left = deadline.saturating_duration_since(Instant::now());
                 if left.is_zero() {
-                    // If any attempt may have succeeded, we must not claim that nothing was done.
-                    return Err(unknown.or(not_done).unwrap_or_else(no_nodes));
+                    // A node that was reached but did not answer is the likeliest culprit.
+                    return Err(unanswered.or(not_done).unwrap_or_else(no_nodes));
                 }
                 left = match repeat {
                     // Split the remaining time, so that a silent node cannot use it all up.
@@ -186,11 +186,11 @@ impl Client {
                     // This says less than an answer from another node, so it does not replace one.
                     not_done.get_or_insert_with(|| unreachable(address, &status));
                 } else if transport_error.is_some() || status.message() == TIMED_OUT {
-                    let failure = no_response(address, &status);
+                    let failure = no_response(address, &status, repeat);
                     if repeat == Repeat::No {
                         return Err(failure);
                     }
-                    unknown = Some(failure);
+                    unanswered = Some(failure);
                 } else if status.code() == Code::Unavailable {
                     not_done = Some(status.into());
                 } else {
@@ -233,8 +233,12 @@ fn unreachable(node: &str, status: &Status) -> Failure {
     Failure::new(Kind::Unavailable, "unreachable", message)
 }
 
-fn no_response(node: &str, status: &Status) -> Failure {
+fn no_response(node: &str, status: &Status, repeat: Repeat) -> Failure {
     let reason = if status.source().is_some() { cause(status) } else { "timed out".into() };
+    if repeat == Repeat::Yes {
+        let message = format!("{node} did not answer ({reason}); it is safe to try again");
+        return Failure::new(Kind::Unavailable, "unavailable", message);
+    }
     let message = format!(
         "{node} did not answer ({reason}), so a change may or may not have been made; read to \
          find out"

@@ -175,7 +175,7 @@ async fn take(
                 let leader = response.leader.unwrap_or_default();
                 return Ok((String::from_utf8_lossy(&leader.key).into_owned(), leader.rev));
             }
-            Err(failure) if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) => {
+            Err(failure) if failure.kind == Kind::Unavailable => {
                 log::debug!("{failure}");
             }
             // When a call is cut short, for example by a shutdown, the node takes our key out of
@@ -300,9 +300,7 @@ async fn renew_until_lost(
                 pause = ttl / 4;
             }
             Ok(Ok(false)) => return Loss::Ended("its lease is gone"),
-            Ok(Err(failure))
-                if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) =>
-            {
+            Ok(Err(failure)) if failure.kind == Kind::Unavailable => {
                 log::debug!("{failure}");
                 pause = RETRY;
             }

@@ -13,7 +13,7 @@ mod lock;
 mod output;
 mod serve;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, value_parser};
 use client::{Client, TlsFiles};
 use failure::Failure;
 use output::Output;
@@ -78,7 +78,8 @@ struct Shared {
     output: Output,
     /// How long to keep trying, in seconds
     #[arg(long, env = "KV_TIMEOUT", global = true, default_value_t = 15, value_name = "SECONDS")]
-    timeout: u64,
+    #[arg(value_parser = value_parser!(u32).range(1..))]
+    timeout: u32,
 }
 
 #[derive(Subcommand)]
@@ -223,7 +224,7 @@ fn fail(output: Output, failure: &Failure) -> ExitCode {
 
 async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
     let Shared { nodes, tls, token, output, timeout } = arguments.shared;
-    let timeout = Duration::from_secs(timeout);
+    let timeout = Duration::from_secs(timeout.into());
     let client = Client::new(&nodes, timeout, &tls, token)?;
     match arguments.command {
         Command::Serve(arguments) => serve::serve(arguments).await,

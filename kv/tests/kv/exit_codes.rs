@@ -103,6 +103,14 @@ async fn a_bootstrap_with_an_unknown_outcome_exits_with_4() {
     ran.fails(4, "outcome_unknown");
 }
 
+#[test]
+fn only_a_write_that_gets_no_answer_has_an_unknown_outcome() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    run(&address, &["get", "fruit", "--timeout", "1"]).fails(3, "safe to try again");
+    run(&address, &["put", "fruit", "fig", "--timeout", "1"]).fails(4, "may or may not");
+}
+
 #[tokio::test]
 async fn an_addition_that_was_made_is_a_success_even_if_the_node_fails_right_after_it() {
     let refused = || Status::failed_precondition("refused");
