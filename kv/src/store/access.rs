@@ -263,6 +263,7 @@ impl Access {
                 }
                 None => return missing_user(),
             },
+            // A login changes nobody's permissions, so it does not advance `revision`.
             Action::LogIn(user) => return self.log_in(user),
             Action::DeleteUser(name) => {
                 if self.is_enabled && name == ROOT {
@@ -336,6 +337,9 @@ impl Access {
         Ok(())
     }
 
+    /// Stores the hash of a user's token. The node that proposed this has already checked the
+    /// password against `user.password_hash`, so we only make sure that the password has not been
+    /// changed since.
     fn log_in(&mut self, user: UserRecord) -> Result<(), Refusal> {
         match self.users.get_mut(&user.name) {
             Some(known) if known.password_hash == user.password_hash => {

@@ -37,10 +37,11 @@
 //!   into a [`DiskError`].
 //!
 //! The first error of any kind, on any thread, blows the [`Fuse`]. From then on nothing is read,
-//! committed or exported, and a marker file says that the store is suspect. A node that is restarted
-//! automatically must not return to service with a file that is known to be bad, so with that marker
-//! we do read everything at startup. Both kinds of checksum are needed for that. Only redb's cover
-//! its own bookkeeping, but when a put rewrites a damaged page, it gives it a valid checksum again.
+//! committed or exported, and a marker file says that the store is suspect. A node that is
+//! restarted automatically must not return to service with a file that is known to be bad, so with
+//! that marker we do read everything at startup. That takes both kinds of checksum. Only redb's
+//! checksums cover its own bookkeeping, and only ours still reveal a damaged row after a put has
+//! rewritten its page, because redb gives the new page a valid checksum.
 
 use crate::proto::kv::Summary;
 use crate::space::EXPANSION;

@@ -97,6 +97,8 @@ impl DurableStore {
         cluster_time()
     }
 
+    /// When the node should next call `compact_by_age`, or `None` if nothing is due. After a
+    /// restore we return a time in the past, which asks for a call right away.
     fn next_compaction(&self) -> Option<SystemTime> {
         if self.store.is_restored {
             return Some(UNIX_EPOCH);

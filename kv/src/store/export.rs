@@ -20,7 +20,7 @@ use std::io::{self, Read, Write};
 /// them, and says how they may change.
 const FORMAT_VERSION: u32 = 1;
 /// A sanity limit, so that a corrupt length cannot make us allocate gigabytes. The largest real
-/// record is the summary, with up to 16 MB of users and roles.
+/// message in the stream is the summary, with up to 16 MB of users and roles.
 const MAX_RECORD: usize = 64 << 20;
 
 pub(super) fn decode_summary(bytes: &[u8]) -> StoreResult<Summary> {
@@ -121,6 +121,8 @@ pub(super) fn read(store: &mut Store, disk: &Disk, from: &mut dyn Read) -> Store
 impl Store {
     /// All of the state except for keys, history and leases.
     pub(super) fn summary(&self) -> Summary {
+        // We store the roles as a flat list. Each has one element without a permission, so that an
+        // empty role survives too, followed by one element for each of its permissions.
         let mut roles = Vec::new();
         for name in self.access.roles.keys() {
             let role = |perm| GrantPermissionRequest { name: name.clone(), perm };

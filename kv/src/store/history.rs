@@ -15,9 +15,10 @@
 //! running watch that lags a little is not cancelled. After that they are garbage, and each flush
 //! collects a slice of it. We work in slices because all writes wait in the meantime.
 //!
-//! `first` and `end()` are the same on all nodes. `start`, and which changes are in memory, depend on
-//! when a node happened to flush, so the result of a command must never depend on them. A large
-//! [deletion](super::deletion) may even stay in memory after later changes have been flushed.
+//! `first` and `end()` are the same on all nodes. `start`, and which changes are in memory, depend
+//! on when a node happened to flush, so the result of a command must never depend on them. A large
+//! [deletion](super::deletion) may even stay in memory after later changes have been flushed, which
+//! leaves a *gap* in the history on the disk.
 
 use crate::proto::kv::Summary;
 use crate::store::Key;
@@ -45,9 +46,12 @@ const CHANGE_WORK: u64 = 1000;
 /// We flush once this much work has piled up in memory. A larger number would mean fewer commits,
 /// but a longer pause for each.
 const FLUSH_WORK: u64 = 1 << 20;
-/// How many changes a flush between checkpoints writes, plus one for each `CHANGE_WORK` of its
-/// puts, so that it always keeps up with them. The limit spreads a delete of a million keys over
-/// many flushes. A delete of fewer keys than this is not worth a [`Deletion`].
+/// The number of changes in one slice of flushing. We flush once this many have piled up, and
+/// outside a checkpoint we write about this many at a time, which spreads a delete of a million
+/// keys over many flushes. A delete of fewer keys fits into one slice, and is not worth a
+/// [`Deletion`].
+///
+/// The number is a judgement call. It makes a slice about twice as much work as [`FLUSH_WORK`].
 const FLUSH_SLICE: u64 = 2000;
 /// Each flush collects garbage worth this many times the work of its puts. A put leads to at most
 /// two changes that we have to collect: its own, and the deletion of its key. That is at most twice
@@ -102,7 +106,8 @@ pub(crate) struct History {
     end: Sequence,
     /// Each change is in exactly one place: here, in `deletions`, or on the disk.
     unflushed: OrdMap<Sequence, Arc<Unflushed>>,
-    /// By the sequence number of their first change.
+    /// The large deletions that are not fully on the disk yet, keyed by the sequence number of
+    /// their first unwritten change.
     deletions: OrdMap<Sequence, Deletion>,
     /// The work of the puts since the last flush.
     put_work: u64,
@@ -111,8 +116,9 @@ pub(crate) struct History {
     /// The oldest change that is not compacted.
     first: Sequence,
     /// We may only collect the changes before this, because a restart from the last checkpoint
-    /// needs the others. It is the value of `first` at that checkpoint, since a crash would undo
-    /// any later compaction, or the start of that checkpoint's first gap if that is earlier.
+    /// needs the others. A crash would undo any later compaction, so this is normally the value
+    /// that `first` had at that checkpoint. If the checkpoint has a gap before that, it is the
+    /// start of the gap.
     collectable: Sequence,
     /// If true, the next checkpoint collects a large slice, and ignores [`GRACE_BYTES`].
     pub(super) is_collection_urgent: bool,
@@ -464,6 +470,8 @@ impl History {
         let has_slice = self.unflushed.len() as u64 >= FLUSH_SLICE || !self.deletions.is_empty();
         if self.put_work >= FLUSH_WORK || has_slice {
             let writer = disk.begin()?;
+            // We enlarge the slice by at least one change for each new put, so that flushing always
+            // keeps up with the puts.
             let slice = (FLUSH_SLICE + self.put_work / CHANGE_WORK) as usize;
             self.flush(&writer, slice, now)?;
             self.flush_deletions(&writer, slice as u64 * CHANGE_WORK)?;
@@ -484,8 +492,9 @@ impl History {
         }
         summary.unwritten_deletions = self.deletions.values().map(Deletion::record).collect();
         self.disk = Arc::new(disk.checkpoint(writer, &summary)?);
-        // After a crash, we rebuild a gap's changes from the keys as they were just before it. So
-        // we must not fold any later change into the base, even once the gap has been filled.
+        // After a crash, we rebuild a gap's changes from the keys as they were just before it.
+        // Collecting a later change would overwrite those keys in the file's `base` table. So
+        // collection has to stop at this checkpoint's first gap, even once that is filled.
         let first_gap = self.deletions.keys().next().copied();
         self.collectable = self.first.min(first_gap.unwrap_or(self.end));
         self.is_collection_urgent = false;
@@ -545,6 +554,9 @@ impl History {
             work_left = work_left.max(URGENT_COLLECTION);
             grace_bytes = 0;
         }
+        // The writer offers us its chunks of changes, oldest first, and collects each one for which
+        // we return true. We stop at the first chunk that a restart or a lagging watch may still
+        // need, or when we have done enough work.
         writer.collect(|changes, end| {
             let Some(last) = changes.last() else { return false };
             let is_past_grace = last.time + GRACE_MILLISECONDS <= now

@@ -226,9 +226,13 @@ impl Store {
             self.leases.renew_all(self.time);
         }
         if is_restored {
+            // This is the first call of a new cluster. We jump past every revision that the old one
+            // can have used (see `REVISIONS_PER_MILLISECOND`), and compact up to there, so that a
+            // client that resumes an old watch gets an error instead of missing events.
             let by_time = (self.time as i64 - REVISION_EPOCH) * REVISIONS_PER_MILLISECOND;
             self.revision = by_time.max(self.revision.saturating_add(MIN_REVISION_JUMP));
             self.history.compact(self.revision)?;
+            // These describe the old cluster's members and their disks.
             self.nodes.clear();
             self.alarms.clear();
             self.space.clear();
@@ -311,6 +315,9 @@ impl Store {
         match action {
             Action::Compact(request) => self.compact(request.revision)?,
             Action::Announce(node) => drop(self.nodes.insert(node.id, node)),
+            // This only records a plan to add a node that is not running yet, which the leader
+            // carries out later (see `api/cluster.rs`). Unlike `Announce`, it never replaces an
+            // earlier plan.
             Action::AddMember(node) => {
                 if self.nodes.get(&node.id).is_some_and(|known| known.unstarted.is_some()) {
                     return refuse(Code::AlreadyExists, "etcdserver: member ID already exist")?;
@@ -325,8 +332,9 @@ impl Store {
             Action::ActivateAlarm(member) => drop(self.alarms.insert(member)),
             Action::DeactivateAlarm(member) => {
                 self.alarms.remove(&member);
-                // The alarm may stem from the member's report instead. If the member is running
-                // and its disk is still full, it will report that again.
+                // A member also has an alarm while its space report says that its disk is full, so
+                // we drop the report too. If the member is running and its disk is still full, it
+                // will report that again.
                 self.space.remove(&member);
             }
             Action::ReportSpace(report) => {
@@ -363,7 +371,9 @@ impl Store {
         self.history.compact(import.revision)
     }
 
-    /// Fails if there is no space for a put or a new lease. `quota` is the configured quota.
+    /// Fails if there is no space for a put or a new lease. `quota` is the configured quota. The
+    /// lower quota of a small disk is enforced too, because reaching it raises one of the
+    /// [`alarms`](Self::alarms).
     pub(crate) fn check_space(&self, quota: u64) -> Result<(), Refusal> {
         if self.size() >= quota || !self.alarms().is_empty() {
             return refuse(Code::ResourceExhausted, NO_SPACE);
@@ -622,7 +632,7 @@ impl Store {
         &self.access
     }
 
-    /// The names and addresses of the nodes, by ID.
+    /// The names and addresses of the nodes by ID, along with any planned membership changes.
     pub fn nodes(&self) -> &OrdMap<u64, NodeRecord> {
         &self.nodes
     }
