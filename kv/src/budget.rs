@@ -36,9 +36,11 @@ pub(crate) const SMALL: usize = 16 << 10;
 pub(crate) const REQUEST_WINDOW: u32 = 256 << 10;
 /// The flow control window for a whole connection, which has room for 16 such requests.
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
-/// How many of a connection's requests may wait unread. Each can fill its own window, and we keep
-/// two windows' worth of the connection's window free. Otherwise the requests that they are waiting
-/// for could never finish arriving.
+/// How many of a connection's requests may wait for memory. We do not read them in the meantime, so
+/// each can fill its own window, which also uses up that much of the connection's window. If they
+/// used all of it, a request on the same connection that already has its memory could never finish
+/// arriving and give that memory back. So we keep two windows' worth free: one for such a request,
+/// and one as a margin.
 const MAX_UNREAD_REQUESTS: usize = (CONNECTION_WINDOW / REQUEST_WINDOW) as usize - 2;
 /// A rough estimate of the memory that an open request takes, not counting its messages.
 pub(crate) const REQUEST_OVERHEAD: usize = 2 << 10;

@@ -102,9 +102,9 @@ struct Role {
     /// The node is empty, was removed, or belongs to a cluster that was restored elsewhere. We turn
     /// its clients away, but may still use its store to report its status.
     is_outsider: bool,
-    /// The node is an outsider, and the library does not vouch for its state either, so we must not
-    /// use the last published store at all. This holds for every outsider except a node that was
-    /// merely removed after it had become current.
+    /// The node is an outsider and is not current, so we must not use the last published store at
+    /// all, not even for its status. The only outsider whose store stays valid is a node that was
+    /// current when it was removed: its data is merely getting old.
     is_store_invalid: bool,
 }
 
@@ -417,8 +417,8 @@ impl Database {
         outcome.result.ok_or(Failure::OutcomeUnknown)
     }
 
-    /// Proposes a command on the node's own behalf, bypassing the queues. Returns true if it is
-    /// known to have been applied.
+    /// Proposes a command on the node's own behalf, bypassing the queues. Returns true if the call
+    /// is known to have been applied. We do not look at the outcome, so that includes a refusal.
     pub(crate) async fn make_own_call(&self, action: Action) -> bool {
         let command = own_command(action).encode_to_vec().into();
         self.client.apply(vec![command], retention(&self.config)).await.is_ok()
@@ -657,13 +657,15 @@ async fn complete_reads(database: Arc<Database>, mut reads: Batches<Reply<Arc<St
 
 /// Waits until this node's store has everything that is committed right now.
 async fn latest_store(database: &Database) -> Result<Arc<Store>, Failure> {
-    // `Local` is a linearizable read that runs on this node instead of the leader. It gives up
-    // after three seconds, but our own timeout may be longer.
+    // `Consistency::Local` does a ReadIndex, and then runs the closure on this node. We only need
+    // the wait, so the closure is empty. The library gives up after three seconds, but our own
+    // timeout may be longer, so we keep trying.
     while database.node.read_with(Consistency::Local, |_| ()).await.is_err() {
         tokio::time::sleep(TICK).await;
     }
-    // Our watcher runs after every change, so it has already published the store that the read saw.
-    // The exception is a store restored from a backup, which we only publish after its first call.
+    // The closure that `Database::start` passes to `Node::watch` runs after every change, so it has
+    // already published the store that the read saw. The exception is a store restored from a
+    // backup, which we only publish after its first call.
     let _ = database.store.clone().wait_for(Option::is_some).await;
     database.store()
 }
@@ -696,8 +698,9 @@ async fn announce(database: Arc<Database>) {
         let Ok(known) = database.store().map(|store| store.nodes().get(&id).cloned()) else {
             continue;
         };
-        // Announcing erases any change that is planned for this node, so we have to wait until the
-        // leader has carried all of it out.
+        // An operator may have added or moved this node before it was running. Our record then
+        // holds that plan in `unstarted`, for `add_unstarted_members` to carry out. Announcing
+        // overwrites the record, so we wait until our address and our vote match the plan.
         let unstarted = known.as_ref().and_then(|known| known.unstarted.as_ref());
         let is_added = unstarted.is_none_or(|planned| {
             planned.raft == member.address && (planned.is_learner || member.is_voter)

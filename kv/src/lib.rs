@@ -9,6 +9,9 @@
 //! 4. [`http`] serves them on the client port, along with JSON, metrics and the status page.
 //! 5. `budget`, `space` and `dispatcher` put bounds on memory, disk space and the cost of watches.
 //! 6. [`config`], [`backup`] and the program's `cli` can each be read on their own.
+//!
+//! The remaining modules are small helpers. Read `batches` along with [`database`], and look up
+//! `metrics`, [`proto`], `status` and `tls` when you come across them.
 
 pub mod api;
 pub mod backup;

@@ -129,9 +129,12 @@ impl Usage {
         self.room() < -OVERDRAFT || self.free < MIN_FREE
     }
 
-    /// Whether the free pages in the file matter. We judge that by the room without them, so that
-    /// the answer does not depend on whether we have counted them. If that room exceeds the size of
-    /// the file, ignoring them underestimates it by half at most.
+    /// Whether there is so little room that the free pages in the file are worth counting. We go by
+    /// the room without those pages, so that the answer does not depend on whether we have counted
+    /// them.
+    ///
+    /// The free pages cannot add up to more than the file. So while the room without them is at
+    /// least the size of the file, they could at most double it, and we can afford to ignore them.
     fn is_tight(&self) -> bool {
         self.room() - self.reusable < self.file.max(TIGHT_ROOM)
     }

@@ -29,9 +29,10 @@ const NOT_IN_SYNC: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
 impl Caller {
-    /// The caller as it would be if no root token were configured. Tools ask for the status and the
-    /// member list before they log in, so, as in etcd, those two only require a user after
-    /// `auth enable`.
+    /// Configuring a root token sets `requires_user`, which makes clients authenticate even before
+    /// `auth enable`. This returns the caller without that requirement, and with its credential
+    /// intact. Tools ask for the status and the member list before they log in, so, as in etcd,
+    /// those two only require a user after `auth enable`.
     pub(super) fn without_root_token(&self) -> Caller {
         Caller { requires_user: false, ..self.clone() }
     }

@@ -71,6 +71,7 @@ impl Drop for Place {
         // that it holds the lock.
         let deletion = delete_if_created(self.key.clone(), self.created);
         let txn = TxnRequest {
+            // This holds if we are at the front, so the deletion goes into the `failure` branch.
             compare: none_is_older(&self.name, self.created),
             success: Vec::new(),
             failure: operation(Op::RequestTxn(deletion)),

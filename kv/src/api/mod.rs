@@ -90,7 +90,8 @@ pub(crate) struct Server {
     pub(crate) is_stopping: channel::Sender<bool>,
 }
 
-/// The sender of a request. The port attaches one to the extensions of every request.
+/// The sender of a request. `http/connections.rs` creates one for every request, and the services
+/// find it in the request's extensions.
 pub(crate) struct Client {
     pub(crate) caller: Caller,
     pub(crate) memory: RequestMemory,
@@ -346,8 +347,9 @@ impl Server {
             };
             let was_quick = std::mem::take(&mut is_quick);
             match result {
-                // Ask for extra, because the data may grow while we wait, and a transaction has
-                // only counted the steps up to the one that failed.
+                // Ask for extra, because the data may grow while we wait. A transaction has only
+                // counted the steps up to the one that failed, so we also at least double the size,
+                // or it could take one attempt for each step.
                 Err(store::Error::TooLarge(needed)) => bytes = (needed + needed / 8).max(2 * bytes),
                 Err(store::Error::TooSlow) if was_quick => {}
                 result => {

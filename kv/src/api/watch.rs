@@ -397,8 +397,10 @@ impl WatchStream {
             self.pending.remove(&id);
             return Ok(None);
         };
-        // When memory is short, send one revision at a time. That is usually a small message, which
-        // does not have to wait. We test for twice the limit, because a message can overshoot it.
+        // When memory is short, we send one revision at a time. That is usually a small message,
+        // which does not have to wait. A limit of 0 has that effect, because `next_part` always
+        // takes at least one revision (or one fragment of it). We test for twice `MAX_EVENTS`,
+        // because a message can overshoot its limit.
         let max_bytes =
             if client.memory.has_capacity_for_response(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
         let filter = watch.filter.clone();

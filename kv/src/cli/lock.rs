@@ -246,6 +246,10 @@ impl Held {
             .await
             .map_err(|error| Failure::other(format!("{program} cannot be started: {error}")))?;
         tokio::pin!(lost, stop);
+        // Each pass sends the guard the latest deadline, and a renewal starts the next pass. If the
+        // lock is already gone, we have the program killed at once. If the lease is only about to
+        // expire, or we are asked to stop, we move the deadline up to now, so that the program gets
+        // SIGTERM and its grace period.
         let failure = loop {
             let deadline = *self.deadline.borrow_and_update();
             guarded.set_deadline(deadline).await;
@@ -270,6 +274,7 @@ impl Held {
                 code = guarded.wait() => return Ok(code?),
                 Ok(()) = self.deadline.changed() => continue,
             };
+            // Only `Loss::Expiring` gets here.
             guarded.set_deadline(deadline.min(machine_time())).await;
             break failure;
         };

@@ -47,8 +47,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// When shutting down, we wait for the request timeout plus this long, so that even a request that
 /// times out gets its response.
 const LAST_REQUESTS: Duration = Duration::from_secs(2);
-/// The polling interval for the waits in this file. Ten ticks make the half second that the budget
-/// expects between its checks.
+/// The polling interval for the waits in this file, short enough that clients hardly notice it.
+/// [`check_regularly`] runs every ten ticks, because the budget expects two checks a second.
 const TICK: Duration = Duration::from_millis(50);
 
 /// All open client connections.
