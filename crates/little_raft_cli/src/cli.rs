@@ -285,7 +285,7 @@ impl Arguments {
                 false => (self.id_at(node)?, node.clone()),
             };
             if nodes.insert(id, address).is_some() {
-                return Err(format!("--nodes has node {id} twice").into());
+                return Err(format!("--nodes lists node {id} twice").into());
             }
         }
         if let Some(id) = ids.iter().find(|id| !nodes.contains_key(id)) {
@@ -297,7 +297,9 @@ impl Arguments {
 
     fn id_at(&self, address: &str) -> Result<NodeID, AnyError> {
         let status = self.connect(vec![address.into()])?.first_status();
-        let is_down = |error| format!("all nodes must run, but none answers at {address}: {error}");
+        let is_down = |error| {
+            format!("all nodes must be running, but nothing is responding at {address}: {error}")
+        };
         Ok(status.map_err(is_down)?.id)
     }
 }
@@ -382,7 +384,7 @@ fn run_node<S: Service>(
     let has_beside = beside.is_some();
     let handle = node.clone();
     let beside = beside.map_or_else(never, |beside| in_thread(|| beside(handle)));
-    let panicked = |_| Err("what runs beside the node has panicked".into());
+    let panicked = |_| Err("the function that runs alongside the node panicked".into());
     let mut outcome = select! {
         recv(beside) -> outcome => Some(outcome.unwrap_or_else(panicked)),
         recv(is_told) -> _ => None,
@@ -438,12 +440,12 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
         Command::Add { node: (id, address) } => {
             let client = arguments.client()?;
             wait_for_member(&client, *id, client.add_node(*id, address))?;
-            format!("node {id} has the data, and votes")
+            format!("node {id} has caught up and is a voter")
         }
         Command::AddLearner { node: (id, address) } => {
             let client = arguments.client()?;
             wait_for_member(&client, *id, client.add_learner(*id, address))?;
-            format!("node {id} has the data, and does not vote")
+            format!("node {id} has caught up and is a learner")
         }
         Command::Remove { ids } => {
             let client = arguments.client()?;
@@ -455,7 +457,7 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
         }
         Command::MakeLeader { id } => {
             arguments.client()?.transfer_leadership(*id).wait()?;
-            format!("node {id} leads")
+            format!("node {id} is the leader")
         }
         Command::ResetTime => {
             arguments.client()?.reset_time().wait()?;
@@ -463,12 +465,12 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
         }
         Command::Migrate => {
             arguments.client()?.migrate().wait()?;
-            "the cluster has the version of its nodes' program".into()
+            "the cluster version matches the nodes' program".into()
         }
         Command::TryMigration { backup } => {
             let MigrationTrial { from_version, duration, .. } = try_migration::<S>(backup)?;
             if from_version == S::VERSION {
-                format!("the backup has version {from_version} already")
+                format!("the backup is already at version {from_version}")
             } else {
                 format!(
                     "the migration from version {from_version} to {} succeeded in {duration:.1?}",
@@ -521,7 +523,7 @@ fn wait_for_member(client: &Client, id: NodeID, add: Call<()>) -> Result<(), Any
             if let Some(error) = &node.transfer_error
                 && (*other == id || status.leader() == Some(*other))
             {
-                let outlook = "stays a member, and catches up by itself once that is mended";
+                let outlook = "remains a member, and will catch up by itself once that is fixed";
                 return Err(format!("node {other} {error}. Node {id} {outlook}").into());
             }
         }
@@ -535,7 +537,9 @@ fn wait_until_ready(client: &Client, seconds: u64) -> Result<String, AnyError> {
         if status.is_ready() {
             return Ok(match status.best().map_or(0, |best| best.voters().len()) {
                 ..3 => {
-                    "all nodes are ready, but with fewer than three voters none may go down".into()
+                    "all nodes are ready, but with fewer than three voters it is not safe to take \
+                     one down"
+                        .into()
                 }
                 _ => "all nodes are ready".into(),
             });
@@ -551,7 +555,7 @@ fn wait_until_ready(client: &Client, seconds: u64) -> Result<String, AnyError> {
 fn parse_megabytes(text: &str) -> Result<usize, String> {
     let megabytes = text.parse::<usize>().ok().filter(|megabytes| *megabytes > 0);
     let bytes = megabytes.and_then(|megabytes| megabytes.checked_mul(1 << 20));
-    bytes.ok_or_else(|| "it is not a number of megabytes, such as 64".into())
+    bytes.ok_or_else(|| "expected a number of megabytes, such as 64".into())
 }
 
 /// Fills in a pattern such as `queue-{}:7000` to get the address of a replica.

@@ -36,7 +36,9 @@ pub fn shutdown_signal() -> StopSignal {
     static LISTENER: Once = Once::new();
     LISTENER.call_once(|| {
         if let Err(error) = listen() {
-            log::warn!("cannot listen for signals, so they end this process at once: {error}");
+            log::warn!(
+                "cannot listen for signals, so they will kill this process immediately: {error}"
+            );
         }
     });
     let (sender, receiver) = oneshot::async_channel();

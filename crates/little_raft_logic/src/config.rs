@@ -285,17 +285,19 @@ impl Config {
         let invalid = |text: String| Err(Error::new(ErrorKind::InvalidConfig, text));
         if !self.seeds.contains_key(&self.node) {
             let node = self.node;
-            return invalid(format!("the list of nodes must contain this one: {node}=ADDRESS"));
+            return invalid(format!("the list of nodes must include this node: {node}=ADDRESS"));
         }
         let mut addresses = BTreeSet::new();
         for address in self.seeds.values() {
             if !addresses.insert(address) {
-                return invalid(format!("two nodes have the address {address}: give each its own"));
+                return invalid(format!(
+                    "two nodes have the address {address}: give each node its own address"
+                ));
             }
         }
         if self.auto_joins && self.cluster == UNNAMED {
             // A test cluster with one wrong address would otherwise join production.
-            return invalid("a node that joins by itself needs the name of its cluster".into());
+            return invalid("auto-join needs the name of the cluster to join".into());
         }
         if self.memory_budget == 0 {
             return invalid("the memory budget is 0: give it at least a megabyte".into());
@@ -304,8 +306,8 @@ impl Config {
         let is_ordered = heartbeat < min_election && min_election <= max_election;
         if heartbeat.is_zero() || !is_ordered || max_election > Duration::from_secs(3600) {
             return invalid(format!(
-                "the heartbeat is {heartbeat:?}, and the election timeout {min_election:?} to \
-                 {max_election:?}: they must grow in this order, from above zero to at most an hour"
+                "invalid timeouts (heartbeat {heartbeat:?}, election timeout {min_election:?} to \
+                 {max_election:?}): they must satisfy 0 < heartbeat < minimum <= maximum <= 1 hour"
             ));
         }
         Ok(())

@@ -550,7 +550,7 @@ impl<T: Clone> Session<T> {
                     Handshake::Server(info) => self.handle_handshake(now, &info),
                     _ => return Err(Malformed("a handshake that is not for a client".into())),
                 },
-                _ => return Err(Malformed("something that is no reply".into())),
+                _ => return Err(Malformed("something that is not a reply".into())),
             }
         }
         Ok(())
@@ -563,7 +563,7 @@ impl<T: Clone> Session<T> {
             return self.disconnected(now, &reason);
         }
         if self.lineage.supersedes(&info.lineage) {
-            return self.disconnected(now, "it has the data from before a restore or a move");
+            return self.disconnected(now, "its data is from before a restore or a move");
         }
         if let Some(found) = info.lineage.cluster {
             // The log of a restored cluster starts again at index 1.
@@ -580,7 +580,7 @@ impl<T: Clone> Session<T> {
         }
         self.addresses.referrer = None;
         if self.routing == Routing::Leader && self.addresses.redirect(info) {
-            self.disconnected(now, "another node leads");
+            self.disconnected(now, "another node is the leader");
             self.addresses.referrer = Some(self.addresses.current.clone());
             return;
         }
@@ -741,7 +741,7 @@ impl<T: Clone> Session<T> {
         if call.delivery != Delivery::Unsent {
             if call.wait_ends_at.take().is_some() {
                 if let Some(reason) = obstacle {
-                    warn!("the change may still complete, so look at the status: {reason}");
+                    warn!("the change may still complete, so check the status: {reason}");
                 }
                 self.ended.push((call.caller.clone(), Err(CallError::Unknown)));
             }
@@ -763,7 +763,7 @@ impl<T: Clone> Session<T> {
         let is_overdue = now.saturating_sub(self.dialed_at) >= self.dial_patience;
         if self.link == Link::Dialing && is_overdue && self.addresses.all.len() > 1 {
             self.dial_patience *= 2;
-            return self.disconnected(now, "it does not answer");
+            return self.disconnected(now, "it is not responding");
         }
         let timeout = self.timeouts.unhelpful + 2 * self.round_trip;
         let max_silence = match self.link {
@@ -773,9 +773,9 @@ impl<T: Clone> Session<T> {
         };
         let silence = now.saturating_sub(self.heard_at);
         if silence > max_silence {
-            self.disconnected(now, "the node does not answer");
+            self.disconnected(now, "the node is not responding");
         } else if self.failing_since.is_some_and(|since| now - since > timeout) {
-            self.leave(now, "the node accepts no calls at the moment");
+            self.leave(now, "the node is not accepting calls at the moment");
         } else if silence > timeout {
             self.ping();
         }

@@ -123,7 +123,7 @@ fn a_client_without_a_good_certificate_gets_the_reason() {
     assert!(none.contains("the node uses TLS"), "{none}");
     let foreign = Ca::new().tls("client");
     let foreign = nodes.refusal(|address| Client::connect_encrypted(foreign.clone(), address));
-    assert!(foreign.contains("another CA has signed it"), "{foreign}");
+    assert!(foreign.contains("signed by another CA"), "{foreign}");
     // A client with a good certificate still works.
     let client = ca.tls("client");
     let client = Client::connect_encrypted(client, nodes.addresses.values().cloned());
@@ -139,7 +139,7 @@ fn certificates_can_be_renewed_without_a_restart() {
     let client = successor.tls("client");
     let client = |address| Client::connect_encrypted(client.clone(), address);
     let refusal = nodes.refusal(client);
-    assert!(refusal.contains("another CA has signed it"), "{refusal}");
+    assert!(refusal.contains("signed by another CA"), "{refusal}");
     // The files change one after the other. A certificate without its key is not used.
     successor.sign("node", |_| {});
     for file in ["ca.pem", "node.pem", "node.key"] {
@@ -297,7 +297,7 @@ fn files_that_cannot_be_used_are_refused_with_the_reason() {
     assert!(no_key.contains("has no private key"), "{no_key}");
     let other = Ca::new();
     let other = error(Tls::open(other.path("ca.pem"), &certificate, ca.path("client.key")));
-    assert!(other.contains("another CA has signed it"), "{other}");
+    assert!(other.contains("signed by another CA"), "{other}");
 
     let client = ca.open("client").unwrap();
     let directory = tempfile::tempdir().unwrap();

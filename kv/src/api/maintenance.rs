@@ -256,7 +256,7 @@ fn notes(node: &NodeStatus) -> Vec<String> {
         notes.push(format!("writing an export or a backup: {progress}"));
     }
     if let Some(alert) = &node.disk_alert {
-        notes.push(format!("the disk is running short: {alert}"));
+        notes.push(format!("the disk is running low on space: {alert}"));
     }
     notes.extend(node.transfer_error.clone());
     notes

@@ -153,7 +153,10 @@ async fn a_removal_that_would_cost_the_quorum_is_refused_with_its_reason() {
     })
     .await;
     let healthy = json!({ "ID": (leader + 2) % 3 + 1 }).to_string();
-    cluster.post(leader, "/v3/cluster/member/remove", &healthy).await.is(412, "would vote then");
+    cluster
+        .post(leader, "/v3/cluster/member/remove", &healthy)
+        .await
+        .is(412, "the voters would be");
     cluster.end().await;
 }
 

@@ -108,7 +108,7 @@ async fn one_data_directory_is_enough_for_a_new_cluster() {
     let backup = old.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
     assert_eq!(run("", &["recover", dir, backup]).code, 0);
-    assert!(run("", &["inspect", backup]).out.contains("a sound backup"));
+    assert!(run("", &["inspect", backup]).out.contains("an intact backup"));
     run(&restored(backup).await.addresses(), &["get", "fruit"]).prints("apple");
 }
 

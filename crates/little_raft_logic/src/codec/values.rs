@@ -30,9 +30,8 @@ const MAX_STATE_DEPTH: usize = 10_000;
 const USUAL_SIZE: usize = 64;
 
 /// The explanation for a reply that has no result at all.
-const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it since, because \
-                         newer results needed the memory. With a greater --memory-budget, they \
-                         keep more";
+const FORGOTTEN: &str = "it was lost in transit, and the nodes have since forgotten it to make \
+                         room for newer results. Raise --memory-budget to keep more of them";
 
 /// The format of encoded arguments or an encoded result, stored in the first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,7 +138,7 @@ pub(crate) fn within_limit(result: &[u8], limit: usize) -> Cow<'_, [u8]> {
         return result.into();
     }
     let megabytes = limit.div_ceil(1 << 20);
-    or_failed(Err(format!("it has {megabytes} MB or more: return it in parts"))).into()
+    or_failed(Err(format!("it is {megabytes} MB or larger: return it in parts"))).into()
 }
 
 /// Decodes arguments or a result.
@@ -327,8 +326,8 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     for field in lost {
         warn!(
             "the snapshot has a field {field} that this version of the program lacks, so this node \
-             loses its content. If a newer version has written it, stop the node, and start the \
-             newer version"
+             is dropping its contents. If a newer version wrote the snapshot, stop the node and \
+             run that version instead"
         );
     }
     Ok(state)
@@ -370,7 +369,7 @@ mod tests {
         let result = within_limit(&large, large.len());
         assert_eq!(
             unpack::<String>(&result),
-            Err("it has 2 MB or more: return it in parts".into())
+            Err("it is 2 MB or larger: return it in parts".into())
         );
     }
 }

@@ -39,7 +39,7 @@ const REPLY_BATCH: usize = 64 << 10;
 /// end, because one entry's results may not fit into memory.
 const ENTRY_REPLIES: usize = 1 << 20;
 const TOO_MANY_QUERIES: &str =
-    "too many queries wait at the node: make fewer, or raise --memory-budget";
+    "too many queries are waiting on this node: send fewer, or raise --memory-budget";
 
 /// Called with the user's state after each change, until it returns `Break`.
 pub type Watch = Box<dyn FnMut(&dyn Any) -> ControlFlow<()>>;
@@ -200,7 +200,7 @@ impl Applier {
                 self.views.start(now, query, view);
             }
             Err(error) => {
-                let text = format!("the query is slow, and cannot get a view: {error}");
+                let text = format!("cannot create a view for this slow query: {error}");
                 self.replies.add(query.origin, index, &Code::Refused.with(&text));
             }
         }
@@ -223,7 +223,7 @@ impl Applier {
             // The query itself may be to blame, so reply before we stop. Otherwise its client would
             // try the next node, and stop that one too.
             Err(error) => {
-                let text = format!("the query has stopped its node: {error}");
+                let text = format!("the query caused its node to stop: {error}");
                 self.replies.add(query.origin, index, &Code::Refused.with(&text));
                 self.replies.flush_above(0);
                 return Err(error);
@@ -449,7 +449,7 @@ fn wants_more(watch: &mut Watch, state: &dyn Any) -> bool {
     match catch_unwind(AssertUnwindSafe(|| watch(state))) {
         Ok(next) => next.is_continue(),
         Err(_) => {
-            error!("a function that watches the state panicked; it is not called again");
+            error!("a function that watches the state panicked; it will not be called again");
             false
         }
     }

@@ -177,10 +177,10 @@ impl Machine {
         let names: Vec<_> = methods.iter().map(|method| format!("`{method}`")).collect();
         let suspect = if names.is_empty() { "a timer".into() } else { names.join(" or ") };
         let text = format!(
-            "{suspect} has returned a different result on this node than on a quorum, between the \
-             log indices {since} and {}. If its program is a new version, start the previous one \
-             again. Otherwise the method is not deterministic, or the state is corrupt: see \
-             \"Diverged\" in the runbook",
+            "{suspect} returned a different result on this node than on a quorum, between log \
+             indices {since} and {}. If this node runs a new version of the program, go back to \
+             the previous one. Otherwise the method is not deterministic, or the state is corrupt: \
+             see \"Diverged\" in the runbook",
             agreed.index
         );
         Err(Error::new(ErrorKind::Diverged, text))
@@ -294,8 +294,8 @@ impl Machine {
             if key.must_be_known {
                 self.keys_are_full_warning.warn(
                     self.clock(),
-                    "calls with new keys are refused, because the results of earlier ones take all \
-                     the memory that --idempotency-cache allows",
+                    "calls with new keys are being refused, because the results of earlier ones \
+                     use all the memory that --idempotency-cache allows",
                 );
             }
             return Ok(reply);
@@ -323,8 +323,8 @@ impl Machine {
             digest.unwrap_or_else(|| mix_bytes(&reply))
         } else {
             error!(
-                "`{method}` has panicked, see above; what it had changed before stays changed, \
-                 unless its calls are transactions"
+                "`{method}` panicked (see above). Whatever it changed before the panic stays \
+                 changed, unless the state rolls it back"
             );
             reply = vec![Code::Panicked as u8];
             0
@@ -336,7 +336,7 @@ impl Machine {
             // The leader decoded these arguments before the call entered the log, so this program
             // must have different types than the leader's.
             Err(NoResult::Arguments(error)) => Err(incompatible(format!(
-                "the log has a call of `{method}` whose arguments this program cannot read: \
+                "the log has a call to `{method}` whose arguments this program cannot read: \
                  {error}. Nothing is lost: run the version of the program that made the call on \
                  this node"
             ))),
@@ -522,7 +522,7 @@ impl Machine {
         let header = &self.system.header;
         let Some(attempt) = header.pending_migration() else { return Ok(None) };
         let target = version_in(&attempt.capabilities);
-        info!("trying the migration to version {target}; writes wait meanwhile");
+        info!("trying the migration to version {target}; writes are paused until it is done");
         let versions = header.version + 1..=target;
         let context = Context { time: attempt.time, ..self.context() };
         self.activity.begin(MIGRATION, header.last.index, None);
@@ -540,9 +540,9 @@ impl Machine {
         }
         self.migrate_to(version).map_err(|error| {
             let text = format!(
-                "{error}. It had succeeded on the leader, so either this machine has failed, or \
-                 this node runs another build, or the migration is not deterministic. Nothing is \
-                 lost: repair that, and start the node again"
+                "{error}. It succeeded on the leader, so either this machine is faulty, this node \
+                 runs a different build, or the migration is not deterministic. Nothing is lost: \
+                 fix the problem and restart the node"
             );
             Error::new(ErrorKind::MachineFailed, text)
         })?;
@@ -632,8 +632,8 @@ impl Context {
 pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
     let Some(error) = take_failure() else { return Ok(()) };
     let text = format!(
-        "this machine has failed in `{method}` at log index {index}: {error}. No result was \
-         recorded. Repair that, and start the node again"
+        "this machine failed in `{method}` at log index {index}: {error}. No result was recorded. \
+         Fix the problem and restart the node"
     );
     Err(Error::new(ErrorKind::MachineFailed, text))
 }
@@ -647,7 +647,7 @@ fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error>
     let version = version_in(&header.enabled).max(header.version);
     if version > program.version {
         return Err(incompatible(format!(
-            "the cluster version is {version}, and this program has only version {}: run a \
+            "the cluster version is {version}, but this program only supports version {}: run a \
              newer version of it on this node",
             program.version
         )));
@@ -655,14 +655,14 @@ fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error>
     let missing = header.enabled.difference(&program.capabilities);
     if let Some(protocol) = missing.clone().find(|it| it.starts_with(PROTOCOL_PREFIX)) {
         return Err(incompatible(format!(
-            "the cluster uses {protocol}, which this release of little_raft_node does not have: \
+            "the cluster uses {protocol}, which this release of little_raft_node does not support: \
              run a newer one on this node"
         )));
     }
     if let Some(edited) = missing.filter_map(|it| version_of(it)).min() {
         return Err(incompatible(format!(
-            "this program has another migration to version {edited} than the one that the cluster \
-             ran: restore that one, and put the change into a new migration"
+            "this program's migration to version {edited} differs from the one that the cluster \
+             ran: restore the original, and put the change into a new migration"
         )));
     }
     Ok(version)
@@ -679,8 +679,8 @@ fn incompatible(text: String) -> Error {
 
 fn store_failed(method: &str, error: &io::Error) -> Error {
     let text = format!(
-        "this machine has failed in `Durable::{method}`: {error}. Nothing is lost. Repair that, \
-         and start the node again. If the store is corrupt, replace the replica"
+        "this machine failed in `Durable::{method}`: {error}. Nothing is lost. Fix the problem and \
+         restart the node. If the store is corrupt, replace the replica"
     );
     Error::new(ErrorKind::MachineFailed, text)
 }

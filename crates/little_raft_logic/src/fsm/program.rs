@@ -57,8 +57,9 @@ impl Program {
 
     /// Checks that the user's part of a snapshot can be loaded, and comes back unchanged.
     pub(super) fn try_load(&self, from: &mut dyn Read) -> io::Result<()> {
-        catch_unwind(AssertUnwindSafe(|| (self.try_load)(from)))
-            .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
+        catch_unwind(AssertUnwindSafe(|| (self.try_load)(from))).unwrap_or_else(|_| {
+            Err(io::Error::other("the state panicked while it was being loaded"))
+        })
     }
 }
 

@@ -26,7 +26,9 @@ pub fn replay(
     }
     let first = machine.last().index + 1;
     if before < first {
-        let text = format!("the state has all entries before index {first}: name a later one");
+        let text = format!(
+            "the state already contains all entries before index {first}: choose a later index"
+        );
         return Err(Error::new(ErrorKind::InvalidConfig, text));
     }
     machine.is_trusted = true;

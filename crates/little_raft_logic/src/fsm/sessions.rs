@@ -143,7 +143,7 @@ impl Sessions {
             }
         }
         if call.number < session.answered {
-            return Some(Code::Refused.with("the result has been received already"));
+            return Some(Code::Refused.with("the client has already received this result"));
         }
         // A call only runs after all earlier ones that its client still wants. So if a later call
         // has run and this one has not, it was cancelled, and has merely been slow on its way here.

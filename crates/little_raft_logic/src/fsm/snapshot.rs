@@ -68,7 +68,7 @@ impl Description {
     /// one that is intact in itself.
     pub fn expect(&self, file: &SnapshotFile) -> io::Result<()> {
         if self.size != file.size || self.checksum != file.checksum {
-            return Err(invalid("it holds another state than it should"));
+            return Err(invalid("it does not contain the expected state"));
         }
         Ok(())
     }
@@ -155,7 +155,7 @@ fn write(file: &mut dyn Write, system: &System, state: Capture) -> io::Result<io
     to.write_all(&(system.len() as u64).to_le_bytes())?;
     to.write_all(&system)?;
     let written = catch_unwind(AssertUnwindSafe(|| state(&mut to)))
-        .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was written")));
+        .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was being written")));
     let to = to.into_inner().map_err(io::IntoInnerError::into_error)?;
     if let Some(error) = to.error {
         return Err(error);

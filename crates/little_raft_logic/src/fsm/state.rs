@@ -241,7 +241,7 @@ pub trait Durable: Sized + Send + 'static {
     }
 }
 
-const NO_PLAIN_FILES: &str = "the state of this program has no other file format than its backups";
+const NO_PLAIN_FILES: &str = "the state of this program has no file format other than its backups";
 
 /// The operations that a node needs on either kind of state. An in-memory state ignores its
 /// directory.

@@ -117,7 +117,7 @@ impl System {
                 Some((&KEY, name)) => system.keys.insert_record(name, &value),
                 _ => Err(postcard::Error::DeserializeBadEnum),
             };
-            let text = "its records of the node are corrupt";
+            let text = "the node's records in the store are corrupt";
             read.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, text))?;
         }
         Ok(system)

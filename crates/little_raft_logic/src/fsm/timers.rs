@@ -29,8 +29,8 @@ pub(crate) fn call_due<T, E>(
 /// The message for a timer that stays due however often we call it.
 pub(crate) fn stays_due(method: &str) -> String {
     format!(
-        "`{method}` was called {MAX_CALLS} times, and is still due. It must change the \
-         state so that its next time is later, or that there is none"
+        "`{method}` was called {MAX_CALLS} times, and is still due. It must change the state so \
+         that it is next due at a later time, or not at all"
     )
 }
 

@@ -109,8 +109,8 @@ pub enum Code {
 }
 
 /// Why a query that was [`Code::Running`] is not retried.
-pub(crate) const LOST_WHILE_RUNNING: &str = "the node was lost while it ran this slow query. The \
-    query was not sent to another node, because it may have been the cause";
+pub(crate) const LOST_WHILE_RUNNING: &str = "the node was lost while it was running this slow \
+    query. The query was not sent to another node, because it may have been the cause";
 
 /// A frame that borrows its body from a buffer.
 #[derive(Clone, Copy, Debug)]
@@ -199,7 +199,7 @@ impl<'a> Frame<'a> {
         }
         let Some(header) = Header::read(buffer) else { return Ok(None) };
         let Some(kind) = header.kind else {
-            return Err(Malformed(format!("a frame of the unknown kind {}", buffer[4])));
+            return Err(Malformed(format!("a frame of unknown kind {}", buffer[4])));
         };
         let body = buffer.get(HEADER..HEADER + header.body_length);
         Ok(body.map(|body| Frame { kind, tag: header.tag, body }))
@@ -236,7 +236,9 @@ pub fn check_length(length: usize) -> Result<(), String> {
     }
     let megabytes = length.div_ceil(1 << 20);
     let most = MAX_ARGUMENTS >> 20;
-    Err(format!("the arguments have {megabytes} MB, and {most} MB are allowed: use several calls"))
+    Err(format!(
+        "the arguments take up {megabytes} MB, but the limit is {most} MB: use several calls"
+    ))
 }
 
 /// Whether a connection starts with a TLS record. Read as the length of a frame, these bytes would

@@ -193,8 +193,8 @@ impl Handshake {
             postcard::take_from_bytes(frame.body).map_err(|error| unreadable(error.to_string()))?;
         if VERSIONS.negotiate(theirs).is_none() {
             return Err(Malformed(format!(
-                "a handshake for the protocol versions {} to {}, but this release of \
-                 little_raft_node speaks {} to {}: upgrade the older side, one release at a time",
+                "a handshake for protocol versions {} to {}, but this release of little_raft_node \
+                 speaks {} to {}: upgrade the older side, one release at a time",
                 theirs.oldest, theirs.newest, VERSIONS.oldest, VERSIONS.newest
             )));
         }

@@ -295,7 +295,7 @@ impl Batch {
 /// Checks that an address is short enough for a roster, which has to fit into a handshake.
 pub(crate) fn check_address(address: &str) -> Result<(), String> {
     if address.len() > MAX_ADDRESS {
-        return Err(format!("an address has at most {MAX_ADDRESS} bytes"));
+        return Err(format!("an address can be at most {MAX_ADDRESS} bytes long"));
     }
     Ok(())
 }
@@ -306,11 +306,11 @@ pub fn check_key(key: &str, ttl: Duration) -> Result<(), String> {
         return Err("the key is empty: all calls without a key would share it".into());
     }
     if key.len() > MAX_KEY {
-        return Err(format!("the key has {} bytes, and {MAX_KEY} are allowed", key.len()));
+        return Err(format!("the key is {} bytes long, but the limit is {MAX_KEY}", key.len()));
     }
     if ttl > MAX_TTL {
         let days = MAX_TTL.as_secs() / (24 * 3600);
-        return Err(format!("the key is to be kept for too long: {days} days are allowed"));
+        return Err(format!("the key's TTL is too long: the limit is {days} days"));
     }
     Ok(())
 }

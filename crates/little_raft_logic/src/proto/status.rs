@@ -240,9 +240,11 @@ impl fmt::Display for MemberState {
                 CatchUpStep::Log => write!(f, "catching up on the log: {progress}"),
             },
             MemberState::LoadingState { progress } => write!(f, "loading its state: {progress}"),
-            MemberState::Forked => f.write_str("forked: it has met the old copy of a moved node"),
+            MemberState::Forked => {
+                f.write_str("forked: it has talked to the old copy of a moved node")
+            }
             MemberState::Unreachable { duration } => {
-                write!(f, "not reachable for {}", in_words(*duration))
+                write!(f, "unreachable for {}", in_words(*duration))
             }
         }
     }
@@ -311,16 +313,18 @@ impl NodeStatus {
             return Err(notice.clone());
         }
         if !self.is_current {
-            return Err("has not caught up since its start".into());
+            return Err("has not caught up since it started".into());
         }
         if self.leader.is_none() {
-            return Err("knows no leader".into());
+            return Err("does not know of a leader".into());
         }
         if !self.is_caught_up || !self.members.contains_key(&self.id) {
             return Err("is still catching up with the leader".into());
         }
         if self.members[&self.id].awaits_vote {
-            return Err("does not vote yet: the leader promotes it once it has caught up".into());
+            return Err(
+                "is not a voter yet: the leader will promote it once it has caught up".into()
+            );
         }
         Ok(())
     }
@@ -389,7 +393,7 @@ impl ClusterStatus {
 impl fmt::Display for ClusterStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(best) = self.best() else {
-            writeln!(f, "no node has answered")?;
+            writeln!(f, "no node responded")?;
             for (address, error) in &self.failed {
                 writeln!(f, "{address}: {error}")?;
             }
@@ -412,7 +416,7 @@ impl fmt::Display for ClusterStatus {
             writeln!(f, "the cluster version is {}", best.version)?;
         }
         if let Some(error) = &best.migration_error {
-            writeln!(f, "it was not raised, because {error}. Run `migrate` to try again")?;
+            writeln!(f, "it could not be raised, because {error}. Run `migrate` to try again")?;
         }
         for (id, status) in &self.nodes {
             if let Some(notice) = &status.notice {
@@ -420,9 +424,12 @@ impl fmt::Display for ClusterStatus {
             } else if best.lineage.cluster.is_some()
                 && status.lineage.cluster != best.lineage.cluster
             {
-                writeln!(f, "node {id} belongs to another cluster than node {}", best.id)?;
+                writeln!(f, "node {id} belongs to a different cluster than node {}", best.id)?;
             } else if !best.members.contains_key(id) && self.leader().is_some() {
-                writeln!(f, "node {id} answers, but is not a member: it was removed, so stop it")?;
+                writeln!(
+                    f,
+                    "node {id} is running, but is not a member: it was removed, so stop it"
+                )?;
             }
         }
         for (id, status) in &self.nodes {
@@ -433,16 +440,16 @@ impl fmt::Display for ClusterStatus {
                 writeln!(f, "node {id} is stuck in {call}")?;
             }
             if let Some(call) = &status.crashed_in {
-                writeln!(f, "node {id} has ended in {call} before its restart")?;
+                writeln!(f, "node {id} was running {call} when its previous process died")?;
             }
             if let Some(error) = &status.snapshot_error {
-                writeln!(f, "log compaction is suspended at node {id}: {error}")?;
+                writeln!(f, "log compaction is suspended on node {id}: {error}")?;
             }
             if let Some(error) = &status.transfer_error {
                 writeln!(f, "node {id} {error}")?;
             }
             if let Some(alert) = &status.disk_alert {
-                writeln!(f, "the disk of node {id} is running short: {alert}")?;
+                writeln!(f, "node {id} is running low on disk space: {alert}")?;
             }
             if let Some(progress) = &status.writing {
                 writeln!(f, "node {id} is writing an export or a backup: {progress}")?;
@@ -461,7 +468,7 @@ impl fmt::Display for ClusterStatus {
             writeln!(f, "node {id} {error}")?;
         }
         if self.leader().is_none() && !best.members.is_empty() {
-            writeln!(f, "no node leads: a quorum of the voters must be reachable")?;
+            writeln!(f, "no node leads the cluster: a quorum of the voters must be reachable")?;
         }
         Ok(())
     }

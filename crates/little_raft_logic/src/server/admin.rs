@@ -100,7 +100,7 @@ impl Admin<'_> {
         // leaders. We only know that once the first entry of our term, at index `since`, is
         // committed, along with any change that is in progress.
         if matches!(self.raft.role, Role::Leader { since, .. } if since > self.raft.commit) {
-            return Err(Blocked("the leader is new".into()));
+            return Err(Blocked("the leader has only just been elected".into()));
         }
         if self.raft.status().is_changing || self.rosters.latest_index() > self.raft.commit {
             return Err(Blocked("a membership change is not committed yet".into()));
@@ -109,7 +109,7 @@ impl Admin<'_> {
             AdminRequest::Add { node, address, votes } => {
                 self.add(RosterEntry { node: *node, address: address.clone(), should_vote: *votes })
             }
-            AdminRequest::Bootstrap(_) => Err(Refused("the cluster exists already".into())),
+            AdminRequest::Bootstrap(_) => Err(Refused("the cluster already exists".into())),
             AdminRequest::Remove { node } => self.remove(*node),
             AdminRequest::Transfer { to } => self.transfer(*to),
             AdminRequest::ResetTime => self.reset_time(),
@@ -119,7 +119,7 @@ impl Admin<'_> {
 
     fn migrate(&mut self, id: u64) -> Result<(), Incomplete> {
         if !self.upgrade.is_past_barrier(self.raft) {
-            return Err(Blocked("the leader is new".into()));
+            return Err(Blocked("the leader has only just been elected".into()));
         }
         if self.upgrade.is_migration_pending() {
             return Err(InProgress("the migration is running".into()));
@@ -135,7 +135,7 @@ impl Admin<'_> {
         if !members.is_empty() {
             let old = self.nodes(members.iter());
             return Err(Unavailable(format!(
-                "the nodes {old:?} do not answer, or run a program without `{capability}`"
+                "nodes {old:?} are not responding, or are running a program without `{capability}`"
             )));
         }
         self.upgrade.request_migration(id).map_err(Failed)?;
@@ -145,7 +145,7 @@ impl Admin<'_> {
     fn reset_time(&mut self) -> Result<(), Incomplete> {
         // After a restart, only the state knows how far the time had got.
         if !self.upgrade.is_past_barrier(self.raft) {
-            return Err(Blocked("the leader is new".into()));
+            return Err(Blocked("the leader has only just been elected".into()));
         }
         let Some(clocks) = self.overtaken_clocks else { return Ok(()) };
         self.rosters.propose_time_reset(self.raft, clocks);
@@ -230,8 +230,8 @@ impl Admin<'_> {
             // address, it may just be partitioned.
             Some(member) if member.address != *address => {
                 return Err(format!(
-                    "node {node} at {address} asks to join, but a member with that ID is at {}. If \
-                     that one is lost, run `add {node}={address}`",
+                    "node {node} at {address} is asking to join, but a member with that ID is at \
+                     {}. If that one is lost, run `add {node}={address}`",
                     member.address
                 ));
             }
@@ -287,7 +287,7 @@ impl Admin<'_> {
         let is_current = self.info(replica).is_some_and(|peer| peer.is_current);
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
             return Err(match keeps_vote {
-                true => Blocked(format!("node {node} does not answer, or lacks data")),
+                true => Blocked(format!("node {node} is not responding, or has not caught up")),
                 false => InProgress(format!("node {node} is catching up")),
             });
         }
@@ -307,7 +307,7 @@ impl Admin<'_> {
         let RosterEntry { node, address, should_vote } = entry;
         check_address(address).map_err(Refused)?;
         if !self.peers.begin_probe(self.now, *node, address) {
-            return Err(Blocked("many other nodes are being added".into()));
+            return Err(Blocked("too many other nodes are being added".into()));
         }
         let peer = match self.peers.probe(*node, address) {
             Probe::Found(peer) => peer,
@@ -323,19 +323,19 @@ impl Admin<'_> {
         let running = member.and_then(|member| self.info(member));
         if running.is_some_and(|it| it.identity.incarnation() != peer.identity.incarnation()) {
             return Err(Refused(format!(
-                "node {node} is a member and runs, but another process answers at {address}: give \
-                 a new node an ID of its own, or stop the old one first"
+                "node {node} is already a running member, but a different process answers at \
+                 {address}: give the new node an ID of its own, or stop the old one first"
             )));
         }
         let replica = peer.identity.replica;
         if member != Some(replica) && self.raft.log.membership().members().contains(&replica) {
             return Err(Refused(format!(
-                "the data directory of node {node} has the replica ID of a member: start it with \
-                 an empty one"
+                "the data directory of node {node} has the same replica ID as an existing member: \
+                 start it with an empty one"
             )));
         }
         if *should_vote && !self.upgrade.is_past_barrier(self.raft) {
-            return Err(Blocked("the leader still loads its state".into()));
+            return Err(Blocked("the leader is still loading its state".into()));
         }
         match self.upgrade.lack_of(peer) {
             Some(lack) if *should_vote => Err(Blocked(format!("node {node} {lack}"))),
@@ -364,15 +364,15 @@ impl Admin<'_> {
         if 2 * down.len() >= voters.len() {
             let all = self.nodes(voters.iter());
             return Err(Unavailable(format!(
-                "the nodes {all:?} would vote then, and without {down:?}, which cannot be reached, \
-                 they are no quorum: remove or repair those first"
+                "the voters would be {all:?}, but they cannot form a quorum while {down:?} cannot \
+                 be reached: remove or repair those nodes first"
             )));
         }
         // A leader never removes or demotes itself. It hands over, and the next leader makes the
         // change.
         if !voters.contains(&self.raft.id) {
             if !transfer_leadership(self.raft, self.peers) {
-                return Err(Blocked("no other node can take the leadership over".into()));
+                return Err(Blocked("no other node can take over as leader".into()));
             }
             // The membership is unchanged, so the client may still report `NotDone`.
             return Err(Blocked("the leadership is being transferred".into()));
@@ -383,7 +383,7 @@ impl Admin<'_> {
                 let all = self.nodes(voters.iter());
                 let ready = self.nodes(voters.iter().filter(|id| self.raft.is_caught_up(**id)));
                 Err(Blocked(format!(
-                    "the nodes {all:?} would vote then, but only {ready:?} answer and have the data"
+                    "the voters would be {all:?}, but only {ready:?} are responding and up to date"
                 )))
             }
             Err(_) => Err(Blocked("the leadership is being transferred".into())),
@@ -398,7 +398,9 @@ impl Admin<'_> {
         let voters = &self.raft.log.membership().voters;
         let Some(replica) = self.rosters.replica_of(self.raft, to).filter(|id| voters.contains(id))
         else {
-            return Err(Refused(format!("node {to} does not vote, so it cannot lead")));
+            return Err(Refused(format!(
+                "node {to} is not a voter, so it cannot become the leader"
+            )));
         };
         if replica == self.raft.id {
             return Ok(());
@@ -411,7 +413,7 @@ impl Admin<'_> {
         }
         // The core would wait for the transferee to catch up, and accept no commands meanwhile.
         if !self.raft.is_caught_up(replica) {
-            return Err(Blocked(format!("node {to} does not answer, or lacks data")));
+            return Err(Blocked(format!("node {to} is not responding, or has not caught up")));
         }
         match self.raft.request(Request::TransferLeadership(replica)) {
             Ok(()) => Err(InProgress("the leadership is being transferred".into())),

@@ -42,7 +42,10 @@ impl Backups {
     pub(super) fn abandon(&mut self) -> bool {
         let had_any = !self.written.is_empty();
         for backup in self.written.drain(..) {
-            warn!("deleting the backup {}, because the disk is running short", backup.file.name);
+            warn!(
+                "deleting the backup {}, because the disk is running low on space",
+                backup.file.name
+            );
         }
         had_any
     }

@@ -83,7 +83,9 @@ impl Bootstrap {
             }
         };
         if let Some((node, _)) = founders.iter().find(|(_, it)| it.has_just_started) {
-            return Err(Blocked(format!("waiting to see whether a cluster looks for node {node}")));
+            return Err(Blocked(format!(
+                "waiting to see whether an existing cluster is looking for node {node}"
+            )));
         }
         // Steps 1 and 3 at the top of this file. `founders` is sorted by node ID, so the first
         // rival has the lowest one. We keep our flag up only if our ID is lower still.
@@ -91,7 +93,7 @@ impl Bootstrap {
             founders.iter().filter(|(node, it)| **node != config.node && it.is_bootstrapping);
         if let Some((&rival, _)) = rivals.next() {
             self.is_bootstrapping &= config.node < rival;
-            return Err(Blocked(format!("node {rival} was asked to bootstrap, too")));
+            return Err(Blocked(format!("node {rival} was also asked to bootstrap")));
         }
         // No other flag is up, so raise ours and look again (step 2).
         if !self.is_bootstrapping && nodes.len() > 1 {
@@ -110,7 +112,9 @@ fn survey(
 ) -> Result<BTreeMap<NodeID, PeerInfo>, Incomplete> {
     if !nodes.contains_key(&config.node) {
         let node = config.node;
-        return Err(Refused(format!("node {node} is not among the nodes: ask one that is")));
+        return Err(Refused(format!(
+            "node {node} is not in the list of nodes: send the request to one that is"
+        )));
     }
     let mut founders = BTreeMap::new();
     let mut silent = None;
@@ -133,15 +137,15 @@ fn survey(
         check_empty(peer, backup).map_err(Refused)?;
         if founders.values().any(|it: &PeerInfo| it.identity.replica == peer.identity.replica) {
             return Err(Refused(format!(
-                "the data directory of node {node} has the same replica ID as that of another \
-                 node: start node {node} with a new, empty directory"
+                "the data directory of node {node} has the same replica ID as another node's: \
+                 start node {node} with a new, empty directory"
             )));
         }
         founders.insert(node, peer.clone());
     }
     match silent {
         Some(reason) => {
-            Err(Unavailable(format!("all nodes of a new cluster must run, but {reason}")))
+            Err(Unavailable(format!("all nodes of a new cluster must be running, but {reason}")))
         }
         None => Ok(founders),
     }
@@ -161,8 +165,8 @@ fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "node {node} is empty, but it is a member of the cluster to which node {member} belongs. \
-         If it lost its disk, `add` it to that cluster. To begin again, stop node {member} first"
+        "node {node} is empty, but it is a member of the cluster that node {member} belongs to. If \
+         it lost its disk, `add` it to that cluster. To start over, stop node {member} first"
     ))
 }
 
@@ -252,9 +256,10 @@ pub(super) fn waiting_for(config: &Config, peers: &Peers) -> String {
     let Some(member) = nearest_member(config, peers) else {
         let otherwise = match config.auto_joins {
             true => {
-                "If the cluster exists already, this node joins as soon as it reaches it".into()
+                "If the cluster already exists, this node will join it as soon as it can reach it"
+                    .into()
             }
-            false => format!("If the cluster exists already, run {add}"),
+            false => format!("If the cluster already exists, run {add}"),
         };
         return format!(
             "is empty, and is waiting for a cluster. To create one, run `bootstrap` once, or \
@@ -264,14 +269,14 @@ pub(super) fn waiting_for(config: &Config, peers: &Peers) -> String {
     let node = member.identity.node;
     if member.leader.is_none() {
         format!(
-            "is empty, and cannot be added to the cluster of node {node} until that has a leader. \
-             If a quorum of its disks is lost for good, save what is left with `recover`, start \
-             all nodes with empty directories, and run `bootstrap --from BACKUP`"
+            "is empty, and cannot be added to the cluster of node {node} until that cluster has a \
+             leader. If a quorum of its disks is lost for good, save what is left with `recover`, \
+             start all nodes with empty directories, and run `bootstrap --from BACKUP`"
         )
     } else if config.auto_joins {
         format!(
-            "is empty, and has asked to join the cluster of node {node}. If that takes long, the \
-             leader's log says why"
+            "is empty, and has asked to join the cluster of node {node}. If this takes a long \
+             time, check the leader's log"
         )
     } else {
         format!("is empty, and is waiting to be added to the cluster of node {node}: run {add}")

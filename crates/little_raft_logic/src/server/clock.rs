@@ -141,8 +141,8 @@ impl Clock {
         if skew > limit {
             let describe = |(node, clock)| format!("node {node}: {}", ahead(clock).as_secs());
             let text = format!(
-                "the clocks of the nodes differ. Seconds ahead of the clock that is behind all \
-                 others: {}. Correct the wrong ones",
+                "the clocks of the nodes differ. Offsets from the earliest clock, in seconds: {}. \
+                 Fix the ones that are wrong",
                 clocks.iter().map(describe).collect::<Vec<_>>().join(", ")
             );
             self.skew_warning.remind(now.monotonic, &text);

@@ -121,7 +121,7 @@ impl Compaction {
         if !self.is_full() {
             return Some(error);
         }
-        Some(format!("{error}. The log is full, so this node takes no more writes"))
+        Some(format!("{error}. The log is full, so this node is not accepting writes"))
     }
 
     /// The size of the file that the next checkpoint will need, judging by the latest one.
@@ -167,7 +167,7 @@ impl Compaction {
 
     pub(super) fn set_corrupt(&mut self, name: &str, raft: &NodeRaft) {
         if latest_file(raft).is_some_and(|file| file.name == name) && !self.is_corrupt(raft) {
-            error!("the snapshot {name} is corrupt, so a new one is written: check the disk");
+            error!("the snapshot {name} is corrupt, so it will be replaced: check the disk");
             self.corrupt = Some(name.into());
         }
     }
@@ -216,7 +216,7 @@ impl Compaction {
         debug_assert!(matches!(self.stage, Stage::Writing), "nobody asked for this checkpoint");
         self.error = result.as_ref().err().cloned();
         if let Some(error) = &self.error {
-            error!("a snapshot has failed, so log compaction is suspended: {error}");
+            error!("a snapshot failed, so log compaction is suspended: {error}");
         }
         self.stage = result.map_or(Stage::Idle, Stage::Unconfirmed);
     }

@@ -33,7 +33,8 @@ pub(super) fn load_raft(
     raft.set_limits(0, MIN_LAG);
     if raft.load(log, commit.index).is_err() || !raft.log.contains_or_compacted(commit) {
         let text = format!(
-            "the log in {} is inconsistent, or lacks entry {}, which this node has applied. {}",
+            "the log in {} is inconsistent, or is missing entry {}, which this node has applied. \
+             {}",
             config.data_dir.display(),
             commit.index,
             identity::replacement_advice(config)
@@ -55,10 +56,10 @@ impl Server {
         }
         if let Some(index) = replication::conflict(&self.raft, &message) {
             let text = format!(
-                "the leader's log conflicts with committed entry {index} in {}, so acknowledged \
-                 writes are only here. Was the data directory of another node rolled back? Keep \
-                 this one. To go on without those writes, start node {} with an empty data \
-                 directory, and `add` it again",
+                "the leader's log conflicts with committed entry {index} in {}, so some \
+                 acknowledged writes only exist on this node. Was another node's data directory \
+                 rolled back? Do not delete this one. To continue without those writes, start node \
+                 {} with an empty data directory, and `add` it again",
                 self.config.data_dir.display(),
                 self.config.node
             );

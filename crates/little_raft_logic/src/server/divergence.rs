@@ -98,7 +98,11 @@ impl Divergence {
             }
             None => return None,
         };
-        Some(if self.is_full() { format!("{cause}. Writes wait until then") } else { cause })
+        Some(if self.is_full() {
+            format!("{cause}. Writes are blocked until this is resolved")
+        } else {
+            cause
+        })
     }
 
     /// Counts a committed entry whose commands have this many bytes.

@@ -132,8 +132,8 @@ impl Server {
 
     fn send_chunk(&mut self, origin: Origin, chunk: Option<Vec<u8>>) {
         let Some(chunk) = chunk else {
-            let text = "the node has deleted the file, because its disk is running short or nobody \
-                        was fetching it: begin again";
+            let text = "the node has deleted the file, because it was low on disk space or nobody \
+                        was fetching the file: start over";
             return self.io.reply(origin, Code::Refused, text);
         };
         let mut frame = Vec::new();

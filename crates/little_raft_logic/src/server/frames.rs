@@ -137,7 +137,7 @@ impl Server {
                 return Ok(length);
             }
         } else if length > FREE_INPUT && !self.peers.is_route(connection) {
-            return malformed(format!("a frame of {length} bytes, although it is no member"));
+            return malformed(format!("a frame of {length} bytes, although it is not a member"));
         }
         if kind == Some(Kind::Reply) {
             self.download.heard(now, connection);
@@ -176,9 +176,15 @@ impl Server {
                 self.handle_peer_info(id, is_dialed, *peer);
             }
             (Handshake::Client, _) => {
-                return malformed("the handshake of a client, but it is accepted only as a node");
+                return malformed(
+                    "a client's handshake, but it is only allowed to connect as a node",
+                );
             }
-            _ => return malformed("the handshake of a node, but it is accepted only as a client"),
+            _ => {
+                return malformed(
+                    "a node's handshake, but it is only allowed to connect as a client",
+                );
+            }
         }
         Ok(())
     }

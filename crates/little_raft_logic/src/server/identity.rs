@@ -69,7 +69,7 @@ impl Stored {
         let (Some(metadata), Some(_)) = (&mut self.metadata, &self.log) else {
             let missing = if self.log.is_none() { "log" } else { "file `node`" };
             let text = format!(
-                "the {missing} is missing in {dir}: put it back. {}",
+                "the {missing} is missing from {dir}: put it back. {}",
                 replacement_advice(config)
             );
             return Err(Error::new(ErrorKind::Corrupt, text));
@@ -88,7 +88,7 @@ pub fn check_usable(metadata: &Metadata, config: &Config) -> Result<(), Error> {
     let Identity { node, cluster_name, .. } = &metadata.identity;
     if *node != config.node || *cluster_name != config.cluster {
         let text = format!(
-            "{} belongs to node {node} of the cluster {cluster_name:?}, not to node {} of {:?}",
+            "{} belongs to node {node} of cluster {cluster_name:?}, not to node {} of {:?}",
             config.data_dir.display(),
             config.node,
             config.cluster

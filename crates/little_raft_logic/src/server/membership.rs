@@ -38,7 +38,8 @@ impl Server {
             let own = self.peers.own();
             if forks::proves_stale(&peer, own, self.rosters.past(&self.raft)) {
                 let node = peer.identity.node;
-                return self.stop_as_stale(&format!("node {node} has met a later start of it"));
+                return self
+                    .stop_as_stale(&format!("node {node} has seen a later incarnation of it"));
             }
             let is_only_voter =
                 self.raft.log.membership().reached_by_quorum(|voter| voter == self.raft.id);
@@ -63,8 +64,8 @@ impl Server {
 
     fn stop_as_clone(&mut self) {
         let text = format!(
-            "node {} is running twice: another process, with a copy of {}, answers at the address \
-             that the cluster has for it. To move the node, stop that process first",
+            "node {} is running twice: another process with a copy of {} is listening at its \
+             registered address. To move the node, stop that process first",
             self.config.node,
             self.config.data_dir.display()
         );
@@ -169,8 +170,8 @@ impl Server {
         }
         if let Some(error) = self.upgrade.migration_error() {
             return Err(Failed(format!(
-                "{error}. The cluster has its data, and serves it once the nodes run a program that \
-                 needs no migration, or a corrected one for which you run `migrate`"
+                "{error}. The cluster has its data, but cannot serve it yet. Either run a program \
+                 that needs no migration, or fix the migration and run `migrate`"
             )));
         }
         if self.leader().is_none() || !self.upgrade.has_enabled_capabilities() {
@@ -195,7 +196,7 @@ impl Server {
             }
             if backup.version > self.upgrade.program.version {
                 return Err(Refused(format!(
-                    "the backup has cluster version {}, which this program is too old for",
+                    "the backup has cluster version {}, which is too new for this program",
                     backup.version
                 )));
             }
@@ -203,7 +204,7 @@ impl Server {
         let roster =
             self.bootstrap.step(now, request, &self.config, &mut self.peers, &mut self.io)?;
         let nodes: BTreeSet<_> = roster.replicas.values().map(|entry| entry.node).collect();
-        info!("bootstrapping a new cluster of the nodes {nodes:?}");
+        info!("bootstrapping a new cluster with nodes {nodes:?}");
         let update = bootstrap::first_update(self.now, roster, request.backup.as_ref());
         self.io.push(Action::PersistLog(update.clone()));
         self.phase = Phase::Founding { cluster: request.cluster, update };

@@ -417,7 +417,8 @@ impl Server {
             (PeerMessage::Receiving, _) => {}
             (PeerMessage::Digest(digest), Some(from)) => self.handle_digest(from, digest),
             (PeerMessage::LostEntries { acknowledged }, Some(_)) => self.stop_as_stale(&format!(
-                "the leader knows that it had acknowledged the log up to index {acknowledged}"
+                "the leader knows that it previously acknowledged the log up to index \
+                 {acknowledged}"
             )),
             (PeerMessage::Stopped(error), Some(from)) => {
                 if let Some(peer) = self.peers.info(from) {

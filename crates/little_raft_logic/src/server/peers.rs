@@ -343,7 +343,7 @@ impl Peers {
                  into this cluster, start it with an empty data directory"
             )
         } else if is_other_cluster {
-            format!("node {node} at {address} belongs to another cluster of the same name")
+            format!("node {node} at {address} belongs to another cluster with the same name")
         } else if self.is_forked(address) {
             format!(
                 "node {node} at {address} has talked to the old copy of a node that has moved, so \
@@ -452,7 +452,7 @@ impl Peers {
         for (connection, heard_at) in dialed.chain(inbound).collect::<Vec<_>>() {
             if now - heard_at > self.timeouts.peer_silence {
                 io.close(connection);
-                self.handle_closed(now, connection, "it does not answer");
+                self.handle_closed(now, connection, "it is not responding");
             }
         }
         self.probes.retain(|_, (_, until)| now < *until);
@@ -468,16 +468,18 @@ impl Peers {
                 _ if now - since < self.timeouts.peer_silence => continue,
                 Probe::Pending(text) => text,
                 Probe::Found(peer) if peer.identity.replica != *replica => format!(
-                    "node {node} at {address} runs with another data directory than the member \
-                     with that ID. If the old one is lost: `add {node}={address}`"
+                    "node {node} at {address} is using a different data directory than the member \
+                     with that ID. If the old one is lost, run `add {node}={address}`"
                 ),
                 Probe::Found(peer) if metadata.finds_stale(&peer.identity) => {
                     format!(
-                        "node {node} at {address} runs from another copy of its data directory \
-                         than the one that this node has met"
+                        "node {node} at {address} is running from a different copy of its data \
+                         directory than the one this node last saw"
                     )
                 }
-                Probe::Found(_) => format!("node {node} at {address} does not connect to this one"),
+                Probe::Found(_) => {
+                    format!("node {node} at {address} has not connected to this node")
+                }
             };
             if let Some(outage) = self.outages.get_mut(replica) {
                 outage.warning.remind(now, &text);
@@ -492,7 +494,9 @@ impl Peers {
         };
         let clone = self.inbound().find(is_clone).map(|peer| peer.identity.node);
         if let Some(node) = clone {
-            let text = format!("a clone of node {node} runs at another address: it is ignored");
+            let text = format!(
+                "a clone of node {node} is running at another address, and is being ignored"
+            );
             self.clones.remind(now, &text);
         }
     }

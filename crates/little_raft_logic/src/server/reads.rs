@@ -75,8 +75,8 @@ impl Pending {
             | Read::Backup(origin)
             | Read::Follower(origin) => io.retry([origin]),
             Read::InProcess(read) => {
-                let text = "the state of this node has not caught up as far as the read needs: try \
-                            again when it is loaded, and a node leads";
+                let text = "this node's state is not fresh enough for this read: try again once it \
+                            is loaded and the cluster has a leader";
                 (read.look)(Err(Error::new(ErrorKind::NotCurrent, text)));
             }
         }

@@ -129,7 +129,7 @@ impl Server {
         let refusal = match self.watchdog.stuck_in() {
             Some(call) => format!("this node is stuck in {call}"),
             None if consistency == Consistency::Leader && !self.leads() => {
-                "this node does not lead: read with `Consistency::Local`".into()
+                "this node is not the leader: read with `Consistency::Local`".into()
             }
             None => return self.add_read(consistency, Read::InProcess(read)),
         };
@@ -138,9 +138,9 @@ impl Server {
 
     pub(super) fn handle_backup(&mut self, origin: Origin) {
         if !self.leads() && !self.publisher.status().is_current {
-            let text = "this node has not caught up since its start, so its data directory has \
-                        more than its state. If no quorum will come back, stop it, and `recover` \
-                        it";
+            let text = "this node has not caught up since it started, so a backup could miss \
+                        writes that are in its log. If the quorum is lost for good, stop the node \
+                        and run `recover`";
             return self.io.reply(origin, Code::Refused, text);
         }
         // While there is a leader, the backup has everything that was committed before the request,

@@ -58,14 +58,14 @@ impl Server {
         let needed = reserve.saturating_add(store.max(snapshot).max(self.download.size()));
         self.space.alert = (free < needed).then(|| {
             format!(
-                "only {} are free, and it needs {} for another copy of the state. Enlarge \
-                 the disk, or the node will stop when it is full",
+                "only {} is free, but the node needs {} to have room for another copy of the \
+                 state. Enlarge the disk, or the node will stop when it fills up",
                 in_bytes(free),
                 in_bytes(needed)
             )
         });
         if let Some(alert) = &self.space.alert {
-            self.space.warnings.remind(now, &format!("the disk is running short: {alert}"));
+            self.space.warnings.remind(now, &format!("the disk is running low on space: {alert}"));
         }
         self.shared.metrics.disk_free_bytes.set(free as f64);
         self.shared.metrics.disk_needed_bytes.set(needed as f64);
@@ -75,7 +75,7 @@ impl Server {
         let backups_must_go = free < for_log || (free < needed && self.transfers.is_active());
         let has_freed_space = backups_must_go && self.backups.abandon();
         if free < for_log && !has_freed_space {
-            self.archive.abandon(now, "the disk is running short");
+            self.archive.abandon(now, "the disk is running low on space");
             self.transfers.abandon_export(now, &self.config.timeouts);
         }
     }

@@ -79,7 +79,7 @@ impl Publisher {
         }
         match status.leader {
             leader if leader == self.status.leader => {}
-            Some(leader) => info!("node {leader} leads term {}", status.term),
+            Some(leader) => info!("node {leader} is the leader for term {}", status.term),
             None => info!("there is no leader; waiting for an election"),
         }
         self.status = status.clone();
@@ -205,7 +205,7 @@ impl Server {
             } else if let Some(since) = earlier.and_then(|it| it.since)
                 && let Some(member) = self.rosters.get(replica)
             {
-                info!("node {} has caught up, after {:.1?}", member.node, now - since);
+                info!("node {} has caught up after {:.1?}", member.node, now - since);
             }
         }
     }
@@ -326,10 +326,10 @@ impl Server {
         let notice = match &self.phase {
             Phase::Empty(notice) => Some(notice.clone()),
             Phase::Superseded(node) => Some(format!(
-                "neither votes nor serves, because node {node} belongs to a newer cluster that was \
-                 restored from a backup of this one. To join it, start this node with an empty \
-                 data directory, and `add` it. If the restore was a mistake, stop node {node}, and \
-                 restart this one"
+                "is not voting or serving clients, because node {node} belongs to a newer cluster \
+                 that was restored from a backup of this one. To join it, start this node with an \
+                 empty data directory, and `add` it. If the restore was a mistake, stop node \
+                 {node}, and restart this one"
             )),
             _ if is_removed && leader.is_none() && raft.term > 0 => {
                 Some("was removed from the cluster, or replaced: stop it, or `add` it again".into())

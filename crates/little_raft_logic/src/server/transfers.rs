@@ -206,7 +206,7 @@ impl Transfers {
     pub(super) fn abandon_export(&mut self, now: Duration, timeouts: &Timeouts) {
         if let Some(file) = self.exported_file().cloned() {
             self.withdraw(&file.name);
-            self.fail("the disk is running short", now + timeouts.chunk);
+            self.fail("the disk is running low on space", now + timeouts.chunk);
         }
     }
 

@@ -62,8 +62,10 @@ impl Program {
             Ok(Ok(())) => return None,
             Ok(Err(NoResult::Method)) => not_yet_callable(method),
             Ok(Err(NoResult::Arguments(error))) => other_arguments(method, &error),
-            Ok(Err(NoResult::NotYet)) => other_arguments(method, "it waits"),
-            Err(_) => other_arguments(method, "their type panicked"),
+            Ok(Err(NoResult::NotYet)) => {
+                other_arguments(method, "`Service::check` returned `NotYet`")
+            }
+            Err(_) => other_arguments(method, "decoding them panicked"),
         };
         let reason: String = reason.chars().take(MAX_REASON).collect();
         let call = SessionCall { method: "", arguments: &[], ..call };
@@ -269,8 +271,10 @@ impl Upgrade {
             };
             let node = rosters.get(lacking).map_or(NodeID(0), |member| member.node);
             let lack = lacks(capability);
-            let text =
-                format!("node {node} {lack}, or does not answer: it is used when all have it");
+            let text = format!(
+                "node {node} {lack}, or is not responding. The cluster will only use it once \
+                     all nodes have it"
+            );
             self.warning.remind(now, &text);
             if peers.info(lacking).is_some() {
                 self.old_programs.insert(node, lack);

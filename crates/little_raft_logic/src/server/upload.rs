@@ -41,7 +41,7 @@ impl Upload {
     ) {
         // The name comes from the network, and becomes the name of a file.
         if SnapshotFile::index_in(&chunk.file.name) != Some(FOUNDING.index) {
-            return io.reply(origin, Code::Invalid, "that is not the name of a first snapshot");
+            return io.reply(origin, Code::Invalid, "the uploaded backup has an invalid file name");
         }
         if let Some(earlier) = &self.transfer {
             let sender = earlier.origin.connection;

@@ -28,8 +28,8 @@ impl Watchdog {
     pub(super) fn new(crashed_in: Option<CallSite>) -> Watchdog {
         if let Some(call) = &crashed_in {
             warn!(
-                "the previous process has ended in {call}. If that happens again, see \"A call \
-                 that kills every node\" in the runbook"
+                "the previous process died while running {call}. If that happens again, see \"A \
+                 call that kills every node\" in the runbook"
             );
         }
         Watchdog { crashed_in, ..Watchdog::default() }
@@ -74,7 +74,11 @@ impl Watchdog {
         // If the call is a query, refuse it. Otherwise its client would take it to the next node,
         // which would get stuck too.
         if let Some(origin) = running.origin {
-            io.reply(origin, Code::Refused, format!("{text}: correct it, or raise --stuck-after"));
+            io.reply(
+                origin,
+                Code::Refused,
+                format!("{text}: fix the method, or raise --stuck-after"),
+            );
         }
         // The other clients' calls are queued behind this one. Disconnecting them makes them resend
         // those calls to another node.

@@ -86,7 +86,7 @@ fn upload(node: &Arc<Handle>, path: &Path) -> io::Result<Backup> {
         bytes = Vec::new();
         file.seek(SeekFrom::Start(uploaded))?;
         if (&mut file).take(CHUNK).read_to_end(&mut bytes)? == 0 {
-            return Err(io::Error::other(format!("{} has changed meanwhile", path.display())));
+            return Err(io::Error::other(format!("{} changed during the upload", path.display())));
         }
     }
 }

@@ -290,7 +290,7 @@ impl Client {
             Ok(packed) => packed,
             Err(error) => {
                 let slot = Arc::new(Slot::default());
-                slot.end(Err(CallError::Invalid(format!("in the call of `{method}`, {error}"))));
+                slot.end(Err(CallError::Invalid(format!("in the call to `{method}`, {error}"))));
                 return Call::from_slot(slot);
             }
         };
@@ -419,7 +419,7 @@ impl Client {
                 return Err(CallError::NotDone(format!("node {} has no data yet", best.id)));
             }
             if status.leader().is_none() {
-                warn!("no node leads, so the backup may lack the latest changes");
+                warn!("there is no leader, so the backup may be missing the latest changes");
             }
             cluster
                 .fetch_backup(&reached_at[&best.id], &path)

@@ -124,7 +124,7 @@ impl Connection {
             self.heard_at = Instant::now();
         }
         if !self.is_known && is_tls(&self.input) {
-            let error = "the node uses TLS, and this client has no certificate";
+            let error = "the node uses TLS, but this client has no certificate";
             return Err(io::Error::other(error));
         }
         match result {
@@ -132,7 +132,7 @@ impl Connection {
             // Let the caller process what arrived before the connection closed. The next call
             // reports the error.
             _ if has_news => Ok(true),
-            Ok(_) => Err(io::Error::other("it has closed the connection")),
+            Ok(_) => Err(io::Error::other("it closed the connection")),
             Err(error) => Err(error),
         }
     }
@@ -245,7 +245,7 @@ fn read_what_is_there(
 
 /// Resolves `address`, and connects to the first of its IP addresses that responds. This blocks.
 pub(crate) fn connect(address: &str, tls: Option<&Tls>) -> io::Result<Dialed> {
-    let mut result = Err(io::Error::other("the name has no address"));
+    let mut result = Err(io::Error::other("the host name does not resolve to any address"));
     for address in address.to_socket_addrs()? {
         result = std::net::TcpStream::connect_timeout(&address, Timeouts::DEFAULT.connect);
         if result.is_ok() {

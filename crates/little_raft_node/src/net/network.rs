@@ -397,9 +397,9 @@ impl Network {
         if let Some(id) = idlest.map(|(id, _)| *id) {
             let limit = self.max_connections;
             let advice = if self.accepts_clients {
-                "raise the limit, see `ulimit -n`"
+                "raise the limit on open files (`ulimit -n`)"
             } else {
-                "this port is only for nodes, so find out who else connects to it"
+                "this port is only for nodes, so find out who else is connecting to it"
             };
             let text = format!("closed an idle connection, because {limit} are open: {advice}");
             self.too_many.warn(self.began.elapsed(), &text);
@@ -465,7 +465,7 @@ impl Network {
             Ok(_) | Err(_) if has_news => {
                 self.readable.insert(id);
             }
-            Ok(_) => self.lose(id, io::Error::other("it has closed the connection")),
+            Ok(_) => self.lose(id, io::Error::other("it closed the connection")),
             Err(error) => self.lose(id, error),
         }
         has_news

@@ -314,8 +314,8 @@ impl TlsSession {
                     if error.kind() == ErrorKind::UnexpectedEof
                         && self.session.is_handshaking() =>
                 {
-                    let error = "it has closed the connection instead of agreeing on encryption: \
-                                   does it use TLS?";
+                    let error = "it closed the connection during the TLS handshake: does it use \
+                                   TLS?";
                     return Err(io::Error::new(ErrorKind::InvalidData, error));
                 }
                 result => return result,
@@ -429,7 +429,7 @@ fn reason(error: &Error) -> String {
                 }
                 // We get `BadSignature` if the other CA happens to have the same name.
                 CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                    "another CA has signed it"
+                    "it was signed by another CA"
                 }
                 CertificateError::NotValidForNameContext { expected, .. }
                     if *expected != node_name() =>
@@ -438,22 +438,22 @@ fn reason(error: &Error) -> String {
                 }
                 CertificateError::NotValidForName
                 | CertificateError::NotValidForNameContext { .. } => {
-                    "it is that of a client, not of a node"
+                    "it belongs to a client, not a node"
                 }
-                error => return format!("the certificate is not accepted: {error}"),
+                error => return format!("the certificate was rejected: {error}"),
             };
-            format!("the certificate is not accepted: {error}")
+            format!("the certificate was rejected: {error}")
         }
         Error::AlertReceived(alert) => {
             let error = match alert {
                 AlertDescription::CertificateExpired => "it has expired",
                 AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-                    "another CA has signed it"
+                    "it was signed by another CA"
                 }
                 AlertDescription::CertificateRequired => "there is none",
-                alert => return format!("the other side has ended the connection: {alert:?}"),
+                alert => return format!("the other side aborted the connection: {alert:?}"),
             };
-            format!("the other side does not accept the certificate of this one: {error}")
+            format!("the other side rejected our certificate: {error}")
         }
         Error::NoCertificatesPresented => "the other side has no certificate".into(),
         Error::InvalidMessage(_) => "the other side does not use TLS".into(),

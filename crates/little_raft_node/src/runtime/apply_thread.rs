@@ -126,7 +126,7 @@ struct ApplyThread {
 fn without_panic<R>(run: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
         check_host_failure("State", 0)?;
-        let text = "a method of `State` or `Durable` has panicked";
+        let text = "a method of `State` or `Durable` panicked";
         Err(Error::new(ErrorKind::Panicked, text))
     })
 }

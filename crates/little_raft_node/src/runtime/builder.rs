@@ -256,7 +256,7 @@ impl Setup {
     fn start_threads(self) -> Result<Arc<Inner>, Error> {
         self.validate()?;
         let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
-        let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
+        let cannot_listen = |error| explained(&error, format!("cannot listen on {listen}"));
         let uses_tcp = self.host.listen.is_some() || self.transport.is_none();
         let socket = uses_tcp.then(|| resolve_own(listen).map_err(io::Error::from));
         let socket = socket.transpose().map_err(cannot_listen)?;
@@ -343,7 +343,7 @@ impl Setup {
         };
         spawn("node", PLAIN_STACK, || event_loop.run(apply_thread))?;
         if uses_tcp {
-            info!("listening at {address}");
+            info!("listening on {address}");
         }
         let inner = Inner { address, pipes, inputs, published, apply, disk: shared.disk.clone() };
         let node = Node::<()> { inner: Arc::new(inner), service: PhantomData };
@@ -357,7 +357,7 @@ impl Setup {
             thread::sleep(timeouts.min_backoff);
         }
         node.stop()?;
-        Err(Error::new(ErrorKind::Stopped, "the node has stopped before its state was loaded"))
+        Err(Error::new(ErrorKind::Stopped, "the node stopped before its state was loaded"))
     }
 
     fn validate(&self) -> Result<(), Error> {
@@ -416,7 +416,7 @@ pub fn resolve_own(address: &str) -> Result<SocketAddr, Error> {
         let is_own = |socket: &SocketAddr| TcpListener::bind((socket.ip(), 0)).is_ok();
         let error = match address.to_socket_addrs().map(|mut sockets| sockets.find(is_own)) {
             Ok(Some(socket)) => return Ok(socket),
-            Ok(None) => io::Error::other("the name leads to another machine"),
+            Ok(None) => io::Error::other("the name resolves to another machine"),
             Err(error) => error,
         };
         if error.kind() == io::ErrorKind::InvalidInput
@@ -424,7 +424,10 @@ pub fn resolve_own(address: &str) -> Result<SocketAddr, Error> {
         {
             return Err(error.into());
         }
-        warning.remind(began.elapsed(), &format!("waiting for the DNS to know {address}: {error}"));
+        warning.remind(
+            began.elapsed(),
+            &format!("waiting for {address} to appear in the DNS: {error}"),
+        );
         thread::sleep(Timeouts::DEFAULT.max_backoff);
     }
 }

@@ -161,8 +161,9 @@ pub(super) struct EventLoop {
 impl EventLoop {
     /// Runs the node until it stops, and then waits for its other threads to finish.
     pub(super) fn run(mut self, apply_thread: JoinHandle<()>) {
-        let panicked =
-            |_| Err(Error::new(ErrorKind::Panicked, "the node has panicked: report this"));
+        let panicked = |_| {
+            Err(Error::new(ErrorKind::Panicked, "the node panicked: please report this as a bug"))
+        };
         let result = catch_unwind(AssertUnwindSafe(|| self.serve())).unwrap_or_else(panicked);
         if let Err(error) = &result {
             error!("the node has stopped: {error}");
@@ -298,7 +299,7 @@ impl EventLoop {
                 wal.persist(update)
             }));
             fsync_seconds.record(began.elapsed());
-            let result = result.unwrap_or_else(|_| Err(io::Error::other("the WAL has panicked")));
+            let result = result.unwrap_or_else(|_| Err(io::Error::other("the WAL panicked")));
             inputs.event(or_failed(result, Event::LogPersisted));
         });
     }
@@ -411,8 +412,8 @@ impl Certificate {
         let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
         self.seconds_left.set(left.as_secs() as f64);
         if left.is_zero() {
-            let text = "the certificate of this node has expired, so it cannot open or accept \
-                        connections: replace the file. This needs no restart";
+            let text = "this node's certificate has expired, so it cannot open or accept \
+                        connections: replace the file. No restart is needed";
             self.has_expired.remind(now, text);
         } else if left < 30 * DAY && self.expires_soon.is_due(now, DAY) {
             let days = match left.as_secs() / DAY.as_secs() {
@@ -420,8 +421,8 @@ impl Certificate {
                 full => format!("{} days", full + 1),
             };
             warn!(
-                "the certificate of this node expires in less than {days}: replace the file. This \
-                 needs no restart"
+                "this node's certificate expires in less than {days}: replace the file. No restart \
+                 is needed"
             );
         }
     }

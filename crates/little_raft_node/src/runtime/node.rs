@@ -281,10 +281,7 @@ impl<S> Node<S> {
 /// Runs a user's function on the state, turning a panic into an error.
 fn show<S: Service, R>(state: &dyn Any, look: impl FnOnce(&S) -> R) -> Result<R, Error> {
     let result = catch_unwind(AssertUnwindSafe(|| state.downcast_ref().map(look)));
-    result
-        .ok()
-        .flatten()
-        .ok_or_else(|| Error::new(ErrorKind::Panicked, "the function has panicked"))
+    result.ok().flatten().ok_or_else(|| Error::new(ErrorKind::Panicked, "the function panicked"))
 }
 
 impl<S> Clone for Node<S> {

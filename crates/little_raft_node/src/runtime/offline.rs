@@ -125,7 +125,8 @@ fn recover_with(
     with_large_stack(move || {
         let (summary, log) = read_data_dir(&dir)?;
         if summary.last_index == 0 {
-            let text = format!("{} has an empty log: take another node's", dir.display());
+            let text =
+                format!("{} has an empty log: use another node's data directory", dir.display());
             return Err(Error::new(ErrorKind::InvalidConfig, text));
         }
         // The only committed entry at which we may cut the log is a write that crashed the node.
@@ -135,8 +136,8 @@ fn recover_with(
             before.filter(|it| *it <= summary.commit_index && Some(*it) != crashing_write)
         {
             let text = format!(
-                "entry {index} is committed, and the latest process has not ended in a write \
-                 there. To leave it out would lose acknowledged writes: see `inspect`"
+                "entry {index} is committed, and is not a write during which the node last \
+                 crashed. Leaving it out would lose acknowledged writes: see `inspect`"
             );
             return Err(Error::new(ErrorKind::InvalidConfig, text));
         }
@@ -242,7 +243,7 @@ fn pack_with(program: &Program, file: &Path, backup: &Path) -> Result<(), Error>
 /// Somebody who swaps the two arguments of `pack` or `unpack` must not lose their data.
 fn refuse_to_overwrite(path: &Path) -> Result<(), Error> {
     if path.exists() {
-        let text = format!("{} exists already: name a new file", path.display());
+        let text = format!("{} already exists: choose another file name", path.display());
         return Err(Error::new(ErrorKind::InvalidConfig, text));
     }
     Ok(())
@@ -264,7 +265,8 @@ pub(super) fn try_load(program: &Program, from: &mut dyn Read) -> Result<(), Err
 pub(super) fn with_large_stack<R: Send + 'static>(
     run: impl FnOnce() -> Result<R, Error> + Send + 'static,
 ) -> Result<R, Error> {
-    let panicked = |_| Error::new(ErrorKind::Panicked, "the state panicked while it was loaded");
+    let panicked =
+        |_| Error::new(ErrorKind::Panicked, "the state panicked while it was being loaded");
     spawn("load", STATE_STACK, run)?.join().map_err(panicked)?
 }
 
@@ -278,7 +280,7 @@ fn read_data_dir(dir: &Path) -> Result<(DataDirSummary, NodeUpdate), Error> {
     let snapshot_index = log.snapshot.as_ref().map_or(0, |it| it.last_included_index);
     let commit = read_commit(dir)?.index;
     let is_cut = commit > last.index;
-    let cut = is_cut.then(|| format!("its log was cut short: it had entry {commit}"));
+    let cut = is_cut.then(|| format!("its log was cut short: it used to contain entry {commit}"));
     let summary = DataDirSummary {
         cluster: identity.cluster_name,
         node: identity.node,
@@ -308,7 +310,7 @@ impl fmt::Display for Inspection {
         match self {
             Inspection::DataDir(summary) => summary.fmt(f),
             Inspection::Backup { time, term } => {
-                write!(f, "a sound backup of term {term}, as of Unix time {time}")
+                write!(f, "an intact backup from term {term}, as of Unix time {time}")
             }
         }
     }
@@ -320,21 +322,21 @@ impl fmt::Display for DataDirSummary {
         write!(f, "node {node} of the cluster {cluster:?}: ")?;
         write!(f, "the last entry has term {last_term} and index {last_index}")?;
         if self.snapshot_index > 0 {
-            write!(f, "\nthe snapshot has the log up to index {}", self.snapshot_index)?;
+            write!(f, "\nthe snapshot covers the log up to index {}", self.snapshot_index)?;
         }
         if commit_index < last_index {
             let first = commit_index + 1;
-            write!(f, "\nthe entries {first} to {last_index} may not have been committed")?;
+            write!(f, "\nentries {first} to {last_index} may not have been committed")?;
         }
         if commit_index > last_index {
             let first = last_index + 1;
-            write!(f, "\nit lacks the committed entries {first} to {commit_index}")?;
+            write!(f, "\nit is missing committed entries {first} to {commit_index}")?;
         }
         if let Some(call) = &self.crashed_in {
-            write!(f, "\nits latest process has ended in {call}")?;
+            write!(f, "\nits last process died while running {call}")?;
         }
         if let Some(defect) = &self.defect {
-            write!(f, "\nno node starts with it: {defect}")?;
+            write!(f, "\na node cannot start from it: {defect}")?;
         }
         Ok(())
     }

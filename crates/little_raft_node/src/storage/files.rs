@@ -89,7 +89,7 @@ pub(crate) fn check_room(dir: &Path, bytes: u64, reserve: u64) -> io::Result<()>
         return Ok(());
     }
     let text = format!(
-        "the disk has {} free, of which {} are reserved for the log and the state. Enlarge it",
+        "the disk has {} free, of which {} is reserved for the log and the state. Enlarge the disk",
         in_bytes(free),
         in_bytes(reserve.min(free))
     );

@@ -172,8 +172,9 @@ impl Snapshots {
         // 16 MB, which is a guess at enough for recording a vote or checkpointing a durable state.
         // Either would stop the node if it hit a full disk.
         let missing = file.size.saturating_sub(before);
-        check_room(&self.dir, missing, self.counters.reserve().min(2 * STEP))
-            .map_err(|error| explained(&error, format!("it takes {} more", in_bytes(missing))))?;
+        check_room(&self.dir, missing, self.counters.reserve().min(2 * STEP)).map_err(|error| {
+            explained(&error, format!("it needs another {}", in_bytes(missing)))
+        })?;
         to.write_all(chunk)?;
         let size = before + chunk.len() as u64;
         if size < file.size {
@@ -186,7 +187,10 @@ impl Snapshots {
         // of the data may never have reached the disk.
         if let Err(error) = to.sync_all().and_then(|()| describe(&path)?.expect(file)) {
             self.delete(&file.name);
-            return Err(io::Error::new(error.kind(), "it arrived corrupt, and is fetched again"));
+            return Err(io::Error::new(
+                error.kind(),
+                "it arrived corrupt, and will be fetched again",
+            ));
         }
         if !self.program.is_durable {
             check_loadable(&self.program, &mut open(&path)?)?;

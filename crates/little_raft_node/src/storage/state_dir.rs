@@ -47,8 +47,8 @@ impl StateDirs {
         if fs::read_dir(root)?.flatten().any(|entry| entry.path().is_dir()) {
             let file = root.join(CURRENT);
             return Err(invalid(format!(
-                "{} is missing or corrupt: write the name of the directory beside it into it, or \
-                 replace the replica",
+                "{} is missing or corrupt: it should contain the name of the directory next to it. \
+                 Fix that, or replace the replica",
                 file.display()
             )));
         }

@@ -336,7 +336,7 @@ fn a_node_stops_at_a_call_in_its_log_that_it_cannot_read() {
     cluster.halt(1);
     let node = Node::<changed::Tickets>::open(cluster.directory(1));
     let error = error_of(node.member(1, cluster.addresses.clone()).bootstrap().start()).to_string();
-    assert!(error.contains("a call of `draw` whose arguments this program cannot read"), "{error}");
+    assert!(error.contains("a call to `draw` whose arguments this program cannot read"), "{error}");
     // The program that made the call still has everything.
     cluster.start(1);
     assert_eq!(cluster.client().owner(1).wait(), Ok(Some("a".into())));

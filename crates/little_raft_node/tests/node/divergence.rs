@@ -69,7 +69,7 @@ fn a_leader_that_diverges_from_a_quorum_stops() {
     assert_eq!(client.double(2).wait(), Ok(5));
     wait_for("end of the wrong node", || (!nodes[&wrong].is_running()).then_some(()));
     let error = nodes.remove(&wrong).unwrap().stop().unwrap_err().to_string();
-    assert!(error.contains("`double` has returned a different result on this node"), "{error}");
+    assert!(error.contains("`double` returned a different result on this node"), "{error}");
 
     let client = nodes.values().next().unwrap().client();
     assert_eq!(client.double(2).wait(), Ok(4));
@@ -144,7 +144,7 @@ fn a_node_alone_compares_with_its_log() {
         .member(1, [(1, &address)])
         .bootstrap();
     let error = error_of(next.start()).to_string();
-    assert!(error.contains("`double` has returned a different result"), "{error}");
+    assert!(error.contains("`double` returned a different result"), "{error}");
 
     let node = Node::<Calculator>::open(directory.path())
         .member(1, [(1, &address)])

@@ -157,8 +157,8 @@ fn keys_that_cannot_be_used_are_not_sent() {
     let long_key = "x".repeat(257);
     let errors = [
         ("", DAY, "the key is empty"),
-        (long_key.as_str(), DAY, "the key has 257 bytes, and 256 are allowed"),
-        ("order 7", 31 * DAY, "30 days are allowed"),
+        (long_key.as_str(), DAY, "the key is 257 bytes long, but the limit is 256"),
+        ("order 7", 31 * DAY, "the limit is 30 days"),
     ];
     for (key, ttl, expected) in errors {
         let error = bookings.with_key(key, ttl).hold(5).wait().unwrap_err().to_string();

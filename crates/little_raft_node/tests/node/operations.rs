@@ -198,7 +198,7 @@ fn commands_that_cannot_be_understood_are_explained() {
         error("--id 1 --data --nodes 1=127.0.0.1:1").contains("a value is required for '--data")
     );
     assert!(error("delete 4 --nodes 127.0.0.1:1").contains("unrecognized subcommand 'delete'"));
-    assert!(error("status --nodes 127.0.0.1:1").contains("no node has answered"));
+    assert!(error("status --nodes 127.0.0.1:1").contains("no node responded"));
 }
 
 #[test]
@@ -713,7 +713,7 @@ fn a_call_that_is_too_large_is_not_sent() {
     // There is no such node.
     let page = PageClient::connect(["127.0.0.1:1"]);
     let Err(CallError::Invalid(reason)) = page.set(&"x".repeat(5 << 20)).wait() else { panic!() };
-    assert!(reason.contains("4 MB are allowed: use several calls"), "{reason}");
+    assert!(reason.contains("the limit is 4 MB: use several calls"), "{reason}");
 }
 
 /// The handshake of a client: its oldest and its newest protocol version, and its variant.
@@ -754,7 +754,7 @@ fn a_node_refuses_a_call_that_is_too_large() {
     let arguments = &vec![0; 5 << 20];
     let call = SessionCall { session: 1, number: 1, answered: 1, method: "set", arguments };
     send_frame(&mut stream, 3, &postcard::to_stdvec(&Command::Call(call)).unwrap());
-    read_until(&mut stream, "4 MB are allowed");
+    read_until(&mut stream, "the limit is 4 MB");
     assert!(node.read_stale(|page| page.text == "small").unwrap());
 }
 
@@ -849,7 +849,7 @@ fn a_frame_that_is_too_large_is_refused_before_it_has_arrived() {
     let mut frame = Vec::new();
     send_frame(&mut frame, 3, &vec![0; 5 << 20]);
     stream.write_all(&frame[..100]).unwrap();
-    read_until(&mut stream, "4 MB are allowed");
+    read_until(&mut stream, "the limit is 4 MB");
     // The connection goes on after it, here with an empty query.
     stream.write_all(&frame[100..]).unwrap();
     send_frame(&mut stream, 10, &[]);

@@ -327,7 +327,10 @@ fn a_node_that_has_lost_what_it_had_acknowledged_stops() {
     roll_back_within_incarnation(&older, &dir);
     let error = error_of(cluster.builder(2).start());
     assert_eq!(error.kind(), ErrorKind::StaleData, "{error}");
-    assert!(error.to_string().contains("it had acknowledged the log up to index"), "{error}");
+    assert!(
+        error.to_string().contains("it previously acknowledged the log up to index"),
+        "{error}"
+    );
     assert_eq!(tickets.draw("c").wait(), Ok(3));
 }
 

@@ -218,7 +218,7 @@ fn a_state_that_cannot_be_loaded_again_stays_in_the_log() {
     let shelf = node.client();
     let empty = Labels { labels: Vec::new() };
     let refused = shelf.label(1, empty).wait().unwrap_err();
-    let reason = "in the call of `label`, `labels` cannot be serialized: missing field `labels`";
+    let reason = "in the call to `label`, `labels` cannot be serialized: missing field `labels`";
     assert_eq!(refused, CallError::Invalid(reason.into()));
     assert_eq!(shelf.is_labelled().wait(), Ok(false));
     // The method is called all the same, because nobody can know its result before.
@@ -230,7 +230,7 @@ fn a_state_that_cannot_be_loaded_again_stays_in_the_log() {
     let error = wait_for("a error", || node.status().snapshot_error);
     assert!(error.contains("`labels`"), "{error}");
     let status = node.client().0.status().wait().unwrap().to_string();
-    assert!(status.contains("log compaction is suspended at node 1"), "{status}");
+    assert!(status.contains("log compaction is suspended on node 1"), "{status}");
     let backup = directory.path().join("backup");
     let error = node.backup(&backup).unwrap_err().to_string();
     assert!(error.contains("`labels`"), "{error}");
@@ -284,7 +284,7 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
     // The node is a learner by then, so the change has begun.
     assert_eq!(client.add_node(2, new_address).wait(), Err(CallError::Unknown));
     // It is catching up, or has stopped at what it cannot read.
-    assert!(warning_with("may still complete, so look at the status: node 2").is_some());
+    assert!(warning_with("may still complete, so check the status: node 2").is_some());
     assert_eq!(node.status().voters(), [1].map(NodeID));
     drop(new);
 }

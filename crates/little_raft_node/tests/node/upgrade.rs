@@ -321,7 +321,7 @@ fn a_new_variant_in_a_new_method_is_refused_until_all_nodes_are_new() {
     assert_eq!(laundry.wash(Cotton, Some(1)).wait(), Ok(washed));
     assert!(matches!(laundry.wash_any(Wool, None).wait(), Err(CallError::NotDone(_))));
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !servers.wait("0").unwrap_err().contains("not reachable") {
+    while !servers.wait("0").unwrap_err().contains("unreachable") {
         assert!(Instant::now() < deadline, "the leader does not notice the frozen node");
     }
     kill_process(frozen, Signal::CONT).unwrap();
@@ -448,10 +448,10 @@ fn a_node_whose_rule_was_changed_by_mistake_stops() {
         servers.upgrade(leader, "three seats by mistake");
         assert!(!servers.processes.get_mut(&leader).unwrap().wait().unwrap().success());
         let errors = fs::read_to_string(servers.errors()).unwrap();
-        assert!(errors.contains("`hold` has returned a different result on this node"), "{errors}");
+        assert!(errors.contains("`hold` returned a different result on this node"), "{errors}");
         let status = servers.client.status().wait().unwrap();
         let told = status.best().unwrap().stopped.get(&NodeID(leader)).cloned().unwrap_or_default();
-        assert!(told.contains("`hold` has returned a different result"), "{status}");
+        assert!(told.contains("`hold` returned a different result"), "{status}");
 
         // With the right program it goes on.
         servers.start(leader, "two seats");

@@ -66,7 +66,7 @@ fn one_command_line_founds_grows_heals_and_shrinks_a_cluster_while_a_client_writ
         // A node that was removed does not come back, not even after a restart.
         shell.kill(4);
         start(4);
-        wait_for("node 4 runs again", || shell.log(4).matches("listening at").count() == 3);
+        wait_for("node 4 runs again", || shell.log(4).matches("listening on").count() == 3);
         wait_for_voters(&[0, 1, 2]);
     });
     assert_eq!(queue.jobs().wait(), Ok((0..written.load(Ordering::Relaxed)).collect()));
@@ -118,9 +118,9 @@ fn wrong_arguments_get_a_clear_error_and_leave_nothing() {
     let set = "--data data --nodes 127.0.0.1:700{}";
     for (line, expected) in [
         (format!("HOSTNAME=queue ./queue {set}"), "\"queue\" does not end with a number"),
-        (format!("HOSTNAME=queue-1 ./queue {set} --auto-join"), "needs the name of its cluster"),
-        (format!("./queue {set} --memory-budget lots"), "not a number of megabytes"),
-        ("./queue --data data --id 1 --nodes 1=no-port".into(), "cannot listen at no-port"),
+        (format!("HOSTNAME=queue-1 ./queue {set} --auto-join"), "needs the name of the cluster"),
+        (format!("./queue {set} --memory-budget lots"), "expected a number of megabytes"),
+        ("./queue --data data --id 1 --nodes 1=no-port".into(), "cannot listen on no-port"),
     ] {
         let error = shell.try_run(&line).unwrap_err();
         assert!(error.contains(expected), "{line}: {error}");

@@ -72,7 +72,7 @@ fn full_disks_under_a_method_stop_all_nodes_and_lose_nothing() {
     // The last node may not learn that the call is committed.
     wait_for("two nodes stop", || (1..=3).filter(|id| cluster.shell.is_running(*id)).count() < 2);
     let logs: String = (1..=3).map(|id| cluster.shell.log(id)).collect();
-    assert!(logs.contains("this machine has failed in `push` at log index"), "{logs}");
+    assert!(logs.contains("this machine failed in `push` at log index"), "{logs}");
     for id in 1..=3 {
         cluster.shell.kill(id);
     }
@@ -93,12 +93,12 @@ fn a_node_whose_wal_was_cut_short_does_not_start_and_is_replaced() {
     let report = cluster.shell.try_run("./queue inspect data/3").unwrap_err();
     assert!(report.contains("its log was cut short"), "{report}");
     cluster.start(&[3]);
-    cluster.shell.wait_for_end(3, "lacks entry");
+    cluster.shell.wait_for_end(3, "is missing entry");
     assert!(cluster.shell.log(3).contains("has a torn write at byte"));
     cluster.follow("Replace a replica");
     cluster.shell.run("./queue make-leader 3 --nodes $nodes");
     cluster.assert_has_jobs(JOBS);
-    assert!(cluster.follow("Move the leadership").contains("node 2 leads"));
+    assert!(cluster.follow("Move the leadership").contains("node 2 is the leader"));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn one_directory_is_enough_when_two_are_lost() {
     cluster.start(&[1]);
     wait_for("a backup is refused", || {
         let backup = cluster.shell.try_run("./queue backup old.backup --nodes $nodes");
-        backup.unwrap_err().contains("`recover` it")
+        backup.unwrap_err().contains("run `recover`")
     });
     cluster.shell.kill(1);
     cluster.shell.run("rm -f data/1/commit; cp -r data/1 before");
@@ -122,7 +122,7 @@ fn one_directory_is_enough_when_two_are_lost() {
     assert!(output.contains("may not have been committed"), "{output}");
     cluster.assert_has_jobs(JOBS);
     cluster.shell.run("diff -r before data.old/1");
-    assert!(cluster.shell.run("./queue inspect rescue.backup").contains("a sound backup"));
+    assert!(cluster.shell.run("./queue inspect rescue.backup").contains("an intact backup"));
     cluster.shell.run("printf X | dd of=rescue.backup bs=1 seek=60 conv=notrunc");
     let error = cluster.shell.try_run("./queue inspect rescue.backup").unwrap_err();
     assert!(error.contains("is corrupt or incomplete"), "{error}");
@@ -133,7 +133,7 @@ fn after_a_divergence_the_operator_goes_on_with_the_directory_that_is_trusted() 
     let cluster = Cluster::new();
     cluster.shell.run("touch wrong.2 wrong.3");
     cluster.queue.push(JOBS).wait().unwrap();
-    cluster.shell.wait_for_end(1, "`push` has returned a different result");
+    cluster.shell.wait_for_end(1, "`push` returned a different result");
     cluster.shell.kill(2);
     cluster.shell.kill(3);
     cluster.shell.run("rm wrong.*");
@@ -172,7 +172,7 @@ fn a_call_that_kills_every_node_is_named_and_left_out() {
     cluster.shell.kill(2);
     cluster.shell.kill(3);
     let report = cluster.shell.run("./queue inspect data/1");
-    let (_, index) = report.split_once("has ended in `deadly` at log index ").unwrap();
+    let (_, index) = report.split_once("died while running `deadly` at log index ").unwrap();
     cluster.shell.set("index", index.lines().next().unwrap());
     let error = cluster.shell.try_run("./queue recover data/1 less.backup --before 2").unwrap_err();
     assert!(error.contains("would lose acknowledged writes"), "{error}");
@@ -183,7 +183,7 @@ fn a_call_that_kills_every_node_is_named_and_left_out() {
         cluster.shell.kill(id);
     }
     cluster.shell.run("./queue --id 1 --data data.old/1 --nodes $nodes &");
-    let warning = "the previous process has ended in `deadly` at log index";
+    let warning = "the previous process died while running `deadly` at log index";
     wait_for("the next start names it", || cluster.shell.log(1).contains(warning));
 }
 
@@ -193,7 +193,10 @@ fn a_removal_that_would_cost_the_quorum_is_refused_and_never_happens() {
     cluster.shell.kill(3);
     cluster.queue.push(JOBS).wait().unwrap();
     let error = cluster.shell.try_run("./queue remove 2 --nodes $nodes").unwrap_err();
-    assert!(error.contains("was not done") && error.contains("without {3}"), "{error}");
+    assert!(
+        error.contains("was not done") && error.contains("while {3} cannot be reached"),
+        "{error}"
+    );
     let error = cluster.shell.try_run("./queue make-leader 3 --nodes $nodes").unwrap_err();
     assert!(error.contains("node 3 cannot be reached"), "{error}");
     cluster.shell.run("./queue remove 3 --nodes $nodes");
