@@ -188,10 +188,11 @@ pub struct Timeouts {
     pub retry: Duration,
     /// A client polls its calls at least this often.
     pub client_tick: Duration,
-    /// A client moves on from a node that has sent no handshake, or has been unable to serve its
-    /// calls, for this long. If a node is silent for this long, the client pings it, and it moves
-    /// on after three times as long. To allow for slow links, we add twice the time that it took to
-    /// connect.
+    /// How patient a client is with one node. To allow for slow links, the client adds twice the
+    /// time that it took to connect. After that long:
+    ///
+    /// - it leaves a node that keeps turning its calls away, or has not sent its handshake;
+    /// - it pings a node that has gone silent, and leaves if the silence lasts three times as long.
     pub unhelpful: Duration,
     /// A client repeats its request for a session after this long.
     pub open_session: Duration,

@@ -669,6 +669,8 @@ impl<T: Clone> Session<T> {
         if now - since > if code == Code::Unavailable { unavailable } else { blocked } {
             self.end_wait(tag);
         } else if now - since < self.timeouts.client_tick {
+            // The change is making progress, or the obstacle is new and may be gone in a moment,
+            // so ask again soon. Once an obstacle has lasted, the regular tick is often enough.
             self.poll_soon(now);
         }
     }

@@ -341,7 +341,9 @@ fn lost_fields<S: Serialize>(state: &S, written: &Footer) -> Result<Vec<String>,
     for entries in [100, usize::MAX] {
         let (_, fields) = structure_with_fields(state, MAX_STATE_DEPTH, entries)?;
         for (name, field) in &fields {
-            // Allow for a renamed struct, whose old name is gone while a new one has this field.
+            // The loaded state has `field` in the struct `name`, so cross that off the list. The
+            // struct may have been renamed, though. If the writer had no struct called `name`, we
+            // also cross off the same field of any struct whose name has disappeared since.
             let is_new = written.fields.iter().all(|(old, _)| old != name);
             let has_gone = |old: &str| fields.iter().all(|(present, _)| *present != old);
             let is_same = |old: &str| old == *name || (is_new && has_gone(old));

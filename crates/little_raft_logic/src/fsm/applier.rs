@@ -275,7 +275,7 @@ impl Applier {
     ///
     /// # Errors
     /// If the node has to stop, because its program cannot apply an entry, has diverged, or has
-    /// reported a failure of the machine.
+    /// reported a failure of the host, such as a full disk.
     pub fn perform(&mut self, now: Duration, task: Task) -> Result<(), Error> {
         match task {
             Task::Apply { id, batch, origins, reservations: _held } => {
@@ -322,7 +322,7 @@ impl Applier {
     /// at least once every [`Timeouts::query_again`].
     ///
     /// # Errors
-    /// If the machine has failed.
+    /// If the host has failed, for example because the disk of a durable state is full.
     pub fn flush(&mut self, now: Duration) -> Result<(), Error> {
         let is_due = self.reruns.is_due(now, self.timeouts.query_again);
         if take(&mut self.has_news) || is_due {
@@ -371,7 +371,7 @@ impl Applier {
     /// Handles the outcome of a query that ran on a view.
     ///
     /// # Errors
-    /// If the machine has failed.
+    /// If the host has failed, for example because the disk of a durable state is full.
     pub fn finish(&mut self, now: Duration, outcome: ViewReply) -> Result<(), Error> {
         let ViewReply { mut query, index, reply } = outcome;
         self.views.end(query.origin);

@@ -152,7 +152,8 @@ impl Sessions {
         if is_overtaken && !session.results.contains_key(&call.number) {
             return Some(Code::Refused.with("the call was cancelled, and a later one has run"));
         }
-        // If the session is full, the client has to receive its earlier results first.
+        // If the session is full, the client has to receive its earlier results first. Its oldest
+        // outstanding call is exempt, because `answered` cannot advance until that one has run.
         let is_full = session.results.len() >= MAX_RESULTS && call.number > session.answered;
         let retry = is_full.then(|| Bytes::from_static(&[Code::Retry as u8]));
         session.results.get(&call.number).cloned().or(retry)

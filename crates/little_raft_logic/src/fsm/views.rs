@@ -43,7 +43,7 @@ pub struct ViewQuery {
 pub struct ViewReply {
     pub(super) query: PendingQuery,
     pub(super) index: Index,
-    /// An error means that the machine has failed.
+    /// An error means that the query reported a failure of the host, through `or_stop`.
     pub(super) reply: Result<Bytes, Error>,
 }
 

@@ -270,7 +270,9 @@ fn in_words(time: Duration) -> String {
     }
 }
 
-/// Explains [`NodeStatus::time_ahead`], for the log and for the status table.
+/// Explains [`NodeStatus::time_ahead`], for the log and for the status table. While the cluster
+/// time is ahead it runs 1% slow (see `server/clock.rs`), so losing its lead takes 100 times as
+/// long as the lead itself.
 pub(crate) fn describe_time_ahead(ahead: Duration) -> String {
     format!(
         "the cluster time is {} ahead of the clocks of a quorum, and will take about {} to fall \

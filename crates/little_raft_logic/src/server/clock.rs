@@ -206,6 +206,9 @@ impl ClusterTime {
     }
 
     /// Records a time that a leader has used, so that we never go back before it.
+    ///
+    /// This leaves `ahead` and `by_monotonic` alone. If the new time is far from what they
+    /// predict, the next `advance` treats that like a step of the clocks, and resets both.
     fn see(&mut self, time: u64, now: Duration) {
         if time > self.latest {
             self.latest = time;

@@ -225,7 +225,9 @@ impl Compaction {
 impl Server {
     /// Builds the core's description of a snapshot whose last entry is `last`.
     pub(super) fn snapshot(&self, last: LogId, file: Option<SnapshotFile>) -> NodeSnapshot {
-        // There is no roster only if the leader has sent a newer snapshot, which supersedes this.
+        // We have the roster for `last`, unless a newer snapshot from the leader has replaced our
+        // log in the meantime. The log will never begin with this one then, so an empty roster
+        // will do.
         let roster = self.rosters.at(last.index).cloned().unwrap_or_default();
         let data = SnapshotHeader::new(file, roster);
         NodeSnapshot { last_included_index: last.index, last_included_term: last.term, data }

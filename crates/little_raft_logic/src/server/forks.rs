@@ -75,10 +75,16 @@ pub(super) fn must_give_way_to(peer: &PeerInfo, own: &PeerInfo, is_only_voter: b
 /// moved. Incarnations cannot tell us that if we are new to the cluster and have never met the
 /// replica, and our list of nodes may still have its old address.
 ///
-/// So we compare the peer with the roster in `own`, which is our handshake or that of a better
-/// informed leader. An old copy has missed a move, is not where that roster lists it, and does not
-/// know the listed address either. The real replica may be behind on moves too, but it would pass
-/// one of the other two tests.
+/// So we compare the peer with the best roster that we have. `own` is the handshake that carries
+/// it, which is a leader's rather than ours if that leader knows of more moves. The peer is an old
+/// copy if all of the following are true:
+///
+/// 1. It knows of fewer moves than that roster records.
+/// 2. It answers at a different address than the one that the roster lists for it.
+/// 3. Its own roster does not have the listed address either.
+///
+/// The first is not enough, because the real replica may simply be behind. But the real replica
+/// either answers at the listed address, or at least knows that it is listed there.
 pub(super) fn has_moved_away(peer: &PeerInfo, address: &str, own: &PeerInfo) -> bool {
     let replica = &peer.identity.replica;
     let Some(listed) = own.members.get(replica) else {
@@ -101,7 +107,9 @@ pub(super) fn is_left_behind<'a>(
     }
     let mut members = members.chain([&own.identity]);
     // If the node that moved is down, we cannot look at its history. But both of its copies count
-    // their starts from the same point, so we may well have met one with the same number.
+    // their starts from the same point. Say that we met start 5 of the new copy, and the peer met
+    // start 5 of the old one. The counters are equal and the tokens differ, which cannot happen
+    // within one history, so the two of us must have talked to different copies.
     let has_met_a_twin = own.identity.peers.iter().any(|(replica, ours)| {
         let theirs = peer.identity.peers.get(replica);
         theirs.is_some_and(|theirs| theirs.counter == ours.counter && theirs != ours)

@@ -437,8 +437,8 @@ impl Peers {
         self.warn_of_outages(now, metadata);
         self.warn_of_clones(now);
         // After a move, our old address may keep leading to us for a while, for example through a
-        // DNS cache. If we lose touch with a member, that may have stopped, so we forget the result
-        // and dial ourselves again. Otherwise we would never report our own move.
+        // DNS cache. Losing touch with a member suggests that the old address no longer works, so
+        // we dial it again to check. Otherwise we would never report our own move.
         if !self.reaches_all() {
             self.found_itself_at.take_if(|address| *address != self.own.address);
         }

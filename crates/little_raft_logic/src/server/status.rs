@@ -331,6 +331,9 @@ impl Server {
                  empty data directory, and `add` it. If the restore was a mistake, stop node \
                  {node}, and restart this one"
             )),
+            // A node that is being added may also be missing from the leader's handshake for a
+            // moment. So we don't report a removal while a leader is still replicating to us, or
+            // before we have seen our first term.
             _ if is_removed && leader.is_none() && raft.term > 0 => {
                 Some("was removed from the cluster, or replaced: stop it, or `add` it again".into())
             }

@@ -239,13 +239,15 @@ impl Transfers {
                 // transfer is still valid then.
                 _ => raft.leader.is_some(),
             };
-            // On a thin link, it may take long to respond, because heartbeats wait behind chunks.
+            // A follower counts as alive while it is connected, even if it is not responding. On a
+            // thin link, heartbeats queue up behind chunks, so a response can take a long time.
             if connections.connection_to(*follower).is_some() {
                 transfer.connected_at = now;
             }
             transfer.matched = windows.matched(*follower).unwrap_or(transfer.matched);
             transfer.is_past_snapshot = transfer.matched >= archive.base(raft);
-            // The core keeps asking for as long as the follower is in the archive.
+            // The core does not know about the archive, so it keeps asking for a snapshot while we
+            // are sending the follower archived entries. Drop those requests.
             if transfer.is_past_snapshot {
                 transfer.request = None;
                 transfer.offer = None;

@@ -87,6 +87,9 @@ impl Read for Encrypted<'_> {
 impl Connection {
     pub(crate) fn new(stream: Stream, session: Option<Box<TlsSession>>) -> Connection {
         Connection {
+            // Only connections to peers start out as `Dialing`, and a transport is meant for peers
+            // too. Anybody can open a socket, so that only counts as a node once we have dialed it
+            // or the server has recognized a member.
             is_node: !matches!(stream, Stream::Tcp(_) | Stream::Pipe(_)),
             is_new: false,
             reported_unsent: 0,

@@ -308,6 +308,8 @@ impl Network {
         if self.must_accept {
             self.accept();
         }
+        // These checks visit every connection, so we only run them ten times per timeout. A silent
+        // connection is then closed about 10% late at worst.
         if self.last_check.elapsed() > Timeouts::DEFAULT.frame / 10 {
             self.close_silent();
             self.connections.values_mut().for_each(Connection::free_memory);

@@ -313,7 +313,8 @@ impl EventLoop {
             Action::PersistMetadata(metadata) => wal.run(move |_| {
                 inputs.event(or_failed(write_metadata(&dir, &metadata), Event::MetadataPersisted));
             }),
-            // We can ignore a failure. A restart would just replay less without the leader's help.
+            // We can ignore a failure. After a restart, the node would stop replaying at an earlier
+            // position, and wait for a leader to tell it that the rest is committed.
             Action::RecordCommit(position) => {
                 files.run(move |_| drop(write_commit(&dir, position)))
             }

@@ -328,6 +328,7 @@ impl fmt::Display for DataDirSummary {
             let first = commit_index + 1;
             write!(f, "\nentries {first} to {last_index} may not have been committed")?;
         }
+        // This only happens in the summary from `recover`, if it left out a write that crashed.
         if commit_index > last_index {
             let first = last_index + 1;
             write!(f, "\nit is missing committed entries {first} to {commit_index}")?;

@@ -157,8 +157,9 @@ impl Snapshots {
         &self, file: &SnapshotFile, chunk: &[u8], is_backup: bool,
     ) -> io::Result<u64> {
         let part = format!("{}.part", file.name);
-        // An empty chunk starts a transfer. We may already have the whole file, in which case it is
-        // not corrupt; a missing file counts as corrupt.
+        // An empty chunk starts a transfer. If we already have an intact copy of the file, we are
+        // done. (`is_corrupt` is also true if the file is missing.) Otherwise we delete any other
+        // partial downloads to make room.
         if chunk.is_empty() {
             if !self.is_corrupt(file) {
                 return Ok(file.size);
