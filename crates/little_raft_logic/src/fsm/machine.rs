@@ -487,6 +487,7 @@ impl Machine {
             header.migration = None;
             machine.held_back = program.queries.to_vec();
             machine.system.results = Results::default();
+            machine.system.sessions.restored(import.cluster);
             machine.context().run(|| machine.state.restored());
         }
         machine.checkpoint()?;

@@ -11,8 +11,9 @@
 //! done.
 
 use crate::codec::encoding::encoded;
+use crate::codec::structure::mix;
 use crate::proto::frame::Code;
-use crate::proto::log::SessionCall;
+use crate::proto::log::{ClusterID, SessionCall};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,10 @@ const MAX_RESULTS: usize = 30_000;
 const SMALL_RESULT: usize = 256;
 /// What we keep of a dropped result, which is just the fact that the call was done.
 const FORGOTTEN: Bytes = Bytes::from_static(&[Code::Done as u8]);
+
+/// A restored cluster starts its IDs at a random point between this and twice this. As a time, that
+/// is more than 100,000 years away, and two clusters are very unlikely to come near each other.
+const RESTORED_IDS: u64 = 1 << 62;
 
 /// The sessions of all clients.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -72,14 +77,23 @@ impl Sessions {
             self.sessions.remove(&oldest.session);
             self.note_change(oldest.session);
         }
-        // We derive IDs from the time so that they are never reused, not even by a cluster that
-        // starts over or is restored from a backup. A client of the old cluster may still be using
-        // its ID.
+        // We derive IDs from the time so that they are not reused by a cluster that starts over. A
+        // client of the old cluster may still be using its ID.
         self.latest = now.max(self.latest.wrapping_add(1));
         self.sessions.insert(self.latest, Session { used_at: now, ..Session::default() });
         self.by_use.insert(LastUse { at: now, session: self.latest });
         self.note_change(self.latest);
         self.latest
+    }
+
+    /// Gives a cluster that was just restored from a backup a range of IDs of its own.
+    ///
+    /// The old cluster went on opening sessions after the backup, and their clients may carry on
+    /// with us. The time does not always keep our IDs apart from theirs: once it has been set back,
+    /// IDs just count up from `latest`. Two clients would then share a session, and a write of one
+    /// would be acknowledged as a duplicate of the other's, without ever running.
+    pub(super) fn restored(&mut self, cluster: ClusterID) {
+        self.latest = RESTORED_IDS + mix(cluster, self.latest) % RESTORED_IDS;
     }
 
     /// Adjusts for the cluster time being set back by `step`, so that each session keeps its age.

@@ -139,6 +139,26 @@ fn a_reset_that_is_never_committed_leaves_the_time_as_it_was() {
     assert!(rig.status(1).time_ahead.is_some());
 }
 
+#[test]
+fn a_cluster_that_is_restored_after_a_reset_does_not_reuse_the_sessions_of_the_old_one() {
+    let mut rig = cluster_that_was_ahead();
+    assert_eq!(rig.admin(1, &AdminRequest::ResetTime).code, Code::Done);
+    let backup = rig.backup(1);
+    let mut old_session = rig.open_session(1);
+    // The second round restores the same backup again, after the first restore has had a client.
+    for _ in 0..2 {
+        for host in 1..=3 {
+            rig.wipe(host);
+        }
+        let restore = rig.upload(1, &backup);
+        assert_eq!(rig.bootstrap(1, &restore).code, Code::Done);
+        let new_session = rig.open_session(1);
+        let write = rig.begin_write(1, old_session, 1);
+        assert_eq!(rig.wait(write).code, Code::Expired);
+        old_session = new_session;
+    }
+}
+
 fn is_barrier(action: &Action) -> bool {
     matches!(action, Action::Apply(Task::Barrier { .. }))
 }
