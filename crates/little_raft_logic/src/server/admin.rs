@@ -265,11 +265,22 @@ impl Admin<'_> {
             _ => self.identify(&entry, member)?,
         };
         let is_listed = self.rosters.get(replica) == Some(&entry);
+        if !should_vote && next.voters.contains(&replica) {
+            next.voters.remove(&replica);
+            next.learners.insert(replica);
+            // The roster follows only once the change has been accepted. After a refusal, it would
+            // otherwise say that this voter should not vote, and auto-join would act on that later.
+            let result = self.change(next);
+            if matches!(result, Err(InProgress(_))) && !is_listed {
+                self.rosters.propose(self.raft, replica, entry);
+            }
+            return result;
+        }
         if !is_listed {
             self.rosters.propose(self.raft, replica, entry);
         }
         let is_learner = next.learners.contains(&replica);
-        let keeps_vote = should_vote && next.voters.contains(&replica);
+        let keeps_vote = next.voters.contains(&replica);
         if !is_learner && !keeps_vote {
             // Append the membership right after the roster, so that the change completes even if
             // the client disappears now. If the node ID belongs to a lost replica, the same joint

@@ -342,3 +342,15 @@ fn a_new_node_asks_to_be_added_again_if_the_leader_loses_the_entry_that_added_it
     assert!(rig.status(2).notice.as_ref().is_some_and(|notice| notice.contains("`add 2=host2`")));
     assert_eq!(rig.admin(1, &add(2, 2)).code, Code::Done);
 }
+
+#[test]
+fn a_demotion_that_was_refused_does_not_cost_a_replacement_its_vote() {
+    let mut rig = Rig::cluster_with(3, |config| config.auto_joins = true);
+    rig.crash(2);
+    rig.advance(SECOND);
+    assert_eq!(rig.admin(1, &add_learner(3)).code, Code::Unavailable);
+    rig.start(2);
+    rig.wipe(3);
+    rig.until(|rig| rig.is_ready(3) && all_are_ready(rig, &[1, 2, 3]));
+    assert_eq!(rig.status(1).voters(), [1, 2, 3].map(NodeID));
+}
