@@ -8,11 +8,12 @@ use crate::config::NodeID;
 use crate::proto::log::{Batch, Command, NodeRaft, Roster, RosterEntry};
 use little_raft::{Index, LogId, ReplicaID};
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct Rosters {
-    /// The snapshot's roster and all later ones, keyed by the index at which each takes effect.
+    /// The rosters that we have seen since the start, keyed by the index at which each takes effect.
     by_index: BTreeMap<Index, Arc<Roster>>,
     /// The last entry that we have checked for a roster.
     scanned: LogId,
@@ -33,7 +34,11 @@ impl Rosters {
         let log = &raft.log;
         if !log.contains(self.scanned) {
             // The log was truncated, or replaced by a snapshot.
-            *self = Rosters::of(raft);
+            let earlier = replace(self, Rosters::of(raft)).by_index;
+            // An export that we are still writing may be older than the snapshot, and will need
+            // the roster that goes with it.
+            let snapshot = log.snapshot_last().index;
+            self.by_index.extend(earlier.into_iter().filter(|(index, _)| *index < snapshot));
         }
         for index in self.scanned.index + 1..=log.last().index {
             let batch = log.entry(index).and_then(|entry| entry.transitions.first());

@@ -5,7 +5,7 @@ use super::rig::{Rig, SECOND};
 use super::snapshots::{is_digest, small_log};
 use crate::config::NodeID;
 use crate::proto::frame::{Code, Kind};
-use crate::proto::log::{FOUNDING, SnapshotFile};
+use crate::proto::log::{Command, FOUNDING, SnapshotFile};
 use crate::proto::message::AdminRequest;
 use crate::server::io::{Action, DiskUsage, Event, Purpose};
 
@@ -282,4 +282,20 @@ fn the_reserve_has_room_for_the_next_snapshot_of_a_state_in_memory() {
     let name = rig.snapshot_name(1);
     let size = rig.host(1).disk.files[&name].len() as u64;
     assert_eq!(rig.server(1).shared.disk.reserve(), (256 << 20) + size);
+}
+
+#[test]
+fn an_export_that_outlasts_a_checkpoint_and_a_truncation_still_gets_its_roster() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    rig.write_until(|rig| rig.base(1) > 0);
+    rig.advance(5 * SECOND);
+    let exported = rig.server(1).raft.log.base;
+    rig.isolate(1);
+    rig.ask(1, Kind::Command, &Command::Open);
+    let uncommitted = rig.server(1).raft.log.last();
+    rig.until(|rig| rig.leads(2) || rig.leads(3));
+    rig.heal();
+    rig.until(|rig| !rig.server(1).raft.log.contains(uncommitted));
+    // Without a roster, the follower would take the export for the backup of another cluster.
+    assert_eq!(rig.server(1).snapshot(exported, None).data.roster.replicas.len(), 3);
 }
