@@ -571,7 +571,13 @@ impl<T: Clone> Session<T> {
                 self.seen = 0;
                 self.addresses.keep_all();
             }
-            self.lineage.clone_from(&info.lineage);
+            // A new member knows its cluster before it has the roster that names the predecessors.
+            // It must not make us forget them.
+            let knows_less = self.lineage.cluster == Some(found)
+                && info.lineage.predecessors.len() < self.lineage.predecessors.len();
+            if !knows_less {
+                self.lineage.clone_from(&info.lineage);
+            }
         }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
         self.failing_since = None;
@@ -956,6 +962,21 @@ mod tests {
             client.poll(millis(200));
             client.connected(millis(200), false);
             client.handle_handshake(millis(200), &next);
+            assert_eq!(client.link == Link::Up, is_used, "{next:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_member_without_data_does_not_make_a_client_forget_a_restore() {
+        let node = |cluster, predecessors| ServerInfo {
+            lineage: Lineage { cluster: Some(cluster), predecessors, moves: 0 },
+            ..ServerInfo::default()
+        };
+        let (restored, new_member, old) = (node(2, vec![1]), node(2, vec![]), node(1, vec![]));
+        let mut client = client();
+        for (next, is_used) in [(restored, true), (new_member, true), (old, false)] {
+            client.connected(ZERO, false);
+            client.handle_handshake(ZERO, &next);
             assert_eq!(client.link == Link::Up, is_used, "{next:?}");
         }
     }
