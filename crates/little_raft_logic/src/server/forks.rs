@@ -110,11 +110,26 @@ pub(super) fn is_left_behind<'a>(
     // their starts from the same point. Say that we met start 5 of the new copy, and the peer met
     // start 5 of the old one. The counters are equal and the tokens differ, which cannot happen
     // within one history, so the two of us must have talked to different copies.
+    //
+    // A replica that neither of us lists any more does not count. It may have been rolled back and
+    // replaced long ago, and we would remember its two copies at every later move.
     let has_met_a_twin = own.identity.peers.iter().any(|(replica, ours)| {
+        let is_listed = own.members.contains_key(replica) || peer.members.contains_key(replica);
         let theirs = peer.identity.peers.get(replica);
-        theirs.is_some_and(|theirs| theirs.counter == ours.counter && theirs != ours)
+        is_listed && theirs.is_some_and(|theirs| theirs.counter == ours.counter && theirs != ours)
     });
     has_met_a_twin || members.any(|member| member.is_stale_to(&peer.identity))
+}
+
+/// Whether `peer` has moved as, or together with, a copy of one of the `members` that we talk to, as
+/// in the rehearsal of a move. [`Past`] cannot tell us that while our cluster is idle, because our
+/// log ends before the move. If we took `peer` for a member that is merely restarting, we would
+/// become a witness against that member.
+pub(super) fn has_moved_with_a_copy<'a>(
+    peer: &PeerInfo, own: &PeerInfo, mut members: impl Iterator<Item = &'a Identity>,
+) -> bool {
+    let copy = &peer.identity;
+    peer.moves > own.moves && members.any(|it| it.is_clone_of(copy) || it.is_stale_to(copy))
 }
 
 /// Whether `peer` belongs to a cluster that was restored from a backup of ours.

@@ -54,7 +54,8 @@ pub(super) struct Peers {
     /// Addresses that we are dialing for `add` or `bootstrap`, each with the node that we expect
     /// there and the time at which we stop.
     probes: BTreeMap<String, (NodeID, Duration)>,
-    /// The addresses of peers that were [left behind](forks::is_left_behind) by a move.
+    /// The addresses of peers that were [left behind](forks::is_left_behind) by a move, or that
+    /// have [moved with a copy](forks::has_moved_with_a_copy) of a member.
     forked: BTreeSet<String>,
     /// The members without a route.
     outages: BTreeMap<ReplicaID, Outage>,
@@ -228,7 +229,7 @@ impl Peers {
         self.routed().find(|peer| peer.leader == Some(peer.identity.replica))
     }
 
-    /// Whether the peer at this address was [left behind](forks::is_left_behind) by a move.
+    /// Whether the peer at this address is on the other side of a fork that a move has caused.
     pub(super) fn is_forked(&self, address: &str) -> bool {
         self.forked.contains(address)
     }
@@ -561,15 +562,28 @@ impl Peers {
         };
         match self.routed().chain([&self.own]).find(leads) {
             Some(leader) => Some(leader).filter(is_better_informed),
-            None => self.inbound().filter(leads).find(is_better_informed),
+            None => {
+                let mut leaders = self.inbound().filter(leads).filter(is_better_informed);
+                leaders.find(|leader| !self.has_moved_with_a_copy(leader))
+            }
         }
+    }
+
+    fn has_moved_with_a_copy(&self, peer: &PeerInfo) -> bool {
+        forks::has_moved_with_a_copy(peer, &self.own, self.routed().map(|member| &member.identity))
     }
 
     fn find_forks(&mut self) {
         let mut forked = BTreeSet::new();
         for (address, link) in &self.links {
+            let Some(peer) = &link.peer else { continue };
             let members = self.routed().map(|member| &member.identity);
-            if link.peer.as_ref().is_some_and(|it| forks::is_left_behind(it, &self.own, members)) {
+            // At an address from our roster, the peer is more likely to be right, and the member
+            // that it contradicts to be an old copy.
+            let is_listed = self.own.members.values().any(|member| member.address == *address);
+            if forks::is_left_behind(peer, &self.own, members)
+                || (!is_listed && self.has_moved_with_a_copy(peer))
+            {
                 forked.insert(address.clone());
             }
         }

@@ -267,8 +267,12 @@ impl Setup {
         }
 
         let mut shared = Shared::new(&self.config, self.program.commands);
-        let (mut stored, wal, snapshots) = self.open_data_dir(&shared)?;
+        let (mut stored, mut wal, snapshots) = self.open_data_dir(&shared)?;
         let mut network = Network::open(socket, self.host.tls.clone()).map_err(cannot_listen)?;
+        // We only remember a limited number of incarnations, so a start that fails must not take
+        // one. An old copy that is restarted again and again while the original has the port would
+        // otherwise forget where the two have forked, and then pass for the original.
+        self.begin_incarnation(&mut stored, &mut wal)?;
         if !self.accepts_clients {
             network.refuse_clients();
         }
@@ -368,7 +372,7 @@ impl Setup {
         Ok(())
     }
 
-    /// Opens the data directory, and makes the next incarnation durable.
+    /// Locks the data directory, and reads what it holds.
     fn open_data_dir(&self, shared: &Shared) -> Result<(Stored, Wal, Snapshots), Error> {
         let config = &self.config;
         let dir = &config.data_dir;
@@ -381,7 +385,7 @@ impl Setup {
         let mut wal = open_wal(config)?;
         let snapshots =
             Snapshots::open(dir.join("snapshots"), self.program.clone(), shared.disk.clone())?;
-        let mut stored = Stored {
+        let stored = Stored {
             metadata: read_metadata(dir)?,
             log: wal.load()?,
             commit: read_commit(dir)?,
@@ -389,13 +393,18 @@ impl Setup {
             crashed_in: read_call(dir)?,
             ..Stored::default()
         };
-        if let Some(first_update) = stored.next_incarnation(config, &mut rand::rng())? {
+        Ok((stored, wal, snapshots))
+    }
+
+    /// Makes the next incarnation durable.
+    fn begin_incarnation(&self, stored: &mut Stored, wal: &mut Wal) -> Result<(), Error> {
+        if let Some(first_update) = stored.next_incarnation(&self.config, &mut rand::rng())? {
             wal.persist(first_update)?;
         }
         if let Some(metadata) = &stored.metadata {
-            write_metadata(dir, metadata)?;
+            write_metadata(&self.config.data_dir, metadata)?;
         }
-        Ok((stored, wal, snapshots))
+        Ok(())
     }
 }
 

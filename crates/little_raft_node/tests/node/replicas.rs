@@ -9,6 +9,8 @@ use little_raft_node::testing::NodeExt;
 use little_raft_node::{Bootstrap, CallError, Connect, ErrorKind, Node, NodeID};
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
+use std::net::TcpListener;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::mpsc;
@@ -298,6 +300,21 @@ fn roll_back(network: Option<MemoryNetwork>) {
     }
     cluster.client().client().add_node(3, &cluster.addresses[&3]).wait().unwrap();
     wait_for_ticket(&cluster.nodes[&3], 2);
+}
+
+/// A node only remembers its latest starts, and needs the old ones to notice a rollback.
+#[test]
+fn a_start_that_cannot_listen_is_not_recorded() {
+    let mut cluster = Cluster::new(1, None);
+    assert_eq!(cluster.client().draw("a").wait(), Ok(1));
+    cluster.halt(1);
+    let metadata = cluster.directory(1).join("node");
+    let before = fs::read(&metadata).unwrap();
+    let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = other_program.local_addr().unwrap().to_string();
+    let error = cluster.builder(1).listen(taken).start().err().unwrap();
+    assert_eq!(error.kind(), ErrorKind::Io(io::ErrorKind::AddrInUse), "{error}");
+    assert_eq!(fs::read(&metadata).unwrap(), before);
 }
 
 #[test]

@@ -276,6 +276,34 @@ fn a_fork_is_noticed_while_the_node_that_moved_is_down() {
 }
 
 #[test]
+fn a_rollback_whose_replica_was_replaced_does_not_make_a_later_move_look_like_a_fork() {
+    let mut rig = Rig::cluster(3);
+    let copy = rig.host(3).disk.clone();
+    // Only node 1 meets the next start of node 3, and only node 2 meets the copy.
+    rig.cut(2, 3);
+    rig.restart(3);
+    until_ready(&mut rig, &[3]);
+    rig.crash(3);
+    rig.heal();
+    rig.cut(1, 3);
+    rig.host(3).disk = copy;
+    rig.start(3);
+    rig.advance(2 * SECOND);
+    rig.heal();
+    rig.until(|rig| !rig.runs(3));
+    rig.wipe(3);
+    assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Done);
+
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+    rig.crash(13);
+    rig.advance(2 * SECOND);
+    assert!(rig.is_ready(1) && rig.is_ready(2));
+    assert_eq!(rig.write(1, 1), 1);
+}
+
+#[test]
 fn a_new_member_does_not_mistake_the_old_copy_for_a_node_that_is_down() {
     let mut rig = Rig::cluster(5);
     rig.crash(3);
@@ -369,6 +397,26 @@ fn a_cluster_that_has_a_leader_ignores_copies_that_have_moved() {
         rig.advance(10 * SECOND);
         assert!((1..=3).all(|host| rig.is_ready(host)));
         assert_eq!(rig.write(3, 1), 1);
+    }
+}
+
+#[test]
+fn an_idle_cluster_does_not_take_a_copy_that_has_moved_for_a_node_that_restarts() {
+    // Either copy may lead the other, and node 3 may or may not lose its own leader.
+    for (leader, restarted) in [(1, 1), (2, 2), (2, 1)] {
+        let mut rig = Rig::cluster(3);
+        assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: node_id(leader) }).code, Code::Done);
+        rehearse_move(&mut rig);
+        assert_eq!(rig.admin(11, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
+        rig.heal();
+        rig.advance(3 * SECOND);
+        rig.crash(restarted);
+        rig.advance(3 * SECOND);
+        rig.start(restarted);
+        rig.advance(SECOND);
+        until_ready(&mut rig, &[1, 2, 3]);
+        assert_eq!(rig.write(3, 1), 1);
+        assert_eq!(rig.read(1), 1);
     }
 }
 
