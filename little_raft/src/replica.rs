@@ -213,7 +213,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
             lock(&self.cluster)?.register_status(self.raft.status());
             let took = self.began.elapsed() - woken_at;
             if took > self.raft.heartbeat_timeout {
-                log::warn!("a slow method or mutex delayed heartbeats by {took:?}");
+                log::warn!("a slow disk, method or mutex delayed heartbeats by {took:?}");
             }
         }
         Ok(())

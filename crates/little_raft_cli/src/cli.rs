@@ -251,6 +251,11 @@ impl Arguments {
     }
 
     fn client(&self) -> Result<Client, AnyError> {
+        self.connect(self.addresses()?)
+    }
+
+    /// The addresses at which a command looks for the cluster. There is at least one.
+    fn addresses(&self) -> Result<Vec<String>, AnyError> {
         let mut addresses = Vec::new();
         if let Some(pattern) = self.pattern() {
             addresses.extend(FIRST_REPLICAS.map(|id| fill(pattern, id)));
@@ -262,7 +267,7 @@ impl Arguments {
         if addresses.is_empty() {
             return Err("--nodes is missing: name at least one node, such as 10.0.0.1:7000".into());
         }
-        self.connect(addresses)
+        Ok(addresses)
     }
 
     fn connect(&self, addresses: Vec<String>) -> Result<Client, AnyError> {
@@ -278,16 +283,14 @@ impl Arguments {
         if self.nodes.len() <= 1 && !self.nodes.concat().contains('=') && ids.is_empty() {
             return Ok(None);
         }
-        let mut nodes = BTreeMap::new();
+        let mut listed = Vec::new();
         for node in &self.nodes {
-            let (id, address) = match node.contains('=') {
+            listed.push(match node.contains('=') {
                 true => parse_node(node)?,
                 false => (self.id_at(node)?, node.clone()),
-            };
-            if nodes.insert(id, address).is_some() {
-                return Err(format!("--nodes lists node {id} twice").into());
-            }
+            });
         }
+        let mut nodes = by_id(listed)?;
         if let Some(id) = ids.iter().find(|id| !nodes.contains_key(id)) {
             return Err(format!("node {id} is not in --nodes").into());
         }
@@ -324,7 +327,7 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
         }
         None => {
             let nodes = arguments.nodes.iter().map(|node| parse_node(node));
-            builder.member(id, nodes.collect::<Result<Vec<_>, _>>()?)
+            builder.member(id, by_id(nodes.collect::<Result<_, _>>()?)?)
         }
     };
     if let Some(bytes) = options.max_log {
@@ -428,7 +431,9 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
         }
         Command::Wait { seconds } => wait_until_ready(&arguments.client()?, *seconds)?,
         Command::Health { live } => {
-            let status = arguments.client()?.first_status()?;
+            let address = &arguments.addresses()?[0];
+            let status = arguments.client()?.first_status();
+            let status = status.map_err(|error| format!("no status from {address}: {error}"))?;
             match status.health() {
                 Ok(()) => format!("node {} is healthy", status.id),
                 Err(why) if *live && status.stuck_in.is_none() => {
@@ -452,7 +457,8 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
             for id in ids {
                 client.remove_node(*id).wait().map_err(|error| format!("node {id}: {error}"))?;
             }
-            let lines: Vec<_> = ids.iter().map(|id| format!("node {id} is not a member")).collect();
+            let lines: Vec<_> =
+                ids.iter().map(|id| format!("node {id} is no longer a member")).collect();
             lines.join("\n")
         }
         Command::MakeLeader { id } => {
@@ -561,6 +567,17 @@ fn parse_megabytes(text: &str) -> Result<usize, String> {
 /// Fills in a pattern such as `queue-{}:7000` to get the address of a replica.
 fn fill(pattern: &str, id: NodeID) -> String {
     pattern.replace("{}", &id.to_string())
+}
+
+/// Turns the list from `--nodes` into a map, and fails if an ID occurs twice.
+fn by_id(listed: Vec<(NodeID, String)>) -> Result<BTreeMap<NodeID, String>, String> {
+    let mut nodes = BTreeMap::new();
+    for (id, address) in listed {
+        if nodes.insert(id, address).is_some() {
+            return Err(format!("--nodes lists node {id} twice: give each node its own ID"));
+        }
+    }
+    Ok(nodes)
 }
 
 /// Parses `ID=ADDRESS`.

@@ -102,7 +102,7 @@ pub(crate) fn lock_dir(dir: &Path) -> io::Result<Lock> {
     let lock = private_file().create(true).write(true).truncate(false).open(&path);
     let lock = lock.map_err(|error| explain(error, "open", &path))?;
     let result = lock.try_lock();
-    locked(dir, lock, result)
+    locked(dir, lock, result, "another replica: stop that one, or choose another directory")
 }
 
 /// Takes a shared lock, so that no replica starts while we read the directory. Returns `None` if
@@ -110,17 +110,19 @@ pub(crate) fn lock_dir(dir: &Path) -> io::Result<Lock> {
 pub(crate) fn lock_for_reading(dir: &Path) -> io::Result<Option<Lock>> {
     let Ok(lock) = File::open(dir.join("lock")) else { return Ok(None) };
     let result = lock.try_lock_shared();
-    locked(dir, lock, result).map(Some)
+    locked(dir, lock, result, "a running replica, and can only be read once that has stopped")
+        .map(Some)
 }
 
-fn locked(dir: &Path, lock: File, result: Result<(), TryLockError>) -> io::Result<Lock> {
+/// Explains why locking failed, if it did. `holder` completes the sentence "the directory is in use
+/// by ...".
+fn locked(
+    dir: &Path, lock: File, result: Result<(), TryLockError>, holder: &str,
+) -> io::Result<Lock> {
     match result {
         Ok(()) => Ok(Lock(lock)),
         Err(TryLockError::WouldBlock) => {
-            let dir = dir.display();
-            let message = format!(
-                "{dir} is in use by another replica: stop that one, or choose another directory"
-            );
+            let message = format!("{} is in use by {holder}", dir.display());
             Err(io::Error::new(ErrorKind::ResourceBusy, message))
         }
         Err(TryLockError::Error(error)) => Err(explain(error, "lock", dir)),

@@ -43,6 +43,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(1_000_000_000);
 /// The tag of the request that opens the session. The tags of calls start at 1.
 const OPEN: u64 = 0;
 
+/// What we report about a node that has told us to retry. The reply does not say why.
+const ACCEPTS_NO_CALLS: &str = "the node is not accepting calls at the moment, so check its status";
+
 /// The outcome of a call. It is final, except for [`CallError::Unknown`], which only ends a wait.
 pub type Outcome = Result<Response, CallError>;
 
@@ -600,7 +603,10 @@ impl<T: Clone> Session<T> {
 
     fn handle_reply(&mut self, now: Duration, tag: u64, index: Index, code: Code, body: &[u8]) {
         if matches!(code, Code::Retry | Code::NoLeader) {
-            self.failing_since.get_or_insert(now);
+            if self.failing_since.is_none() {
+                self.failing_since = Some(now);
+                self.error = Some(format!("{}: {ACCEPTS_NO_CALLS}", self.addresses.current));
+            }
             self.poll_soon(now);
         } else {
             self.failing_since = None;
@@ -723,6 +729,7 @@ impl<T: Clone> Session<T> {
         }
         self.due = Some(now + self.timeouts.client_tick);
         self.check_health(now);
+        self.report_outage(now);
         self.write_calls(now);
         if self.link != Link::Down {
             return None;
@@ -755,12 +762,33 @@ impl<T: Clone> Session<T> {
             }
             return;
         }
-        let reason = obstacle.unwrap_or_else(|| match &self.error {
+        let caller = call.caller.clone();
+        let reason = obstacle.unwrap_or_else(|| self.describe_outage());
+        self.ended.push((caller, Err(CallError::NotDone(reason))));
+        self.calls.remove(&tag);
+    }
+
+    /// Explains why our calls are not getting through, as far as we know.
+    fn describe_outage(&self) -> String {
+        match &self.error {
             Some(error) => format!("no leader could be reached; {error}"),
             None => "no leader could be reached".into(),
-        });
-        self.ended.push((call.caller.clone(), Err(CallError::NotDone(reason))));
-        self.calls.remove(&tag);
+        }
+    }
+
+    /// Logs why an administrative request is not getting through. Such a request may wait for many
+    /// minutes, so an operator who has mistyped an address would otherwise see nothing at all.
+    fn report_outage(&mut self, now: Duration) {
+        if self.link == Link::Up && self.failing_since.is_none() {
+            return;
+        }
+        let period = self.timeouts.request;
+        let is_overdue = |call: &Pending<T>| {
+            matches!(call.request, Request::Admin(_)) && now.saturating_sub(call.began_at) > period
+        };
+        if self.calls.values().any(is_overdue) && self.progress_logs.is_due(now, period) {
+            warn!("still waiting: {}", self.describe_outage());
+        }
     }
 
     /// Moves on from a node that is silent or cannot serve our calls.
@@ -783,7 +811,7 @@ impl<T: Clone> Session<T> {
         if silence > max_silence {
             self.disconnected(now, "the node is not responding");
         } else if self.failing_since.is_some_and(|since| now - since > timeout) {
-            self.leave(now, "the node is not accepting calls at the moment");
+            self.leave(now, ACCEPTS_NO_CALLS);
         } else if silence > timeout {
             self.ping();
         }
@@ -993,6 +1021,26 @@ mod tests {
         client.wait(millis(60_100), tag, millis(100));
         connect(&mut client, millis(60_100));
         assert_eq!(sent(&mut client), []);
+    }
+
+    #[test]
+    fn a_call_that_the_leader_turns_away_is_not_blamed_on_the_redirect() {
+        let mut client = client();
+        let tag = command(&mut client, 0);
+        client.wait(ZERO, tag, millis(200));
+        let addresses = (1..).map(NodeID).zip(client.addresses.all.clone()).collect();
+        let leader = Some(NodeID(2));
+        let mut info = ServerInfo { leader, addresses, ..ServerInfo::default() };
+        for (node, now) in [(1, ZERO), (2, millis(100))] {
+            info.node = NodeID(node);
+            client.poll(now);
+            client.connected(now, false);
+            client.handle_handshake(now, &info);
+        }
+        client.handle_reply(millis(100), OPEN, 0, Code::Retry, b"");
+        client.poll(millis(200));
+        let reason = format!("no leader could be reached; two:1: {ACCEPTS_NO_CALLS}");
+        assert_eq!(outcomes(&mut client), [Err(CallError::NotDone(reason))]);
     }
 
     #[test]

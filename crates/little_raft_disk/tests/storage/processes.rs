@@ -52,6 +52,8 @@ fn a_dir_is_used_by_one_process_at_a_time() {
     let text = output(start(&[], "open_the_same_dir", dir.path()));
     let expected = format!("refused: {} is in use by another replica", dir.path().display());
     assert!(text.contains(&expected), "{text}");
+    let error = DiskStorage::<Transition>::read(dir.path()).expect_err("the directory is in use");
+    assert!(error.to_string().contains("can only be read once"), "{error}");
     drop(storage);
     let text = output(start(&[], "open_the_same_dir", dir.path()));
     assert!(text.contains("opened"), "{text}");

@@ -39,9 +39,9 @@ pub struct NodeStatus {
     pub is_current: bool,
     /// Whether this node's log is within a few seconds of its leader's.
     pub is_caught_up: bool,
-    /// If this node is not taking part in a cluster, the reason and what to do about it. It may be
-    /// empty, it may have been removed, or its cluster may have been restored elsewhere. The text
-    /// completes the sentence "node 1 ...".
+    /// If this node cannot serve until an operator steps in, the reason and what to do about it. It
+    /// may be empty or removed, or its cluster may have been restored elsewhere or have failed to
+    /// migrate the data that it was created with. The text completes the sentence "node 1 ...".
     pub notice: Option<String>,
     /// The software that executes the calls, such as a version of SQLite. See `Durable::engine`.
     pub engine: Option<String>,

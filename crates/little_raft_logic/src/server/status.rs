@@ -343,6 +343,12 @@ impl Server {
                 self.config.node,
                 self.config.address()
             )),
+            _ if self.upgrade.has_failed_first_migration() => Some(
+                "serves no calls, because the cluster was created from data that this program \
+                 could not migrate. Restart all nodes with a corrected program and run `migrate`, \
+                 or with a program that needs no migration"
+                    .into(),
+            ),
             _ => None,
         };
         let committed = rosters.at(raft.commit).cloned().unwrap_or_default();

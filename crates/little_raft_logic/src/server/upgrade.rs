@@ -36,7 +36,7 @@ use crate::config::{NodeID, Timeouts};
 use crate::fsm::machine::{not_yet_callable, other_arguments};
 use crate::fsm::migration::Attempt;
 use crate::fsm::program::Program;
-use crate::fsm::service::{NoResult, version_in};
+use crate::fsm::service::{NoResult, version_in, version_of};
 use crate::fsm::snapshot::StateHeader;
 use crate::fsm::tasks::Task;
 use crate::proto::handshake::PeerInfo;
@@ -88,7 +88,7 @@ impl Cluster<'_> {
             if let Some(peer) = self.peers.info(member)
                 && let Some(missing) = capabilities.difference(&peer.capabilities).next()
             {
-                return Err(format!("node {} {}", peer.identity.node, lacks(missing)));
+                return Err(format!("node {} {}", peer.identity.node, lacks(Some(peer), missing)));
             }
         }
         Ok(())
@@ -160,6 +160,12 @@ impl Upgrade {
         !self.state.enabled.is_empty()
     }
 
+    /// Whether the migration failed that a new or restored cluster runs before its first call. Such
+    /// a cluster has no enabled methods to fall back on, so it serves nothing.
+    pub(super) fn has_failed_first_migration(&self) -> bool {
+        self.migration_error().is_some() && !self.has_enabled_capabilities()
+    }
+
     pub(super) fn version(&self) -> u32 {
         self.state.version
     }
@@ -187,7 +193,7 @@ impl Upgrade {
     /// the capabilities that our own program has.
     pub(super) fn lack_of(&self, peer: &PeerInfo) -> Option<String> {
         let mut in_use = self.state.enabled.intersection(&self.program.capabilities);
-        in_use.find(|it| !peer.capabilities.contains(*it)).map(|missing| lacks(missing))
+        in_use.find(|it| !peer.capabilities.contains(*it)).map(|missing| lacks(Some(peer), missing))
     }
 
     /// At the leader: sends the barrier when the first entry of its term is committed.
@@ -270,7 +276,7 @@ impl Upgrade {
                 continue;
             };
             let node = rosters.get(lacking).map_or(NodeID(0), |member| member.node);
-            let lack = lacks(capability);
+            let lack = lacks(peers.info(lacking), capability);
             let text = format!(
                 "node {node} {lack}, or is not responding. The cluster will only use it once \
                      all nodes have it"
@@ -310,6 +316,16 @@ fn names(capabilities: &BTreeSet<String>) -> Vec<&str> {
     capabilities.iter().map(String::as_str).collect()
 }
 
-fn lacks(capability: &str) -> String {
+/// Explains why a peer lacks a capability. The text completes "node 1 ...". `peer` is `None` if the
+/// peer is not connected.
+fn lacks(peer: Option<&PeerInfo>, capability: &str) -> String {
+    // A peer that has the same version with another checksum is not older, and upgrading it would
+    // not help.
+    if let Some(peer) = peer
+        && let Some(version) = version_of(capability)
+        && peer.capabilities.iter().any(|it| version_of(it) == Some(version))
+    {
+        return format!("runs a program whose migration {version} differs from the leader's");
+    }
     format!("runs an older version of the program, without `{capability}`")
 }

@@ -186,6 +186,8 @@ pub fn try_migration<S: Service>(backup: impl AsRef<Path>) -> Result<MigrationTr
 fn migrate_backup(
     program: &Program, version: u32, backup: &Path, scratch: &Path,
 ) -> Result<MigrationTrial, Error> {
+    // Verify the file first, so that a damaged backup gets the same error as from `inspect`.
+    describe(backup)?;
     let mut file = snapshots::open(backup)?;
     let dir = StateDirs::new(scratch, program.is_durable).create()?;
     let (mut machine, description) = Machine::load(program, &dir, &mut file)?;

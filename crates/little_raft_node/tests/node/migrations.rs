@@ -84,3 +84,13 @@ fn a_migration_fails_on_the_backup_and_in_the_cluster_until_the_data_is_repaired
     assert_eq!(users.names().wait().unwrap(), ["ann"]);
     wait_for("the status has the version", || (node.status().version == 2).then_some(()));
 }
+
+#[test]
+fn trying_a_migration_on_something_other_than_a_backup_names_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("users.sqlite");
+    std::fs::write(&file, "This is some other kind of file.").unwrap();
+    let error = try_migration::<Users>(&file).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Corrupt);
+    assert!(error.to_string().contains("users.sqlite"), "{error}");
+}

@@ -199,6 +199,19 @@ fn commands_that_cannot_be_understood_are_explained() {
     );
     assert!(error("delete 4 --nodes 127.0.0.1:1").contains("unrecognized subcommand 'delete'"));
     assert!(error("status --nodes 127.0.0.1:1").contains("no node responded"));
+    assert!(error("health --nodes 3=127.0.0.1:1,4=127.0.0.1:2").contains("127.0.0.1:1:"));
+    // Without the check, the node would fail too, but because it is not in the list.
+    let twice = error("--id 2 --data unused --nodes 1=127.0.0.1:1,1=127.0.0.1:2");
+    assert!(twice.contains("node 1 twice"), "{twice}");
+}
+
+#[test]
+fn a_change_that_reaches_no_node_says_what_it_is_waiting_for() {
+    keep_warnings();
+    let client = Client::connect(["127.0.0.1:3"]);
+    let _change = client.remove_node(3);
+    let expected = "still waiting: no leader could be reached; 127.0.0.1:3:";
+    wait_for("the client reports the address", || warning_with(expected));
 }
 
 #[test]

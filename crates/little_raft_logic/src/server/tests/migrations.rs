@@ -350,6 +350,7 @@ fn a_failed_migration_changes_nothing<S: Service>() {
     rig.restart_with::<S>(3);
     assert!(until_failed(&mut rig).contains("the sum is odd"));
     assert_eq!(rig.write(1, 2), 5);
+    rig.until(|rig| (1..=3).all(|host| rig.status(host).health().is_ok()));
     for host in 1..=3 {
         rig.restart_with::<Counter>(host);
         rig.until(|rig| rig.is_ready(host));
@@ -443,6 +444,8 @@ fn the_version_waits_until_all_nodes_have_the_same_migration() {
     rig.advance(5 * SECOND);
     assert_eq!(rig.admin(1, &AdminRequest::Migrate { id: 1 }).code, Code::Unavailable);
     assert_eq!(sums(&mut rig), [2; 3]);
+    let report = &rig.status(1).old_programs[&NodeID(3)];
+    assert!(report.contains("migration 2 differs"), "{report}");
 
     rig.restart_with::<Scaled<10>>(3);
     until_version(&mut rig, 2);
@@ -547,11 +550,16 @@ fn an_old_backup_is_migrated_when_it_is_restored_and_survives_if_that_fails() {
             continue;
         }
         assert_eq!(code, Code::Invalid);
+        rig.advance(5 * SECOND);
+        for host in 1..=3 {
+            assert!(rig.status(host).health().is_err(), "node {host} serves no calls");
+        }
         for host in 1..=3 {
             rig.restart_with::<Counter>(host);
         }
         rig.advance(5 * SECOND);
         assert_eq!(rig.write(1, 1), 4);
+        rig.until(|rig| (1..=3).all(|host| rig.status(host).health().is_ok()));
     }
 }
 
