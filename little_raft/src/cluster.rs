@@ -9,6 +9,15 @@ use crate::{Message, RejectionReason, ReplicaID, Request, Status};
 /// All methods are called on the thread that runs [`Replica::start`](crate::Replica::start), which
 /// holds the cluster's mutex and no other. They must not block, because the replica cannot send
 /// heartbeats while one of them is running.
+///
+/// If you write your own transport between processes, there are three things to know:
+///
+/// * The `serde` feature makes a [`Message`] serializable, and `little_raft_disk::encoding` can turn
+///   it into bytes and back.
+/// * A message does not say which cluster it belongs to. If a replica of another cluster could ever
+///   reach yours, such as an old one after a restore, send a cluster ID along and check it.
+/// * A snapshot always travels as one message, however large it is. A transport that limits the
+///   size of messages, such as UDP, has to fragment it, or a replica that needs it never catches up.
 pub trait Cluster<T, D = Vec<u8>> {
     /// Sends a message to another replica. It is fine if the message gets lost, or arrives late,
     /// twice, out of order or at the wrong replica of the cluster. The leader resends a lost

@@ -134,6 +134,13 @@
 //! change is complete. If a replica has lost its data, never use its id again, not even after you
 //! have removed it.
 //!
+//! # Backups
+//!
+//! The library has no backup command, and a copy of a replica's storage is not a backup: a replica
+//! that starts from it has forgotten its later votes and acknowledgements. Save a copy of your
+//! state instead. To restore it, found a new cluster with empty storages, and return that copy from
+//! [`StateMachine::get_snapshot`] on every founder.
+//!
 //! # How to read the code
 //!
 //! Read the modules in this order, which goes from simple to hard:

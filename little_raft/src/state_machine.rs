@@ -153,6 +153,9 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// You can leave its term and index at 0. The replica always uses term 0, because no leader
     /// created this state. It raises the index to at least 1, because index 0 means an empty log,
     /// and a replica that joins later would seem to have the state already.
+    ///
+    /// The replicas do not compare their initial states. If you give one to only some of the
+    /// founders, they can end up with different data, and none of them stops with an error.
     fn get_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }
