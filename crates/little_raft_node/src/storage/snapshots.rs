@@ -178,21 +178,23 @@ impl Snapshots {
         })?;
         to.write_all(chunk)?;
         let size = before + chunk.len() as u64;
+        // If any fsync fails, we have to start over. A second one would succeed, even though some
+        // of the data may never have reached the disk, and the checksum would not notice either,
+        // because we would read the file from the page cache.
+        let discard = |what: &str, error: io::Error| {
+            self.delete(&file.name);
+            explained(&error, format!("{what}, so the transfer has to start over"))
+        };
+        let cannot_sync = |error| discard(&format!("cannot fsync {}", path.display()), error);
         if size < file.size {
             if size / STEP > before / STEP {
-                to.sync_data()?;
+                to.sync_data().map_err(cannot_sync)?;
             }
             return Ok(size);
         }
-        // If the fsync fails, we have to start over. A second one would succeed, even though some
-        // of the data may never have reached the disk.
-        if let Err(error) = to.sync_all().and_then(|()| describe(&path)?.expect(file)) {
-            self.delete(&file.name);
-            return Err(io::Error::new(
-                error.kind(),
-                "it arrived corrupt, and will be fetched again",
-            ));
-        }
+        to.sync_all().map_err(cannot_sync)?;
+        let verified = describe(&path).and_then(|found| found.expect(file));
+        verified.map_err(|error| discard("the file failed verification", error))?;
         if !self.program.is_durable {
             check_loadable(&self.program, &mut open(&path)?)?;
         } else if is_backup {
