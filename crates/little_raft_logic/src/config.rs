@@ -204,7 +204,9 @@ pub struct Timeouts {
     /// A client gives up on a membership change after this long if it needs nodes that are down.
     pub unavailable: Duration,
     /// How long a status request or a backup waits for a silent node, and how long a read waits for
-    /// the state to catch up. This is also how far a node may lag and still count as caught up.
+    /// the state to catch up. This is also how far a node may lag and still count as caught up,
+    /// how long a bootstrap attempt outlives its latest request, and how long a membership change
+    /// may be held up before we log the reason.
     pub request: Duration,
     /// How long a starting node waits for its own name to appear in the DNS.
     pub resolve: Duration,

@@ -472,6 +472,8 @@ impl<T: Clone> Session<T> {
     pub fn connected(&mut self, now: Duration, is_encrypted: bool) {
         self.link = Link::Handshake { is_encrypted };
         self.round_trip = now.saturating_sub(self.dialed_at);
+        // On a slow link, give the next dial a few times as long as this one took. The factor is an
+        // arbitrary margin for jitter.
         self.dial_patience = self.timeouts.unhelpful.max(3 * self.round_trip);
         self.heard_at = now;
         self.failing_since = None;
@@ -802,6 +804,9 @@ impl<T: Clone> Session<T> {
             return self.disconnected(now, "it is not responding");
         }
         let timeout = self.timeouts.unhelpful + 2 * self.round_trip;
+        // A node answers a plain handshake in one round trip, so one `timeout` is enough for that.
+        // TLS needs more round trips, a direct session has no other node to try, and on an
+        // established connection we first ping the node and wait for its answer. Those get three.
         let max_silence = match self.link {
             Link::Down | Link::Dialing => return,
             Link::Handshake { is_encrypted: false } if self.routing != Routing::Direct => timeout,

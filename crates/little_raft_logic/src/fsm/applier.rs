@@ -183,10 +183,13 @@ impl Applier {
             let call = query.call();
             self.shared.activity.begin(call.method, index, Some(query.origin));
             let reply = self.machine.query(&call, time);
-            let reply = check_host_failure(call.method, index).map(|()| reply);
-            if let Some(reply) = reply.transpose() {
-                return self.conclude(query, index, reply);
+            if let Err(error) = check_host_failure(call.method, index) {
+                return self.conclude(query, index, Err(error));
             }
+            if let Some(reply) = reply {
+                return self.conclude(query, index, Ok(reply));
+            }
+            // The query yielded because it is slow, so it has to start again on a view.
             query.needs_view = true;
         }
         if self.views.is_full() {

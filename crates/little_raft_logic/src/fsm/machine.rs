@@ -252,7 +252,7 @@ impl Machine {
     }
 
     /// Whether the session's previous call is still outstanding. Call 0, which stands for "none",
-    /// never is.
+    /// never is: a client numbers its calls from 1, so its session's `answered` is at least 1.
     fn must_wait(&self, session: u64, previous: Option<u64>) -> bool {
         previous.is_some_and(|previous| !self.system.sessions.is_over(session, previous))
     }

@@ -163,7 +163,8 @@ pub(crate) fn query_capability(method: &str) -> String {
     format!("{method}(&self)")
 }
 
-/// The highest cluster version among these capabilities.
+/// The highest cluster version that these capabilities reach without a gap. We stop at a gap
+/// because migrations run in order, so a version is useless without the ones before it.
 pub(crate) fn version_in(capabilities: &BTreeSet<String>) -> u32 {
     let versions: BTreeSet<u32> = capabilities.iter().filter_map(|it| version_of(it)).collect();
     (2..).take_while(|version| versions.contains(version)).last().unwrap_or(1)

@@ -167,8 +167,8 @@ fn write(file: &mut dyn Write, system: &System, state: Capture) -> io::Result<io
 /// Reads a whole file, and lets `load` read the user's state on the way.
 ///
 /// # Errors
-/// If the file cannot be read, is no snapshot, or is corrupt. That takes precedence over whatever
-/// `load` made of it, because corruption explains any other error.
+/// If the file cannot be read, is not a snapshot, or is corrupt. That takes precedence over
+/// whatever `load` made of it, because corruption explains any other error.
 pub(super) fn read<T>(
     file: &mut dyn Read, load: impl FnOnce(System, &mut dyn Read) -> T,
 ) -> io::Result<(T, Description)> {

@@ -39,6 +39,8 @@ pub(super) enum Need {
 #[derive(Debug)]
 pub(super) struct Paused;
 
+/// A large request of any kind that is still arriving. Not to be confused with `upload.rs`, which
+/// receives a backup.
 #[derive(Debug)]
 struct Upload {
     _reservation: Reservation,

@@ -168,6 +168,8 @@ impl Server {
             }
         }
 
+        // The core may have a new snapshot, which is about to go to the applier and the WAL. Note
+        // its file first, so that we keep it for as long as a restart could need it.
         self.files.observe(&self.raft);
         if self.raft.take_restore().is_some() {
             self.import();

@@ -105,6 +105,8 @@ impl Server {
                 self.handle_frame(connection, frame)?;
             }
             *used += frame.length();
+            // Release the memory that we reserved while this frame was arriving. `admission` calls
+            // any large request an upload, whatever its `Kind`.
             if frame.length() > self.config.large_request {
                 self.admission.end_upload(connection);
             }

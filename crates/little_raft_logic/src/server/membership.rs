@@ -104,6 +104,8 @@ impl Server {
                     self.phase = Phase::Superseded(successor.identity.node);
                 }
             }
+            // We only have routes to members of our own cluster. If one of them is the leader, our
+            // cluster is running after all, so we take part in it again.
             Phase::Superseded(_) if self.peers.leader().is_some() => self.phase = Phase::Member,
             _ => {}
         }

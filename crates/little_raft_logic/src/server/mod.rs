@@ -323,6 +323,9 @@ impl Server {
                 self.handle_snapshot_written(purpose, result)
             }
             Event::ChunkRead { origin, chunk } => self.handle_chunk_read(origin, chunk),
+            // Both a client's backup and the leader's snapshot are stored in chunks. Only an empty
+            // node accepts a backup and only a member fetches a snapshot, so the backup's chunks
+            // come first, and the disk stores them in order.
             Event::ChunkStored(result) if self.upload.is_storing() => {
                 self.upload.stored(now, result, &mut self.io);
             }

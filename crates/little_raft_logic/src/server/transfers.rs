@@ -229,6 +229,10 @@ impl Transfers {
     ) {
         self.followers.retain(|follower, transfer| {
             let is_done = match &raft.role {
+                // A transfer lasts until the follower has left or has reached our latest
+                // checkpoint. Installing the file is not enough, because the next compaction drops
+                // the entries up to that checkpoint, and we must archive those that it still needs
+                // even if it is briefly disconnected.
                 Role::Leader { peers, .. } => {
                     let latest = raft.log.snapshot_last().index;
                     peers.get(follower).is_none_or(|peer| peer.matched >= latest)

@@ -48,7 +48,8 @@ const OTHER_FILES: u64 = 64;
 const MAX_PEER_CONNECTIONS: usize = 48;
 
 /// How many connections the process's limit of open files allows. The limit belongs to the program,
-/// so we only read it. Where there is none, we stop at an arbitrary 10,000.
+/// so we only read it. Where there is none, we stop at 10,000. Some systems allow a billion files,
+/// which would bound nothing, so we never go above 100,000. Both numbers are arbitrary.
 fn max_connections() -> usize {
     #[cfg(unix)]
     if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {

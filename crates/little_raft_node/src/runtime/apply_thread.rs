@@ -125,6 +125,8 @@ struct ApplyThread {
 
 fn without_panic<R>(run: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
+        // `or_stop` unwinds like a panic, and its error is the more useful one to report. We don't
+        // know the method or the log index here, so "State" and 0 stand in for them.
         check_host_failure("State", 0)?;
         let text = "a method of `State` or `Durable` panicked";
         Err(Error::new(ErrorKind::Panicked, text))
@@ -148,7 +150,8 @@ impl ApplyThread {
             };
             let mut now = self.began.elapsed();
             // Under load the queue is never empty, so stop at this time to flush replies and
-            // timers.
+            // timers. Half a tick is arbitrary. It is long enough to batch many replies, and
+            // short enough not to delay them much.
             let end = now + self.timeouts.tick / 2;
             while let Some(job) = next {
                 if self.is_stopping.load(Ordering::Relaxed) {

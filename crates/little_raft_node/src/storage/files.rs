@@ -23,7 +23,7 @@ pub(crate) fn write_file<R>(
     write_file_in_steps(path, &|| Ok(()), write)
 }
 
-/// Is called before each [`STEP`] of a file. If it fails, so does the file.
+/// Called before each [`STEP`] of a file is written. If it fails, we abandon the file.
 pub(crate) type BeforeStep<'a> = &'a dyn Fn() -> io::Result<()>;
 
 /// Like [`write_file`], for a file that may be large.
