@@ -100,7 +100,7 @@ impl<T: Clone, D> Log<T, D> {
 
     /// The membership in effect, which is the latest one in the log, committed or not (§6).
     pub fn membership(&self) -> &Arc<Membership> {
-        self.memberships.values().next_back().expect("that of the base is never removed")
+        self.memberships.values().next_back().expect("the base has a membership")
     }
 
     /// The membership that was in effect at `index`, which must not be before the base.

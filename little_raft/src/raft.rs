@@ -199,7 +199,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     fn dispatch(&mut self, from: ReplicaID, body: Body<T, D>) {
         if let Body::Append { .. } | Body::InstallSnapshot { .. } = body {
             if self.leader.is_some_and(|leader| leader != from) {
-                return log::warn!("ignored replica {from}: it leads too. Are two clusters mixed?");
+                return log::warn!("ignored a second leader, {from}. Are two clusters mixed up?");
             }
             self.follow(Some(from));
         }

@@ -223,7 +223,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     fn load(&mut self) -> Result<()> {
         let Raft { heartbeat_timeout: heartbeat, election_timeout: election, .. } = &self.raft;
         if heartbeat.is_zero() || heartbeat >= election.start() || election.is_empty() {
-            return Err(Error::other("the timeouts must be: 0 < heartbeat < election"));
+            return Err(Error::other("timeouts must satisfy 0 < heartbeat < election"));
         } else if self.raft.now > Duration::ZERO {
             // The protocol's clock stays at zero until the first call sets it, just below.
             return Err(Error::other("a replica can be started only once"));

@@ -32,7 +32,7 @@ const SNAPSHOT_HEARTBEATS: u32 = 100;
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Takes over as leader, and appends the first entry of the new term.
     pub(crate) fn become_leader(&mut self) {
-        log::info!("replica {} leads term {}", self.id, self.term);
+        log::info!("replica {} is the leader for term {}", self.id, self.term);
         self.leader = Some(self.id);
         let since = self.log.last().index + 1;
         self.role = Role::Leader { since, peers: BTreeMap::new(), transferee: None };
@@ -99,7 +99,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // thesis §6.2).
         let silence = self.now - self.quorum(self.now, |peer| peer.active_at);
         if silence / CHECK_QUORUM_TIMEOUTS > *self.election_timeout.end() {
-            log::warn!("replica {} steps down: no quorum responds", self.id);
+            log::warn!("replica {} is stepping down: it cannot reach a quorum", self.id);
             return self.follow(None);
         }
         self.send_appends(true);
@@ -165,7 +165,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 // A correct leader never replaces a committed entry (§5.4), and has no entries from
                 // a term later than its own. This message is corrupt, or from another cluster.
                 if last.index <= self.commit || entry.term > self.term {
-                    return log::warn!("ignored leader {from}: its log contradicts this one");
+                    return log::warn!("ignored leader {from}: its log conflicts with ours");
                 }
                 // This removes nothing if the entry is simply the next one.
                 self.log.truncate(last.index);
@@ -247,7 +247,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let last = snapshot.last();
         let is_applied = last.index <= self.applied && self.log.contains(last);
         if !is_applied || last <= self.log.snapshot_last() {
-            return log::warn!("ignored a snapshot at {last:?}: it is too old, or does not fit");
+            return log::warn!("ignored an outdated or mismatched snapshot at {last:?}");
         }
         self.new_snapshot = Some(snapshot.clone());
         self.log.compact(snapshot);

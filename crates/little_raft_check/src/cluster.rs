@@ -106,7 +106,7 @@ impl<'s> Calls<'s> {
             return Err("the state does not survive a crash or an export".into());
         }
         if query_writes(self.service, &steps).is_some() {
-            return Err("a method with `&self` changes the state".into());
+            return Err("a `&self` method changes the state".into());
         }
         let mut coverage = MethodCoverage::default();
         let mut other = Instance::new(self.service);

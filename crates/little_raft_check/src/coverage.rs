@@ -136,7 +136,7 @@ impl MethodCoverage {
             if is_seldom && method.needs_example() {
                 let service = service.name();
                 warnings += &format!(
-                    "warning: `{service}::{name}` has changed the state in only {changes} of \
+                    "warning: `{service}::{name}` changed the state in only {changes} of \
                      {calls} calls, so this test may miss some of its code. Give it arguments that \
                      work: `.example(\"{name}\", …)`\n"
                 );
@@ -170,8 +170,8 @@ impl MethodCoverage {
         };
         let service = service.name();
         Some(format!(
-            "`{service}::{name}` has not changed the state in any of {calls} calls, so this test \
-             has not reached what it does. For example:\n\n{shown}\n{advice}\n\n\
+            "`{service}::{name}` did not change the state in any of {calls} calls, so this test \
+             has not really exercised it. For example:\n\n{shown}\n{advice}\n\n\
              {BEGINNING}\n\n\
              If `{name}` never changes the state, say so: `.changes_nothing(\"{name}\")`."
         ))
@@ -189,7 +189,7 @@ fn preparation_advice(method: &Method, methods: &AllMethods) -> String {
         }
     }
     let hint = if others.is_empty() {
-        "The table above shows which of them have seldom changed the state.".to_string()
+        "The table above shows which of them rarely changed the state.".to_string()
     } else {
         format!("These have none yet: {}.", others.join(", "))
     };
@@ -228,7 +228,7 @@ mod tests {
             coverage.warnings(&check)
         };
         let warning = warnings(100, Check::new());
-        assert!(warning.contains("`Auction::bid` has changed the state in only 100 of 10000"));
+        assert!(warning.contains("`Auction::bid` changed the state in only 100 of 10000"));
         assert_eq!(warnings(1_000, Check::new()), "");
         assert_eq!(warnings(100, Check::new().example("bid", (7_u64,))), "");
     }

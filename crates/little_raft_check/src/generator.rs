@@ -102,7 +102,11 @@ impl Display for Refusal {
         let Refusal { message, index, part } = self;
         let Some(argument) = index.first() else { return f.write_str(message) };
         let part = short_name(part);
-        write!(f, "argument {} needs a `{part}`, which refuses them: {message}", argument + 1)
+        write!(
+            f,
+            "argument {} needs a `{part}`, which rejects the generated values: {message}",
+            argument + 1
+        )
     }
 }
 

@@ -121,7 +121,7 @@ impl Method {
     pub(crate) fn example_advice(&self) -> String {
         let Method { name, types, .. } = self;
         format!(
-            "Give an example of arguments that it accepts, a tuple of the type `{types}`:\n\n    \
+            "Give an example of arguments that it accepts, as a tuple of type `{types}`:\n\n    \
              little_raft_check::Check::new().example(\"{name}\", …).run(…)"
         )
     }
@@ -254,7 +254,7 @@ impl AllMethods {
         let mut methods = self.commands.iter_mut().chain(&mut self.queries);
         match methods.find(|method| method.name == name) {
             Some(method) => Arc::make_mut(method),
-            None => panic!("there is no method `{name}` that can be called"),
+            None => panic!("there is no callable method named `{name}`"),
         }
     }
 

@@ -215,7 +215,7 @@ impl<'s> Instance<'s> {
         }
         if self.fingerprint() != before {
             let how = if is_killed { "its process was killed" } else { "it was dropped" };
-            return Err(format!("it exports another state than at the checkpoint, after {how}"));
+            return Err(format!("after {how}, its export differs from the one at the checkpoint"));
         }
         Ok(())
     }

@@ -14,40 +14,37 @@ const MAX_STATE: usize = 300;
 pub(crate) const BEGINNING: &str = "All tests begin on 15 January 2027, at 8:00 UTC.";
 
 const PANIC_ADVICE: &str = "\
-It panics on every node, and what it has changed before stays changed.
+It panics on every node, and whatever it changed before the panic stays changed.
 Return an `Option` or a `Result` instead.";
 
 const DURABLE_PANIC_ADVICE: &str = "\
 It panics on every node. Return an `Option` or a `Result` instead.";
 
 const STOP_ADVICE: &str = "\
-`or_stop()` is only for errors of the machine, such as a full disk. This error comes from the \
-arguments
-or the data, so every node would stop at it, and again after each restart. Return it to the caller.";
+`or_stop()` is only for machine failures, such as a full disk. This error comes from the
+arguments or the data, so every node would stop at it, and would stop again after each restart.
+Return it to the caller instead.";
 
 const LATE_EXPORT_ADVICE: &str = "\
 `Durable::export` must take its view of the store before it returns, because the function that it
-returns runs later, in another thread. A node that imports this export would apply that call twice.";
+returns runs later, on another thread. A node that imports this export would apply the call twice.";
 
 const EXPORT_ADVICE: &str = "\
-A node imports an export when it is new or has missed much, and a backup is an export too. \
-`Durable::import`
-must bring back all that the methods depend on. Look for
+A node imports an export when it is new or has fallen far behind, and backups are exports too.
+`Durable::import` must restore everything that the methods depend on. Look for
 - keys or IDs that the export leaves out, and that the import assigns again;
-- a counter of the store's own, such as that for the next ID;
-- a table that the export forgets, or a field beside the store.";
+- one of the store's own counters, such as the next ID;
+- a table that the export forgets, or a field that is kept outside the store.";
 
 const TIMER_ADVICE: &str = "\
-The cluster calls a method with `#[call_at(…)]` when its time has come. Then it must change the \
-state, so
-that the next time is later, or that there is none. It may be called late, after a pause of the \
-cluster: it
-must end everything whose time is not after `little_raft_node::now()`.";
+The cluster calls a `#[call_at(…)]` method when it is due. The method must change the state so that
+it is next due at a later time, or not at all. It may be called late, for example after an outage,
+so it must handle everything that is due at or before `little_raft_node::now()`.";
 
 const QUERY_ADVICE: &str = "\
-A method with `&self` runs on one node, and is not in the log, so what it changes gets lost. Give \
-it `&mut self`,
-also if the compiler does not ask for that, as with a `Cell` or the connection to a database.";
+A `&self` method runs on only one node and is not in the log, so its changes are lost.
+Make it take `&mut self`, even if the compiler does not require that, as with a `Cell` or a
+database connection.";
 
 const CHECKPOINT_ADVICE: &str = "\
 Only `Durable::checkpoint` may make changes durable. Otherwise the node would apply calls twice \
@@ -60,12 +57,12 @@ Serde must be able to read what it has written. Look for
 - a `Serialize` and a `Deserialize` that do not match.";
 
 const SNAPSHOT_ADVICE: &str = "\
-A node loads a snapshot when it starts, or has missed much. All of the state must come back. Look \
-for
+A node loads a snapshot when it starts or has fallen far behind, so the snapshot must restore the
+whole state. Look for
 - a field with `#[serde(skip)]`;
 - a `Serialize` and a `Deserialize` that do not match;
 - a `Clone` that shares data with the original, such as an `Arc`;
-- containers that use free slots again, such as `Slab`, `SlotMap` and `StableGraph`: take a \
+- containers that reuse free slots, such as `Slab`, `SlotMap` and `StableGraph`: use a \
 `BTreeMap`;
 - a `PriorityQueue` with equal priorities, or a `HashMap` with a fixed hasher: their order is not \
 serialized.";
@@ -77,10 +74,10 @@ states may export different bytes, implement `Durable::digest`.";
 const DETERMINISM_ADVICE: &str = "\
 Every node runs the methods, so they must be deterministic. They may use only the state and their
 arguments:
-- no clock: call `little_raft_node::now()`, which is the same on every node;
-- no random numbers and no files: let the caller pass them as arguments;
-- not the order of a `HashMap`, and no `HashSet`, with any hasher: take a `BTreeMap` or a \
-`BTreeSet`.";
+- don't read the clock: call `little_raft_node::now()`, which is the same on every node;
+- don't use random numbers or files: have the caller pass such values as arguments;
+- don't rely on the order of a `HashMap`, and don't use a `HashSet`, whatever the hasher: use a
+  `BTreeMap` or a `BTreeSet`.";
 
 /// A defect of the service itself. `divergence` is how nodes have differed in the cluster.
 pub(crate) fn service(
@@ -116,7 +113,7 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
         Defect::MigrationFails => format!("`{name}` cannot be migrated."),
         Defect::StopsNodes => format!("`{failing}` stops every node."),
         Defect::LateExport => format!("`{name}::export` takes its view too late."),
-        Defect::StaysDue => format!("`{name}` has a timer that never ends."),
+        Defect::StaysDue => format!("`{name}` has a timer that stays due."),
         Defect::UnreadableArguments => {
             format!("`{failing}` cannot be called: nodes cannot read its arguments.")
         }
@@ -124,7 +121,9 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
             format!("`{failing}` cannot be called: clients cannot read its result.")
         }
         Defect::QueryWrites => format!("`{failing}` takes `&self`, but changes the state."),
-        Defect::NotAtCheckpoint => format!("`{name}` is not as of its checkpoint after a crash."),
+        Defect::NotAtCheckpoint => {
+            format!("`{name}` does not return to its checkpoint after a crash.")
+        }
         Defect::CannotBeSerialized => format!("`{name}` cannot be serialized."),
         Defect::CannotBeLoaded => format!("`{name}` cannot be loaded again."),
         Defect::LostInSnapshot => {

@@ -30,13 +30,13 @@ const EVENTS_WITH_OLD_VERSION: usize = 5;
 const LOADING_ADVICE: &str = "\
 Each program must be able to load what the other one has serialized:
 - a new field needs `#[serde(default)]`;
-- a new variant of an enum may be written only when all nodes have the new program, see below.
+- a new variant of an enum may only be written once all nodes have the new program (see below).
 
 ";
 
 const MIGRATION_ADVICE: &str = "\
-A cluster with this data would stay at the old version. Let the migration cope with everything that
-the old program can store, or repair the data first, with a method of an earlier release.
+A cluster with this data would stay at the old version. Make the migration handle everything that
+the old program can store, or repair the data first, with a method in an earlier release.
 
 ";
 
@@ -125,8 +125,8 @@ impl<'s> Upgrade<'s> {
         let service = self.new.name();
         Some(format!(
             "`{service}` behaved the same with version {old} and version {new} in all calls, so \
-             this test has not reached what is different.\n\n\
-             Give an example of arguments that lead there, and examples for the calls that prepare \
+             this test has not exercised the difference between them.\n\n\
+             Give an example of arguments that trigger it, and examples for the calls that prepare \
              the state:\n\n    little_raft_check::Check::new().example(\"METHOD\", \
              …).run_upgrade::<Old>(…)\n\n{BEGINNING}"
         ))
@@ -358,7 +358,7 @@ impl<'s> Upgrade<'s> {
             Defect::CannotBeLoaded => "cannot be loaded by the other program",
             Defect::Panics => "panics after the upgrade",
             Defect::MigrationFails => "cannot be migrated",
-            Defect::StaysDue => "is called again and again after the upgrade",
+            Defect::StaysDue => "stays due after the upgrade",
             _ => "cannot be called after the upgrade",
         };
         if let Some((_, results)) = rows.get_mut(*at) {
@@ -382,7 +382,7 @@ impl<'s> Upgrade<'s> {
             "`{method}` {headline}.\n\n{events}\n{loading}\
              During an upgrade, some nodes have the old program and some the new one. They must \
              not diverge.\n\
-             Where the new one behaves differently, or writes a new field, let it check the \
+             Where the new one behaves differently, or writes a new field, have it check the \
              cluster\n\
              version, which changes when all nodes have the new program:\n\n    \
              #[replicated(version = {version})]\n    \
@@ -405,8 +405,8 @@ fn compare_timers(nodes: &mut Nodes<'_>, index: usize, time: u64) -> Option<Fail
         return (nodes.stage == Stage::Complete).then_some(failure);
     }
     let [what, other] = [what, other].map(|called| match called {
-        Ok(names) if names.is_empty() => "first calls nothing by itself".to_string(),
-        Ok(names) => format!("first calls {} by itself", String::from_utf8_lossy(&names)),
+        Ok(names) if names.is_empty() => "first fires no timer".to_string(),
+        Ok(names) => format!("first fires the timer {}", String::from_utf8_lossy(&names)),
         Err(failure) => format!("first fails: {}", failure.what),
     });
     if what == other {

@@ -53,7 +53,10 @@ impl<T: Clone + Send + Sync + 'static, D: Clone + Send + 'static> ChannelNetwork
     pub fn endpoint(&self, id: ReplicaID) -> Endpoint<T, D> {
         Endpoint::new(id, |remote| {
             let mut links = self.links.lock();
-            assert!(!links.replicas.contains_key(&id), "replica {id} is connected: stop it first");
+            assert!(
+                !links.replicas.contains_key(&id),
+                "replica {id} is already connected: stop it first"
+            );
             links.replicas.insert(id, remote);
             links.announce(id, Hint::Reconnected(id));
             let port = Port { id, links: self.links.clone() };

@@ -70,10 +70,10 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
             Error::NotLeader { leader: Some(leader) } => {
-                return write!(f, "this replica does not lead: ask replica {leader}");
+                return write!(f, "this replica is not the leader: ask replica {leader}");
             }
             Error::NotLeader { leader: None } | Error::Rejected(RejectionReason::NotLeader) => {
-                "this replica does not lead, and knows no leader: try again soon"
+                "this replica is not the leader, and does not know who is: try again soon"
             }
             Error::NotMember => "this replica is not a member of the cluster: ask one that is",
             Error::Unreadable => {
@@ -96,26 +96,26 @@ impl fmt::Display for Error {
                 "the leadership is being transferred: try again soon"
             }
             Error::Rejected(RejectionReason::ChangeInProgress) => {
-                "the latest membership change is not complete: try again soon"
+                "another membership change is still in progress: try again soon"
             }
             Error::Rejected(RejectionReason::NoQuorum) => {
-                "no quorum of the new voters has caught up: start them, and add them as learners \
-                 first"
+                "too few of the new voters have caught up to form a quorum: start them, and add \
+                 them as learners first"
             }
             Error::Rejected(RejectionReason::InvalidTransferee) => {
-                "the leadership can only go to another voter: choose one"
+                "the leadership can only be transferred to another voter"
             }
             Error::Rejected(reason) => return write!(f, "the request was rejected: {reason:?}"),
             Error::OutcomeUnknown => {
-                "the leadership was lost, and the call may still take effect: check before you \
-                 repeat it"
+                "the replica lost the leadership, but the call may still take effect: check \
+                 whether it did before you retry"
             }
             Error::Timeout => {
-                "no outcome in time, but the call may still take effect: check that a quorum is \
+                "the call timed out, but may still take effect: check that a quorum is \
                  connected"
             }
             Error::Stopped => {
-                "the replica has stopped, and the call may still take effect: ask another replica"
+                "the replica has stopped, but the call may still take effect: ask another replica"
             }
         };
         f.write_str(text)

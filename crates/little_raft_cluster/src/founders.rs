@@ -37,7 +37,7 @@ fn compare(content: &str, given: &str) -> io::Result<()> {
         Some((FORMAT_VERSION, recorded)) => {
             let error = format!(
                 "the replica was first started with the founders [{recorded}], not [{given}]. The \
-                 founders never change, even if the members do. If the first start was the mistake, \
+                 founders never change, even if the members do. If the first start was a mistake, \
                  replace this replica"
             );
             (ErrorKind::InvalidInput, error)

@@ -175,7 +175,8 @@ where
             addresses.into_iter().map(|(id, address)| (id, address.into())).collect();
         let Some(own_address) = addresses.get(&identity.replica) else {
             let dir = dir.as_ref().display();
-            let error = format!("{dir} belongs to {identity}, which is not among the addresses");
+            let error =
+                format!("{dir} belongs to {identity}, which is not in the list of addresses");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, error));
         };
         check_founders(dir.as_ref(), &config.founders)?;
@@ -503,7 +504,7 @@ impl<S, T: StateMachineTransition, D> Handle<S, T, D> {
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> R {
         assert!(
             !self.shared.is_held_by_this_thread(),
-            "`read_stale` would wait for its own caller"
+            "`read_stale` would deadlock, because it would wait for its own caller"
         );
         let machine = self.shared.machine.lock();
         self.shared.holding(|| read(&machine))

@@ -245,7 +245,7 @@ where
                     // return the error to, so we report `ConflictWithLeader`, which promises that
                     // the transition will never be applied. `NotLeader` would invite a retry
                     // elsewhere.
-                    log::error!("dropped a transition of the state machine: {error}");
+                    log::error!("dropped a transition from the state machine: {error}");
                     let state = TransitionState::Abandoned(ConflictWithLeader);
                     self.register_transition_state(transition.get_id(), state);
                 }

@@ -104,7 +104,7 @@ where
     /// # Panics
     /// If the replica is not running.
     pub fn replica(&self, id: ReplicaID) -> &Handle<S, T, D> {
-        self.running.get(&id).unwrap_or_else(|| panic!("replica {id} does not run"))
+        self.running.get(&id).unwrap_or_else(|| panic!("replica {id} is not running"))
     }
 
     /// The running replicas, ordered by id.
@@ -129,7 +129,7 @@ where
         let mut statuses = BTreeMap::new();
         for (id, replica) in &self.running {
             let Some(status) = replica.status() else {
-                panic!("replica {id} has stopped by itself: {:?}", replica.stop());
+                panic!("replica {id} stopped unexpectedly: {:?}", replica.stop());
             };
             statuses.insert(*id, status);
         }

@@ -154,7 +154,7 @@ pub(crate) fn explain(error: io::Error, action: &str, path: &Path) -> io::Error 
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             "free some space and start the replica again"
         }
-        ErrorKind::PermissionDenied => "allow this user to read and write it",
+        ErrorKind::PermissionDenied => "give this user permission to read and write it",
         ErrorKind::NotFound => "if it is lost, replace this replica",
         _ => "check the disk and start the replica again",
     };

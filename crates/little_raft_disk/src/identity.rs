@@ -108,7 +108,7 @@ fn parse(words: &[&str]) -> Option<Identity> {
 fn not_created(dir: &Path) -> io::Error {
     let message = format!(
         "there is no replica in {}. If there used to be one, check that its volume is mounted. If \
-         its data is lost, create a replica with a new ID, and add that to the cluster",
+         its data is lost, create a replica with a new ID, and add it to the cluster",
         dir.display()
     );
     io::Error::new(ErrorKind::NotFound, message)

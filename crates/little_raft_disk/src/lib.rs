@@ -383,7 +383,8 @@ fn decode<V: DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
     encoding::decode(bytes, MAX_DEPTH).map_err(|_| {
         let path = path.display();
         let message = format!(
-            "{path} has transitions or snapshots of another type: use the program that wrote it"
+            "{path} contains transitions or snapshots of a different type: use the program that \
+             wrote it"
         );
         io::Error::new(ErrorKind::InvalidData, message)
     })

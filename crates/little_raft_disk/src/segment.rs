@@ -104,7 +104,7 @@ impl Segment {
         }
         if latest == number || bytes.len() % SECTOR != 0 {
             let path = self.path.display();
-            log::warn!("{path} has a torn write at byte {end}, which is discarded");
+            log::warn!("{path} has a torn write at byte {end}: discarding it");
         }
         self.end = end as u64;
         Ok(records)

@@ -93,7 +93,7 @@ fn read_options(arguments: Tokens) -> Result<Options> {
         // limit.
         match options.version {
             1..=1000 => Ok(()),
-            _ => Err(option.error("count the versions one by one, from 1 up to 1000")),
+            _ => Err(option.error("the version must be from 1 to 1000, counting up by one")),
         }
     });
     parser.parse2(arguments)?;
@@ -102,13 +102,13 @@ fn read_options(arguments: Tokens) -> Result<Options> {
     {
         return Err(Error::new(
             migrate.span(),
-            "a migration leads to a new version: add `version = 2`",
+            "a migration needs a new version to migrate to: add `version = 2`",
         ));
     }
     if let Some(migrations) = &options.sqlite {
         if options.version > 1 {
-            let message = "the number of migrations is the version: for a new version that needs \
-                           no migration, add an empty one";
+            let message = "the version is the number of migrations: to raise it without changing \
+                           the data, add an empty migration";
             return Err(Error::new(migrations.span(), message));
         }
         options.is_durable = true;
@@ -137,7 +137,8 @@ fn take_timers(block: &mut ItemImpl) -> Result<Vec<(Ident, Ident)>> {
         for attribute in item.attrs.extract_if(.., is_timer) {
             timers.push((item.sig.ident.clone(), attribute.parse_args()?));
             if item.sig.inputs.len() > 1 {
-                let message = "the cluster calls this method by itself, so it takes no arguments";
+                let message =
+                    "the cluster calls this method by itself, so it cannot take arguments";
                 return Err(Error::new(item.sig.inputs.span(), message));
             }
         }
@@ -264,7 +265,8 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
         return Err(Error::new(signature.generics.span(), "a replicated method cannot be generic"));
     }
     if signature.ident == "connect" {
-        let message = "the client has a function `connect` already: give this method another name";
+        let message =
+            "the client already has a function named `connect`: give this method another name";
         return Err(Error::new(signature.ident.span(), message));
     }
     if let Some(attribute) = item.attrs.iter().find(|attribute| attribute.path().is_ident("cfg")) {
@@ -275,7 +277,7 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
     let inputs = signature.inputs.iter().skip(1).map(ToTokens::to_token_stream);
     let types: Tokens = inputs.chain([signature.output.to_token_stream()]).collect();
     if let Some(word) = find_word(types.clone(), "impl") {
-        let message = "arguments and results are serialized, so they need a type with a name: take \
+        let message = "arguments and results are serialized, so they need a concrete type: use \
                        a `&str` or a `String` instead of an `impl Into<String>`, for example";
         return Err(Error::new(word.span(), message));
     }
@@ -304,7 +306,7 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
             FnArg::Receiver(receiver) => match &receiver.kind {
                 ReceiverKind::Reference(_, _, mutability) => changes_state = mutability.is_some(),
                 _ => {
-                    let message = "a replicated method takes `&self` or `&mut self`";
+                    let message = "a replicated method must take `&self` or `&mut self`";
                     return Err(Error::new(receiver.span(), message));
                 }
             },
@@ -318,7 +320,8 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
         }
     }
     if called_at.is_some() && !changes_state {
-        let message = "the cluster calls this method to change the state, so it takes `&mut self`";
+        let message =
+            "the cluster calls this method to change the state, so it must take `&mut self`";
         return Err(Error::new(signature.ident.span(), message));
     }
     let mut waits = false;
@@ -326,7 +329,7 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
         ReturnType::Default => quote!(()),
         ReturnType::Type(_, ty) => match in_poll(ty) {
             Some(_) if changes_state => {
-                let message = "only a method with `&self` can wait, and return a `Poll`";
+                let message = "only a `&self` method can wait by returning a `Poll`";
                 return Err(Error::new(ty.span(), message));
             }
             Some(reply) => {
@@ -612,7 +615,7 @@ mod tests {
                 quote!(
                     pub fn push(&mut self, job: impl Into<String>) {}
                 ),
-                "take a `&str`",
+                "use a `&str`",
             ),
         ] {
             let errors = errors(method);

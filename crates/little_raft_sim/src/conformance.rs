@@ -123,7 +123,10 @@ pub fn check_failures<P: FailingFixture>(new: impl Fn() -> P) {
             let loaded = load(&mut storage);
             let is_whole = loaded == before || loaded == writer.persisted;
             let after = &writer.persisted;
-            assert!(is_whole, "half a write: {loaded:?} is neither {before:?} nor {after:?}");
+            assert!(
+                is_whole,
+                "a write was only partly persisted: {loaded:?} is neither {before:?} nor {after:?}"
+            );
             writer.persisted = loaded;
         }
     }
@@ -209,7 +212,8 @@ impl Writer {
         let last = persisted.first + persisted.entries.len() - 1;
         if last > previous.index {
             let index = self.random.random_range(previous.index + 1..=last);
-            let term = term_at(persisted, index).expect("the log holds what no snapshot includes");
+            let term =
+                term_at(persisted, index).expect("the log holds every entry after the snapshot");
             update.snapshot = Some(self.snapshot(LogId { term, index }));
             if update.base != previous {
                 update.base = previous;

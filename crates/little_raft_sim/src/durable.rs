@@ -67,7 +67,10 @@ impl Durable {
         self.persist_vote(update.term, update.voted_for)?;
         let snapshot = update.snapshot.as_ref().map_or(self.snapshot, |snapshot| snapshot.last());
         if snapshot.index < self.snapshot.index || update.base.index < self.base.index {
-            return violation(INDEX_ORDER, format!("snapshot {snapshot:?} or base goes back"));
+            return violation(
+                INDEX_ORDER,
+                format!("snapshot {snapshot:?} or the base moves backwards"),
+            );
         }
         if update.base.index > snapshot.index {
             let base = update.base;

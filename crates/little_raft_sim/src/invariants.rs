@@ -407,7 +407,8 @@ impl Invariants {
                 && let Some((_, last)) = self.last_committed_in.range(..term).next_back()
                 && (!disk.has(*last) || observed.last < *last)
             {
-                let detail = format!("{id} leads term {term}, and lacks the committed {last:?}");
+                let detail =
+                    format!("{id} leads term {term}, but lacks the committed entry {last:?}");
                 return violation(LEADER_COMPLETENESS, detail);
             }
         }
@@ -556,7 +557,8 @@ impl Invariants {
         for (voters, last) in [(&membership.voters, id), (&membership.outgoing, configured_by)] {
             if !voters.is_empty() && !is_majority(voters, |voter| self.is_durable_on(voter, *last))
             {
-                let detail = format!("the committed {last:?} is not on a majority of {voters:?}");
+                let detail =
+                    format!("the committed entry {last:?} is not on a majority of {voters:?}");
                 return violation(DURABILITY, detail);
             }
         }
@@ -588,7 +590,7 @@ impl Invariants {
             && !self.disk(id).has(held)
             && remover_term >= Some(self.committed[&held.index].leader_term)
         {
-            return violation(DURABILITY, format!("{id} removes the committed {held:?}"));
+            return violation(DURABILITY, format!("{id} removes the committed entry {held:?}"));
         }
         let index = update.first - 1;
         let term = self.disk(id).term_at(index).unwrap_or_default();
@@ -699,7 +701,10 @@ impl Invariants {
             (Some(known), _) => (known.membership.clone(), known.configured_by),
             (None, Some(committed)) => (committed.membership.clone(), committed.configured_by),
             (None, None) => {
-                return violation(LOG_MATCHING, format!("{id:?} follows the unknown {prev:?}"));
+                return violation(
+                    LOG_MATCHING,
+                    format!("{id:?} follows the unknown entry {prev:?}"),
+                );
             }
         };
         // The first entry of a leader repeats the configuration, which changes nothing.

@@ -125,7 +125,7 @@ impl<S: Subject> Simulation<S> {
         }
         self.invariants.ends_iteration(&replica.raft)?;
         if !replica.observed.leads && !replica.reads.is_empty() {
-            let detail = format!("{id} does not lead, but reads wait there");
+            let detail = format!("{id} is not the leader, but still has pending reads");
             return violation(PROPOSAL_OUTCOMES, detail);
         }
         // `Replica` runs several iterations per heartbeat timeout, and one at the deadline.

@@ -185,7 +185,10 @@ impl<S: Subject> Simulation<S> {
                 for node in &self.nodes {
                     replicas.push(node.replica.as_ref().map(|replica| &replica.observed));
                 }
-                return violation("liveness", format!("not in time: {goal}. {replicas:#?}"));
+                return violation(
+                    "liveness",
+                    format!("timed out waiting until {goal}. {replicas:#?}"),
+                );
             }
             self.run_until(self.now + step)?;
         }

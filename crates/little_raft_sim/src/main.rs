@@ -36,7 +36,7 @@ enum Command {
 }
 
 fn parse_range(text: &str) -> Result<Range<u64>, String> {
-    let (from, to) = text.split_once("..").ok_or("write two numbers, such as 0..1000")?;
+    let (from, to) = text.split_once("..").ok_or("expected a range, such as 0..1000")?;
     let from = from.parse().map_err(|error| format!("{from:?}: {error}"))?;
     let to = to.parse().map_err(|error| format!("{to:?}: {error}"))?;
     Ok(from..to)
@@ -96,7 +96,7 @@ fn run_one(name: &str, simulation: Simulation<Registers>, arguments: &Arguments)
             println!("cannot write {}: {error}", path.display());
             return false;
         }
-        println!("the run is in {}", path.display());
+        println!("wrote the run to {}", path.display());
     }
     let lines = simulation.trace();
     if let Some(None) = arguments.trace {

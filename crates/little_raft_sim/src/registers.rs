@@ -345,7 +345,9 @@ impl Subject for Registers {
             match check(&Register, history, self.steps) {
                 Verdict::Linearizable => {}
                 Verdict::NotLinearizable => {
-                    return Err(format!("no order explains register {key}: {history:?}"));
+                    return Err(format!(
+                        "the history of register {key} is not linearizable: {history:?}"
+                    ));
                 }
                 // Too many calls happened at the same time.
                 Verdict::Undecided => undecided += 1,

@@ -127,7 +127,7 @@ impl History {
         self.commands.push(execution);
         let Some(id) = call else { return Ok(()) };
         let Some(record) = self.records.get_mut(id) else {
-            return violation("at most once", format!("nobody has made call {id}"));
+            return violation("at most once", format!("nobody made call {id}"));
         };
         if let Some(earlier) = record.position.replace(position) {
             return violation(

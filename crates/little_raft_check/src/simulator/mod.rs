@@ -522,7 +522,7 @@ impl<'w> Cluster<'w> {
     }
 
     fn notify_closed(&mut self, socket: Socket, is_refused: bool) {
-        let reason = "the connection has ended".to_string();
+        let reason = "the connection was closed".to_string();
         match socket.place {
             Place::Host(host) => {
                 let process = self.hosts[host].process.as_mut();

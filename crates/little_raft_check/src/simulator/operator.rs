@@ -608,13 +608,13 @@ impl Cluster<'_> {
             return Some("no call succeeds".into());
         }
         if self.backup.is_some() {
-            return Some("a backup does not end".into());
+            return Some("a backup does not finish".into());
         }
         if let Some(change) = &self.operator.change {
             return Some(format!("{change:?} does not complete: {}", self.operator.error));
         }
         let Some(leader) = self.leader().and_then(|leader| self.status(leader)) else {
-            return Some("no node leads".into());
+            return Some("there is no leader".into());
         };
         self.members().into_iter().find_map(|host| {
             let node = self.hosts[host].config.node;

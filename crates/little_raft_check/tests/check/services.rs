@@ -202,7 +202,7 @@ fn a_method_that_depends_on_the_order_of_a_hash_map_is_named() {
     finds::<DependsOnOrder>(&[
         "`DependsOnOrder::remove_any` is not deterministic.",
         "\n    remove_any()  returns Some(\"",
-        "take a `BTreeMap`",
+        "use a `BTreeMap`",
     ]);
 }
 
@@ -392,7 +392,8 @@ impl Sum {
 #[test]
 fn a_type_that_refuses_random_values_needs_examples() {
     finds::<Sum>(&[
-        "No random arguments fit `add`: argument 2 needs a `Number`, which refuses them:",
+        "No random arguments fit `add`: argument 2 needs a `Number`, which rejects the generated \
+         values:",
         "does not look like #4711",
         "example(\"add\", ",
     ]);
@@ -576,9 +577,9 @@ impl Discounts {
 #[test]
 fn a_method_that_never_works_needs_an_example() {
     finds::<Discounts>(&[
-        "`Discounts::redeem` has not changed the state in any of ",
+        "`Discounts::redeem` did not change the state in any of ",
         "\n    redeem(\"a\")  returns Err(\"\\\"a\\\" is no code\")\n",
-        "a tuple of the type `(&str,)`:\n\n",
+        "a tuple of type `(&str,)`:\n\n",
         ".example(\"redeem\", …)",
     ]);
     // After a few calls, nobody can say that it never works.
@@ -586,7 +587,7 @@ fn a_method_that_never_works_needs_an_example() {
 
     let check = Check::<Discounts>::new().example("redeem", ("summer-28",));
     let error = failure_of(|| check.run(0..200));
-    assert!(error.contains("`Discounts::wait` has not changed the state"), "{error}");
+    assert!(error.contains("`Discounts::wait` did not change the state"), "{error}");
     check.changes_nothing("wait").run(0..200);
 }
 
@@ -619,7 +620,7 @@ fn examples_may_need_examples_for_the_calls_before_them() {
     let check = Check::<Houses>::new().example("buy", ("ann", "house-4711"));
     let error = failure_of(|| check.run(0..300));
     for text in [
-        "`Houses::buy` has not changed the state in any of ",
+        "`Houses::buy` did not change the state in any of ",
         "\n    buy(\"ann\", \"house-4711\")  returns Err(\"no account\")\n",
         "\n    buy(\"ann\", \"house-4711\")  returns Err(\"too little money\")\n\n",
         "`buy` has examples, so other calls must prepare the state",
@@ -720,7 +721,7 @@ impl ForgetsTheHour {
 #[test]
 fn a_timer_that_never_ends_is_found() {
     finds::<ForgetsTheHour>(&[
-        "`ForgetsTheHour` has a timer that never ends.",
+        "`ForgetsTheHour` has a timer that stays due.",
         "(time passes)  fails: `end` was called 100 times, and is still due",
         "`#[call_at(…)]`",
     ]);
@@ -797,6 +798,6 @@ impl Visits {
 fn a_method_that_changes_the_state_without_mut_is_named() {
     finds::<Visits>(&[
         "`Visits::visit` takes `&self`, but changes the state",
-        "Give it `&mut self`",
+        "Make it take `&mut self`",
     ]);
 }

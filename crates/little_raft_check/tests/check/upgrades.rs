@@ -285,8 +285,8 @@ fn a_timer_may_be_new_or_change_with_the_version() {
 fn a_timer_that_changes_too_early_is_found() {
     finds::<with_timer::Alarms, with_later_timer::Alarms>(&[
         "diverges during the upgrade.",
-        "node 1 first calls end by itself,",
-        "node 2 first calls nothing by itself",
+        "node 1 first fires the timer end,",
+        "node 2 first fires no timer",
     ]);
 }
 

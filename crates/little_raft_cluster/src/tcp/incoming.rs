@@ -135,7 +135,10 @@ where
         loop {
             let message: Message<T, D> = connection.read_message()?;
             if message.from_id != from {
-                return Err(invalid(format!("replica {from} sends as {}", message.from_id)));
+                return Err(invalid(format!(
+                    "replica {from} sent a message that claims to be from replica {}",
+                    message.from_id
+                )));
             }
             self.remote.deliver(message);
         }
@@ -165,8 +168,9 @@ impl<T, D> Connection<'_, T, D> {
         if version < oldest.max(OLDEST_VERSION) {
             self.report(NO_COMMON_VERSION)?;
             return Err(invalid(format!(
-                "it speaks the protocol versions {oldest} to {newest}, but this release speaks \
-                 {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade the older side, one release at a time"
+                "it speaks protocol versions {oldest} to {newest}, but this release speaks \
+                 {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade the older side, one release at a \
+                 time"
             )));
         }
         // Unlike `encoding::decode`, this skips any fields that a newer release has appended.
@@ -184,12 +188,14 @@ impl<T, D> Connection<'_, T, D> {
         let theirs = &handshake.founders;
         if !theirs.is_empty() && !founders.is_empty() && theirs != founders {
             return Err(invalid(format!(
-                "replica {from} was started with the founders {theirs:?}, but this one with \
-                 {founders:?}: replace the one that is wrong"
+                "replica {from} was started with the founders {theirs:?}, but this one was \
+                 started with {founders:?}: replace the one that is wrong"
             )));
         }
         if to != own.replica {
-            return Err(invalid(format!("replica {from} wants replica {to}: check its addresses")));
+            return Err(invalid(format!(
+                "replica {from} was trying to reach replica {to}: check its addresses"
+            )));
         }
         self.from = Some(from);
         self.report(version)?;
@@ -199,7 +205,9 @@ impl<T, D> Connection<'_, T, D> {
     fn read_frame(&mut self, max_bytes: usize) -> io::Result<Vec<u8>> {
         let length = u32::from_le_bytes(self.read_array()?) as usize;
         if length > max_bytes {
-            return Err(invalid(format!("it announces a message of {length} bytes")));
+            return Err(invalid(format!(
+                "it announced a message of {length} bytes, which is too large"
+            )));
         }
         self.read(length)
     }
@@ -210,7 +218,9 @@ impl<T, D> Connection<'_, T, D> {
         let frame = self.read_frame(MAX_MESSAGE_BYTES)?;
         encoding::decode(&frame, MAX_DEPTH).map_err(|error| match error {
             encoding::Error::TooDeep => invalid(format!("a message was refused: {error}")),
-            _ => invalid("a message cannot be decoded: is it the same program?".into()),
+            _ => invalid(
+                "a message cannot be decoded: are both replicas running the same program?".into(),
+            ),
         })
     }
 
@@ -243,7 +253,7 @@ impl<T, D> Connection<'_, T, D> {
     fn report_if_due(&mut self, is_streaming: bool) -> io::Result<()> {
         let silence = self.reported_at.elapsed();
         match self.from {
-            None if silence > TIMEOUT => Err(invalid("its handshake takes too long".into())),
+            None if silence > TIMEOUT => Err(invalid("its handshake timed out".into())),
             Some(from) if is_streaming && silence >= STREAMING_INTERVAL => {
                 self.remote.hint(Hint::Streaming(from));
                 self.report(STREAMING)

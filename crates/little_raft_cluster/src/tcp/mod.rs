@@ -108,7 +108,7 @@ where
     ) -> io::Result<(Self, Endpoint<T, D>)> {
         let socket = TcpListener::bind(address).map_err(|error| {
             let text =
-                format!("replica {} cannot listen at its address: {error}", identity.replica);
+                format!("replica {} cannot listen on its address: {error}", identity.replica);
             io::Error::new(error.kind(), text)
         })?;
         let address = socket.local_addr()?;

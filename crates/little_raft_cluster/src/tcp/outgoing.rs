@@ -72,7 +72,9 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
                     // A quick restart is not worth a warning, and an outage is worth only one.
                     let is_lasting = backoff == MAX_BACKOFF || error.kind() == ErrorKind::TimedOut;
                     if is_lasting && !self.may_be_member() && self.peers.forget_if_unused(to) {
-                        return log::info!("replica {from} forgets {to}, which has left");
+                        return log::info!(
+                            "replica {from} has stopped dialing {to}, which left the cluster"
+                        );
                     }
                     if is_lasting && !has_warned {
                         has_warned = true;
@@ -120,7 +122,7 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
     }
 
     fn connect_to(&self, address: &str) -> io::Result<TcpStream> {
-        let mut connected = Err(io::Error::other("the name has no IP address"));
+        let mut connected = Err(io::Error::other("the host name does not resolve to any address"));
         for address in address.to_socket_addrs()? {
             connected = connected.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
         }
@@ -135,7 +137,10 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
                 "it has no protocol version in common with this release: upgrade the older side, \
                  one release at a time"
             }
-            _ => "what listens there is not that replica of this cluster, or does not respond",
+            _ => {
+                "the process at that address is not responding, or is not the expected replica of \
+                 this cluster"
+            }
         };
         Err(io::Error::other(error))
     }
@@ -203,8 +208,8 @@ fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let length = frame.len() - 4;
     if length > MAX_MESSAGE_BYTES {
         let error = format!(
-            "it has {length} bytes, but a snapshot may take 1 GiB at most, and so may the \
-             transitions that are proposed together"
+            "it is {length} bytes long, but the limit is 1 GiB for a snapshot, or for transitions \
+             that are proposed together"
         );
         return Err(io::Error::other(error));
     }

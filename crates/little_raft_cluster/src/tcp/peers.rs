@@ -172,8 +172,8 @@ impl<T: Serialize + Send + Sync + 'static, D: Serialize + Send + 'static> Peers<
         }
         let own = self.identity.replica;
         self.warnings.warn(format!(
-            "replica {own} has no address for replica {id}, and drops its messages to it: start \
-             replica {id} with the address of this one, or call `TcpNetwork::set_peer`"
+            "replica {own} has no address for replica {id}, so it is dropping messages to it: \
+             start replica {id} with the address of this one, or call `TcpNetwork::set_peer`"
         ));
     }
 }

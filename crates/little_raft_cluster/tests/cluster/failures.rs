@@ -257,7 +257,7 @@ fn a_state_machine_that_queues_an_unreadable_transition_is_told_so_and_the_repli
     leader.enqueue(|outbox| outbox.pending.push(unreadable)).unwrap();
     let report = (id, TransitionState::Abandoned(TransitionAbandonedReason::ConflictWithLeader));
     wait_until("a report", || leader.read_stale(|outbox| outbox.reports.contains(&report)));
-    assert_eq!(warnings_with("dropped a transition of the state machine"), 1);
+    assert_eq!(warnings_with("dropped a transition from the state machine"), 1);
     assert_eq!(cluster.submit(Change::Nothing), Ok(()));
 }
 

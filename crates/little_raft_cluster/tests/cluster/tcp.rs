@@ -199,7 +199,7 @@ fn a_peer_that_keeps_sending_the_same_nonsense_is_reported_once() {
         // The warning is logged before the connection is closed.
         let _ = stream.read_to_end(&mut Vec::new());
     }
-    assert_eq!(warnings_with("replica 2 wants replica 4712"), 1);
+    assert_eq!(warnings_with("replica 2 was trying to reach replica 4712"), 1);
 }
 
 const LARGE: usize = 400_000;

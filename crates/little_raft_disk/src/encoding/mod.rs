@@ -93,7 +93,7 @@ impl fmt::Display for Error {
                  `skip_serializing_if`"
             }
             Error::TooDeep => {
-                "it is nested too deeply. Keep a long chain or a deep tree in a flat collection"
+                "it is nested too deeply. Store long chains and deep trees in a flat collection"
             }
         })
     }

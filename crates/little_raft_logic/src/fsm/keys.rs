@@ -91,9 +91,8 @@ impl Keys {
             return Some(first.reply.clone());
         }
         Some(Code::Invalid.with(&format!(
-            "`{method}` was done with the key {:?} before, and with other arguments: give each \
-             call that is to be done a key of its own, and send the same arguments again with the \
-             same key",
+            "`{method}` has already been called with the key {:?}, but with different arguments: \
+             use a new key for each new call, and the same arguments when you retry one",
             key.text
         )))
     }
@@ -108,9 +107,8 @@ impl Keys {
             return None;
         }
         Some(Code::Refused.with(&format!(
-            "the results of calls with a key take {} MB of memory, and no more is allowed: start \
-             all nodes with a greater --idempotency-cache, or have your program keep keys for a \
-             shorter time",
+            "the idempotency cache is full, at {} MB: start all nodes with a larger \
+             --idempotency-cache, or have your program keep keys for a shorter time",
             self.bytes >> 20
         )))
     }

@@ -44,7 +44,7 @@ fn another_client_gets_the_first_result_after_a_crash() {
     // A call that only reads ignores the key, also one that no other call may have.
     assert_eq!(tickets.with_key("", DAY).count().wait(), Ok(1));
     let Err(CallError::Invalid(reason)) = again.draw("b").wait() else { panic!() };
-    assert!(reason.contains("with other arguments"), "{reason}");
+    assert!(reason.contains("with different arguments"), "{reason}");
     assert_eq!(tickets.draw("b").wait(), Ok(2), "the first client has no key");
 }
 
@@ -67,7 +67,7 @@ fn new_keys_are_refused_while_the_known_ones_take_too_much() {
             Err(error) => break error.to_string(),
         }
     };
-    assert!(reason.contains("a greater --idempotency-cache"), "{reason}");
+    assert!(reason.contains("a larger --idempotency-cache"), "{reason}");
     assert!(results.len() > 1, "there is no capacity for two keys");
     for (number, result) in results.iter().enumerate() {
         let again = node.client().with_key(format!("order {number}"), DAY).hold(5);

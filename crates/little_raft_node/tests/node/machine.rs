@@ -140,7 +140,7 @@ fn a_key_with_other_arguments_is_refused() {
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
     let (code, reason) = call(&mut node, 1, "hold", "order 7", 6);
     assert_eq!(code, Code::Invalid);
-    assert!(reason.contains("with the key \"order 7\" before, and with other arguments"));
+    assert!(reason.contains("with the key \"order 7\", but with different arguments"));
     assert_eq!(call(&mut node, 1, "hold", "order 8", 6), done(2));
 }
 
@@ -164,7 +164,7 @@ fn no_key_is_forgotten_early_when_there_is_no_capacity() {
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
     let (code, reason) = call_when_full(&mut node, 1, "hold", "order 8", 5);
     assert_eq!(code, Code::Refused);
-    assert!(reason.contains("a greater --idempotency-cache"), "{reason}");
+    assert!(reason.contains("a larger --idempotency-cache"), "{reason}");
     assert_eq!(call_when_full(&mut node, 1, "hold", "order 7", 5), done(1));
     assert_eq!(call(&mut node, 1 + TTL, "hold", "order 8", 5), done(2));
 }

@@ -282,7 +282,7 @@ fn finding(test: fn()) -> String {
 #[test]
 fn the_check_finds_a_commit_between_checkpoints_and_a_write_without_mut() {
     let text = finding(|| check::<Commits>(0..1));
-    assert!(text.contains("`Commits` is not as of its checkpoint after a crash"), "{text}");
+    assert!(text.contains("`Commits` does not return to its checkpoint after a crash"), "{text}");
     let text = finding(|| check::<LacksMut>(0..1));
     assert!(text.contains("`LacksMut::add_without_mut` takes `&self`, but changes"), "{text}");
 }

@@ -259,7 +259,7 @@ impl Trace {
         let mut lines = text.lines();
         let first = lines.next().unwrap_or_default();
         let header: Header = serde_json::from_str(first)
-            .map_err(|_| "this file is not a trace of Little Raft".to_string())?;
+            .map_err(|_| "this file is not a Little Raft trace".to_string())?;
         if header.little_raft_trace != VERSION {
             let version = header.little_raft_trace;
             return Err(format!("this trace has format {version}, but only {VERSION} can be read"));
