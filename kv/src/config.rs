@@ -16,8 +16,9 @@ use std::time::Duration;
 const ETCD_VERSION: &str = "3.5.30";
 /// A sanity limit. Every voter adds work to each write, and few clusters need more than five.
 const MAX_FOUNDERS: usize = 9;
-/// The smallest `memory_bytes`. A request may take a sixteenth of the budget, which at this size is
-/// just the largest one that we accept.
+/// The smallest `memory_bytes`. Incoming requests get an eighth of the budget, and a single one is
+/// charged at most half of that (see `budget.rs`). At this size, that is just enough to account for
+/// a request of [`MAX_TRANSACTION`] bytes in full.
 const MIN_MEMORY: usize = 32 << 20;
 /// The upper limit for `transaction_bytes`, and the largest gRPC request that a node reads. A write
 /// has to fit into the node's 4 MB call together with the rest of its batch.

@@ -595,9 +595,10 @@ async fn carry_out_writes(
         let began = Instant::now();
         let call = client.apply(commands, retention);
         let completing = tokio::spawn(complete_writes(call, waiting, answered.clone(), permit));
-        // We only wait after a medium-sized call, so that whatever arrives in the meantime shares
-        // the next one. A few clients are served faster if their calls overlap, and a full call
-        // cannot grow anyway.
+        // Two waits help the next batch to fill. Here we wait for this call to finish, while new
+        // writes pile up. Then `gather` waits for this call's clients to send their next writes.
+        // We skip the first wait after a small call, because a few clients are served faster if
+        // their calls overlap, and after a full one, because batches are large enough already.
         if (MIN_EXPECTED..MAX_EXPECTED).contains(&requests) && size < MAX_BATCH {
             let _ = timeout(MAX_WAIT, completing).await;
         }

@@ -254,7 +254,8 @@ impl Server {
         }
     }
 
-    /// Renews a lease for as long as it has a key and the caller's connection is open.
+    /// Renews a lease while it has a key. Returns once the lease is gone, the caller's connection
+    /// has closed, or the node has stopped.
     async fn renew_while_connected(&self, client: &Client, id: i64) {
         loop {
             sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;

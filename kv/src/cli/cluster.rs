@@ -237,6 +237,8 @@ async fn report_progress(client: &Client, new_member: Option<u64>) -> Failure {
             let Some(StatusResponse { notes, transfer_error, leader, .. }) = status else {
                 continue;
             };
+            // `transfer_error` says why a node cannot export or store a snapshot. The new member
+            // gets its snapshot from the leader, so an error at either of them blocks it.
             if let Some(id) = new_member
                 && (member.id == id || member.id == leader)
                 && !transfer_error.is_empty()

@@ -253,15 +253,17 @@ impl Held {
         let failure = loop {
             let deadline = *self.deadline.borrow_and_update();
             guarded.set_deadline(deadline).await;
-            let failure = tokio::select! {
+            tokio::select! {
                 biased;
-                loss = &mut lost => match loss {
-                    Loss::Ended(_) => {
-                        guarded.kill().await;
-                        break loss.into();
+                loss = &mut lost => {
+                    match loss {
+                        Loss::Ended(_) => guarded.kill().await,
+                        Loss::Expiring(_) => {
+                            guarded.set_deadline(deadline.min(machine_time())).await;
+                        }
                     }
-                    Loss::Expiring(_) => loss.into(),
-                },
+                    break loss.into();
+                }
                 () = &mut stop => {
                     guarded.set_deadline(deadline.min(machine_time())).await;
                     // If we lose the lock during the grace period, we cut it short.
@@ -272,11 +274,8 @@ impl Held {
                     break Failure::new(Kind::Other, "stopped", format!("{program} was stopped"));
                 }
                 code = guarded.wait() => return Ok(code?),
-                Ok(()) = self.deadline.changed() => continue,
-            };
-            // Only `Loss::Expiring` gets here.
-            guarded.set_deadline(deadline.min(machine_time())).await;
-            break failure;
+                Ok(()) = self.deadline.changed() => {}
+            }
         };
         guarded.wait().await?;
         Err(failure)

@@ -152,6 +152,10 @@ impl UserRecord {
 impl Access {
     /// Authenticates the caller. Returns the user whose permissions apply, or `None` if the caller
     /// may do everything.
+    ///
+    /// Authentication is required after `auth enable`, and also if the node that received the
+    /// request has a root token in its configuration. The store must not depend on any node's
+    /// configuration, so that node tells us by setting `caller.requires_user`.
     pub(crate) fn restricted_user(&self, caller: &Caller) -> Result<Option<&UserRecord>, Refusal> {
         if !self.is_enabled && !caller.requires_user {
             return Ok(None);

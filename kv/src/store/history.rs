@@ -15,6 +15,9 @@
 //! running watch that lags a little is not cancelled. After that they are garbage, and each flush
 //! collects a slice of it. We work in slices because all writes wait in the meantime.
 //!
+//! To collect a change, we fold it into the file's `base` table, which holds the keys as they were
+//! before the oldest remaining change. A restart loads `base`, and replays the history on top of it.
+//!
 //! `first` and `end()` are the same on all nodes. `start`, and which changes are in memory, depend
 //! on when a node happened to flush, so the result of a command must never depend on them. A large
 //! [deletion](super::deletion) may even stay in memory after later changes have been flushed, which
@@ -35,10 +38,12 @@ use std::sync::Arc;
 
 /// What each change counts towards the quota, in addition to its key and its old value.
 const CHANGE_OVERHEAD: u64 = 200;
-/// We keep a compacted change for running watches until it is this many milliseconds old, and until
-/// it is `GRACE_BYTES` behind. Both are meant to cover a brief hiccup, and are otherwise arbitrary.
+/// A running watch that lags a little may still need changes that were just compacted. So we only
+/// collect a change once it was written at least this many milliseconds ago, and is also at least
+/// [`GRACE_BYTES`] before `first`. Both numbers are meant to cover a brief hiccup, and are otherwise
+/// arbitrary.
 const GRACE_MILLISECONDS: u64 = 5000;
-/// See `GRACE_MILLISECONDS`.
+/// How much of the most recently compacted history we keep. See [`GRACE_MILLISECONDS`].
 const GRACE_BYTES: u64 = 16 << 20;
 /// We measure the work of flushing and collecting in bytes of values. This is our estimate of the
 /// fixed cost of one change, in those units.
@@ -53,9 +58,9 @@ const FLUSH_WORK: u64 = 1 << 20;
 ///
 /// The number is a judgement call. It makes a slice about twice as much work as [`FLUSH_WORK`].
 const FLUSH_SLICE: u64 = 2000;
-/// Each flush collects garbage worth this many times the work of its puts. A put leads to at most
-/// two changes that we have to collect: its own, and the deletion of its key. That is at most twice
-/// its own work, so the collector catches up and the file stops growing.
+/// Each flush collects garbage worth this many times the work of its puts. Every put eventually
+/// leaves up to two changes to collect: its own, and the deletion of its key. A rate of 2 would
+/// therefore just keep up, and 3 also works off a backlog.
 const COLLECTION_RATE: u64 = 3;
 /// A flush counts as at least this much work, so that garbage is collected even if there are few
 /// puts.
@@ -492,9 +497,10 @@ impl History {
         }
         summary.unwritten_deletions = self.deletions.values().map(Deletion::record).collect();
         self.disk = Arc::new(disk.checkpoint(writer, &summary)?);
-        // After a crash, we rebuild a gap's changes from the keys as they were just before it.
-        // Collecting a later change would overwrite those keys in the file's `base` table. So
-        // collection has to stop at this checkpoint's first gap, even once that is filled.
+        // After a crash, we rebuild a gap's changes from the keys as they were just before it, which
+        // we get by replaying the history from `base` up to the gap. That would go wrong if `base`
+        // already included a later change. So collection has to stop at this checkpoint's first
+        // gap, even once that is filled.
         let first_gap = self.deletions.keys().next().copied();
         self.collectable = self.first.min(first_gap.unwrap_or(self.end));
         self.is_collection_urgent = false;

@@ -80,9 +80,11 @@ const MAX_TTL: i64 = 9_000_000_000;
 
 /// After a restore, clients of the old cluster may have seen later revisions than the backup
 /// contains. If we reused those numbers, their watches would silently miss events. So the revision
-/// jumps to this many times the milliseconds since [`REVISION_EPOCH`], which is more than any
-/// cluster can have written, even one that started from a restore itself. It stays below 10^14
-/// until the year 2056, which matters because Lua's cjson writes numbers with only 14 digits.
+/// jumps to this many times the milliseconds since [`REVISION_EPOCH`]. To get ahead of that, the old
+/// cluster would have had to average 100,000 writes a second since it was created or last restored.
+///
+/// We do not pick a larger factor because of clients written in Lua, whose cjson library writes
+/// numbers with only 14 digits. With this one, revisions stay below 10^14 until the year 2056.
 const REVISIONS_PER_MILLISECOND: i64 = 100;
 /// The beginning of 2025, in milliseconds since 1970.
 const REVISION_EPOCH: i64 = 1_735_689_600_000;
@@ -280,8 +282,8 @@ impl Store {
                 if !puts.is_empty() {
                     let leases: BTreeSet<i64> = puts.iter().map(|put| put.lease).collect();
                     // Attaching a key to a lease needs write access to the lease's other keys.
-                    // Otherwise anyone could add a key that its owner may not delete, and so block
-                    // revoking it.
+                    // Otherwise a stranger could attach a key that the lease's holder may not
+                    // delete, and the holder could no longer revoke its own lease.
                     self.check_leases(caller, leases, Type::Write)?;
                     self.check_space(quota)?;
                 }
@@ -314,10 +316,12 @@ impl Store {
     fn administer(&mut self, action: Action) -> Result<(), Error> {
         match action {
             Action::Compact(request) => self.compact(request.revision)?,
+            // Overwrites a node's record. A running node sends this to publish its name and client
+            // address. `MemberUpdate` sends it too, with a plan to move the member in `unstarted`.
             Action::Announce(node) => drop(self.nodes.insert(node.id, node)),
             // This only records a plan to add a node that is not running yet, which the leader
-            // carries out later (see `api/cluster.rs`). Unlike `Announce`, it never replaces an
-            // earlier plan.
+            // carries out later (see `api/cluster.rs`). Two concurrent requests may have picked the
+            // same ID, so we refuse to overwrite another plan.
             Action::AddMember(node) => {
                 if self.nodes.get(&node.id).is_some_and(|known| known.unstarted.is_some()) {
                     return refuse(Code::AlreadyExists, "etcdserver: member ID already exist")?;
