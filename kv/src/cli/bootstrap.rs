@@ -1,7 +1,6 @@
 //! `kv bootstrap`, which creates a cluster, either empty or from a backup.
 
 use crate::cli::client::{Client, Repeat};
-use crate::cli::cluster::CHANGE_TIMEOUT;
 use crate::cli::failure::Failure;
 use crate::cli::output::{Output, spinner};
 use clap::Args;
@@ -54,13 +53,11 @@ pub(crate) async fn bootstrap(
     client
         .call(Repeat::Yes, CheckRequest::default(), HealthClient::new, HealthClient::check)
         .await?;
-    let mut patient = client.clone();
-    patient.timeout = patient.timeout.max(CHANGE_TIMEOUT);
     let progress = spinner("{spinner} bootstrapping");
     let send = async |node: &mut OperatorClient<_>, request: Request<Option<Arc<File>>>| {
         node.bootstrap(request.map(|backup| stream::iter(backup).flat_map(pieces))).await
     };
-    let result = patient.call(Repeat::No, backup, OperatorClient::new, send).await;
+    let result = client.patient().call(Repeat::No, backup, OperatorClient::new, send).await;
     progress.finish_and_clear();
     result?;
     let text = || match &bootstrap.from {

@@ -32,6 +32,9 @@ const MIN_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long past the deadline we wait for a request that cannot be repeated. A late answer, even a
 /// refusal, is more useful than "the outcome is unknown".
 const RESPONSE_GRACE: Duration = Duration::from_secs(3);
+/// How long a [patient](Client::patient) client waits for a node that is working on its request.
+/// An hour is arbitrary, but should be ample for copying the whole store.
+const PATIENT_WAIT: Duration = Duration::from_secs(3600);
 
 /// Whether a request may be sent again when its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +90,8 @@ pub(crate) struct Client {
     preferred: Arc<AtomicUsize>,
     /// How long a call keeps trying, over all nodes.
     pub(crate) timeout: Duration,
+    /// See [`Client::patient`].
+    is_patient: bool,
     token: Option<MetadataValue<Ascii>>,
     tls: Option<ClientTlsConfig>,
 }
@@ -101,9 +106,14 @@ impl Client {
     pub(crate) fn new(
         nodes: &[String], timeout: Duration, tls: &TlsFiles, token: Option<String>,
     ) -> Result<Client, Failure> {
-        let preferred = Arc::default();
-        let client =
-            Client { nodes: Vec::new(), preferred, timeout, token: None, tls: tls.read()? };
+        let client = Client {
+            nodes: Vec::new(),
+            preferred: Arc::default(),
+            timeout,
+            is_patient: false,
+            token: None,
+            tls: tls.read()?,
+        };
         match token {
             Some(token) => client.with_token(&token)?.only(nodes),
             None => client.only(nodes),
@@ -128,6 +138,15 @@ impl Client {
             client.nodes.push(Node { address, channel });
         }
         Ok(client)
+    }
+
+    /// A client for requests that copy the whole store, such as adding a member or writing a backup.
+    /// It waits a long time for each answer, but starts no new attempt once `timeout` has passed.
+    ///
+    /// It cannot tell a busy node from a silent one, so make a quick request with `self` first.
+    /// Both clients then prefer the node that answered.
+    pub(crate) fn patient(&self) -> Client {
+        Client { is_patient: true, ..self.clone() }
     }
 
     /// Pauses, and makes the next node the preferred one. Call this after a stream fails, because
@@ -164,6 +183,9 @@ impl Client {
                     Repeat::Yes => MIN_READ_TIMEOUT.max(left / (self.nodes.len() - asked) as u32),
                     Repeat::No => left + RESPONSE_GRACE,
                 };
+                if self.is_patient {
+                    left = left.max(PATIENT_WAIT);
+                }
                 let mut request = Request::new(message.clone());
                 if let Some(token) = &self.token {
                     request.metadata_mut().insert("token", token.clone());

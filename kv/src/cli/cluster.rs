@@ -25,9 +25,6 @@ use tempfile::NamedTempFile;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often `members add` and `backup` print their progress. This is a matter of taste.
 const REPORT_PERIOD: Duration = Duration::from_secs(2);
-/// The timeout for commands that copy the whole store, such as adding a member or writing a backup.
-/// An hour is arbitrary, but should be ample.
-pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
     let request = MemberListRequest::default();
@@ -221,7 +218,8 @@ async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<Added,
         }
     };
     let request = MemberAddRequest { peer_ur_ls, is_learner, id };
-    let adding = client.call(Repeat::No, request, ClusterClient::new, ClusterClient::member_add);
+    let patient = client.patient();
+    let adding = patient.call(Repeat::No, request, ClusterClient::new, ClusterClient::member_add);
     tokio::select! {
         added = adding => added.map(|response| Added { id, members: response.members }),
         obstacle = report_progress(client, Some(id)) => Err(obstacle),
@@ -259,7 +257,9 @@ async fn report_progress(client: &Client, new_member: Option<u64>) -> Failure {
 /// Removes a member, and returns the remaining ones.
 async fn remove(client: &Client, id: u64) -> Result<Vec<Member>, Failure> {
     let change = MemberChange { id, peer_ur_ls: Vec::new() };
-    let removal = client.call(Repeat::No, change, ClusterClient::new, ClusterClient::member_remove);
+    let patient = client.patient();
+    let removal =
+        patient.call(Repeat::No, change, ClusterClient::new, ClusterClient::member_remove);
     Ok(removal.await?.members)
 }
 
@@ -292,18 +292,14 @@ async fn replace(client: &Client, old: u64, node: &NewNode) -> Result<Vec<Member
 pub(crate) async fn members(
     client: &Client, output: Output, members: Members,
 ) -> Result<(), Failure> {
-    let mut patient = client.clone();
-    patient.timeout = patient.timeout.max(CHANGE_TIMEOUT);
+    // We always start with this quick request, which finds a node that is alive.
+    let current = list(client).await?;
     let members = match members.change {
-        None => list(client).await?,
-        Some(Change::Add { node, learner }) => add(&patient, &node, learner).await?.members,
-        Some(Change::Remove { name }) => {
-            let member = find(list(&patient).await?, &name)?;
-            remove(&patient, member.id).await?
-        }
+        None => current,
+        Some(Change::Add { node, learner }) => add(client, &node, learner).await?.members,
+        Some(Change::Remove { name }) => remove(client, find(current, &name)?.id).await?,
         Some(Change::Replace { old, node }) => {
-            let old = find(list(client).await?, &old)?;
-            replace(&patient, old.id, &node).await?
+            replace(client, find(current, &old)?.id, &node).await?
         }
     };
     let mut rows = Vec::new();
@@ -328,11 +324,10 @@ pub(crate) struct Backup {
 }
 
 pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> Result<(), Failure> {
-    // A node only answers once it has written the whole backup, so the timeout below is long. A
-    // quick request first steers us to a node that is alive.
-    let _ = list(client).await;
-    let mut patient = client.clone();
-    patient.timeout = patient.timeout.max(CHANGE_TIMEOUT);
+    // A node only answers once it has written the whole backup, so we have to be patient. A quick
+    // request first finds a node that is alive.
+    list(client).await?;
+    let patient = client.patient();
     let asking =
         patient.call(Repeat::Yes, Empty {}, MaintenanceClient::new, MaintenanceClient::snapshot);
     let mut pieces = tokio::select! {

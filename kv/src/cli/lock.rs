@@ -35,7 +35,7 @@ use std::time::Duration;
 use tokio::sync::watch::{Receiver, Sender};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Request, Response};
+use tonic::{Request, Response, Status};
 
 /// Caps the time between SIGTERM and SIGKILL for long leases. It is Kubernetes' default too.
 const MAX_GRACE: Duration = Duration::from_secs(30);
@@ -319,8 +319,11 @@ async fn renew(client: &Client, lease: i64) -> Result<bool, Failure> {
     let renew = async |client: &mut LeaseClient<Channel>, request: Request<LeaseId>| {
         let request = request.map(|lease| stream::iter([lease]));
         let mut responses = client.lease_keep_alive(request).await?;
-        let response = responses.get_mut().message().await?;
-        Ok(Response::new(response.is_some_and(|response| response.ttl > 0)))
+        // A stream that ends without an answer says nothing about the lease, so we try again.
+        let Some(response) = responses.get_mut().message().await? else {
+            return Err(Status::unavailable("the node did not answer the lease renewal"));
+        };
+        Ok(Response::new(response.ttl > 0))
     };
     client.call(Repeat::Yes, lease, LeaseClient::new, renew).await
 }

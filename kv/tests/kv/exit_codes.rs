@@ -3,16 +3,22 @@
 
 use crate::cli::{Ran, run};
 use futures_util::stream;
-use kv::api::TIMED_OUT;
+use kv::api::{NO_LEADER, TIMED_OUT};
 use kv::proto::etcdserverpb::cluster_server::{Cluster, ClusterServer};
+use kv::proto::etcdserverpb::lease_server::{Lease, LeaseServer};
 use kv::proto::etcdserverpb::{
-    Empty, Member, MemberAddRequest, MemberAddResponse, MemberChange, MemberListRequest,
-    MembersResponse, StatusResponse,
+    Done, Empty, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse,
+    LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, MemberAddRequest,
+    MemberAddResponse, MemberChange, MemberListRequest, MembersResponse, StatusResponse,
 };
 use kv::proto::health::health_server::{Health, HealthServer};
 use kv::proto::health::{CheckRequest, CheckResponse};
 use kv::proto::kv::BackupPiece;
 use kv::proto::kv::operator_server::{Operator, OperatorServer};
+use kv::proto::v3electionpb::election_server::{Election, ElectionServer};
+use kv::proto::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderChange, LeaderRequest, LeaderResponse,
+};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::net::TcpListener;
@@ -22,7 +28,8 @@ use tonic::{Request, Response, Status, Streaming};
 type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The only member of its cluster, `node1`. It lets a client list the members and add one. From
-/// then on, and for any other request, it answers with `failure`.
+/// then on it answers with `failure`, as it does for most other requests. The exceptions are that it
+/// grants leases, ends each keep-alive stream without a message, and never answers a campaign.
 struct ScriptedNode {
     failure: Status,
     has_added: AtomicBool,
@@ -79,6 +86,60 @@ impl Health for ScriptedNode {
     }
 }
 
+#[tonic::async_trait]
+impl Lease for ScriptedNode {
+    type LeaseKeepAliveStream = stream::Empty<Result<LeaseKeepAliveResponse, Status>>;
+
+    async fn lease_grant(&self, _: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
+        Ok(Response::new(LeaseGrantResponse { id: 1, ..LeaseGrantResponse::default() }))
+    }
+
+    async fn lease_keep_alive(
+        &self, _: Request<Streaming<LeaseId>>,
+    ) -> RpcResult<Self::LeaseKeepAliveStream> {
+        Ok(Response::new(stream::empty()))
+    }
+
+    async fn lease_revoke(&self, _: Request<LeaseId>) -> RpcResult<Done> {
+        Err(self.failure.clone())
+    }
+
+    async fn lease_time_to_live(
+        &self, _: Request<LeaseTimeToLiveRequest>,
+    ) -> RpcResult<LeaseTimeToLiveResponse> {
+        Err(self.failure.clone())
+    }
+
+    async fn lease_leases(&self, _: Request<Empty>) -> RpcResult<LeaseLeasesResponse> {
+        Err(self.failure.clone())
+    }
+}
+
+#[tonic::async_trait]
+impl Election for ScriptedNode {
+    type ObserveStream = stream::Empty<Result<LeaderResponse, Status>>;
+
+    async fn campaign(&self, _: Request<CampaignRequest>) -> RpcResult<CampaignResponse> {
+        std::future::pending().await
+    }
+
+    async fn proclaim(&self, _: Request<LeaderChange>) -> RpcResult<Done> {
+        Err(self.failure.clone())
+    }
+
+    async fn resign(&self, _: Request<LeaderChange>) -> RpcResult<Done> {
+        Err(self.failure.clone())
+    }
+
+    async fn leader(&self, _: Request<LeaderRequest>) -> RpcResult<LeaderResponse> {
+        Err(self.failure.clone())
+    }
+
+    async fn observe(&self, _: Request<LeaderRequest>) -> RpcResult<Self::ObserveStream> {
+        Err(self.failure.clone())
+    }
+}
+
 /// Runs `kv COMMAND` against a new [`ScriptedNode`].
 async fn run_with_failure(failure: Status, command: &'static str) -> Ran {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -90,6 +151,8 @@ async fn run_with_failure(failure: Status, command: &'static str) -> Ran {
     let server = Server::builder()
         .add_service(ClusterServer::from_arc(node.clone()))
         .add_service(OperatorServer::from_arc(node.clone()))
+        .add_service(LeaseServer::from_arc(node.clone()))
+        .add_service(ElectionServer::from_arc(node.clone()))
         .add_service(HealthServer::from_arc(node));
     tokio::spawn(server.serve_with_incoming(connections));
     // The node runs on this thread, so we must not block it.
@@ -130,4 +193,34 @@ async fn a_replacement_that_fails_halfway_does_not_exit_as_if_nothing_was_done()
 
     let timed_out = run_with_failure(Status::unavailable(TIMED_OUT), replace).await;
     timed_out.fails(4, "kv members remove 1");
+}
+
+#[test]
+fn slow_commands_give_up_at_the_timeout_if_no_node_answers() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    // Nothing listens on port 1, so connections to it are refused.
+    for address in [silent.local_addr().unwrap().to_string(), "127.0.0.1:1".to_string()] {
+        for command in [
+            "members add node2 --id 2 --raft host:7101",
+            "members add node2",
+            "members remove node2",
+            "backup never-written.backup",
+        ] {
+            let arguments: Vec<&str> = command.split(' ').chain(["--timeout", "1"]).collect();
+            run(&address, &arguments).fails(3, &address);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_membership_change_gives_up_at_the_timeout_if_there_is_no_leader() {
+    let remove = "members remove node1 --timeout 2";
+    run_with_failure(Status::unavailable(NO_LEADER), remove).await.fails(3, "no leader");
+}
+
+#[tokio::test]
+async fn an_unanswered_renewal_is_retried_rather_than_taken_for_a_lost_lease() {
+    // The retries go on until the time is up, instead of ending with "its lease is gone".
+    let ran = run_with_failure(Status::failed_precondition("refused"), "lock job --ttl 3").await;
+    ran.fails(3, "in time");
 }
