@@ -183,9 +183,9 @@ impl Budget {
 
     /// Evicts the connections that keep others waiting. Call this twice a second.
     pub(crate) fn evict_slow_connections(&self) {
-        self.requests.evict_overdue("it sends a large request too slowly");
+        self.requests.evict_overdue("it was sending a large request too slowly");
         for share in [&self.responses, &self.huge_responses] {
-            share.evict_overdue("it reads a large response too slowly");
+            share.evict_overdue("it was reading a large response too slowly");
         }
     }
 
@@ -204,7 +204,7 @@ impl Budget {
         let open = accounts.iter().filter_map(Weak::upgrade);
         let largest = open.max_by_key(|account| account.small_bytes.load(Ordering::Relaxed));
         if let Some(account) = largest {
-            account.evict("it has the most open requests, watches and unread responses");
+            account.evict("it had the most open requests, watches and unread responses");
         }
     }
 }
@@ -272,8 +272,8 @@ impl Account {
     fn evict(&self, reason: &str) {
         if !self.is_evicted.send_replace(true) {
             log::warn!(
-                "closed the connection of a client, because the memory budget is full and \
-                 {reason}; if the client works as intended, raise `memory_bytes`"
+                "closed a client's connection because the memory budget is full and \
+                 {reason}; if that is normal for this client, raise `memory_bytes`"
             );
         }
     }

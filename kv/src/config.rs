@@ -328,7 +328,7 @@ impl Config {
         found.ok_or_else(|| {
             let names: Vec<_> = self.nodes.iter().map(|node| node.name.as_str()).collect();
             let names = names.join(", ");
-            let reason = format!("there is no node {name:?}; give --name one of {names}");
+            let reason = format!("there is no node {name:?}; --name must be one of {names}");
             ConfigError { line: None, file: None, reason }
         })
     }
@@ -339,7 +339,7 @@ impl Config {
     /// Fails if the configuration has no `replicas`.
     pub fn add_replica(&mut self, ordinal: usize) -> Result<String, ConfigError> {
         let Some(replicas) = &self.replicas else {
-            let reason = "the configuration lists `nodes`, and has no `replicas`".to_string();
+            let reason = "the configuration uses `nodes` rather than `replicas`".to_string();
             return Err(ConfigError { line: None, file: None, reason });
         };
         let node = replicas.node(&self.cluster, ordinal);
@@ -444,11 +444,11 @@ fn check_node(node: &NodeConfig) -> Result<(), String> {
         return Err(format!("{name:?} is not a valid node name; use letters, digits, - and _"));
     }
     if node.id == 0 {
-        return Err("in etcd's API, the id 0 means \"no member\"; begin with 1".into());
+        return Err("in etcd's API, the id 0 means \"no member\"; use 1 or higher".into());
     }
     for address in [&node.raft, &node.http].into_iter().chain(&node.metrics) {
         if !is_address(address) {
-            return Err(format!("{address:?} is not an address; write host:port"));
+            return Err(format!("{address:?} is not a valid address; use host:port"));
         }
     }
     Ok(())
@@ -490,7 +490,7 @@ impl Config {
             return source.refuse("replicas", reason);
         }
         if !replicas.raft.contains("{}") || !replicas.http.contains("{}") {
-            let reason = "`raft` and `http` need {} for the number of the replica";
+            let reason = "`raft` and `http` must contain {} for the replica's number";
             return source.refuse("replicas", reason);
         }
         self.nodes = (0..replicas.founders).map(|it| replicas.node(&self.cluster, it)).collect();

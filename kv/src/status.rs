@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(crate) const NOT_CURRENT: &str =
-    "the data of this node is not current; ask another node, or try again when it has caught up";
+    "this node is not current yet; try another node, or wait for this one to catch up";
 
 /// How long we wait for another member's status. It has to be less than the five seconds after
 /// which the status page gives up on us.

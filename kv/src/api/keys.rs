@@ -276,7 +276,7 @@ impl Kv for Arc<Server> {
         let is_sorted =
             request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend;
         if is_sorted || request.has_filter() {
-            let message = "RangeStream neither sorts nor filters by revision; use Range for that";
+            let message = "RangeStream cannot sort, or filter by revision; use Range instead";
             return Err(Status::unimplemented(message));
         }
         self.prepare_range(&client.caller, &request).await?;

@@ -92,7 +92,7 @@ impl Server {
             return Ok(true);
         }
         if self.alarms(&store).contains(&member) {
-            let message = "the NOSPACE alarm ends by itself once there is space: free up the \
+            let message = "the NOSPACE alarm clears automatically once there is space: free up the \
                            disk if it is full, and otherwise delete keys or raise `quota_bytes`";
             return Err(Status::failed_precondition(message));
         }
@@ -217,7 +217,7 @@ impl Server {
             let began = Instant::now();
             let room = loop {
                 if self.needs_space_of_backups() {
-                    let text = "aborted the backup because the disk is running short";
+                    let text = "aborted the backup because the disk is running short of space";
                     return Err(Status::resource_exhausted(text));
                 }
                 if began.elapsed() > BACKUP_STALL {

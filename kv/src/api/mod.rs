@@ -170,7 +170,7 @@ fn until<T: Send + 'static>(
 
 /// The error for an outcome of the wrong type for its request, which would be a bug.
 fn mismatched_response() -> Status {
-    Status::internal("the response does not fit the request; please report this as a bug")
+    Status::internal("got the wrong type of response; please report this as a bug")
 }
 
 impl Server {

@@ -147,7 +147,8 @@ pub(crate) async fn transfer(
     client
         .call(Repeat::No, transfer, MaintenanceClient::new, MaintenanceClient::move_leader)
         .await?;
-    Ok(output.print(&json!({ "leader": next.name }), || format!("{} leads", next.name))?)
+    Ok(output
+        .print(&json!({ "leader": next.name }), || format!("{} is now the leader", next.name))?)
 }
 
 #[derive(Args)]

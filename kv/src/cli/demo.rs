@@ -118,7 +118,7 @@ fn banner(node: &Database, dir: &Path) -> String {
          \x20 curl -i -X PUT --data pear -H 'If-Match: \"2\"' http://{three}/kv/fruit\n\
          \x20 {program} lock deploy -- sleep 5\n\
          \n\
-         Ctrl-C ends it.\n",
+         Press Ctrl-C to stop.\n",
         dir.display()
     )
 }

@@ -209,7 +209,7 @@ pub(crate) fn exec(exec: Exec) -> Failure {
         return Failure::usage("there is no program to run");
     };
     let error = StdCommand::new(program).args(arguments).exec();
-    Failure::usage(format!("{program} cannot be started: {error}"))
+    Failure::usage(format!("cannot start {program}: {error}"))
 }
 
 /// The path of our own executable. On Linux, it works even after an upgrade has replaced the file.

@@ -172,6 +172,7 @@ pub(crate) async fn import(
     let file = import.file.display();
     let report =
         json!({ "file": import.file, "keys": keys, "leases": leases, "revision": revision });
-    let text = || format!("{file} has {keys} keys and {leases} leases, as of revision {revision}");
+    let text =
+        || format!("{file} contains {keys} keys and {leases} leases, as of revision {revision}");
     Ok(output.print(&report, text)?)
 }

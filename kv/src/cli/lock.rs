@@ -233,7 +233,10 @@ impl Held {
         stop: impl Future<Output = ()>,
     ) -> Result<ExitCode, Failure> {
         let Some(program) = command.first() else {
-            println!("{} is held since revision {}; Ctrl-C releases it", self.key, self.revision);
+            println!(
+                "acquired {} at revision {}; press Ctrl-C to release it",
+                self.key, self.revision
+            );
             return tokio::select! {
                 loss = lost => Err(loss.into()),
                 () = stop => Ok(ExitCode::SUCCESS),
@@ -244,7 +247,7 @@ impl Held {
         let grace = MAX_GRACE.min(self.ttl / 5);
         let mut guarded = Guarded::start(command, environment, grace)
             .await
-            .map_err(|error| Failure::other(format!("{program} cannot be started: {error}")))?;
+            .map_err(|error| Failure::other(format!("cannot start {program}: {error}")))?;
         tokio::pin!(lost, stop);
         // Each pass sends the guard the latest deadline, and a renewal starts the next pass. If the
         // lock is already gone, we have the program killed at once. If the lease is only about to

@@ -54,7 +54,7 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     let resolve = |address: &str| {
         resolve_own(&config.listen_address(address)).map_err(|error| {
             Failure::usage(format!(
-                "cannot listen at {address}: {error}; correct it, or set `listen`"
+                "cannot listen on {address}: {error}; correct the address, or set `listen`"
             ))
         })
     };
@@ -64,15 +64,15 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     little_raft_cli::raise_file_limit();
     if config.root_token_sha256.is_some() && config.tls.is_none() {
         log::warn!(
-            "the root token only protects the port for clients: without `tls`, anyone who can \
-             reach the port for nodes can pose as a node"
+            "the root token only protects the client port: without `tls`, anyone who can \
+             reach the Raft port can pose as a node"
         );
     }
     let database = Database::start(config, &name)
         .await
         .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;
     // This goes to standard output rather than the log, so that scripts can wait for it.
-    println!("{name} serves clients at {scheme}://{http}/; Ctrl-C ends it");
+    println!("{name} serves clients at {scheme}://{http}/; press Ctrl-C to stop");
     if let Err(error) = notify_systemd() {
         log::warn!("cannot tell systemd that the node has started: {error}");
     }
@@ -141,7 +141,7 @@ fn ignores_hangup() -> bool {
 pub(crate) async fn listen(address: &str) -> Result<TcpListener, Failure> {
     TcpListener::bind(address).await.map_err(|error| {
         Failure::other(format!(
-            "cannot listen at {address} for clients: {error}; stop the program that uses the \
+            "cannot listen for clients on {address}: {error}; stop whatever is using that \
              address, or choose another one"
         ))
     })
@@ -186,8 +186,8 @@ pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> 
         &recover.file,
         recover.before,
     )
-    .map_err(|error| Failure::other(format!("{file} was not written: {error}")))?;
-    Ok(output.print(&summary_json(&summary), || format!("{file} has the data of {summary}"))?)
+    .map_err(|error| Failure::other(format!("cannot create {file}: {error}")))?;
+    Ok(output.print(&summary_json(&summary), || format!("wrote {file} from {summary}"))?)
 }
 
 fn summary_json(summary: &DataDirSummary) -> Value {

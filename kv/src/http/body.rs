@@ -99,7 +99,7 @@ async fn discard(mut body: Incoming, limit: usize) {
 }
 
 fn too_large(limit: usize) -> Status {
-    Status::resource_exhausted(format!("the body has more than {limit} bytes"))
+    Status::resource_exhausted(format!("the request body is larger than {limit} bytes"))
 }
 
 /// A response body whose bytes stay charged to the budget until they have been sent.

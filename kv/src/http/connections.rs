@@ -140,7 +140,7 @@ async fn listen_for_monitoring(database: &Database) -> io::Result<Option<TcpList
     let address = database.config().monitoring_address(address);
     TcpListener::bind(&address).await.map(Some).map_err(|error| {
         let reason = format!(
-            "cannot listen at {address} for monitoring: {error}; stop the program that uses the \
+            "cannot listen for monitoring on {address}: {error}; stop whatever is using that \
              address, or change `metrics` in the configuration"
         );
         io::Error::new(error.kind(), reason)

@@ -72,7 +72,7 @@ pub(super) async fn handle(
     let TxnResponse { header, succeeded, responses } = server.transact(client, txn).await?;
     if !succeeded {
         let message =
-            "the condition is not true, so nothing was done; read the key again before you retry";
+            "the precondition failed, so nothing was done; read the key again before you retry";
         return Err(Status::failed_precondition(message));
     }
     let response = responses.into_iter().next().and_then(|response| response.response);
@@ -135,7 +135,7 @@ fn condition(headers: &HeaderMap, key: &Bytes) -> Result<Option<Compare>, Status
 
 fn bad_condition() -> Status {
     Status::invalid_argument(
-        "a write can have one condition: If-Match with a revision such as \"7\", If-Match: * if \
+        "a write takes at most one condition: If-Match with a revision such as \"7\", If-Match: * if \
          the key must exist, or If-None-Match: * if it must not",
     )
 }

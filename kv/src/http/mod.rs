@@ -102,7 +102,7 @@ impl Port {
         }
         let path = request.uri().path();
         let Some(method) = self.methods.get(path) else {
-            let message = format!("there is no method at {path}; kv has the API of etcd 3.5");
+            let message = format!("there is no method at {path}; kv implements the etcd 3.5 API");
             return (Status::unimplemented(message).into_http(), None);
         };
         let mut call = method.begin_call();
@@ -267,9 +267,8 @@ impl Port {
 }
 
 fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
-    serde_json::from_slice(bytes).map_err(|error| {
-        Status::invalid_argument(format!("the body is not the expected JSON: {error}"))
-    })
+    serde_json::from_slice(bytes)
+        .map_err(|error| Status::invalid_argument(format!("cannot parse the JSON body: {error}")))
 }
 
 fn response(kind: &'static str, body: impl Into<Bytes>) -> Response {

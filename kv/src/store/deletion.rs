@@ -45,7 +45,7 @@ impl Deletion {
         let first = keys.rank(&record.first_key);
         let ranks = first..first.saturating_add(record.keys as usize);
         if ranks.is_empty() || ranks.end > keys.len() {
-            return Err(corrupt("keys that were deleted later are missing"));
+            return Err(corrupt("a recorded deletion refers to keys that are missing"));
         }
         let deleted = keys.slice(ranks.clone());
         keys.remove_ranks(ranks);

@@ -197,7 +197,7 @@ async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
     assert!(voter.code == 0 && !voter.out.contains("learner"), "{voter:?}");
     cluster.wait_until_writable(2).await;
     eventually("all know its name", async || run(&nodes, &["members"]).out.contains("node3")).await;
-    run(&nodes, &["transfer", "node3"]).prints("node3 leads\n");
+    run(&nodes, &["transfer", "node3"]).prints("node3 is now the leader\n");
     let backup = cluster.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
     let written = run(&nodes, &["backup", backup]);
@@ -295,9 +295,9 @@ async fn an_address_in_use_is_explained() {
     let cluster = Processes::start(1, "").await;
     let config = cluster.config(0);
     let again = run("", &["serve", "--config", config.to_str().unwrap(), "--name", "node1"]);
-    again.fails(5, "stop the program that uses the address");
+    again.fails(5, "stop whatever is using that address");
     run("", &["serve", "--config", config.to_str().unwrap(), "--name", "node9"])
-        .fails(2, "give --name one of");
+        .fails(2, "--name must be one of");
 }
 
 #[tokio::test]

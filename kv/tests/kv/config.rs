@@ -110,21 +110,17 @@ fn syntax_errors_name_the_line() {
 fn invalid_values_name_the_line() {
     refused(&SHORT.replace("shop", "my shop"), 1, "use letters, digits");
     refused(&SHORT.replace("node2", "../node2"), 4, "use letters, digits");
-    refused(&SHORT.replace("id: 2", "id: 0"), 4, "begin with 1");
+    refused(&SHORT.replace("id: 2", "id: 0"), 4, "use 1 or higher");
     refused(&SHORT.replace("id: 2", "id: 1"), 4, "the id 1 is already used on line 3");
     refused(&SHORT.replace("node2", "node1"), 4, "the name node1 is already used on line 3");
     refused(&SHORT.replace(":8002", ":7001"), 4, "127.0.0.1:7001 is already used on line 3");
-    refused(&SHORT.replace("127.0.0.1:8002", "8002"), 4, "write host:port");
-    refused(&SHORT.replace(":8002", ":80020"), 4, "write host:port");
-    refused(&SHORT.replace(":8002", ":0"), 4, "write host:port");
+    refused(&SHORT.replace("127.0.0.1:8002", "8002"), 4, "use host:port");
+    refused(&SHORT.replace(":8002", ":80020"), 4, "use host:port");
+    refused(&SHORT.replace(":8002", ":0"), 4, "use host:port");
     refused("cluster: shop\nnodes: []\n", 2, "at least one node");
     let replicas = "replicas: { founders: 3, raft: 'kv-{}:1', http: 'kv-{}:2' }\n";
     refused(&format!("{SHORT}{replicas}"), 5, "either `nodes` or `replicas`");
-    refused(
-        &format!("cluster: shop\n{}", replicas.replace("-{}", "")),
-        2,
-        "need {} for the number",
-    );
+    refused(&format!("cluster: shop\n{}", replicas.replace("-{}", "")), 2, "must contain {}");
     refused(&SHORT.replace(" }", ", joining: true }"), 2, "at least one node");
     let more = |line: &str| format!("{SHORT}{line}\n");
     refused(&more("heartbeat_milliseconds: 0"), 5, "greater than 0");

@@ -86,7 +86,7 @@ async fn leftover_child_processes_are_stopped_with_the_program() {
     let nodes = &cluster.addresses();
     let ran = run(nodes, &["lock", "deploy", "--", "sh", "-c", "sleep 1000 & echo $!"]);
     assert!(ran.code == 0 && !Path::new("/proc").join(ran.out.trim()).exists(), "{ran:?}");
-    run(nodes, &["lock", "deploy", "--", "/no/such/program"]).fails(2, "cannot be started");
+    run(nodes, &["lock", "deploy", "--", "/no/such/program"]).fails(2, "cannot start");
 }
 
 #[tokio::test]

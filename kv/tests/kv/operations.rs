@@ -108,7 +108,7 @@ async fn a_full_node_has_an_alarm_until_there_is_space() {
     cluster.post(0, "/v3/lease/grant", r#"{"TTL": 60}"#).await.is(429, "space exceeded");
     assert_eq!(alarm(json!({})).await.json()["alarms"][0]["alarm"], "NOSPACE");
     let disarm = json!({ "action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": 1 });
-    alarm(disarm).await.is(412, "ends by itself");
+    alarm(disarm).await.is(412, "clears automatically");
     alarm(json!({ "action": "ACTIVATE", "alarm": "CORRUPT" })).await.is(501, "no alarm CORRUPT");
     cluster.delete(0, "/kv/a").await.ok();
     cluster.get(0, "/health").await.ok();

@@ -64,7 +64,7 @@ fn the_commands_print_what_the_readme_shows() {
     let mut demo = Demo(child);
     let mut output = BufReader::new(demo.0.stdout.take().unwrap());
     let mut banner = String::new();
-    while !banner.contains("Ctrl-C ends it") {
+    while !banner.contains("Press Ctrl-C to stop") {
         assert_ne!(output.read_line(&mut banner).unwrap(), 0, "{banner}");
     }
     // If the usual ports are taken, the demo picks others and prints them.

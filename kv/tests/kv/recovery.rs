@@ -35,7 +35,7 @@ async fn an_import_keeps_leases_and_the_revisions_of_keys() {
     let backup = source.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
     run("", &["import", backup, "--from", &source.http[0]])
-        .prints(&format!("{backup} has 42 keys and 2 leases, as of revision 53\n"));
+        .prints(&format!("{backup} contains 42 keys and 2 leases, as of revision 53\n"));
 
     let copy = restored(backup).await;
     let keys = json!({ "key": "YQ==", "range_end": "Yw==" });
