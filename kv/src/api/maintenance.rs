@@ -128,7 +128,7 @@ impl Server {
         Ok(Response::new(StatusResponse {
             notes: notes(&node),
             is_learner: is_learner(&node),
-            // Why this node cannot export or store a snapshot. It is unrelated to leadership transfer.
+            // Why this node cannot export or store a snapshot (not about leadership transfer).
             transfer_error: node.transfer_error.unwrap_or_default(),
             header: self.header(revision),
             version: config.etcd_version.clone(),

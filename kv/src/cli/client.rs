@@ -140,8 +140,9 @@ impl Client {
         Ok(client)
     }
 
-    /// A client for requests that copy the whole store, such as adding a member or writing a backup.
-    /// It waits a long time for each answer, but starts no new attempt once `timeout` has passed.
+    /// A client for requests that copy the whole store, such as adding a member or writing a
+    /// backup. It waits a long time for each answer, but starts no new attempt once `timeout` has
+    /// passed.
     ///
     /// It cannot tell a busy node from a silent one, so make a quick request with `self` first.
     /// Both clients then prefer the node that answered.

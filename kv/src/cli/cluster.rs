@@ -147,8 +147,8 @@ pub(crate) async fn transfer(
     client
         .call(Repeat::No, transfer, MaintenanceClient::new, MaintenanceClient::move_leader)
         .await?;
-    Ok(output
-        .print(&json!({ "leader": next.name }), || format!("{} is now the leader", next.name))?)
+    let text = || format!("{} is now the leader", next.name);
+    Ok(output.print(&json!({ "leader": next.name }), text)?)
 }
 
 #[derive(Args)]

@@ -135,7 +135,7 @@ fn condition(headers: &HeaderMap, key: &Bytes) -> Result<Option<Compare>, Status
 
 fn bad_condition() -> Status {
     Status::invalid_argument(
-        "a write takes at most one condition: If-Match with a revision such as \"7\", If-Match: * if \
-         the key must exist, or If-None-Match: * if it must not",
+        "a write takes at most one condition: If-Match with a revision such as \"7\", If-Match: * \
+         if the key must exist, or If-None-Match: * if it must not",
     )
 }

@@ -16,7 +16,8 @@
 //! collects a slice of it. We work in slices because all writes wait in the meantime.
 //!
 //! To collect a change, we fold it into the file's `base` table, which holds the keys as they were
-//! before the oldest remaining change. A restart loads `base`, and replays the history on top of it.
+//! before the oldest remaining change. A restart loads `base`, and replays the history on top of
+//! it.
 //!
 //! `first` and `end()` are the same on all nodes. `start`, and which changes are in memory, depend
 //! on when a node happened to flush, so the result of a command must never depend on them. A large
@@ -40,8 +41,8 @@ use std::sync::Arc;
 const CHANGE_OVERHEAD: u64 = 200;
 /// A running watch that lags a little may still need changes that were just compacted. So we only
 /// collect a change once it was written at least this many milliseconds ago, and is also at least
-/// [`GRACE_BYTES`] before `first`. Both numbers are meant to cover a brief hiccup, and are otherwise
-/// arbitrary.
+/// [`GRACE_BYTES`] before `first`. Both numbers are meant to cover a brief hiccup, and are
+/// otherwise arbitrary.
 const GRACE_MILLISECONDS: u64 = 5000;
 /// How much of the most recently compacted history we keep. See [`GRACE_MILLISECONDS`].
 const GRACE_BYTES: u64 = 16 << 20;
@@ -497,10 +498,10 @@ impl History {
         }
         summary.unwritten_deletions = self.deletions.values().map(Deletion::record).collect();
         self.disk = Arc::new(disk.checkpoint(writer, &summary)?);
-        // After a crash, we rebuild a gap's changes from the keys as they were just before it, which
-        // we get by replaying the history from `base` up to the gap. That would go wrong if `base`
-        // already included a later change. So collection has to stop at this checkpoint's first
-        // gap, even once that is filled.
+        // After a crash, we rebuild a gap's changes from the keys as they were just before it,
+        // which we get by replaying the history from `base` up to the gap. That would go wrong if
+        // `base` already included a later change. So collection has to stop at this checkpoint's
+        // first gap, even once that is filled.
         let first_gap = self.deletions.keys().next().copied();
         self.collectable = self.first.min(first_gap.unwrap_or(self.end));
         self.is_collection_urgent = false;

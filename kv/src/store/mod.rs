@@ -80,8 +80,9 @@ const MAX_TTL: i64 = 9_000_000_000;
 
 /// After a restore, clients of the old cluster may have seen later revisions than the backup
 /// contains. If we reused those numbers, their watches would silently miss events. So the revision
-/// jumps to this many times the milliseconds since [`REVISION_EPOCH`]. To get ahead of that, the old
-/// cluster would have had to average 100,000 writes a second since it was created or last restored.
+/// jumps to this many times the milliseconds since [`REVISION_EPOCH`]. To get ahead of that, the
+/// old cluster would have had to average 100,000 writes a second since it was created or last
+/// restored.
 ///
 /// We do not pick a larger factor because of clients written in Lua, whose cjson library writes
 /// numbers with only 14 digits. With this one, revisions stay below 10^14 until the year 2056.

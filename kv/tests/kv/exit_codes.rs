@@ -28,8 +28,8 @@ use tonic::{Request, Response, Status, Streaming};
 type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The only member of its cluster, `node1`. It lets a client list the members and add one. From
-/// then on it answers with `failure`, as it does for most other requests. The exceptions are that it
-/// grants leases, ends each keep-alive stream without a message, and never answers a campaign.
+/// then on it answers with `failure`, as it does for most other requests. The exceptions are that
+/// it grants leases, ends each keep-alive stream without a message, and never answers a campaign.
 struct ScriptedNode {
     failure: Status,
     has_added: AtomicBool,

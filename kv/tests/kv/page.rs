@@ -32,7 +32,7 @@ async fn the_page_shows_nodes_and_keys_and_warns() {
         return test_support::skip("there is no Chromium on the PATH");
     };
     for text in [
-        "leads, 3 of 3 voters run.",
+        "is the leader, and 3 of 3 voters are up.",
         "node1",
         "node2",
         "node3",
@@ -45,7 +45,7 @@ async fn the_page_shows_nodes_and_keys_and_warns() {
     cluster.kill((leader + 1) % 3).await;
     eventually("a warning", async || {
         let page = show(cluster.address(leader)).await.unwrap();
-        page.contains("2 of 3 voters run: one more failure stops writes.")
+        page.contains("2 of 3 voters are up: one more failure stops writes.")
     })
     .await;
     cluster.end().await;
