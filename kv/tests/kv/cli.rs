@@ -278,7 +278,7 @@ fn init_writes_nothing_if_its_options_are_invalid() {
     let init = |options: &[&str]| finish(program("").arg("init").arg(&dir).args(options), b"");
     for (options, reason) in [
         (["--cluster", "my shop"], "not a valid cluster name"),
-        (["--replicas", "kv.kv.default.svc"], "need {}"),
+        (["--replicas", "kv.kv.default.svc"], "must contain {}"),
         (["--replicas", "kv-{}"], "wildcard certificate"),
         (["--hosts", "münchen.example"], "münchen.example"),
     ] {

@@ -109,7 +109,7 @@ async fn a_full_node_has_an_alarm_until_there_is_space() {
     assert_eq!(alarm(json!({})).await.json()["alarms"][0]["alarm"], "NOSPACE");
     let disarm = json!({ "action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": 1 });
     alarm(disarm).await.is(412, "clears automatically");
-    alarm(json!({ "action": "ACTIVATE", "alarm": "CORRUPT" })).await.is(501, "no alarm CORRUPT");
+    alarm(json!({ "action": "ACTIVATE", "alarm": "CORRUPT" })).await.is(501, "no CORRUPT alarm");
     cluster.delete(0, "/kv/a").await.ok();
     cluster.get(0, "/health").await.ok();
     cluster.end().await;
