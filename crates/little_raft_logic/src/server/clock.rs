@@ -43,7 +43,7 @@ use crate::proto::log::NodeRaft;
 use crate::proto::message::PeerMessage;
 use crate::proto::status::describe_time_ahead;
 use crate::time::{Now, Warning};
-use little_raft::ReplicaID;
+use little_raft::{ReplicaID, Term};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -87,12 +87,16 @@ impl Clock {
         raft.log.membership().reached_by_quorum(|id| self.read(now, raft, id))
     }
 
-    /// What the clock of a replica shows by now, or `None` if it has never told us.
+    /// What the clock of a replica shows by now, or `None` if it has not told us in this term.
+    ///
+    /// Followers don't talk to each other, so a reading from an earlier term can be months old. If
+    /// that clock was wrong at the time, it would form a quorum with one that is wrong today. We
+    /// can do without such readings, because the votes that elect us bring a quorum of new ones.
     fn read(&self, now: Now, raft: &NodeRaft, replica: ReplicaID) -> Option<u64> {
         if replica == raft.id {
             return Some(now.wall);
         }
-        let reading = self.readings.get(&replica)?;
+        let reading = self.readings.get(&replica).filter(|reading| reading.term == raft.term)?;
         Some(reading.clock.saturating_add(microseconds_between(reading.at, now.monotonic)))
     }
 
@@ -105,8 +109,10 @@ impl Clock {
         PeerMessage::Clock { wall: now.wall, epoch: self.epoch, cluster_time: self.time.latest }
     }
 
-    pub(super) fn set_reading(&mut self, now: Duration, replica: ReplicaID, clock: u64) {
-        self.readings.insert(replica, Reading { clock, at: now });
+    pub(super) fn set_reading(
+        &mut self, now: Duration, term: Term, replica: ReplicaID, clock: u64,
+    ) {
+        self.readings.insert(replica, Reading { clock, at: now, term });
     }
 
     /// At the leader: the clocks of a quorum, if the cluster time is more than `limit` ahead of them.
@@ -173,6 +179,8 @@ struct ClusterTime {
 struct Reading {
     clock: u64,
     at: Duration,
+    /// Our term at that moment.
+    term: Term,
 }
 
 impl ClusterTime {

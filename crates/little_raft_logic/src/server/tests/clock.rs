@@ -62,6 +62,20 @@ fn the_clock_of_a_silent_voter_is_assumed_to_run_on() {
 }
 
 #[test]
+fn a_clock_that_was_corrected_does_not_count_as_wrong_in_a_later_term() {
+    let mut rig = Rig::cluster(3);
+    // Node 2 only hears from node 3 while one of them leads, so it never sees the correction.
+    set_clocks(&mut rig, [0, 0, DAY]);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(3) }).code, Code::Done);
+    assert_eq!(rig.admin(3, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
+    set_clocks(&mut rig, [0, 0, 0]);
+    set_clocks(&mut rig, [0, DAY, 0]);
+    rig.crash(3);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
+    assert_eq!(stamp(&mut rig, 2), 0);
+}
+
+#[test]
 fn a_new_leader_goes_on_from_a_time_that_is_in_no_entry() {
     let mut rig = Rig::cluster(3);
     rig.advance(10 * SECOND);
