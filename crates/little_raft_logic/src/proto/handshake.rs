@@ -96,6 +96,10 @@ pub(crate) struct PeerInfo {
     /// If the node has auto-join enabled, how it wants to become a voter whenever it is not a
     /// member.
     pub(crate) join: Option<Join>,
+    /// The members of the latest membership that the node knows to be committed, or `None` if its
+    /// release does not report them. Unlike `members`, these cannot be lost with a leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) committed_members: Option<BTreeSet<ReplicaID>>,
 }
 
 /// A cluster that has a member with the same node ID and address as an empty node.

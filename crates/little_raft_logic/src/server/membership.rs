@@ -78,7 +78,7 @@ impl Server {
         self.upload.tick(now, self.config.timeouts.chunk);
         self.catch_up.tick(now, &self.raft);
         self.update_phase();
-        if self.raft.log.membership_at(self.raft.commit).members().contains(&self.raft.id) {
+        if self.is_committed_member() {
             self.metadata.set_joined();
         }
         if !self.leads() {
@@ -90,6 +90,16 @@ impl Server {
             Some(_) if now - self.schedule.unobstructed_at <= self.config.timeouts.request => {}
             Some(obstacle) => self.schedule.obstacles.remind(now, &obstacle),
         }
+    }
+
+    /// Whether we or one of our peers know that our membership is committed.
+    ///
+    /// Our own log only shows that once we have caught up, which can take hours. If an operator
+    /// removed us in the meantime, auto-join would take us for a new node and add us again.
+    fn is_committed_member(&self) -> bool {
+        let own = self.raft.log.membership_at(self.raft.commit).members();
+        let mut reported = self.peers.dialed().filter_map(|peer| peer.committed_members.as_ref());
+        own.contains(&self.raft.id) || reported.any(|members| members.contains(&self.raft.id))
     }
 
     fn update_phase(&mut self) {

@@ -297,6 +297,7 @@ impl Server {
             is_current: self.shared.is_current(),
             is_stuck: self.watchdog.stuck_in().is_some(),
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
+            committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
         };
         self.peers.announce(own, &mut self.io);
         let status = self.current_status();

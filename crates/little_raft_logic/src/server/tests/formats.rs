@@ -167,6 +167,7 @@ fn handshakes(samples: &mut Samples) {
         is_current: true,
         is_stuck: false,
         join: Some(Join::New),
+        committed_members: None,
     };
     for handshake in [Handshake::Client, Handshake::Server(server), Handshake::Peer(peer.into())] {
         let mut frame = Vec::new();

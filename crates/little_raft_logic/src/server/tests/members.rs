@@ -1,6 +1,7 @@
 //! Adding, replacing and removing members, and what "ready" means meanwhile.
 
 use super::rig::{Rig, SECOND, address, node_id};
+use super::snapshots::small_log;
 use crate::config::NodeID;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::log::RaftMessage;
@@ -194,6 +195,39 @@ fn auto_join_respects_what_an_operator_has_decided() {
     assert!(!rig.status(1).members.contains_key(&NodeID(4)));
     assert!(rig.status(4).health().unwrap_err().contains("was removed"));
     assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
+}
+
+#[test]
+fn an_auto_joining_node_that_is_removed_while_it_fetches_a_snapshot_stays_out() {
+    let mut rig = Rig::cluster_with(1, small_log);
+    rig.compact_all_so_far();
+    rig.hold_frames(|_, _, frame| frame.kind == Kind::Fetch);
+    rig.add_host(2, 2, &[(1, 1), (2, 2)]).config.auto_joins = true;
+    rig.start(2);
+    rig.until(|rig| !rig.held.is_empty());
+    rig.advance(SECOND);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Done);
+    rig.release_frames();
+    rig.restart(2);
+    rig.advance(10 * SECOND);
+    assert!(!rig.status(1).members.contains_key(&NodeID(2)));
+    assert_eq!(rig.admin(1, &add(2, 2)).code, Code::Done);
+}
+
+#[test]
+fn an_auto_joining_node_asks_again_if_the_leader_loses_the_entry_that_added_it() {
+    let mut rig = Rig::cluster(1);
+    hold_log(&mut rig, 1);
+    rig.hold_frames(|_, _, frame| frame.kind == Kind::Raft);
+    rig.add_host(2, 2, &[(1, 1), (2, 2)]).config.auto_joins = true;
+    rig.start(2);
+    rig.until(|rig| rig.status(2).lineage.cluster.is_some());
+    rig.advance(SECOND / 5);
+    rig.crash(1);
+    rig.held.clear();
+    rig.release_frames();
+    rig.start(1);
+    rig.until(|rig| rig.status(1).voters() == [1, 2].map(NodeID));
 }
 
 #[test]
