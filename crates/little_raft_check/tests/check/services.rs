@@ -202,7 +202,7 @@ fn a_method_that_depends_on_the_order_of_a_hash_map_is_named() {
     finds::<DependsOnOrder>(&[
         "`DependsOnOrder::remove_any` is not deterministic.",
         "\n    remove_any()  returns Some(\"",
-        "use a `BTreeMap`",
+        "`BTreeMap` or a `BTreeSet`",
     ]);
 }
 
