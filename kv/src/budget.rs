@@ -52,7 +52,7 @@ const TRANSFER_GRACE: Duration = Duration::from_secs(2);
 const MIN_RATE: f64 = 1_000_000.0;
 /// While others are waiting, we give up on a response that has not moved for this many checks in a
 /// row, which is two seconds. We count checks rather than time because they run on the threads
-/// that send the responses, and if those are busy, it is not the client's fault.
+/// that send the responses, and if all of those are busy, it is not the client's fault.
 const MAX_IDLE_CHECKS: usize = 4;
 /// A huge response may wait this many times longer than anything else, which is a minute by
 /// default. When many controllers list everything at once, each list takes seconds, and we want to
@@ -385,6 +385,16 @@ impl RequestMemory {
         let idle_checks = Some(self.idle_checks.clone());
         share.begin_transfer(&mut charge, self.account(), Duration::ZERO, idle_checks);
         lock(&self.response).push(charge);
+    }
+
+    /// Takes the attached charges back, and stops their clocks. This is for a response that still
+    /// needs slow work, which we must not hold against the client. Attach them again afterwards.
+    pub(crate) fn detach(&self) -> Vec<Charge> {
+        let mut charges = take(&mut *lock(&self.response));
+        for charge in &mut charges {
+            charge.transfer = None;
+        }
+        charges
     }
 
     /// Whether a response of this size could be charged without waiting.

@@ -141,7 +141,7 @@ impl From<Failure> for Status {
 }
 
 /// Runs `work` on a blocking thread, once a permit from `threads` is available.
-async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     threads: &Arc<Semaphore>, work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     let permit = threads.clone().acquire_owned().await;

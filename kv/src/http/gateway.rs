@@ -3,8 +3,13 @@
 //! There is no code here for individual methods. We use protobuf reflection to turn the JSON into a
 //! gRPC request, pass that to the same services that gRPC clients reach, and turn the response back
 //! into JSON. A streaming response becomes one JSON object per line.
+//!
+//! Reflection is slow: a list of half a million keys takes seconds to convert. So we convert large
+//! responses on other threads. Otherwise every client of this node would wait for the list, and
+//! short leases would expire because their renewals could not get through.
 
-use crate::api::Client;
+use crate::api::{Client, run_blocking};
+use crate::budget::SMALL;
 use crate::http::{Response, json_response, response};
 use crate::proto::{GRPC_PREFIX, grpc_frame, grpc_frame_length};
 use bytes::{Bytes, BytesMut};
@@ -18,6 +23,7 @@ use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
+use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::service::Routes;
@@ -26,6 +32,9 @@ use tonic::{Code, Status};
 /// The largest JSON request, in bytes. Base64 makes the largest transaction a third bigger, and the
 /// rest is headroom for field names.
 pub(super) const MAX_JSON: usize = 4 << 20;
+/// How many large responses we convert at a time. This is a reasonable guess: two huge lists do not
+/// block the rest, and many cannot swamp the machine.
+const CONVERTING_THREADS: usize = 4;
 
 /// Maps each path under `/v3/` to its gRPC service and method.
 const PATHS: [(&str, &str); 50] = [
@@ -94,6 +103,8 @@ pub(super) fn grpc_methods() -> Vec<MethodDescriptor> {
 pub(super) struct Gateway {
     grpc: Routes,
     methods: HashMap<&'static str, MethodDescriptor>,
+    /// Limits the threads that convert large responses.
+    converting: Arc<Semaphore>,
 }
 
 impl Gateway {
@@ -105,7 +116,7 @@ impl Gateway {
             });
             methods.extend(service.map(|method| (path, method)));
         }
-        Gateway { grpc, methods }
+        Gateway { grpc, methods, converting: Arc::new(Semaphore::new(CONVERTING_THREADS)) }
     }
 
     pub(super) async fn handle(
@@ -121,22 +132,27 @@ impl Gateway {
         if let Some(status) = failed(reply.headers()) {
             return Err(status);
         }
-        let mut messages =
-            Messages { body: reply.into_body(), rest: BytesMut::new(), method: method.clone() };
+        let mut messages = Messages {
+            body: reply.into_body(),
+            rest: BytesMut::new(),
+            method: method.clone(),
+            client: client.clone(),
+            converting: self.converting.clone(),
+        };
         if !method.is_server_streaming() {
             let message = messages
                 .next()
                 .await
                 .unwrap_or_else(|| Err(Status::internal("there was no response")))?;
-            return Ok(json_response(&message));
+            return Ok(response("application/json", message));
         }
         let lines = stream::unfold(Some(messages), |messages| async {
             let mut messages = messages?;
             let (line, next) = match messages.next().await? {
-                Ok(message) => (json!({ "result": message }), Some(messages)),
-                Err(status) => (json!({ "error": error_body(&status) }), None),
+                Ok(line) => (line, Some(messages)),
+                Err(status) => (format!("{}\n", json!({ "error": error_body(&status) })), None),
             };
-            Some((Ok::<_, Infallible>(Frame::data(Bytes::from(format!("{line}\n")))), next))
+            Some((Ok::<_, Infallible>(Frame::data(Bytes::from(line))), next))
         });
         let mut response = response("application/json", "");
         *response.body_mut() = Body::new(StreamBody::new(lines.boxed()));
@@ -185,18 +201,20 @@ fn grpc_request(
     Ok(request)
 }
 
-/// Splits the body of a gRPC response into its messages.
+/// Splits the body of a gRPC response into its messages, and converts them to JSON.
 struct Messages {
     body: Body,
     rest: BytesMut,
     method: MethodDescriptor,
+    client: Arc<Client>,
+    converting: Arc<Semaphore>,
 }
 
 impl Messages {
-    async fn next(&mut self) -> Option<Result<Value, Status>> {
+    async fn next(&mut self) -> Option<Result<String, Status>> {
         loop {
             if let Some(message) = self.take_message() {
-                return Some(self.to_json(&message));
+                return Some(self.convert(message).await);
             }
             let frame = match self.body.frame().await? {
                 Ok(frame) => frame,
@@ -223,19 +241,36 @@ impl Messages {
         Some(frame.slice(GRPC_PREFIX..))
     }
 
-    fn to_json(&self, message: &Bytes) -> Result<Value, Status> {
-        let options = SerializeOptions::new()
-            .use_proto_field_name(true)
-            .skip_default_fields(true)
-            .stringify_64_bit_integers(true);
-        let internal =
-            |error: String| Status::internal(format!("cannot encode the response: {error}"));
-        let message = DynamicMessage::decode(self.method.output(), message.as_ref())
-            .map_err(|error| internal(error.to_string()))?;
-        message
-            .serialize_with_options(serde_json::value::Serializer, &options)
-            .map_err(|error| internal(error.to_string()))
+    async fn convert(&mut self, message: Bytes) -> Result<String, Status> {
+        if message.len() <= SMALL {
+            return to_json(&self.method, &message);
+        }
+        // The client has nothing to read yet, so it must not be evicted for reading nothing. The
+        // thread keeps the charges, because it goes on even if the client disconnects.
+        let charges = self.client.memory.detach();
+        let method = self.method.clone();
+        let work = move || (to_json(&method, &message), charges);
+        let (json, charges) = run_blocking(&self.converting, work).await?;
+        for charge in charges {
+            self.client.memory.attach(charge);
+        }
+        json
     }
+}
+
+/// Converts one message of a response to JSON. For a streaming method, the result is a whole line.
+fn to_json(method: &MethodDescriptor, message: &[u8]) -> Result<String, Status> {
+    let options = SerializeOptions::new()
+        .use_proto_field_name(true)
+        .skip_default_fields(true)
+        .stringify_64_bit_integers(true);
+    let internal = |error: String| Status::internal(format!("cannot encode the response: {error}"));
+    let value = DynamicMessage::decode(method.output(), message)
+        .map_err(|error| internal(error.to_string()))?
+        .serialize_with_options(serde_json::value::Serializer, &options)
+        .map_err(|error| internal(error.to_string()))?;
+    let json = serde_json::to_string(&value).map_err(|error| internal(error.to_string()))?;
+    Ok(if method.is_server_streaming() { format!("{{\"result\":{json}}}\n") } else { json })
 }
 
 /// The error in the headers or trailers of a gRPC response, if there is one.
@@ -274,4 +309,59 @@ pub(super) fn failure(status: &Status) -> Response {
     let mut response = json_response(&error_body(status));
     *response.status_mut() = status_code(status);
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::budget::Budget;
+    use crate::proto::etcdserverpb::{KeyValue, RangeResponse};
+    use crate::proto::kv::Caller;
+    use futures_util::FutureExt;
+    use std::pin::pin;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn a_large_response_is_converted_on_another_thread_and_its_client_is_not_blamed() {
+        const BYTES: usize = 1 << 20;
+        let budget = Budget::new(BYTES, Duration::from_secs(60));
+        let account = budget.open_account();
+        let client = Arc::new(Client {
+            caller: Caller::default(),
+            memory: account.begin_request(),
+            keep_open: Box::new(|| true),
+            requires_leader: false,
+        });
+        // Our response takes half of its share, another takes the rest, and a third has to wait.
+        client.memory.attach(client.memory.charge_response(BYTES).await.unwrap());
+        let other = budget.open_account().begin_request();
+        let _charge = other.charge_response(BYTES).await.unwrap();
+        let mut waiting = pin!(other.charge_response(BYTES));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        let is_evicted_after_ten_checks = || {
+            for _ in 0..10 {
+                budget.evict_slow_connections();
+            }
+            account.evicted().now_or_never().is_some()
+        };
+
+        let kv = KeyValue { value: vec![0; 3 * SMALL].into(), ..KeyValue::default() };
+        let list = RangeResponse { kvs: vec![kv], ..RangeResponse::default() };
+        let no_threads = Arc::new(Semaphore::new(0));
+        let mut messages = Messages {
+            body: Body::new(Full::new(grpc_frame(&list))),
+            rest: BytesMut::new(),
+            method: Gateway::new(Routes::default()).methods["kv/range"].clone(),
+            client,
+            converting: no_threads.clone(),
+        };
+        let mut next = pin!(messages.next());
+        assert!(next.as_mut().now_or_never().is_none(), "it was converted on this thread");
+        assert!(!is_evicted_after_ten_checks());
+
+        no_threads.add_permits(1);
+        let json: Value = serde_json::from_str(&next.await.unwrap().unwrap()).unwrap();
+        assert_eq!(json, json!({ "kvs": [{ "value": "A".repeat(4 * SMALL) }] }));
+        assert!(is_evicted_after_ten_checks(), "now it is up to the client to read");
+    }
 }
