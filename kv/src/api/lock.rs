@@ -10,6 +10,9 @@
 //! would get the lock later without anyone knowing. [`Place`] takes care of that. The exception is
 //! a key that has already reached the front, which a retry may have claimed. That key stays until
 //! it is unlocked or its lease ends, just as if the response had been lost.
+//!
+//! A retry with the same lease shares its key with the call that the client gave up on, so that
+//! call may delete the key while the retry is waiting. The retry then joins the queue again.
 
 use crate::api::{
     Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
@@ -40,6 +43,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::task::yield_now;
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 
@@ -54,11 +58,21 @@ struct Place {
     client: Arc<Client>,
     name: Bytes,
     key: Bytes,
+    lease: i64,
     created: i64,
     /// The store's revision when the caller asked. This is later than `created` if the key already
     /// existed.
     asked: i64,
     is_kept: bool,
+}
+
+/// How the wait in a queue ends, unless it fails.
+#[derive(PartialEq, Eq)]
+enum Turn {
+    /// The caller is at the front.
+    Reached,
+    /// The caller's key was deleted before it got to the front, but its lease still exists.
+    Displaced,
 }
 
 impl Drop for Place {
@@ -148,11 +162,16 @@ impl Server {
             lease = self.grant(&client, grant).await?.id;
             tokio::spawn(self.clone().maintain_lease(client.clone(), lease, acquired));
         }
-        // If the call were cancelled in the middle of this write, the key could be created with no
-        // `Place` to remove it. A separate task always finishes, and then drops the place.
-        let entering = tokio::spawn(self.clone().enter_queue(client, name.clone(), lease, value));
-        let mut place = entering.await.map_err(|_| Failure::Stopped)??;
-        self.wait_for_turn(&place).await?;
+        let mut place = loop {
+            // If the call were cancelled in the middle of this write, the key could be created with
+            // no `Place` to remove it. A separate task always finishes, and then drops the place.
+            let entering =
+                self.clone().enter_queue(client.clone(), name.clone(), lease, value.clone());
+            let place = tokio::spawn(entering).await.map_err(|_| Failure::Stopped)??;
+            if self.wait_for_turn(&place).await? == Turn::Reached {
+                break place;
+            }
+        };
         place.is_kept = true;
         let _ = acquired_sender.send(());
         let leader = LeaderKey { name, key: place.key.clone(), rev: place.created, lease };
@@ -192,11 +211,11 @@ impl Server {
                 self.transact(&client, txn).await.map_err(as_unknown)?;
             }
         }
-        Ok(Place { server: self, client, name, key, created, asked, is_kept: false })
+        Ok(Place { server: self, client, name, key, lease, created, asked, is_kept: false })
     }
 
     /// Waits until no key in the queue is older than the caller's.
-    async fn wait_for_turn(self: &Arc<Self>, place: &Place) -> Result<(), Status> {
+    async fn wait_for_turn(self: &Arc<Self>, place: &Place) -> Result<Turn, Status> {
         let Place { client, name, key, .. } = place;
         let created = place.created;
         let is_own = |entry: &&Entry| entry.created == created;
@@ -209,9 +228,6 @@ impl Server {
             let (store, _) = changes.take()?;
             if store.revision() >= created {
                 store.access().check_keys(&client.caller, Span::new(key, &[]), Type::Write)?;
-                if store.get(key).filter(is_own).is_none() {
-                    return Err(Status::unknown(NO_LEASE));
-                }
                 let is_there = |(key, created): &(Key, i64)| {
                     store.get(key).is_some_and(|entry| entry.created == *created)
                 };
@@ -220,6 +236,14 @@ impl Server {
                     let older = keys.filter(|(_, entry)| entry.created < created);
                     let next = older.max_by_key(|(_, entry)| entry.created);
                     before = next.map(|(key, entry)| (Key::from(key), entry.created));
+                }
+                if store.get(key).filter(is_own).is_none() {
+                    // If no older key is left, ours may have been at the front, and been unlocked.
+                    // Joining again could then take the lock for a client that is done with it.
+                    if before.is_none() || store.lease(place.lease).is_none() {
+                        return Err(Status::unknown(NO_LEASE));
+                    }
+                    return Ok(Turn::Displaced);
                 }
                 if before.is_none() {
                     break;
@@ -235,7 +259,7 @@ impl Server {
         // This node may be behind, so confirm with a linearizable read that the lease has not
         // expired in the meantime.
         match self.database.read().await?.get(key).filter(is_own) {
-            Some(_) => Ok(()),
+            Some(_) => Ok(Turn::Reached),
             None => Err(Status::unknown(NO_LEASE)),
         }
     }
@@ -426,6 +450,11 @@ impl Observer {
             if bytes > capacity {
                 drop(store);
                 drop(charge);
+                // tonic asks for this message while it still holds the previous one, and does not
+                // poll us again until the client has read that. If we got in line now, we could be
+                // granted memory that we neither use nor can be evicted for. Yielding makes tonic
+                // send what it has, so we only get in line once the client is ready for more.
+                yield_now().await;
                 charge = Some(self.client.memory.charge_response(bytes).await?);
                 capacity = bytes;
                 continue;
@@ -479,4 +508,65 @@ impl Observer {
 fn check_election(store: &Store, caller: &Caller, name: &[u8]) -> Result<(), Status> {
     let (start, end) = range(name);
     Ok(store.access().check_keys(caller, Span::new(&start, &end), Type::Read)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::database::Database;
+    use crate::proto::grpc_frame;
+    use futures_util::FutureExt;
+    use http_body_util::{BodyExt, Full};
+    use test_support::free_address;
+    use tonic::codegen::Service;
+
+    #[tokio::test]
+    async fn an_observer_that_has_stopped_reading_is_not_granted_memory() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let node = format!("{{ name: a, id: 1, raft: '{}', http: 'a:2379' }}", free_address());
+        let mut config = Config::parse(&format!("cluster: test\nnodes: [{node}]")).unwrap();
+        config.data_directory = dir.path().into();
+        config.request_timeout = Duration::from_secs(60);
+        config.bootstraps = true;
+        let half_of_share = config.limits.memory_bytes / 32;
+        let database = Database::start(config, "a").await.unwrap();
+        while database.read().await.is_err() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        let server = Server::new(database.clone());
+        let client = Arc::new(Client {
+            caller: Caller::default(),
+            memory: server.budget.open_account().begin_request(),
+            keep_open: Box::new(|| true),
+            requires_leader: false,
+        });
+        let proclaim = async |bytes: usize| {
+            let value = vec![0; bytes].into();
+            let put = PutRequest { key: "e/1".into(), value, ..PutRequest::default() };
+            server.put_key(&client, put).await.unwrap();
+            database.read().await.unwrap();
+        };
+        let other = server.budget.open_account().begin_request();
+        let take_whole_share =
+            || [(); 2].map(|()| other.charge_response(half_of_share).now_or_never());
+
+        proclaim(1).await;
+        let request = hyper::Request::post("/v3electionpb.Election/Observe")
+            .extension(client.clone())
+            .body(Full::new(grpc_frame(&LeaderRequest { name: "e".into() })));
+        let Ok(mut response) = server.routes().call(request.unwrap()).await;
+        assert!(response.frame().await.unwrap().unwrap().is_data());
+        proclaim(2).await;
+        proclaim(2 * SMALL).await;
+        let charges = take_whole_share();
+        // The connection takes the small value, and then stalls.
+        assert!(response.frame().await.unwrap().unwrap().is_data());
+        drop(charges);
+        assert!(take_whole_share().iter().all(Option::is_some));
+
+        let large = response.frame().await.unwrap().unwrap().into_data().unwrap();
+        assert!(large.len() > 2 * SMALL);
+        database.halt().await.unwrap();
+    }
 }

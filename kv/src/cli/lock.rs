@@ -179,10 +179,10 @@ async fn take(
                 log::debug!("{failure}");
             }
             // When a call is cut short, for example by a shutdown, the node takes our key out of
-            // the queue (see `Place` in `api/lock.rs`). If our retry has found that key first, it
-            // sees the key vanish, and reports that the lease is gone. So we just try again; if the
-            // lease is really gone, the next renewal will tell us. The API has no code for this
-            // error, so we have to match its text.
+            // the queue (see `Place` in `api/lock.rs`). If our retry has found that key first, and
+            // sees it vanish just before its turn, it reports that the lease is gone. So we just
+            // try again; if the lease is really gone, the next renewal will tell us. The API has no
+            // code for this error, so we have to match its text.
             Err(failure) if failure.to_string() == NO_LEASE => tokio::time::sleep(RETRY).await,
             Err(failure) => return Err(failure),
         }

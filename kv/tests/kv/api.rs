@@ -284,6 +284,35 @@ async fn a_client_that_gives_up_at_any_moment_leaves_the_queue_of_a_lock() {
 }
 
 #[tokio::test]
+async fn a_retry_keeps_waiting_when_the_call_before_it_leaves_the_queue() {
+    let cluster = Cluster::start(1).await;
+    let node = connect(&cluster, 0).await;
+    let held = try_lock(&node, grant(&node).await, 60_000).await.unwrap();
+    let lease = grant(&node).await;
+    let campaign = |value: &'static str| {
+        let mut election = ElectionClient::new(node.clone());
+        let request = CampaignRequest { name: "door".into(), lease, value: value.into() };
+        tokio::spawn(async move { election.campaign(request).await })
+    };
+    let key = RangeRequest { key: format!("door/{lease:x}").into(), ..RangeRequest::default() };
+    let has_version = async |version: i64| {
+        let found = KvClient::new(node.clone()).range(key.clone()).await.unwrap().into_inner();
+        found.kvs.first().is_some_and(|kv| kv.version == version)
+    };
+    let first = campaign("first");
+    eventually("the first call waits", async || has_version(1).await).await;
+    let retry = campaign("retry");
+    eventually("both calls share the key", async || has_version(2).await).await;
+
+    first.abort();
+    eventually("there is a new key", async || retry.is_finished() || has_version(1).await).await;
+    LockClient::new(node.clone()).unlock(UnlockRequest { key: held }).await.unwrap();
+    timeout(TIMEOUT, retry).await.unwrap().unwrap().expect("the retry wins");
+    assert_eq!(queue(&node).await, [lease]);
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn an_abandoned_call_does_not_take_a_lock_from_its_holder() {
     let cluster = Cluster::start(3).await;
     let node = connect(&cluster, 0).await;
