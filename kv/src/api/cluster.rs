@@ -139,8 +139,10 @@ impl Server {
     /// Adds a running node, or changes its address or whether it votes.
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
         let raft = address(urls)?;
-        if self.planned(id)?.is_some_and(|planned| planned.raft != raft) {
-            // Drop the old plan, or the leader would keep looking for the member at that address.
+        let wanted = UnstartedMember { raft: raft.clone(), is_learner };
+        if self.planned(id)?.is_some_and(|planned| planned != wanted) {
+            // Drop the old plan, or the leader would keep looking for the member at its address, or
+            // give it the planned role again after we have reported success.
             self.database.write(&own_command(Action::Forget(id)), None).await?;
         }
         let cluster = self.database.cluster();

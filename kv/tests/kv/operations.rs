@@ -142,6 +142,29 @@ async fn a_learner_is_added_before_it_runs() {
 }
 
 #[tokio::test]
+async fn adding_a_voter_overrides_the_plan_to_add_it_as_a_learner() {
+    let new = kv::config::NodeConfig { joining: true, ..node_config(2) };
+    let url = format!("http://{}", new.raft);
+    let mut cluster = Cluster::start_with(1, |config| config.nodes.push(new)).await;
+    const ADD: &str = "/v3/cluster/member/add";
+    cluster.post(0, ADD, &json!({ "peerURLs": [url], "isLearner": true }).to_string()).await.ok();
+
+    let address = cluster.address(0).to_string();
+    let voter = json!({ "peerURLs": [url], "ID": 2 }).to_string();
+    let starting = async {
+        let has_no_plan = async || !cluster.database(0).store().unwrap().nodes().contains_key(&2);
+        eventually("the plan is dropped", has_no_plan).await;
+        cluster.run(1).await;
+    };
+    let (added, ()) = tokio::join!(send(&address, "POST", ADD, &[], voter), starting);
+    added.ok();
+    let list = cluster.post(0, "/v3/cluster/member/list", r#"{"linearizable":true}"#).await.json();
+    assert_eq!(list["members"][1]["ID"], "2");
+    assert_eq!(list["members"][1]["isLearner"], Value::Null);
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn a_removal_that_would_cost_the_quorum_is_refused_with_its_reason() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
