@@ -10,7 +10,7 @@
 
 use crate::database::{Database, Failure};
 use crate::lock;
-use crate::store::{Sequence, Span, Store};
+use crate::store::{ChangedKeys, History, Sequence, Span, Store};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem::take;
 use std::ops::Range;
@@ -132,23 +132,7 @@ impl State {
         if new.is_empty() || self.index.watches.is_empty() {
             return Ok(store);
         }
-        let mut concerned: HashMap<&KeyRange, Range<Sequence>> = HashMap::new();
-        let mut unread = new.clone();
-        let changes = store.history().slice(new.clone()).into_iter().flatten();
-        for (sequence, change) in new.zip(changes.map_while(Result::ok)) {
-            for range in self.index.ranges_of(&change.key) {
-                concerned.entry(range).or_insert(sequence..sequence).end = sequence + 1;
-            }
-            unread.start = sequence + 1;
-        }
-        // We could not read some changes, because the node loaded a snapshot or its disk failed.
-        // Give them to every watch, so that each runs into the problem and tells its client.
-        if !unread.is_empty() {
-            for range in self.index.watches.keys() {
-                concerned.entry(range).or_insert(unread.clone()).end = unread.end;
-            }
-        }
-        for (range, changes) in concerned {
+        for (range, changes) in self.index.concerned(store.history(), new.start) {
             for id in self.index.watches.get(range).into_iter().flatten() {
                 if let Some(inbox) = self.inboxes.get_mut(&id.inbox) {
                     inbox.add(id.watch, changes.clone());
@@ -227,6 +211,49 @@ impl Index {
     fn ranges_of<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a KeyRange> {
         self.candidates(key).filter(|range| range.span().contains(key))
     }
+
+    /// The watched ranges that the changes starting at `from` affect, each with the stretch of the
+    /// history from its first such change to its last.
+    fn concerned(&self, history: &History, from: Sequence) -> HashMap<&KeyRange, Range<Sequence>> {
+        let mut concerned: HashMap<&KeyRange, Range<Sequence>> = HashMap::new();
+        let mut add = |range, changes: Range<Sequence>| {
+            let end = changes.end;
+            concerned.entry(range).or_insert(changes).end = end;
+        };
+        let mut next = from;
+        for changed in history.changed_keys(from, self.watches.len()) {
+            match changed {
+                ChangedKeys::One(key) => {
+                    for range in self.ranges_of(&key) {
+                        add(range, next..next + 1);
+                    }
+                    next += 1;
+                }
+                // Looking up millions of deleted keys would hold up the threads that serve clients
+                // for seconds. There are fewer ranges than keys, so we look up the ranges instead.
+                ChangedKeys::Many(keys) => {
+                    for range in self.watches.keys() {
+                        let ranks = range.span().ranks(keys);
+                        if !ranks.is_empty() {
+                            add(
+                                range,
+                                next + ranks.start as Sequence..next + ranks.end as Sequence,
+                            );
+                        }
+                    }
+                    next += keys.len() as Sequence;
+                }
+            }
+        }
+        // We could not read some changes, because the node loaded a snapshot or its disk failed.
+        // Give them to every watch, so that each runs into the problem and tells its client.
+        if next < history.end() {
+            for range in self.watches.keys() {
+                add(range, next..history.end());
+            }
+        }
+        concerned
+    }
 }
 
 impl Subscription {
@@ -282,6 +309,26 @@ impl Drop for Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::database::own_command;
+    use crate::proto::etcdserverpb::request_op::Request as Op;
+    use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+    use crate::proto::kv::Command;
+    use crate::proto::kv::command::Action;
+    use crate::store::{DurableStore, Retention};
+    use little_raft_node::Durable;
+    use prost::Message;
+
+    fn write(store: &mut DurableStore, operations: impl IntoIterator<Item = Op>) {
+        let success = operations.into_iter().map(|it| RequestOp { request: Some(it) }).collect();
+        let txn = Action::Txn(TxnRequest { success, ..TxnRequest::default() });
+        let command = Command { response_limit: 1 << 20, ..own_command(txn) };
+        let retention = Retention { milliseconds: Retention::ANY_AGE, quota_bytes: 1 << 30 };
+        store.apply(vec![command.encode_to_vec().into()], retention);
+    }
+
+    fn put(key: &str) -> Op {
+        Op::RequestPut(PutRequest { key: key.to_string().into(), ..PutRequest::default() })
+    }
 
     fn range(start: &[u8], end: &[u8]) -> Arc<KeyRange> {
         Arc::new(KeyRange { start: start.to_vec(), end: end.to_vec() })
@@ -308,6 +355,38 @@ mod tests {
             }
         }
         assert!(index.by_prefix.is_empty() && index.watches.is_empty());
+    }
+
+    #[test]
+    fn a_large_deletion_is_dispatched_without_looking_at_each_key() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let mut store = DurableStore::open(dir.path()).unwrap();
+        write(&mut store, (0..5000).map(|number| put(&format!("k{number:04}"))));
+        let from = store.store().history().end();
+        let delete =
+            DeleteRangeRequest { key: "k".into(), range_end: "k49".into(), prev_kv: false };
+        write(&mut store, [put("a"), Op::RequestDeleteRange(delete), put("z")]);
+        assert_eq!(store.store().history().changed_keys(from, 100).count(), 3);
+
+        let keys: [&[u8]; 8] = [b"", b"\0", b"a", b"k", b"k0007", b"k3000", b"k4950", b"z"];
+        let mut index = Index::default();
+        for start in keys {
+            for end in keys {
+                index.insert(&range(start, end), WatchID { inbox: 0, watch: 0 });
+            }
+        }
+        // Each further write moves a slice of the deletion to the disk.
+        for _ in 0..3 {
+            let history = store.store().history();
+            let mut expected = HashMap::new();
+            for (sequence, change) in (from..).zip(history.slice(from..history.end()).unwrap()) {
+                for range in index.ranges_of(&change.unwrap().key) {
+                    expected.entry(range).or_insert(sequence..sequence).end = sequence + 1;
+                }
+            }
+            assert_eq!(index.concerned(history, from), expected);
+            write(&mut store, [put("b")]);
+        }
     }
 
     #[test]

@@ -152,6 +152,13 @@ pub(crate) struct Changes<'a> {
     run: Option<Box<dyn Iterator<Item = Result<Change, DiskError>> + Send + 'a>>,
 }
 
+/// The keys of one or more consecutive changes.
+pub(crate) enum ChangedKeys<'a> {
+    One(Key),
+    /// A large deletion, which has one change for each of these keys, in order.
+    Many(&'a Keys),
+}
+
 /// The total [size](Change::size) of the changes that delete these keys.
 pub(super) fn size_of_changes(keys: Totals) -> u64 {
     CHANGE_OVERHEAD * keys.keys as u64 + keys.key_bytes + keys.value_bytes
@@ -376,6 +383,25 @@ impl History {
     pub(crate) fn slice(&self, range: Range<Sequence>) -> Option<Changes<'_>> {
         let is_known = self.start <= range.start && range.end <= self.end();
         is_known.then(|| self.changes(range))
+    }
+
+    /// The keys of all changes starting at `from`. A large deletion that has at least `many` keys
+    /// left in memory comes as one item. This ends early at a change that we cannot read.
+    pub(crate) fn changed_keys(
+        &self, from: Sequence, many: usize,
+    ) -> impl Iterator<Item = ChangedKeys<'_>> {
+        let mut changes = self.slice(from..self.end());
+        std::iter::from_fn(move || {
+            let changes = changes.as_mut()?;
+            if let Some(deletion) = self.deletions.get(&changes.remaining.start)
+                && deletion.keys.len() >= many
+            {
+                *changes = self.changes(deletion.end()..self.end());
+                return Some(ChangedKeys::Many(&deletion.keys));
+            }
+            let change = changes.next()?.ok()?;
+            Some(ChangedKeys::One(change.key))
+        })
     }
 
     pub(super) fn changes(&self, range: Range<Sequence>) -> Changes<'_> {

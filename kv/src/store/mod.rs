@@ -37,7 +37,7 @@ pub use disk::DiskError;
 pub(crate) use disk::bytes_on_disk;
 pub use durable::{DurableStore, DurableStoreClient};
 pub use history::Change;
-pub(crate) use history::{History, Sequence};
+pub(crate) use history::{ChangedKeys, History, Sequence};
 pub use keys::Entry;
 pub(crate) use keys::{Allowance, Span};
 pub use leases::Lease;
