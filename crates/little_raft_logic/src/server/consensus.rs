@@ -54,6 +54,10 @@ impl Server {
         if !is_for_us || !self.is_member() {
             return Ok(());
         }
+        let past = self.rosters.past(&self.raft);
+        if self.peers.info(from).is_some_and(|peer| past.disqualifies(peer, &message)) {
+            return Ok(());
+        }
         if let Some(index) = replication::conflict(&self.raft, &message) {
             let text = format!(
                 "the leader's log conflicts with committed entry {index} in {}, so some \

@@ -33,7 +33,8 @@
 //! If in doubt, nobody stops. The two sides merely refuse to talk to each other.
 
 use crate::proto::handshake::{Identity, PeerInfo};
-use little_raft::Index;
+use crate::proto::log::RaftMessage;
+use little_raft::{Body, Index};
 
 /// What this node knows to be committed.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +50,19 @@ impl Past<'_> {
     pub(super) fn contradicts(self, peer: &PeerInfo) -> bool {
         let differs = |index: &Index| *index <= self.commit && !self.moves.contains(index);
         peer.committed_moves.iter().any(differs)
+    }
+
+    /// Whether `peer` is campaigning or leading although it lacks a move that we have committed.
+    ///
+    /// Such a node must never lead us (§5.4.1), and Raft normally sees that from its log. But if it
+    /// has held elections with an old machine, its last entry may have a later term than ours. We
+    /// would vote for it, and then stop because its log conflicts with what we have committed.
+    pub(super) fn disqualifies(self, peer: &PeerInfo, message: &RaftMessage) -> bool {
+        let wants_to_lead = matches!(
+            message.body,
+            Body::RequestVote { .. } | Body::Append { .. } | Body::InstallSnapshot { .. }
+        );
+        wants_to_lead && peer.moves < self.moves.len() as u64
     }
 }
 

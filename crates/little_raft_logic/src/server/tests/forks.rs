@@ -486,6 +486,52 @@ fn the_old_side_of_a_fork_cannot_win_over_a_moved_node_whose_partner_is_down() {
 }
 
 #[test]
+fn a_node_that_has_committed_a_move_neither_elects_nor_follows_the_old_side() {
+    for is_leader_still_up in [false, true] {
+        let mut rig = stopped_cluster();
+        rig.host(1).config.seeds.insert(NodeID(3), address(13));
+        rig.start(1);
+        let disk = rig.host(3).disk.clone();
+        rig.add_host(13, 3, &[(1, 1), (2, 2), (3, 13)]).disk = disk;
+        // The old address is slow to fail, so the move comes later in the log than these writes,
+        // and later than anything that the old side is going to commit.
+        rig.host(13).hold(|it| matches!(it, Action::Dial { address, .. } if address == "host3"));
+        rig.start(13);
+        until_ready(&mut rig, &[1, 13]);
+        for _ in 0..20 {
+            rig.write(1, 1);
+        }
+        assert_eq!(rig.status(1).lineage.moves, 0);
+        rig.host(13).release();
+        rig.until(|rig| rig.status(1).lineage.moves == 1);
+        // After this, the two copies of node 3 no longer have the same number of starts.
+        rig.restart(13);
+        until_ready(&mut rig, &[1, 13]);
+        rig.advance(SECOND);
+        rig.crash(1);
+        rig.crash(13);
+
+        rig.start(2);
+        rig.start(3);
+        until_ready(&mut rig, &[2, 3]);
+        for to in [3, 2, 3, 2, 3, 2] {
+            assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: node_id(to) }).code, Code::Done);
+        }
+        rig.crash(3);
+        if !is_leader_still_up {
+            rig.restart(2);
+        }
+        rig.start(1);
+        rig.advance(10 * SECOND);
+        assert_eq!(error_kind(&mut rig, 1), None);
+        assert!(!rig.leads(2));
+        rig.start(13);
+        until_ready(&mut rig, &[1, 13]);
+        assert_eq!(rig.read(1), 21);
+    }
+}
+
+#[test]
 fn a_single_node_that_has_moved_survives_its_old_copy() {
     let mut rig = Rig::cluster(1);
     rig.crash(1);
