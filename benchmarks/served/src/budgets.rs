@@ -20,16 +20,8 @@ const BUDGETS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../write-budgets.jso
 const TOLERANCE: f64 = 0.10;
 const SHORT_RUN: Duration = Duration::from_secs(1);
 const LONG_RUN: Duration = Duration::from_secs(15);
-/// The functions through which Rust's allocations enter the C library, or mimalloc in kv.
-const ALLOCATORS: [&str; 7] = [
-    "malloc",
-    "calloc",
-    "realloc",
-    "posix_memalign",
-    "mi_malloc_aligned",
-    "mi_zalloc_aligned",
-    "mi_realloc_aligned",
-];
+/// The functions through which Rust's allocations enter the C library.
+const C_ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
 /// The counts of all three servers together.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -101,6 +93,11 @@ fn sample(system: &System, duration: Duration) -> Result<Sample> {
     Ok(Sample { writes: run.calls as u64, cost })
 }
 
+/// kv uses mimalloc, which has many entry points, for different sizes and alignments.
+fn is_of_mimalloc(function: &str) -> bool {
+    function.trim_start_matches('_').starts_with("mi_")
+}
+
 /// Reads callgrind's format, in which `fn=` names a function, `cfn=` one that it calls, and the
 /// `calls=` after that says how often.
 fn add_profile(path: &Path, cost: &mut Cost) -> Result<()> {
@@ -109,9 +106,11 @@ fn add_profile(path: &Path, cost: &mut Cost) -> Result<()> {
     let first_number = |text: &str| text.split_whitespace().next().unwrap_or("").parse::<u64>();
     for line in fs::read_to_string(path)?.lines() {
         if let Some(function) = line.strip_prefix("fn=") {
-            is_in_allocator = ALLOCATORS.contains(&function);
+            is_in_allocator = C_ALLOCATORS.contains(&function) || is_of_mimalloc(function);
         } else if let Some(function) = line.strip_prefix("cfn=") {
-            calls_allocator = !is_in_allocator && ALLOCATORS.contains(&function);
+            let allocates = C_ALLOCATORS.contains(&function)
+                || (is_of_mimalloc(function) && function.contains("alloc"));
+            calls_allocator = allocates && !is_in_allocator;
         } else if calls_allocator && let Some(calls) = line.strip_prefix("calls=") {
             cost.allocations += first_number(calls)?;
         } else if let Some(total) = line.strip_prefix("totals:") {

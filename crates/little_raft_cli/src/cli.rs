@@ -65,8 +65,8 @@ struct NodeOptions {
     /// The address to listen on [default: this node's address in --nodes]
     #[arg(long, env = "RAFT_LISTEN", value_name = "ADDRESS")]
     listen: Option<String>,
-    /// For development: creates the cluster without the `bootstrap` command. If all nodes lose
-    /// their disks, you silently get a new, empty cluster
+    /// For development: creates the cluster without the `bootstrap` command. If all founders
+    /// lose their disks, you silently get a new, empty cluster
     #[arg(long, env = "RAFT_BOOTSTRAP")]
     bootstrap: bool,
     /// Joins a running cluster by itself, replacing a lost replica if necessary. Requires --cluster

@@ -25,8 +25,8 @@ pub(crate) struct Serve {
     /// The cluster's configuration file
     #[arg(long, env = "KV_CONFIG", value_name = "FILE", default_value = "cluster.yaml")]
     config: PathBuf,
-    /// Create the cluster without `kv bootstrap`. For development only: if all nodes lose their
-    /// disks, you silently get a new, empty cluster
+    /// Create the cluster without `kv bootstrap`. For development only: if all founders lose
+    /// their disks, you silently get a new, empty cluster
     #[arg(long, env = "KV_BOOTSTRAP")]
     bootstrap: bool,
     /// How many threads serve the connections of clients [default: half of the cores]

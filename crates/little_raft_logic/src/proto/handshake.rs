@@ -156,7 +156,13 @@ pub struct Metadata {
     pub stale: Option<String>,
     /// True if the replica is or was a member. See [`Join::Returning`].
     pub(crate) has_joined: bool,
+    /// For each peer in [`Identity::peers`], the history that led up to the incarnation that we met.
+    /// This is too large for the handshake.
+    pub(crate) peer_histories: Histories,
 }
+
+/// The most recent incarnations of several replicas, each list with the oldest first.
+pub(crate) type Histories = BTreeMap<ReplicaID, Vec<Incarnation>>;
 
 impl Metadata {
     /// Whether the owner of `witness` can prove that this metadata belongs to an older copy of a

@@ -32,7 +32,7 @@
 //!
 //! If in doubt, nobody stops. The two sides merely refuse to talk to each other.
 
-use crate::proto::handshake::{Identity, PeerInfo};
+use crate::proto::handshake::{Histories, Identity, PeerInfo};
 use crate::proto::log::RaftMessage;
 use little_raft::{Body, Index};
 
@@ -116,23 +116,29 @@ pub(super) fn has_moved_away(peer: &PeerInfo, address: &str, own: &PeerInfo) -> 
 pub(super) fn is_left_behind<'a>(
     peer: &PeerInfo, own: &'a PeerInfo, members: impl Iterator<Item = &'a Identity>,
 ) -> bool {
-    if peer.moves >= own.moves {
+    let mut members = members.chain([&own.identity]);
+    peer.moves < own.moves && members.any(|member| member.is_stale_to(&peer.identity))
+}
+
+/// Whether only one of us knows of a move, and we have met different copies of some replica. Unlike
+/// [`is_left_behind`], this also works while the node that moved is down, because `histories` is what
+/// we remember of our peers.
+///
+/// Both copies count their starts from the same point. Say that we met start 7 of one copy, and
+/// `peer` met start 5 of the other. Our copy has had a start 5 too, but with another token. If the
+/// numbers are the other way round, we cannot tell, but `peer` can. That is why both sides check,
+/// and it is enough that one of them refuses to talk.
+pub(super) fn has_met_a_twin(peer: &PeerInfo, own: &PeerInfo, histories: &Histories) -> bool {
+    if peer.moves == own.moves {
         return false;
     }
-    let mut members = members.chain([&own.identity]);
-    // If the node that moved is down, we cannot look at its history. But both of its copies count
-    // their starts from the same point. Say that we met start 5 of the new copy, and the peer met
-    // start 5 of the old one. The counters are equal and the tokens differ, which cannot happen
-    // within one history, so the two of us must have talked to different copies.
-    //
-    // A replica that neither of us lists any more does not count. It may have been rolled back and
-    // replaced long ago, and we would remember its two copies at every later move.
-    let has_met_a_twin = own.identity.peers.iter().any(|(replica, ours)| {
+    peer.identity.peers.iter().any(|(replica, theirs)| {
+        // A replica that neither of us lists any more does not count. It may have been rolled back
+        // and replaced long ago, and we would remember its two copies at every later move.
         let is_listed = own.members.contains_key(replica) || peer.members.contains_key(replica);
-        let theirs = peer.identity.peers.get(replica);
-        is_listed && theirs.is_some_and(|theirs| theirs.counter == ours.counter && theirs != ours)
-    });
-    has_met_a_twin || members.any(|member| member.is_stale_to(&peer.identity))
+        let mut history = histories.get(replica).into_iter().flatten();
+        is_listed && history.any(|ours| ours.counter == theirs.counter && ours != theirs)
+    })
 }
 
 /// Whether `peer` has moved as, or together with, a copy of one of the `members` that we talk to, as

@@ -6,7 +6,7 @@
 use super::io::{Action, Outbox};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
-use crate::proto::handshake::{Identity, Incarnation, Join, Metadata};
+use crate::proto::handshake::{Histories, Identity, Incarnation, Join, Metadata, PeerInfo};
 use crate::proto::log::{ClusterID, NodeUpdate};
 use crate::proto::status::CallSite;
 use little_raft::{LogId, ReplicaID};
@@ -18,6 +18,10 @@ use std::sync::Arc;
 /// How many incarnations we remember. The history is in every handshake, so it needs a bound, but
 /// the value is arbitrary. A peer that last met an older incarnation cannot prove a rollback.
 const MAX_HISTORY: usize = 64;
+/// Once we remember more peers than this, we forget those that are no longer members. Every
+/// replacement adds one, and all of them are in the handshake, which would outgrow its limit at about
+/// two thousand. We keep some former members, because one may be added again.
+const MAX_PEERS: usize = 128;
 
 /// What a node finds in its data directory at startup.
 #[derive(Clone, Debug, Default)]
@@ -61,7 +65,9 @@ impl Stored {
                 replica: random.random::<u32>() as ReplicaID,
                 ..Identity::default()
             };
-            self.metadata = Some(Metadata { identity, stale: None, has_joined: false });
+            let peer_histories = Histories::new();
+            self.metadata =
+                Some(Metadata { identity, stale: None, has_joined: false, peer_histories });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
         }
@@ -165,12 +171,29 @@ impl MetadataKeeper {
         self.next.has_joined = true;
     }
 
-    /// Remembers a peer's current incarnation. Returns true once that is durable.
-    pub(super) fn remember(&mut self, peer: &Identity) -> bool {
-        let incarnation = peer.incarnation();
-        let previous = self.next.identity.peers.insert(peer.replica, incarnation);
-        self.is_dirty |= previous != Some(incarnation);
-        self.identity().peers.get(&peer.replica) == Some(&incarnation)
+    /// Remembers a peer's current incarnation. Returns true once that is durable. `own` is our own
+    /// handshake.
+    pub(super) fn remember(&mut self, peer: &PeerInfo, own: &PeerInfo) -> bool {
+        let Identity { replica, history, .. } = &peer.identity;
+        let incarnation = peer.identity.incarnation();
+        let Metadata { identity: Identity { peers, .. }, peer_histories, .. } = &mut self.next;
+        if peers.get(replica) != Some(&incarnation) {
+            if peers.len() >= MAX_PEERS {
+                // One of us may be far behind, so we go by both rosters.
+                peers.retain(|it, _| own.members.contains_key(it) || peer.members.contains_key(it));
+                peer_histories.retain(|it, _| peers.contains_key(it));
+            }
+            peers.insert(*replica, incarnation);
+            let recent = &history[history.len().saturating_sub(MAX_HISTORY)..];
+            peer_histories.insert(*replica, recent.to_vec());
+            self.is_dirty = true;
+        }
+        self.identity().peers.get(replica) == Some(&incarnation)
+    }
+
+    /// The history of each peer, as of the last time that we met it.
+    pub(super) fn peer_histories(&self) -> &Histories {
+        &self.next.peer_histories
     }
 
     /// Whether we have met an incarnation of this peer that is missing from its own history.

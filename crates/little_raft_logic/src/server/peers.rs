@@ -54,8 +54,7 @@ pub(super) struct Peers {
     /// Addresses that we are dialing for `add` or `bootstrap`, each with the node that we expect
     /// there and the time at which we stop.
     probes: BTreeMap<String, (NodeID, Duration)>,
-    /// The addresses of peers that were [left behind](forks::is_left_behind) by a move, or that
-    /// have [moved with a copy](forks::has_moved_with_a_copy) of a member.
+    /// The addresses of the peers that are on the other side of a fork that a move has caused.
     forked: BTreeSet<String>,
     /// The members without a route.
     outages: BTreeMap<ReplicaID, Outage>,
@@ -345,6 +344,12 @@ impl Peers {
             )
         } else if is_other_cluster {
             format!("node {node} at {address} belongs to another cluster with the same name")
+        } else if self.is_forked(address) && peer.moves > self.own.moves {
+            format!(
+                "node {node} at {address} knows of a move that this node does not, and the two \
+                 have talked to different copies of a node. Stop the copies that you don't want, \
+                 and replace the nodes that have talked to them"
+            )
         } else if self.is_forked(address) {
             format!(
                 "node {node} at {address} has talked to the old copy of a node that has moved, so \
@@ -573,7 +578,7 @@ impl Peers {
         forks::has_moved_with_a_copy(peer, &self.own, self.routed().map(|member| &member.identity))
     }
 
-    fn find_forks(&mut self) {
+    fn find_forks(&mut self, metadata: &MetadataKeeper) {
         let mut forked = BTreeSet::new();
         for (address, link) in &self.links {
             let Some(peer) = &link.peer else { continue };
@@ -582,6 +587,7 @@ impl Peers {
             // that it contradicts to be an old copy.
             let is_listed = self.own.members.values().any(|member| member.address == *address);
             if forks::is_left_behind(peer, &self.own, members)
+                || forks::has_met_a_twin(peer, &self.own, metadata.peer_histories())
                 || (!is_listed && self.has_moved_with_a_copy(peer))
             {
                 forked.insert(address.clone());
@@ -599,7 +605,7 @@ impl Peers {
             return;
         }
         self.is_dirty = false;
-        self.find_forks();
+        self.find_forks(metadata);
         // Rebuild all routes from scratch, and collect the addresses that we want to stay connected
         // to along the way.
         let mut wanted = self.addresses_for_joining(config);
@@ -654,7 +660,7 @@ impl Peers {
             return Candidate::Failed;
         }
         // We may only subscribe once this incarnation is durable in our metadata.
-        if !metadata.remember(identity) {
+        if !metadata.remember(peer, &self.own) {
             return Candidate::Pending;
         }
         if !link.is_subscribed {

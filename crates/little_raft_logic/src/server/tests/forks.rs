@@ -5,6 +5,7 @@ use super::rig::{Rig, SECOND, address, node_id};
 use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::proto::frame::{Code, Kind};
+use crate::proto::handshake::Incarnation;
 use crate::proto::log::RaftMessage;
 use crate::proto::message::{AdminRequest, BootstrapRequest, Consistency};
 use crate::proto::status::{ClusterStatus, MemberState};
@@ -273,6 +274,51 @@ fn a_fork_is_noticed_while_the_node_that_moved_is_down() {
     rig.advance(10 * SECOND);
     assert_eq!(rig.status(11).members[&NodeID(3)].state, MemberState::Forked);
     assert_eq!(rig.status(11).leader, None);
+}
+
+#[test]
+fn a_fork_is_noticed_however_often_either_copy_has_restarted() {
+    for restarted in [13, 3] {
+        let mut rig = stopped_cluster();
+        move_nodes(&mut rig, &[3]);
+        rig.host(1).config.seeds.insert(node_id(3), address(13));
+        // First the real side runs without node 2, and then node 2 runs with the old machine.
+        for (partner, copy, sum) in [(1, 13, 2), (2, 3, 11)] {
+            rig.start(partner);
+            if !rig.runs(copy) {
+                rig.start(copy);
+            }
+            until_ready(&mut rig, &[partner, copy]);
+            if copy == restarted {
+                rig.restart(copy);
+                until_ready(&mut rig, &[partner, copy]);
+            }
+            assert_eq!(rig.write(partner, sum - 1), sum);
+            rig.advance(2 * SECOND);
+            rig.crash(partner);
+            rig.crash(copy);
+        }
+        rig.start(1);
+        rig.start(2);
+        rig.advance(10 * SECOND);
+        assert_eq!(rig.status(1).leader, None, "node {restarted} has restarted");
+        rig.start(13);
+        until_ready(&mut rig, &[1, 13]);
+        assert_eq!(rig.read(1), 2);
+    }
+}
+
+#[test]
+fn a_cluster_survives_any_number_of_replacements() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(1);
+    // A handshake that names all of these is close to the limit.
+    let metadata = rig.host(1).disk.stored.metadata.as_mut().unwrap();
+    metadata.identity.peers.extend((0..2000).map(|former| (former, Incarnation::default())));
+    rig.start(1);
+    rig.restart(2);
+    until_ready(&mut rig, &[1, 2, 3]);
+    assert_eq!(rig.server(1).peers.own().identity.peers.len(), 2);
 }
 
 #[test]

@@ -313,7 +313,12 @@ fn values(samples: &mut Samples) {
 }
 
 fn files(samples: &mut Samples) {
-    let metadata = Metadata { identity: identity(), stale: Some("proof".into()), has_joined: true };
+    let metadata = Metadata {
+        identity: identity(),
+        stale: Some("proof".into()),
+        has_joined: true,
+        peer_histories: [(33, vec![Incarnation { counter: 34, token: 35 }])].into(),
+    };
     samples.values("Metadata", [metadata]);
     samples.values("CallSite", [call_site()]);
 
