@@ -282,26 +282,28 @@ fn a_fork_is_noticed_however_often_either_copy_has_restarted() {
         let mut rig = stopped_cluster();
         move_nodes(&mut rig, &[3]);
         rig.host(1).config.seeds.insert(node_id(3), address(13));
-        // First the real side runs without node 2, and then node 2 runs with the old machine.
-        for (partner, copy, sum) in [(1, 13, 2), (2, 3, 11)] {
-            rig.start(partner);
-            if !rig.runs(copy) {
-                rig.start(copy);
-            }
-            until_ready(&mut rig, &[partner, copy]);
-            if copy == restarted {
-                rig.restart(copy);
-                until_ready(&mut rig, &[partner, copy]);
-            }
-            assert_eq!(rig.write(partner, sum - 1), sum);
-            rig.advance(2 * SECOND);
-            rig.crash(partner);
-            rig.crash(copy);
-        }
         rig.start(1);
+        until_ready(&mut rig, &[1, 13]);
+        if restarted == 13 {
+            rig.restart(13);
+            until_ready(&mut rig, &[1, 13]);
+        }
+        assert_eq!(rig.write(1, 1), 2);
+        rig.crash(1);
+        rig.crash(13);
+
+        // The old side commits too little for its log to contradict the move.
+        rig.start(3);
+        if restarted == 3 {
+            rig.restart(3);
+        }
         rig.start(2);
+        rig.until(|rig| rig.leads(2) || rig.leads(3));
+        rig.crash(3);
+
+        rig.start(1);
         rig.advance(10 * SECOND);
-        assert_eq!(rig.status(1).leader, None, "node {restarted} has restarted");
+        assert_eq!(rig.status(1).leader, None, "host {restarted} has restarted");
         rig.start(13);
         until_ready(&mut rig, &[1, 13]);
         assert_eq!(rig.read(1), 2);
