@@ -43,9 +43,13 @@ use crate::proto::log::NodeRaft;
 use crate::proto::message::PeerMessage;
 use crate::proto::status::describe_time_ahead;
 use crate::time::{Now, Warning};
-use little_raft::{ReplicaID, Term};
+use little_raft::ReplicaID;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// We ignore a peer's clock once we have not heard from it for this many microseconds. That is dozens
+/// of heartbeats, but less time than anybody needs to repair a clock and break another.
+const MAX_READING_AGE: u64 = 5_000_000;
 
 /// The cluster time, and the clocks of the peers. All times are in microseconds since 1970.
 #[derive(Debug, Default)]
@@ -87,17 +91,21 @@ impl Clock {
         raft.log.membership().reached_by_quorum(|id| self.read(now, raft, id))
     }
 
-    /// What the clock of a replica shows by now, or `None` if it has not told us in this term.
+    /// What the clock of a replica shows by now, or `None` if it has not told us recently.
     ///
-    /// Followers don't talk to each other, so a reading from an earlier term can be months old. If
-    /// that clock was wrong at the time, it would form a quorum with one that is wrong today. We
-    /// can do without such readings, because the votes that elect us bring a quorum of new ones.
+    /// The reading of a node that is down, or that used to be the leader, can be months old. If that
+    /// clock was wrong at the time, it would form a quorum with one that is wrong today. We can do
+    /// without such readings, because a leader hears from a quorum all the time.
     fn read(&self, now: Now, raft: &NodeRaft, replica: ReplicaID) -> Option<u64> {
         if replica == raft.id {
             return Some(now.wall);
         }
-        let reading = self.readings.get(&replica).filter(|reading| reading.term == raft.term)?;
-        Some(reading.clock.saturating_add(microseconds_between(reading.at, now.monotonic)))
+        let reading = self.readings.get(&replica)?;
+        let age = microseconds_between(reading.at, now.monotonic);
+        if age > MAX_READING_AGE {
+            return None;
+        }
+        Some(reading.clock.saturating_add(age))
     }
 
     /// The latest cluster time that a leader has used, as far as this node knows.
@@ -109,10 +117,8 @@ impl Clock {
         PeerMessage::Clock { wall: now.wall, epoch: self.epoch, cluster_time: self.time.latest }
     }
 
-    pub(super) fn set_reading(
-        &mut self, now: Duration, term: Term, replica: ReplicaID, clock: u64,
-    ) {
-        self.readings.insert(replica, Reading { clock, at: now, term });
+    pub(super) fn set_reading(&mut self, now: Duration, replica: ReplicaID, clock: u64) {
+        self.readings.insert(replica, Reading { clock, at: now });
     }
 
     /// At the leader: the clocks of a quorum, if the cluster time is more than `limit` ahead of them.
@@ -179,8 +185,6 @@ struct ClusterTime {
 struct Reading {
     clock: u64,
     at: Duration,
-    /// Our term at that moment.
-    term: Term,
 }
 
 impl ClusterTime {

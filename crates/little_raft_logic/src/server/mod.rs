@@ -411,7 +411,7 @@ impl Server {
             (PeerMessage::Subscribe, _) => self.peers.handle_subscribe(connection),
             (PeerMessage::Keepalive, _) | (_, None) => {}
             (PeerMessage::Clock { wall, epoch, cluster_time }, Some(from)) => {
-                self.clock.set_reading(now, self.raft.term, from, wall);
+                self.clock.set_reading(now, from, wall);
                 self.clock.see(now, epoch, cluster_time, &self.rosters);
             }
             (PeerMessage::Receiving, Some(from)) if self.leads() => {

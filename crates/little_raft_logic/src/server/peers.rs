@@ -586,8 +586,11 @@ impl Peers {
             // At an address from our roster, the peer is more likely to be right, and the member
             // that it contradicts to be an old copy.
             let is_listed = self.own.members.values().any(|member| member.address == *address);
+            // A leader learns of each move before its followers do, and must not cut off the very
+            // follower that it needs to commit the move. So twins only keep us from starting to talk.
+            let is_new = !self.routes.values().any(|route| route.address == *address);
             if forks::is_left_behind(peer, &self.own, members)
-                || forks::has_met_a_twin(peer, &self.own, metadata.peer_histories())
+                || (is_new && forks::has_met_a_twin(peer, &self.own, metadata.peer_histories()))
                 || (!is_listed && self.has_moved_with_a_copy(peer))
             {
                 forked.insert(address.clone());

@@ -69,10 +69,21 @@ fn a_clock_that_was_corrected_does_not_count_as_wrong_in_a_later_term() {
     assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(3) }).code, Code::Done);
     assert_eq!(rig.admin(3, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     set_clocks(&mut rig, [0, 0, 0]);
+    rig.advance(5 * SECOND);
     set_clocks(&mut rig, [0, DAY, 0]);
     rig.crash(3);
     assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
     assert_eq!(stamp(&mut rig, 2), 0);
+}
+
+#[test]
+fn the_wrong_clock_of_a_node_that_is_down_does_not_count() {
+    let mut rig = Rig::cluster(3);
+    set_clocks(&mut rig, [0, 0, DAY]);
+    rig.crash(3);
+    rig.advance(5 * SECOND);
+    set_clocks(&mut rig, [DAY, 0, DAY]);
+    assert_eq!(stamp(&mut rig, 1), 0);
 }
 
 #[test]

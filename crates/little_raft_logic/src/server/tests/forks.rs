@@ -311,6 +311,30 @@ fn a_fork_is_noticed_however_often_either_copy_has_restarted() {
 }
 
 #[test]
+fn two_intact_nodes_can_move_although_they_have_met_different_copies_of_the_third() {
+    let mut rig = Rig::cluster(3);
+    let copy = rig.host(3).disk.clone();
+    rig.crash(2);
+    rig.restart(3);
+    until_ready(&mut rig, &[1, 3]);
+    rig.crash(1);
+    rig.crash(3);
+    // Node 2 meets the rolled-back copy, but they don't get as far as an election.
+    rig.host(3).disk = copy;
+    rig.start(2);
+    rig.start(3);
+    rig.settle();
+    rig.crash(2);
+    rig.crash(3);
+
+    move_nodes(&mut rig, &[1, 2]);
+    rig.advance(10 * SECOND);
+    until_ready(&mut rig, &[11, 12]);
+    assert_eq!(rig.status(11).members[&NodeID(2)].address, address(12));
+    assert_eq!(rig.write(11, 1), 1);
+}
+
+#[test]
 fn a_cluster_survives_any_number_of_replacements() {
     let mut rig = Rig::cluster(3);
     rig.crash(1);
