@@ -1,7 +1,7 @@
 //! Checks that a write costs the node and kv no more instructions and allocations than it used to.
 //!
-//! Throughput varies too much between runs to show a regression of ten percent, but these counts
-//! hardly depend on what else the machine is doing. We run the three real servers under callgrind,
+//! Throughput varies too much between runs to show a regression of ten percent, but on an idle
+//! machine these counts are much steadier. We run the three real servers under callgrind,
 //! with one write in flight, so that nothing depends on how writes happen to be batched. We do that
 //! twice, once briefly, and divide the differences, which cancels out starting and stopping.
 

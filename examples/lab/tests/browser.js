@@ -137,7 +137,7 @@ const tests = {
     const lab = await open();
     await give(lab, "Dear Sir or Madam");
     await until(() => !lab.find("#toast").hidden, "there is a message");
-    same(lab.text("#toast"), "This file is not a trace of Little Raft.", "the message");
+    same(lab.text("#toast"), "This file is not a Little Raft trace.", "the message");
     holds(lab.find(".replica"), "the cluster must still be there");
   },
 
