@@ -126,8 +126,7 @@ impl Metrics {
 
     /// Updates the metrics that describe the status of the node.
     pub(crate) fn set_status(&self, before: &NodeStatus, status: &NodeStatus, connections: usize) {
-        let is_unreachable =
-            |state| matches!(state, MemberState::Unreachable { .. } | MemberState::Forked);
+        let is_unreachable = |state| matches!(state, MemberState::Unreachable { .. });
         let members = status.members.values();
         let unreachable = members.filter(|member| is_unreachable(member.state)).count();
         let own_state = status.members.get(&status.id).map(|member| member.state);

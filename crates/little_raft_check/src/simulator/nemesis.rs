@@ -60,17 +60,12 @@ impl Cluster<'_> {
             Fault::FullDisk => host.disk_full_until = until,
             Fault::MachineFailure => host.methods_fail_until = until,
             Fault::Crash | Fault::PowerLoss => self.crash(number, fault == Fault::PowerLoss, until),
-            Fault::Blackout => {
-                for host in self.hosts_in_use() {
-                    let until = self.within(self.scenario.max_outage);
-                    self.crash(host, true, until);
-                }
-            }
+            Fault::Blackout => self.blackout(),
             Fault::Restart => {
                 let Some(process) = &mut host.process else { return false };
                 process.inbox.push(Input::Event(Event::Shutdown));
             }
-            Fault::OldMachines => return self.boot_old_machines(),
+            Fault::OldMachines => return self.operator.is_idle() && self.boot_old_machines(),
             Fault::Pause => host.paused_until = until,
             Fault::WrongClock => {
                 host.clock_offset = self.random.random_range(-100_000_000..100_000_000)
@@ -88,6 +83,13 @@ impl Cluster<'_> {
     pub(super) fn crash(&mut self, host: usize, loses_power: bool, until: Duration) {
         self.kill(host, loses_power);
         self.schedule(until, Due::Start(host));
+    }
+
+    pub(super) fn blackout(&mut self) {
+        for host in self.hosts_in_use() {
+            let until = self.within(self.scenario.max_outage);
+            self.crash(host, true, until);
+        }
     }
 
     /// Cuts a host off from some of the others and from some clients, in one direction or in both.

@@ -52,6 +52,8 @@ pub(super) enum Change {
     Heal { host: usize, is_idle: bool },
     /// Wait until this machine says that it is stuck, and another one leads. Then restart it.
     Unstick(usize),
+    /// Wait until these new machines have a leader, at which point the power fails.
+    Move(Vec<usize>),
     /// Run `wait` until it passes. If this machine asks to be added meanwhile, add it.
     Wait(Option<usize>),
     /// Ask for this until it is done, or until `status` shows that it will finish by itself.
@@ -181,7 +183,15 @@ impl Cluster<'_> {
                 self.operator.unmounted = Some((host, self.hosts[host].disk.clone()));
                 self.wipe(host)
             }
-            Fault::MoveAll if self.is_ready() => self.move_all(),
+            Fault::MoveAll if self.is_ready() => {
+                self.move_nodes(&self.members());
+                Change::Wait(None)
+            }
+            Fault::MoveSome if voters >= 2 && self.is_ready() => {
+                let mut moving = self.members();
+                moving.retain(|other| *other == host || self.random.random());
+                Change::Move(self.move_nodes(&moving))
+            }
             Fault::Rollback if may_fail => match self.roll_back(host) {
                 Some(change) => change,
                 None => return false,
@@ -241,28 +251,32 @@ impl Cluster<'_> {
         cluster.is_ready() && members == self.members().len()
     }
 
-    /// Copies all data directories to new machines, and starts those with a new list.
-    fn move_all(&mut self) -> Change {
-        let members = self.members();
+    /// Stops the cluster, copies the data directories of `moving` to new machines, and starts all
+    /// members with a new list. Returns the new machines.
+    fn move_nodes(&mut self, moving: &[usize]) -> Vec<usize> {
         for host in self.hosts_in_use() {
             self.kill(host, false);
-            self.operator.roles[host] = Role::Retired;
+            if self.operator.roles[host] == Role::Member && !moving.contains(&host) {
+                self.schedule_within(self.scenario.max_outage, Due::Start(host));
+            } else {
+                self.operator.roles[host] = Role::Retired;
+            }
         }
-        for host in members {
-            self.copy_host(host, Role::Member);
-        }
+        let copies = moving.iter().map(|host| self.copy_host(*host, Role::Member)).collect();
+        let list = self.addresses();
         for host in self.members() {
-            self.hosts[host].config.seeds = self.addresses();
+            self.hosts[host].config.seeds = list.clone();
         }
-        Change::Wait(None)
+        // The operator passes the same list to the commands.
+        self.clients[self.scenario.clients].session.learn(list, false);
+        copies
     }
 
     /// Boots some of the machines that are switched off. Returns whether there were any.
     pub(super) fn boot_old_machines(&mut self) -> bool {
         let mut has_booted = false;
         for host in 0..self.hosts.len() {
-            let may_boot = self.operator.roles[host] == Role::Retired && self.operator.is_idle();
-            if may_boot && self.random.random_ratio(2, 3) {
+            if self.operator.roles[host] == Role::Retired && self.random.random_ratio(2, 3) {
                 self.operator.roles[host] = Role::Old;
                 self.schedule_within(self.scenario.max_outage, Due::Start(host));
                 has_booted = true;
@@ -485,6 +499,14 @@ impl Cluster<'_> {
                     self.hosts[host].gets_stuck = false;
                     self.crash(host, false, self.now);
                     self.operator.change = None;
+                }
+            }
+            Some(Change::Move(hosts)) => {
+                let has_leader = |host| self.status(host).is_some_and(|it| it.leader.is_some());
+                if hosts.into_iter().all(has_leader) {
+                    self.blackout();
+                    self.boot_old_machines();
+                    self.operator.change = Some(Change::Wait(None));
                 }
             }
             Some(Change::Wait(host)) if is_ready && self.operator.unmounted.is_none() => {

@@ -65,6 +65,9 @@ pub enum Fault {
     Move,
     /// All nodes move to other addresses at once.
     MoveAll,
+    /// Some nodes move while the cluster is stopped, and the others are slow to come back. As soon as
+    /// the new machines work, the power fails, and the old machines boot along with the rest.
+    MoveSome,
     /// Machines boot that were switched off after a move, a removal or a restore.
     OldMachines,
     /// The leadership is transferred.
@@ -81,7 +84,7 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds.
-    pub const ALL: [Fault; 32] = {
+    pub const ALL: [Fault; 33] = {
         use Fault::*;
         [
             Reset,
@@ -110,6 +113,7 @@ impl Fault {
             Remove,
             Move,
             MoveAll,
+            MoveSome,
             OldMachines,
             Transfer,
             Upgrade,

@@ -67,10 +67,10 @@ pub(crate) struct PeerInfo {
     /// The clusters from whose backups the node's cluster was restored, according to that roster.
     pub(crate) predecessors: Vec<ClusterID>,
     /// How many *moves* that roster records, meaning that a member changed its address.
-    /// `server/forks.rs` uses this to recognize old machines.
     pub(crate) moves: u64,
-    /// The log indices of the moves that the node knows to be committed.
-    pub(crate) committed_moves: Vec<Index>,
+    /// The process that the node has found for each peer, whether or not it accepts messages from it
+    /// yet. See `server/moves.rs`.
+    pub(crate) found: BTreeMap<ReplicaID, Incarnation>,
     /// The members that the node reaches at a different address than the roster's, with that
     /// address.
     pub(crate) found_elsewhere: BTreeMap<ReplicaID, String>,
@@ -100,6 +100,13 @@ pub(crate) struct PeerInfo {
     /// release does not report them. Unlike `members`, these cannot be lost with a leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) committed_members: Option<BTreeSet<ReplicaID>>,
+}
+
+impl PeerInfo {
+    /// The node's entry in its own roster, if it is a member there.
+    pub(crate) fn entry(&self) -> Option<&RosterEntry> {
+        self.members.get(&self.identity.replica)
+    }
 }
 
 /// A cluster that has a member with the same node ID and address as an empty node.
@@ -134,11 +141,28 @@ pub struct Identity {
     /// The replica's most recent incarnations. The last one is the running process.
     pub(crate) history: Vec<Incarnation>,
     /// For each peer, the latest incarnation that we have accepted messages from.
-    pub(crate) peers: BTreeMap<ReplicaID, Incarnation>,
+    pub(crate) peers: BTreeMap<ReplicaID, Sighting>,
+}
+
+/// An incarnation of a peer that we have met.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sighting {
+    pub(crate) incarnation: Incarnation,
+    /// The [`RosterEntry::since`] that we knew for the peer at the time.
+    pub(crate) since: Index,
+}
+
+/// An address that no roster has, but at which we accept a peer because of a roll call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AgreedAddress {
+    pub(crate) address: String,
+    /// The [`RosterEntry::since`] that we knew for the peer at the time. A later entry replaces this
+    /// address.
+    pub(crate) since: Index,
 }
 
 /// One start of a replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Incarnation {
     /// Increases with each start.
     pub(crate) counter: u64,
@@ -156,19 +180,16 @@ pub struct Metadata {
     pub stale: Option<String>,
     /// True if the replica is or was a member. See [`Join::Returning`].
     pub(crate) has_joined: bool,
-    /// For each peer in [`Identity::peers`], the history that led up to the incarnation that we met.
-    /// This is too large for the handshake.
-    pub(crate) peer_histories: Histories,
+    /// The results of roll calls that the log does not have yet. Without them, all members would have
+    /// to be present again after a restart.
+    pub(crate) agreed: BTreeMap<ReplicaID, AgreedAddress>,
 }
-
-/// The most recent incarnations of several replicas, each list with the oldest first.
-pub(crate) type Histories = BTreeMap<ReplicaID, Vec<Incarnation>>;
 
 impl Metadata {
     /// Whether the owner of `witness` can prove that this metadata belongs to an older copy of a
     /// data directory.
     pub fn is_stale_to(&self, witness: &Metadata) -> bool {
-        self.identity.is_stale_to(&witness.identity)
+        self.identity.is_stale_to(&witness.identity, 0)
     }
 }
 
@@ -185,13 +206,27 @@ impl Identity {
             && self.incarnation() != other.incarnation()
     }
 
-    /// Whether `observer` has met an incarnation of this replica that is missing from its history.
-    /// If so, there must be two copies of its data directory. The history is bounded, so an
-    /// incarnation from before its start proves nothing.
-    pub(crate) fn is_stale_to(&self, observer: &Identity) -> bool {
-        let Some(met) = observer.peers.get(&self.replica) else { return false };
-        let is_too_old = self.history.first().is_some_and(|first| met.counter < first.counter);
-        self.cluster == observer.cluster && !is_too_old && !self.history.contains(met)
+    /// The latest incarnation of a peer that this replica has met.
+    pub(crate) fn met(&self, peer: ReplicaID) -> Option<Incarnation> {
+        self.peers.get(&peer).map(|sighting| sighting.incarnation)
+    }
+
+    /// Whether an incarnation of this replica is missing from its history. If so, there must be two
+    /// copies of its data directory. The history is bounded, so an incarnation from before its start
+    /// proves nothing.
+    pub(crate) fn lacks(&self, incarnation: Incarnation) -> bool {
+        let is_too_old = self.history.first().is_some_and(|it| incarnation.counter < it.counter);
+        !is_too_old && !self.history.contains(&incarnation)
+    }
+
+    /// Whether `witness` has met another copy of this replica. `since` is the replica's
+    /// [`RosterEntry::since`]. We ignore a witness that did not know of that entry, because it may
+    /// have met the copy that stayed behind.
+    pub(crate) fn is_stale_to(&self, witness: &Identity, since: Index) -> bool {
+        let Some(sighting) = witness.peers.get(&self.replica) else { return false };
+        self.cluster == witness.cluster
+            && sighting.since >= since
+            && self.lacks(sighting.incarnation)
     }
 }
 

@@ -5,6 +5,7 @@
 //! and exist because anything that affects the outcome of a call has to go through the log in order
 //! to be the same on every node.
 
+use super::handshake::Incarnation;
 use crate::codec::encoding::encoded;
 use crate::config::NodeID;
 use bytes::Bytes;
@@ -70,9 +71,9 @@ pub(crate) struct Roster {
     /// The clusters from whose backups this one was restored, directly or indirectly.
     pub(crate) predecessors: Vec<ClusterID>,
     pub(crate) replicas: BTreeMap<ReplicaID, RosterEntry>,
-    /// The log indices at which a member has changed its address. Old machines that boot after a
-    /// move know of fewer.
-    pub(crate) moves: Vec<Index>,
+    /// How many times a member has changed its address. Old machines that boot after a move know of
+    /// fewer.
+    pub(crate) moves: u64,
     /// What the programs of all the founders supported. The first leader can enable these
     /// capabilities even if some founders are down.
     pub(crate) capabilities: BTreeSet<String>,
@@ -87,6 +88,11 @@ pub(crate) struct RosterEntry {
     pub(crate) address: String,
     /// If this is true and the replica is a learner, the leader promotes it once it has caught up.
     pub(crate) should_vote: bool,
+    /// The index of the log entry that put the replica at this address.
+    pub(crate) since: Index,
+    /// The incarnation that answered there at the time. A copy of the data directory that stayed
+    /// behind at an earlier address does not have it in its history.
+    pub(crate) incarnation: Incarnation,
 }
 
 /// What the log knows about a snapshot. The state itself is in a file.

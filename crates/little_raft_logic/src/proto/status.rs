@@ -163,9 +163,6 @@ pub enum MemberState {
         /// The time since it last responded or, if it never has, since it was first dialed.
         duration: Duration,
     },
-    /// It missed another node's move, and has talked to an old copy of that node. Its log may have
-    /// forked from this node's, so the two refuse to talk to each other.
-    Forked,
     /// It is loading its state, either after a restart or from a snapshot that it has downloaded.
     /// It answers no calls until that is done, even if it is the [leader](NodeStatus::leader).
     #[non_exhaustive]
@@ -240,9 +237,6 @@ impl fmt::Display for MemberState {
                 CatchUpStep::Log => write!(f, "catching up on the log: {progress}"),
             },
             MemberState::LoadingState { progress } => write!(f, "loading its state: {progress}"),
-            MemberState::Forked => {
-                f.write_str("forked: it has talked to the old copy of a moved node")
-            }
             MemberState::Unreachable { duration } => {
                 write!(f, "unreachable for {}", in_words(*duration))
             }

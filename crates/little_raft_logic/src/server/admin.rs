@@ -9,15 +9,11 @@
 //! |---|---|---|
 //! | an empty replica | is new | it becomes a learner |
 //! | an empty replica | is a member's | it becomes a learner, and the lost replica is taken out |
-//! | a member | is its own | the roster gets the new address, or the new role |
+//! | a member | is its own | the roster gets the new role, or the new address (see `moves`) |
 //!
 //! A new voter spends the time that it takes to catch up as a learner (thesis §4.2.1), and the
 //! operator's terminal may not live that long. So the roster records that the learner should vote,
 //! and every leader promotes such learners by itself.
-//!
-//! A leader never records the move of a node that knows of more moves than it does. Such a leader
-//! was elected by old machines, and with enough moves of its own it would pass for the newer side
-//! of the fork (see `forks`).
 
 use super::catch_up::CatchUp;
 use super::peers::{Peers, Probe};
@@ -26,7 +22,7 @@ use super::upgrade::Upgrade;
 use crate::config::{Config, NodeID};
 use crate::fsm::service::version_of;
 use crate::proto::frame::Code;
-use crate::proto::handshake::{Join, PeerInfo};
+use crate::proto::handshake::{Identity, Incarnation, Join, PeerInfo};
 use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
@@ -106,9 +102,7 @@ impl Admin<'_> {
             return Err(Blocked("a membership change is not committed yet".into()));
         }
         match request {
-            AdminRequest::Add { node, address, votes } => {
-                self.add(RosterEntry { node: *node, address: address.clone(), should_vote: *votes })
-            }
+            AdminRequest::Add { node, address, votes } => self.add(*node, address, *votes),
             AdminRequest::Bootstrap(_) => Err(Refused("the cluster already exists".into())),
             AdminRequest::Remove { node } => self.remove(*node),
             AdminRequest::Transfer { to } => self.transfer(*to),
@@ -179,19 +173,43 @@ impl Admin<'_> {
     /// find it where it says it is. Then nobody dials the old machine, should that boot again.
     fn record_moves(&mut self) {
         for (replica, entry) in self.rosters.members(self.raft) {
-            let Some(PeerInfo { address, .. }) = self.info(replica) else { continue };
+            let Some(PeerInfo { address, identity, .. }) = self.peers.found(replica) else {
+                continue;
+            };
             let agrees = |voter| {
-                let found = self.info(voter).and_then(|it| it.found_elsewhere.get(&replica));
+                let found = self.peers.found(voter).and_then(|it| it.found_elsewhere.get(&replica));
                 found == Some(address)
             };
             if *address != entry.address
                 && check_address(address).is_ok()
+                && entry.since <= self.raft.commit
                 && self.raft.log.membership().reached_by_quorum(agrees)
+                && !self.needs_roll_call(replica)
             {
-                let moved = RosterEntry { address: address.clone(), ..entry };
+                let moved =
+                    self.place(entry.node, address, identity.incarnation(), entry.should_vote);
                 self.rosters.propose(self.raft, replica, moved);
             }
         }
+    }
+
+    /// Whether a move of `replica` has to wait until all members have accepted it. The only voter
+    /// could commit its own move alone, but its old copy is a quorum too, and would lead any learner
+    /// that has missed the move.
+    fn needs_roll_call(&self, replica: ReplicaID) -> bool {
+        let is_only_voter = self.raft.log.membership().reached_by_quorum(|voter| voter == replica);
+        // A learner that has no log yet may need the new address to reach us in the first place.
+        let is_new = |learner| self.peers.found(learner).is_some_and(|it| it.members.is_empty());
+        let is_absent = |learner| self.peers.connection_to(learner).is_none() && !is_new(learner);
+        is_only_voter && self.raft.log.membership().learners.iter().copied().any(is_absent)
+    }
+
+    /// The roster entry with which the next log entry would put a replica at a new address.
+    fn place(
+        &self, node: NodeID, address: &str, incarnation: Incarnation, should_vote: bool,
+    ) -> RosterEntry {
+        let since = self.raft.log.last().index + 1;
+        RosterEntry { node, address: address.into(), should_vote, since, incarnation }
     }
 
     /// The handshake of a member that we can reach, which may be this node.
@@ -203,7 +221,7 @@ impl Admin<'_> {
     fn pending_promotions(&self) -> Vec<AdminRequest> {
         let mut requests = Vec::new();
         for learner in &self.raft.log.membership().learners {
-            if let Some(RosterEntry { node, address, should_vote: true }) =
+            if let Some(RosterEntry { node, address, should_vote: true, .. }) =
                 self.rosters.get(*learner)
             {
                 requests.push(AdminRequest::Add {
@@ -244,25 +262,26 @@ impl Admin<'_> {
 
     /// Takes the next of these steps: probe the address, list the replica in the roster and make it
     /// a learner, wait until it has caught up, make it a voter.
-    fn add(&mut self, entry: RosterEntry) -> Result<(), Incomplete> {
+    fn add(&mut self, node: NodeID, address: &str, should_vote: bool) -> Result<(), Incomplete> {
         if self.config.is_standalone {
             let advice = "the leader was started without a list of nodes, so if it lost its disk it \
                           would found a second cluster. Restart it with a list first";
             return Err(Refused(advice.into()));
         }
-        let RosterEntry { node, should_vote, .. } = entry;
         let member = self.rosters.replica_of(self.raft, node);
         let mut next = Membership::clone(self.raft.log.membership());
         // We normally probe the address to find out which replica is there. There are two
         // exceptions, both for a voter whose address stays the same. The leader does not have to
         // probe itself, and demoting a voter has to work even while it is down.
-        let is_unmoved_voter = |id: &ReplicaID| {
-            let is_unmoved = self.rosters.get(*id).is_some_and(|it| it.address == entry.address);
-            is_unmoved && next.voters.contains(id)
-        };
-        let replica = match member.filter(is_unmoved_voter) {
-            Some(voter) if !should_vote || voter == self.raft.id => voter,
-            _ => self.identify(&entry, member)?,
+        let voter = member.filter(|id| next.voters.contains(id));
+        let (replica, entry) = if let Some(voter) = voter
+            && let Some(listed) = self.rosters.get(voter).filter(|it| it.address == address)
+            && (!should_vote || voter == self.raft.id)
+        {
+            (voter, RosterEntry { should_vote, ..listed.clone() })
+        } else {
+            let found = self.identify(node, address, should_vote, member)?;
+            (found.replica, self.entry_for(&found, address, should_vote)?)
         };
         let is_listed = self.rosters.get(replica) == Some(&entry);
         if !should_vote && next.voters.contains(&replica) {
@@ -294,8 +313,10 @@ impl Admin<'_> {
             return Err(InProgress("the roster is not committed yet".into()));
         }
         // Having the log is not enough. The node may be unable to apply it, or may have just gone
-        // down.
-        let is_current = self.info(replica).is_some_and(|peer| peer.is_current);
+        // down. And a node that has moved needs its new entry, to show to members that are behind.
+        let is_current = self.info(replica).is_some_and(|peer| {
+            peer.is_current && peer.entry().is_some_and(|it| it.address == address)
+        });
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
             return Err(match keeps_vote {
                 true => Blocked(format!("node {node} is not responding, or has not caught up")),
@@ -310,27 +331,37 @@ impl Admin<'_> {
         self.change(next)
     }
 
-    /// Probes the address in `entry`, and returns the replica that answers there if it may be
-    /// added. `member` is the replica that currently has this node ID, if any.
+    /// The roster entry for the replica that we have `found` at `address`.
+    fn entry_for(
+        &self, found: &Identity, address: &str, should_vote: bool,
+    ) -> Result<RosterEntry, Incomplete> {
+        match self.rosters.get(found.replica) {
+            Some(listed) if listed.address == address => {
+                Ok(RosterEntry { should_vote, ..listed.clone() })
+            }
+            _ if self.needs_roll_call(found.replica) => Err(Unavailable(format!(
+                "node {} is the only voter, so all learners must reach it before it can move: \
+                 restart them with its new address in their lists, or remove them",
+                found.node
+            ))),
+            _ => Ok(self.place(found.node, address, found.incarnation(), should_vote)),
+        }
+    }
+
+    /// Probes `address`, and returns the replica that answers there if it may be added. `member` is
+    /// the replica that currently has this node ID, if any.
     fn identify(
-        &mut self, entry: &RosterEntry, member: Option<ReplicaID>,
-    ) -> Result<ReplicaID, Incomplete> {
-        let RosterEntry { node, address, should_vote } = entry;
+        &mut self, node: NodeID, address: &str, should_vote: bool, member: Option<ReplicaID>,
+    ) -> Result<Identity, Incomplete> {
         check_address(address).map_err(Refused)?;
-        if !self.peers.begin_probe(self.now, *node, address) {
+        if !self.peers.begin_probe(self.now, node, address) {
             return Err(Blocked("too many other nodes are being added".into()));
         }
-        let peer = match self.peers.probe(*node, address) {
+        let peer = match self.peers.probe(node, address) {
             Probe::Found(peer) => peer,
             Probe::Pending(reason) => return Err(Blocked(reason)),
             Probe::Mismatch(reason) => return Err(Refused(reason)),
         };
-        if peer.moves > self.peers.own().moves {
-            return Err(Blocked(format!(
-                "node {node} at {address} knows of a move that the leader has missed, so the leader \
-                 may be running on old data. Compare the `status` of the two"
-            )));
-        }
         let running = member.and_then(|member| self.info(member));
         if running.is_some_and(|it| it.identity.incarnation() != peer.identity.incarnation()) {
             return Err(Refused(format!(
@@ -345,13 +376,38 @@ impl Admin<'_> {
                  start it with an empty one"
             )));
         }
-        if *should_vote && !self.upgrade.is_past_barrier(self.raft) {
+        self.check_past(&peer.identity, address, member)?;
+        if should_vote && !self.upgrade.is_past_barrier(self.raft) {
             return Err(Blocked("the leader is still loading its state".into()));
         }
         match self.upgrade.lack_of(peer) {
-            Some(lack) if *should_vote => Err(Blocked(format!("node {node} {lack}"))),
-            _ => Ok(replica),
+            Some(lack) if should_vote => Err(Blocked(format!("node {node} {lack}"))),
+            _ => Ok(peer.identity.clone()),
         }
+    }
+
+    /// Refuses a data directory that is an old copy, or whose log may have come from old copies.
+    fn check_past(
+        &self, found: &Identity, address: &str, member: Option<ReplicaID>,
+    ) -> Result<(), Incomplete> {
+        let node = found.node;
+        let own = self.peers.own();
+        if let Some(listed) = self.rosters.get(found.replica)
+            && (found.lacks(listed.incarnation) || found.is_stale_to(&own.identity, listed.since))
+        {
+            return Err(Refused(format!(
+                "node {node} at {address} is running from an older copy of its data directory: \
+                 give it the latest one, or an empty one"
+            )));
+        }
+        let mut members = self.peers.all_found().chain([own]);
+        if member != Some(found.replica) && members.any(|it| it.identity.is_stale_to(found, 0)) {
+            return Err(Refused(format!(
+                "node {node} at {address} has talked to another copy of this cluster: start it with \
+                 an empty data directory"
+            )));
+        }
+        Ok(())
     }
 
     fn remove(&mut self, node: NodeID) -> Result<(), Incomplete> {

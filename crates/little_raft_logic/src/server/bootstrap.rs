@@ -184,7 +184,13 @@ fn first_roster(
 ) -> Roster {
     let mut roster = Roster { cluster: request.cluster, ..Roster::default() };
     for (&node, founder) in founders {
-        let entry = RosterEntry { node, address: nodes[&node].clone(), should_vote: true };
+        let entry = RosterEntry {
+            node,
+            address: nodes[&node].clone(),
+            should_vote: true,
+            since: FOUNDING.index,
+            incarnation: founder.identity.incarnation(),
+        };
         roster.replicas.insert(founder.identity.replica, entry);
         roster.capabilities.extend(founder.capabilities.iter().cloned());
     }

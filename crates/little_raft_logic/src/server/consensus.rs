@@ -5,7 +5,7 @@ use super::frames::Unhandled;
 use super::io::Action;
 use super::upgrade::Cluster;
 use super::window::MIN_LAG;
-use super::{Server, identity, replication};
+use super::{Server, identity, moves, replication};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::Task;
@@ -52,10 +52,6 @@ impl Server {
         let is_for_us =
             self.peers.sender(connection) == Some(from) && message.to_id == self.raft.id;
         if !is_for_us || !self.is_member() {
-            return Ok(());
-        }
-        let past = self.rosters.past(&self.raft);
-        if self.peers.info(from).is_some_and(|peer| past.disqualifies(peer, &message)) {
             return Ok(());
         }
         if let Some(index) = replication::conflict(&self.raft, &message) {
@@ -112,6 +108,12 @@ impl Server {
     }
 
     pub(super) fn send_to_peer(&mut self, message: RaftMessage) {
+        if let Some(peer) = self.peers.info(message.to_id)
+            && let Some(latest) = self.rosters.get(message.to_id)
+            && moves::is_withheld(&message, peer, latest)
+        {
+            return;
+        }
         if let Some(connection) = self.peers.connection_to(message.to_id) {
             replication::send(message, &self.clock.message(self.now), connection, &mut self.io);
         }

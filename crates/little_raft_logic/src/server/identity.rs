@@ -4,14 +4,17 @@
 //! cluster that it has joined, or an incarnation that it has accepted messages from.
 
 use super::io::{Action, Outbox};
+use super::moves::Listing;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
-use crate::proto::handshake::{Histories, Identity, Incarnation, Join, Metadata, PeerInfo};
+use crate::proto::handshake::{
+    AgreedAddress, Identity, Incarnation, Join, Metadata, PeerInfo, Sighting,
+};
 use crate::proto::log::{ClusterID, NodeUpdate};
 use crate::proto::status::CallSite;
-use little_raft::{LogId, ReplicaID};
+use little_raft::{Index, LogId, ReplicaID};
 use rand::{Rng, RngExt};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
@@ -20,7 +23,7 @@ use std::sync::Arc;
 const MAX_HISTORY: usize = 64;
 /// Once we remember more peers than this, we forget those that are no longer members. Every
 /// replacement adds one, and all of them are in the handshake, which would outgrow its limit at about
-/// two thousand. We keep some former members, because one may be added again.
+/// a thousand. We keep some former members, because one may be added again.
 const MAX_PEERS: usize = 128;
 
 /// What a node finds in its data directory at startup.
@@ -65,9 +68,8 @@ impl Stored {
                 replica: random.random::<u32>() as ReplicaID,
                 ..Identity::default()
             };
-            let peer_histories = Histories::new();
-            self.metadata =
-                Some(Metadata { identity, stale: None, has_joined: false, peer_histories });
+            let agreed = BTreeMap::new();
+            self.metadata = Some(Metadata { identity, stale: None, has_joined: false, agreed });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
         }
@@ -171,34 +173,51 @@ impl MetadataKeeper {
         self.next.has_joined = true;
     }
 
-    /// Remembers a peer's current incarnation. Returns true once that is durable. `own` is our own
-    /// handshake.
-    pub(super) fn remember(&mut self, peer: &PeerInfo, own: &PeerInfo) -> bool {
-        let Identity { replica, history, .. } = &peer.identity;
+    /// Remembers a peer's current incarnation. Returns true once that is durable. `since` is from the
+    /// peer's roster entry, and `own` is our own handshake.
+    pub(super) fn remember(&mut self, peer: &PeerInfo, since: Index, own: &PeerInfo) -> bool {
+        let replica = peer.identity.replica;
         let incarnation = peer.identity.incarnation();
-        let Metadata { identity: Identity { peers, .. }, peer_histories, .. } = &mut self.next;
-        if peers.get(replica) != Some(&incarnation) {
+        let peers = &mut self.next.identity.peers;
+        // After a restart, we may know less about what is committed than we did before.
+        let since = peers.get(&replica).map_or(since, |earlier| earlier.since.max(since));
+        let sighting = Sighting { incarnation, since };
+        if peers.get(&replica) != Some(&sighting) {
             if peers.len() >= MAX_PEERS {
                 // One of us may be far behind, so we go by both rosters.
                 peers.retain(|it, _| own.members.contains_key(it) || peer.members.contains_key(it));
-                peer_histories.retain(|it, _| peers.contains_key(it));
             }
-            peers.insert(*replica, incarnation);
-            let recent = &history[history.len().saturating_sub(MAX_HISTORY)..];
-            peer_histories.insert(*replica, recent.to_vec());
+            peers.insert(replica, sighting);
             self.is_dirty = true;
         }
-        self.identity().peers.get(replica) == Some(&incarnation)
+        self.identity().met(replica) == Some(incarnation)
     }
 
-    /// The history of each peer, as of the last time that we met it.
-    pub(super) fn peer_histories(&self) -> &Histories {
-        &self.next.peer_histories
+    /// Whether we have met another copy of this peer. See [`Identity::is_stale_to`].
+    pub(super) fn finds_stale(&self, peer: &Identity, since: Index) -> bool {
+        peer.is_stale_to(&self.next.identity, since)
     }
 
-    /// Whether we have met an incarnation of this peer that is missing from its own history.
-    pub(super) fn finds_stale(&self, peer: &Identity) -> bool {
-        peer.is_stale_to(&self.next.identity)
+    /// The address at which a roll call has found a peer, until the log has a newer one.
+    pub(super) fn agreed_address(&self, peer: ReplicaID) -> Option<&String> {
+        self.next.agreed.get(&peer).map(|agreed| &agreed.address)
+    }
+
+    /// Whether we have completed a roll call whose result is not in the log yet.
+    pub(super) fn has_agreed_addresses(&self) -> bool {
+        !self.next.agreed.is_empty()
+    }
+
+    pub(super) fn agree(&mut self, peer: ReplicaID, agreed: AgreedAddress) {
+        self.next.agreed.insert(peer, agreed);
+        self.is_dirty = true;
+    }
+
+    /// Forgets the agreed addresses of peers that the log has since moved or removed.
+    pub(super) fn expire_agreed_addresses(&mut self, listing: &Listing) {
+        let count = self.next.agreed.len();
+        self.next.agreed.retain(|peer, agreed| !listing.has_replaced(*peer, agreed.since));
+        self.is_dirty |= self.next.agreed.len() < count;
     }
 
     /// Persists the proof that this directory is stale, because the peer that supplied it may be

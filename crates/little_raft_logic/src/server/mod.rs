@@ -32,6 +32,7 @@ pub mod identity;
 pub mod io;
 mod lifecycle;
 mod membership;
+mod moves;
 mod peers;
 mod proposals;
 mod reads;
@@ -440,9 +441,7 @@ impl Server {
             self.tick();
         }
         if !matches!(self.phase, Phase::Stopped) {
-            let past = self.rosters.past(&self.raft);
-            self.peers.poll(now.monotonic, &self.config, past, &mut self.metadata, &mut self.io);
-            self.metadata.persist(&mut self.io);
+            self.poll_peers();
         }
         self.schedule.is_busy = false;
         if self.is_member() {

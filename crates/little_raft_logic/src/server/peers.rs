@@ -10,10 +10,10 @@
 //!   Inbound  ◄─ dials, then sends Subscribe ───  Link        carries node 1's messages to node 2
 //! ```
 //!
-//! We look for a replica at up to three addresses, and use a later one only while the earlier ones
-//! fail: the one in our roster, the one in its own roster, and the one in our list of nodes. The
-//! second lets a node that slept through a replacement find the new member. The third lets all
-//! nodes move at once.
+//! We look for a replica at several addresses, and try a later one only while the earlier ones fail:
+//! the one in its own roster if that is newer than ours, the one in our roster, the one from a roll
+//! call, and the one in our list of nodes. Finding it at the last of these is not enough to accept
+//! its messages. That takes a roll call, which `moves` explains.
 //!
 //! A node also dials the address that the roster has for the node itself. If it answers its own
 //! call, all is well. If another process with its replica ID answers, one of the two is a clone.
@@ -22,17 +22,19 @@
 //! We subscribe only to an incarnation whose history includes the last one that we met, and only
 //! after our metadata has recorded it durably. `forks` explains why.
 
-use super::forks::{self, Past};
+use super::forks;
 use super::identity::MetadataKeeper;
 use super::io::Outbox;
+use super::moves::{Listing, RollCall};
 use crate::config::{Config, NodeID, Timeouts};
 use crate::proto::frame::{ConnectionID, Kind, write_value};
-use crate::proto::handshake::{Handshake, PeerInfo};
+use crate::proto::handshake::{AgreedAddress, Handshake, Incarnation, PeerInfo};
 use crate::proto::log::RosterEntry;
 use crate::proto::message::PeerMessage;
 use crate::time::{Interval, Warning};
-use little_raft::ReplicaID;
-use std::collections::{BTreeMap, BTreeSet};
+use little_raft::{Index, ReplicaID};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The most addresses that we probe at a time. The value is arbitrary, but each probe needs a
@@ -46,16 +48,20 @@ const MAX_REPORTED_MEMBERS: usize = 64;
 pub(super) struct Peers {
     /// Our own handshake, as we last sent it to all peers.
     own: PeerInfo,
+    listing: Listing,
     /// The addresses that this node dials.
     links: BTreeMap<String, Link>,
     /// The connections that peers have dialed.
     inbound: BTreeMap<ConnectionID, Inbound>,
+    /// Where each replica answers.
+    found: BTreeMap<ReplicaID, Found>,
+    /// The replicas among them that we exchange messages with.
     routes: BTreeMap<ReplicaID, Route>,
     /// Addresses that we are dialing for `add` or `bootstrap`, each with the node that we expect
     /// there and the time at which we stop.
     probes: BTreeMap<String, (NodeID, Duration)>,
-    /// The addresses of the peers that are on the other side of a fork that a move has caused.
-    forked: BTreeSet<String>,
+    /// A peer that we trust, and that has met another copy of our data directory.
+    witness: Option<NodeID>,
     /// The members without a route.
     outages: BTreeMap<ReplicaID, Outage>,
     /// The address at which we dialed ourselves and reached this very process. We don't have to
@@ -120,15 +126,14 @@ struct Outage {
     warning: Warning,
 }
 
-/// The outcome of trying one of a replica's addresses.
-#[derive(Debug, PartialEq, Eq)]
-enum Candidate {
-    /// The replica answers there, and this is now its route.
-    Routed,
-    /// We don't know yet, so it is too early to fall back to the next address.
-    Pending,
-    /// Nobody answers there, or the wrong process does.
-    Failed,
+/// An address at which a replica answers, from a data directory that we have no reason to doubt.
+#[derive(Debug)]
+struct Found {
+    address: String,
+    /// The newest [`RosterEntry::since`] that we know for the replica.
+    since: Index,
+    /// A roster or a roll call has put the replica at this address.
+    is_accepted: bool,
 }
 
 /// What we found at an address.
@@ -146,11 +151,13 @@ impl Peers {
     pub(super) fn new(timeouts: Timeouts) -> Peers {
         Peers {
             own: PeerInfo::default(),
+            listing: Listing::default(),
             links: BTreeMap::new(),
             inbound: BTreeMap::new(),
+            found: BTreeMap::new(),
             routes: BTreeMap::new(),
             probes: BTreeMap::new(),
-            forked: BTreeSet::new(),
+            witness: None,
             outages: BTreeMap::new(),
             found_itself_at: None,
             is_dirty: true,
@@ -228,9 +235,40 @@ impl Peers {
         self.routed().find(|peer| peer.leader == Some(peer.identity.replica))
     }
 
-    /// Whether the peer at this address is on the other side of a fork that a move has caused.
-    pub(super) fn is_forked(&self, address: &str) -> bool {
-        self.forked.contains(address)
+    /// The handshake of a replica that we have found, even if we don't accept its messages yet. It may
+    /// be this node.
+    pub(super) fn found(&self, replica: ReplicaID) -> Option<&PeerInfo> {
+        if replica == self.own.identity.replica {
+            return Some(&self.own);
+        }
+        self.links.get(&self.found.get(&replica)?.address)?.peer.as_ref()
+    }
+
+    /// The handshakes of all peers that we have found.
+    pub(super) fn all_found(&self) -> impl Iterator<Item = &PeerInfo> {
+        self.found.keys().filter_map(|replica| self.found(*replica))
+    }
+
+    pub(super) fn found_incarnations(&self) -> BTreeMap<ReplicaID, Incarnation> {
+        self.all_found().map(|peer| (peer.identity.replica, peer.identity.incarnation())).collect()
+    }
+
+    pub(super) fn roll_call(&self) -> RollCall<'_> {
+        let handshakes = self.all_found().chain([&self.own]);
+        let found = handshakes.map(|peer| (peer.identity.replica, peer)).collect();
+        RollCall { own: &self.own, found }
+    }
+
+    pub(super) fn witness(&self) -> Option<NodeID> {
+        self.witness
+    }
+
+    /// Whether we were started with another address than our roster has for us, and have not reached
+    /// ourselves at the roster's.
+    pub(super) fn may_have_moved(&self) -> bool {
+        self.own.entry().is_some_and(|RosterEntry { address: listed, .. }| {
+            *listed != self.own.address && self.found_itself_at.as_ref() != Some(listed)
+        })
     }
 
     /// The members that are not at their address in the roster, and where they are instead. The
@@ -241,10 +279,9 @@ impl Peers {
             let address = if *replica == self.own.identity.replica {
                 // We have moved if we dialed our listed address and did not reach ourselves.
                 let has_tried = self.links.get(listed).is_some_and(Link::has_been_tried);
-                let is_gone = has_tried && self.found_itself_at.as_ref() != Some(listed);
-                is_gone.then_some(&self.own.address)
+                (has_tried && self.may_have_moved()).then_some(&self.own.address)
             } else {
-                self.address(*replica)
+                self.found.get(replica).map(|found| &found.address)
             };
             if let Some(address) = address.filter(|address| *address != listed) {
                 found.insert(*replica, address.clone());
@@ -276,6 +313,11 @@ impl Peers {
 
     fn send_handshake(&self, connection: ConnectionID, io: &mut Outbox) {
         io.write(connection, |to| Handshake::Peer(Box::new(self.own.clone())).write(to));
+    }
+
+    pub(super) fn set_listing(&mut self, listing: Listing) {
+        self.is_dirty |= self.listing.entries != listing.entries;
+        self.listing = listing;
     }
 
     /// Resends our handshake to all peers if it has changed.
@@ -344,18 +386,6 @@ impl Peers {
             )
         } else if is_other_cluster {
             format!("node {node} at {address} belongs to another cluster with the same name")
-        } else if self.is_forked(address) && peer.moves > self.own.moves {
-            format!(
-                "node {node} at {address} knows of a move that this node does not, and the two \
-                 have talked to different copies of a node. Stop the copies that you don't want, \
-                 and replace the nodes that have talked to them"
-            )
-        } else if self.is_forked(address) {
-            format!(
-                "node {node} at {address} has talked to the old copy of a node that has moved, so \
-                 its log may have forked from this one. Stop the old copies, and replace node \
-                 {node}"
-            )
         } else {
             return Probe::Found(peer);
         })
@@ -477,7 +507,7 @@ impl Peers {
                     "node {node} at {address} is using a different data directory than the member \
                      with that ID. If the old one is lost, run `add {node}={address}`"
                 ),
-                Probe::Found(peer) if metadata.finds_stale(&peer.identity) => {
+                Probe::Found(_) if self.examine(*replica, address, metadata).is_none() => {
                     format!(
                         "node {node} at {address} is running from a different copy of its data \
                          directory than the one this node last saw"
@@ -508,20 +538,25 @@ impl Peers {
     }
 
     /// Where each replica may be, the best address first.
-    fn candidates(&self, config: &Config) -> BTreeMap<ReplicaID, (NodeID, Vec<String>)> {
-        let mut candidates: BTreeMap<ReplicaID, (NodeID, Vec<String>)> = BTreeMap::new();
-        let mut listed: Vec<_> = self.own.members.iter().collect();
-        // Our log may be too old to show the present leader, or its address.
+    fn candidates(
+        &self, config: &Config, metadata: &MetadataKeeper,
+    ) -> BTreeMap<ReplicaID, (NodeID, Vec<String>)> {
+        let mut entries = Vec::new();
         for peer in self.inbound() {
             if peer.identity.cluster == self.own.identity.cluster {
-                listed.extend(peer.members.get_key_value(&peer.identity.replica));
+                let newer = self.listing.newer_entry(peer, &self.own);
+                entries.extend(newer.map(|entry| (&peer.identity.replica, entry)));
             }
         }
-        for (replica, entry) in listed {
+        entries.sort_by_key(|(_, entry)| Reverse(entry.since));
+        entries.extend(&self.listing.entries);
+        let mut candidates: BTreeMap<ReplicaID, (NodeID, Vec<String>)> = BTreeMap::new();
+        for (replica, entry) in entries {
             let (_, addresses) = candidates.entry(*replica).or_insert((entry.node, Vec::new()));
             addresses.push(entry.address.clone());
         }
-        for (node, addresses) in candidates.values_mut() {
+        for (replica, (node, addresses)) in &mut candidates {
+            addresses.extend(metadata.agreed_address(*replica).cloned());
             addresses.extend(config.seeds.get(node).cloned());
         }
         candidates.remove(&self.own.identity.replica);
@@ -553,80 +588,22 @@ impl Peers {
         addresses
     }
 
-    /// Finds a leader that knows of more moves than we do. While we are catching up, our roster is
-    /// out of date, and may still have the addresses of old machines. We use this leader's roster
-    /// to recognize those.
-    ///
-    /// If we are already connected to a leader, or are the leader, we consider no other. It could
-    /// have been elected by a set of copies.
-    fn better_informed_leader(&self, past: Past<'_>) -> Option<&PeerInfo> {
-        let leads = |peer: &&PeerInfo| peer.leader == Some(peer.identity.replica);
-        let is_better_informed = |peer: &&PeerInfo| {
-            let is_ours = peer.identity.cluster == self.own.identity.cluster;
-            is_ours && peer.moves > self.own.moves && !past.contradicts(peer)
-        };
-        match self.routed().chain([&self.own]).find(leads) {
-            Some(leader) => Some(leader).filter(is_better_informed),
-            None => {
-                let mut leaders = self.inbound().filter(leads).filter(is_better_informed);
-                leaders.find(|leader| !self.has_moved_with_a_copy(leader))
-            }
-        }
-    }
-
-    fn has_moved_with_a_copy(&self, peer: &PeerInfo) -> bool {
-        forks::has_moved_with_a_copy(peer, &self.own, self.routed().map(|member| &member.identity))
-    }
-
-    fn find_forks(&mut self, metadata: &MetadataKeeper) {
-        let mut forked = BTreeSet::new();
-        for (address, link) in &self.links {
-            let Some(peer) = &link.peer else { continue };
-            let members = self.routed().map(|member| &member.identity);
-            // At an address from our roster, the peer is more likely to be right, and the member
-            // that it contradicts to be an old copy.
-            let is_listed = self.own.members.values().any(|member| member.address == *address);
-            // A leader learns of each move before its followers do, and must not cut off the very
-            // follower that it needs to commit the move. So twins only keep us from starting to talk.
-            let is_new = !self.routes.values().any(|route| route.address == *address);
-            if forks::is_left_behind(peer, &self.own, members)
-                || (is_new && forks::has_met_a_twin(peer, &self.own, metadata.peer_histories()))
-                || (!is_listed && self.has_moved_with_a_copy(peer))
-            {
-                forked.insert(address.clone());
-            }
-        }
-        self.forked = forked;
-    }
-
     /// Chooses a route to each replica, and opens and closes connections, if anything has changed.
     pub(super) fn poll(
-        &mut self, now: Duration, config: &Config, past: Past<'_>, metadata: &mut MetadataKeeper,
-        io: &mut Outbox,
+        &mut self, now: Duration, config: &Config, metadata: &mut MetadataKeeper, io: &mut Outbox,
     ) {
         if now < self.deadline() {
             return;
         }
         self.is_dirty = false;
-        self.find_forks(metadata);
-        // Rebuild all routes from scratch, and collect the addresses that we want to stay connected
-        // to along the way.
+        metadata.expire_agreed_addresses(&self.listing);
         let mut wanted = self.addresses_for_joining(config);
-        let leader = self.better_informed_leader(past).cloned();
-        self.routes.clear();
-        for (replica, (node, addresses)) in self.candidates(config) {
-            for address in addresses {
-                let candidate =
-                    self.try_route(replica, &address, leader.as_ref(), past, metadata, io);
-                wanted.insert(address, node);
-                if candidate != Candidate::Failed {
-                    break;
-                }
-            }
-        }
+        wanted.extend(self.find_replicas(config, metadata));
+        self.advance_roll_call(metadata);
+        self.rebuild_routes(metadata, io);
         wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
         // Dial our own address too, as the top of this file explains.
-        if let Some(own) = self.own.members.get(&self.own.identity.replica)
+        if let Some(own) = self.own.entry()
             && self.found_itself_at.as_ref() != Some(&own.address)
         {
             wanted.insert(own.address.clone(), own.node);
@@ -642,46 +619,103 @@ impl Peers {
         self.outages = outages;
     }
 
-    /// Makes `address` the route to `replica`, if the right process answers there. `leader` is the
-    /// [better informed leader](Self::better_informed_leader), if there is one.
-    fn try_route(
-        &mut self, replica: ReplicaID, address: &str, leader: Option<&PeerInfo>, past: Past<'_>,
-        metadata: &mut MetadataKeeper, io: &mut Outbox,
-    ) -> Candidate {
-        let Some(link) = self.links.get_mut(address) else { return Candidate::Pending };
-        let (Some(receive), Some(peer)) = (link.connection, &link.peer) else {
-            return if link.error.is_none() { Candidate::Pending } else { Candidate::Failed };
-        };
+    /// Works out where each replica answers. Returns the addresses that we have tried along the way,
+    /// all of which we want to keep dialing.
+    fn find_replicas(
+        &mut self, config: &Config, metadata: &MetadataKeeper,
+    ) -> BTreeMap<String, NodeID> {
+        let mut tried = BTreeMap::new();
+        self.found.clear();
+        for (replica, (node, addresses)) in self.candidates(config, metadata) {
+            for address in addresses {
+                tried.insert(address.clone(), node);
+                if let Some(found) = self.examine(replica, &address, metadata) {
+                    self.found.insert(replica, found);
+                    break;
+                }
+                // It is too early to fall back to the next address.
+                if !self.links.get(&address).is_some_and(Link::has_been_tried) {
+                    break;
+                }
+            }
+        }
+        tried
+    }
+
+    /// Checks that the process at `address` is `replica`, and not an old copy of it.
+    fn examine(
+        &self, replica: ReplicaID, address: &str, metadata: &MetadataKeeper,
+    ) -> Option<Found> {
+        let peer = self.links.get(address)?.peer.as_ref()?;
         let identity = &peer.identity;
-        let is_member =
-            identity.replica == replica && identity.cluster == self.own.identity.cluster;
-        let best_informed = leader.unwrap_or(&self.own);
-        let is_outdated =
-            metadata.finds_stale(identity) || forks::has_moved_away(peer, address, best_informed);
-        let is_forked = self.forked.contains(address) || past.contradicts(peer);
-        if !is_member || is_outdated || is_forked {
-            return Candidate::Failed;
+        if identity.replica != replica || identity.cluster != self.own.identity.cluster {
+            return None;
         }
-        // We may only subscribe once this incarnation is durable in our metadata.
-        if !metadata.remember(peer, &self.own) {
-            return Candidate::Pending;
+        let listed = self.listing.entries.get(&replica);
+        let newer = self.listing.newer_entry(peer, &self.own);
+        let since = newer.or(listed)?.since;
+        let has_stayed_behind = listed.is_some_and(|entry| identity.lacks(entry.incarnation));
+        if has_stayed_behind || metadata.finds_stale(identity, since) {
+            return None;
         }
-        if !link.is_subscribed {
-            link.is_subscribed = true;
-            io.write(receive, |to| write_value(to, Kind::Peer, 0, &PeerMessage::Subscribe));
+        let is_listed = newer.into_iter().chain(listed).any(|entry| entry.address == address);
+        let is_agreed = metadata.agreed_address(replica).is_some_and(|agreed| agreed == address);
+        Some(Found { address: address.into(), since, is_accepted: is_listed || is_agreed })
+    }
+
+    /// Takes the next step for each replica that we have found at an address that we don't accept.
+    fn advance_roll_call(&mut self, metadata: &mut MetadataKeeper) {
+        let roll_call = self.roll_call();
+        let mut accepted = Vec::new();
+        for (replica, Found { address, since, is_accepted }) in &self.found {
+            let Some(peer) = self.found(*replica) else { continue };
+            if *is_accepted || self.listing.has_replaced(*replica, *since) {
+                continue;
+            }
+            if roll_call.may_remember(peer) {
+                metadata.remember(peer, *since, &self.own);
+            }
+            if roll_call.may_accept(peer) {
+                metadata.agree(*replica, AgreedAddress { address: address.clone(), since: *since });
+                accepted.push(*replica);
+            }
         }
-        // Find the newest connection that the same process has dialed to us.
-        let send = self.inbound.iter().rev().find(|(_, inbound)| {
-            inbound.is_subscribed && inbound.peer.identity.incarnation() == identity.incarnation()
-        });
-        let send = send.map(|(connection, _)| *connection);
-        debug_assert_eq!(
-            metadata.identity().peers.get(&replica),
-            Some(&identity.incarnation()),
-            "we take messages only from an incarnation that we will remember after a crash"
-        );
-        self.routes.insert(replica, Route { address: address.into(), receive, send });
-        Candidate::Routed
+        for (replica, found) in &mut self.found {
+            found.is_accepted |= accepted.contains(replica);
+        }
+    }
+
+    /// Subscribes to each replica that we have found at an address that we accept.
+    fn rebuild_routes(&mut self, metadata: &mut MetadataKeeper, io: &mut Outbox) {
+        self.routes.clear();
+        self.witness = None;
+        for (replica, found) in self.found.iter().filter(|(_, found)| found.is_accepted) {
+            let Some(link) = self.links.get_mut(&found.address) else { continue };
+            let (Some(receive), Some(peer)) = (link.connection, &link.peer) else { continue };
+            if forks::proves_stale(peer, &self.own) {
+                self.witness = Some(peer.identity.node);
+            }
+            // We may only subscribe once this incarnation is durable in our metadata.
+            if !metadata.remember(peer, found.since, &self.own) {
+                continue;
+            }
+            let incarnation = peer.identity.incarnation();
+            debug_assert_eq!(
+                metadata.identity().met(*replica),
+                Some(incarnation),
+                "we take messages only from an incarnation that we will remember after a crash"
+            );
+            if !link.is_subscribed {
+                link.is_subscribed = true;
+                io.write(receive, |to| write_value(to, Kind::Peer, 0, &PeerMessage::Subscribe));
+            }
+            // Find the newest connection that the same process has dialed to us.
+            let send = self.inbound.iter().rev().find(|(_, inbound)| {
+                inbound.is_subscribed && inbound.peer.identity.incarnation() == incarnation
+            });
+            let send = send.map(|(connection, _)| *connection);
+            self.routes.insert(*replica, Route { address: found.address.clone(), receive, send });
+        }
     }
 
     /// Keeps a connection to each of these addresses, and to no other.

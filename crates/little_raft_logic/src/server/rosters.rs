@@ -2,8 +2,9 @@
 //!
 //! A roster takes effect when it is appended, like a membership (§6), and ends if that entry is
 //! truncated. It is always appended before the first membership with a replica that it introduces.
+//! Only a member's new address has to be committed first, for a reason that `moves` explains.
 
-use super::forks::Past;
+use super::moves::Listing;
 use crate::config::NodeID;
 use crate::proto::log::{Batch, Command, NodeRaft, Roster, RosterEntry};
 use little_raft::{Index, LogId, ReplicaID};
@@ -58,10 +59,21 @@ impl Rosters {
         self.at(Index::MAX)
     }
 
-    /// The moves that we know to be committed, for comparison with a peer's. See `forks`.
-    pub(super) fn past(&self, raft: &NodeRaft) -> Past<'_> {
-        let moves = self.at(raft.commit).map_or(&[][..], |roster| &roster.moves);
-        Past { commit: raft.commit, moves }
+    /// The addresses that are in force.
+    pub(super) fn listing(&self, raft: &NodeRaft) -> Listing {
+        let mut entries = self.members(raft);
+        for (replica, entry) in &mut entries {
+            // A leader only moves a member whose previous move is committed, so one step back is
+            // enough.
+            if entry.since > raft.commit
+                && let Some(previous) =
+                    self.at(entry.since - 1).and_then(|it| it.replicas.get(replica))
+            {
+                entry.clone_from(previous);
+            }
+        }
+        let moves = self.at(raft.commit).map_or(0, |roster| roster.moves);
+        Listing { entries, commit: raft.commit, moves }
     }
 
     /// The index from which the latest roster is in force.
@@ -111,7 +123,7 @@ impl Rosters {
         let mut roster = Roster { replicas: self.members(raft), ..Roster::clone(latest) };
         if roster.replicas.get(&replica).is_some_and(|old| old.address != entry.address) {
             info!("node {} has moved to {}", entry.node, entry.address);
-            roster.moves.push(raft.log.last().index + 1);
+            roster.moves = roster.moves.saturating_add(1);
         }
         roster.replicas.insert(replica, entry);
         raft.propose(Arc::new(vec![Batch { roster: Some(Arc::new(roster)), ..Batch::default() }]));

@@ -4,7 +4,7 @@ use super::catch_up::CatchUp;
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::rosters::Rosters;
-use super::{Phase, Server, bootstrap};
+use super::{Phase, Server, bootstrap, forks};
 use crate::codec::encoding::encoded_with_names;
 use crate::config::NodeID;
 use crate::meter::Meter;
@@ -141,8 +141,7 @@ impl Members<'_> {
                 && (committed.outgoing.is_empty() || committed.outgoing.contains(&replica));
             let is_leaving = !is_voter && !membership.learners.contains(&replica);
             let awaits_vote = entry.should_vote && !counts && !is_leaving;
-            let is_forked = self.peers.is_forked(&address);
-            let state = if is_forked { MemberState::Forked } else { self.state(replica) };
+            let state = self.state(replica);
             let member = Member { replica, address, is_voter, awaits_vote, state, durable_index };
             members.insert(entry.node, member);
         }
@@ -277,8 +276,8 @@ impl Server {
             address: self.config.address().into(),
             members: self.rosters.members(&self.raft),
             predecessors: latest.predecessors.clone(),
-            moves: latest.moves.len() as u64,
-            committed_moves: self.rosters.past(&self.raft).moves.to_vec(),
+            moves: latest.moves,
+            found: self.peers.found_incarnations(),
             found_elsewhere: self.peers.found_elsewhere(),
             leader: self.leader(),
             // Peers only learn our cluster ID once it is durable. Until then we would look empty to
@@ -299,6 +298,7 @@ impl Server {
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
             committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
         };
+        self.peers.set_listing(self.rosters.listing(&self.raft));
         self.peers.announce(own, &mut self.io);
         let status = self.current_status();
         let info = ServerInfo {
@@ -350,6 +350,7 @@ impl Server {
                  or with a program that needs no migration"
                     .into(),
             ),
+            _ if leader.is_none() => self.move_notice(),
             _ => None,
         };
         let committed = rosters.at(raft.commit).cloned().unwrap_or_default();
@@ -361,7 +362,7 @@ impl Server {
             lineage: Lineage {
                 cluster: self.metadata.identity().cluster,
                 predecessors: committed.predecessors.clone(),
-                moves: committed.moves.len() as u64,
+                moves: committed.moves,
             },
             leader,
             term: raft.term,
@@ -387,6 +388,33 @@ impl Server {
             migration_error: self.upgrade.migration_error().cloned(),
             old_programs: self.upgrade.old_programs().clone(),
         }
+    }
+
+    /// If this node has no leader because it is not at its listed address, says what to do about it.
+    fn move_notice(&self) -> Option<String> {
+        let own = self.peers.own();
+        let address = own.found_elsewhere.get(&self.raft.id)?;
+        // Behind NAT, a node may be unable to dial its listed address although its peers can.
+        if own.members.keys().any(|member| self.peers.connection_to(*member).is_some()) {
+            return None;
+        }
+        let listed = &own.entry()?.address;
+        let situation = format!("is at {address}, but the cluster has it on record at {listed}");
+        let mut found = self.peers.all_found();
+        if let Some(witness) = found.find(|peer| forks::proves_stale(peer, own)) {
+            return Some(format!(
+                "{situation}, and node {} has met another copy of its data directory since this one \
+                 was made. To move the node, stop that copy for good, and copy it here again",
+                witness.identity.node
+            ));
+        }
+        let obstacle = self.peers.roll_call().obstacle()?;
+        Some(format!(
+            "{situation}. If the other nodes have a leader, run `add {}={address}`. Otherwise, all \
+             members must be running with the new addresses in their lists, but {obstacle}. If a \
+             member is lost for good, see \"A new cluster from one directory\" in the runbook",
+            self.config.node
+        ))
     }
 
     /// Periodically logs why this node is not serving, unless it has only just started. Also warns

@@ -12,7 +12,9 @@ use crate::config::NodeID;
 use crate::fsm::machine::Machine;
 use crate::fsm::program::Program;
 use crate::proto::frame::{Code, Kind, write_value};
-use crate::proto::handshake::{Handshake, Identity, Incarnation, Join, ListedBy, Metadata};
+use crate::proto::handshake::{
+    AgreedAddress, Handshake, Identity, Incarnation, Join, ListedBy, Metadata, Sighting,
+};
 use crate::proto::handshake::{PeerInfo, ServerInfo};
 use crate::proto::log::{Batch, Command, Digest, IdempotencyKey, Layout, RaftMessage, Roster};
 use crate::proto::log::{RosterEntry, SessionCall, SnapshotFile, SnapshotHeader};
@@ -68,17 +70,25 @@ impl Samples {
     }
 }
 
+const INCARNATION: Incarnation = Incarnation { counter: 34, token: 35 };
+
 fn file() -> SnapshotFile {
     SnapshotFile { name: "file".into(), size: 22, checksum: 23 }
 }
 
 fn roster() -> Arc<Roster> {
-    let entry = RosterEntry { node: NodeID(2), address: "host:1".into(), should_vote: true };
+    let entry = RosterEntry {
+        node: NodeID(2),
+        address: "host:1".into(),
+        should_vote: true,
+        since: 85,
+        incarnation: INCARNATION,
+    };
     Arc::new(Roster {
         cluster: 24,
         predecessors: vec![25],
         replicas: [(26, entry)].into(),
-        moves: vec![27],
+        moves: 27,
         capabilities: ["add".into()].into(),
         time_epoch: 28,
     })
@@ -99,7 +109,7 @@ fn identity() -> Identity {
         node: NodeID(2),
         replica: 30,
         history: vec![Incarnation { counter: 31, token: 32 }],
-        peers: [(33, Incarnation { counter: 34, token: 35 })].into(),
+        peers: [(33, Sighting { incarnation: INCARNATION, since: 86 })].into(),
     }
 }
 
@@ -155,7 +165,7 @@ fn handshakes(samples: &mut Samples) {
         members: roster().replicas.clone(),
         predecessors: vec![41],
         moves: 42,
-        committed_moves: vec![43],
+        found: [(43, INCARNATION)].into(),
         found_elsewhere: [(44, "host:2".into())].into(),
         leader: Some(45),
         is_bootstrapping: true,
@@ -198,7 +208,6 @@ fn status(samples: &mut Samples) {
         MemberState::Follower,
         MemberState::CatchingUp { step: CatchUpStep::Export, progress: PROGRESS },
         MemberState::Unreachable { duration: Duration::new(49, 50) },
-        MemberState::Forked,
         MemberState::LoadingState { progress: PROGRESS },
     ] {
         samples.bytes("MemberState", &encoded_with_names(&state));
@@ -317,7 +326,7 @@ fn files(samples: &mut Samples) {
         identity: identity(),
         stale: Some("proof".into()),
         has_joined: true,
-        peer_histories: [(33, vec![Incarnation { counter: 34, token: 35 }])].into(),
+        agreed: [(33, AgreedAddress { address: "host:3".into(), since: 87 })].into(),
     };
     samples.values("Metadata", [metadata]);
     samples.values("CallSite", [call_site()]);

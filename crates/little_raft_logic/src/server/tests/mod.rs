@@ -16,6 +16,7 @@ mod leading;
 mod log;
 mod members;
 mod migrations;
+mod moves;
 mod reads;
 mod releases;
 mod rig;

@@ -59,7 +59,7 @@ fn a_node_that_we_have_not_dialed_proves_nothing() {
     let mut rig = Rig::cluster(2);
     let mut witness = rig.server(2).peers.own().clone();
     for met in witness.identity.peers.values_mut() {
-        met.counter += 1;
+        met.incarnation.counter += 1;
     }
     let stranger = pose_as(&mut rig, 1, witness);
     rig.request(stranger, Kind::Peer, &PeerMessage::LostEntries { acknowledged: 9 });

@@ -1,0 +1,166 @@
+//! How a member changes its address without splitting the cluster.
+//!
+//! To *move* a node, an operator copies its data directory to another machine. The old machine
+//! usually keeps its copy, and may boot again. Suppose that node 1 accepted node 3 at a new address
+//! while node 2 was down. After an outage, node 2 and the old machine would form a second quorum,
+//! and write a log with the same terms and indices as the real one. No rule could untangle the two
+//! afterwards, so we make sure that it never comes to that: **a node is only heard at a new address
+//! once its old copy can no longer form a quorum with any member.** There are two ways to get there.
+//!
+//! # Through the log
+//!
+//! The leader appends a roster with the new address, and with the incarnation that it found there.
+//! Unlike the rest of a roster, a new address only takes effect when it is committed (see
+//! [`Listing`]), so the node that moves has no part in committing it. Nor has its old copy, because
+//! nobody who has the entry asks that copy for anything (see [`is_withheld`]). From then on, every
+//! leader has the entry (§5.4.3). A member that is behind may still meet the old copy, but the two
+//! cannot win an election.
+//!
+//! # By a roll call
+//!
+//! If the other nodes are no quorum, for example because all of them have moved, nothing can be
+//! committed. Instead, *every* member has to become a witness against the old copies (see `forks`).
+//! The nodes look for each other at the addresses in their lists, and go through three steps, each
+//! of which shows in their handshakes:
+//!
+//! 1. Each node reports which process it has found for each member.
+//! 2. Once all members have found the same processes, each node durably remembers them. If it did
+//!    that sooner, an operator could no longer abandon a move that never got all nodes together.
+//! 3. Once all members remember them, each node accepts the new addresses.
+//!
+//! Then they elect a leader, which records the addresses in the log. Learners take part too, because
+//! old copies could otherwise feed them a log of their own.
+//!
+//! The price is that a cluster cannot hold a roll call while a member is down. If that member is lost
+//! for good, the operator restores the cluster from a data directory instead, which is safe because
+//! it gets a new cluster ID.
+
+use crate::proto::handshake::{Incarnation, PeerInfo};
+use crate::proto::log::{RaftMessage, RosterEntry};
+use little_raft::{Body, Index, ReplicaID};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Where the members are, according to our log.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    /// A member whose move is not known to be committed still has its previous entry here.
+    pub(super) entries: BTreeMap<ReplicaID, RosterEntry>,
+    /// Our commit index.
+    pub(super) commit: Index,
+    /// The number of moves up to `commit`.
+    pub(super) moves: u64,
+}
+
+impl Listing {
+    /// Whether the log has moved or removed a replica after the entry at index `since`.
+    pub(super) fn has_replaced(&self, replica: ReplicaID, since: Index) -> bool {
+        match self.entries.get(&replica) {
+            Some(entry) => entry.since > since,
+            // Unless we are past that index, we may simply not have heard of the replica yet.
+            None => self.commit > since,
+        }
+    }
+
+    /// The entry that `peer` has for itself, if it is newer than what we know. We may have slept
+    /// through the move or the addition of the very node that now leads.
+    ///
+    /// We can take its word for it, because it only got that entry from a leader that had accepted
+    /// it. The exception is a peer from a copy of the whole cluster, on which somebody has rehearsed
+    /// a move. We recognize that because it lists another copy of this node, or because it claims an
+    /// index at which we have committed something else.
+    pub(super) fn newer_entry<'p>(
+        &self, peer: &'p PeerInfo, own: &PeerInfo,
+    ) -> Option<&'p RosterEntry> {
+        let claimed = peer.entry()?;
+        let is_newer = match self.entries.get(&peer.identity.replica) {
+            Some(listed) => claimed.since > listed.since.max(self.commit),
+            // Old machines may have added members of their own.
+            None => peer.moves >= self.moves,
+        };
+        let our_entry = peer.members.get(&own.identity.replica);
+        let lists_another_copy = our_entry.is_some_and(|it| own.identity.lacks(it.incarnation));
+        (is_newer && !lists_another_copy).then_some(claimed)
+    }
+}
+
+/// Whether we must not send `message` to `peer`, because it asks for a vote or an acknowledgement,
+/// and `latest`, the peer's entry in our latest roster, names another copy of it.
+///
+/// We still answer that peer. The move may never be committed, and the peer may be the leader that
+/// is going to truncate it from our log.
+pub(super) fn is_withheld(message: &RaftMessage, peer: &PeerInfo, latest: &RosterEntry) -> bool {
+    let is_request = matches!(
+        message.body,
+        Body::RequestVote { .. } | Body::Append { .. } | Body::InstallSnapshot { .. }
+    );
+    is_request && peer.identity.lacks(latest.incarnation)
+}
+
+/// The handshakes of the processes that we have found, from which we can tell how far a roll call
+/// has got.
+pub(super) struct RollCall<'a> {
+    pub(super) own: &'a PeerInfo,
+    /// This includes our own.
+    pub(super) found: BTreeMap<ReplicaID, &'a PeerInfo>,
+}
+
+impl RollCall<'_> {
+    /// Step 2: whether we may remember `peer`, which we have found at an address that no roster has.
+    ///
+    /// If we are behind, we may be waiting for a member that has since been removed. So it is also
+    /// enough that another node has already taken this step.
+    pub(super) fn may_remember(&self, peer: &PeerInfo) -> bool {
+        let own = &self.own.identity;
+        let is_ahead = |other: &&PeerInfo| {
+            other.found.get(&own.replica) == Some(&own.incarnation())
+                && other.identity.met(peer.identity.replica) == Some(peer.identity.incarnation())
+        };
+        let replicas = self.own.members.keys().chain([&peer.identity.replica]);
+        self.found.values().any(is_ahead)
+            || self.is_unanimous(replicas.collect(), |member, replica| {
+                member.found.get(&replica).copied()
+            })
+    }
+
+    /// Step 3: whether we may accept messages from `peer`.
+    pub(super) fn may_accept(&self, peer: &PeerInfo) -> bool {
+        // One of us may be behind, so we go by both rosters.
+        let replicas = self.own.members.keys().chain(peer.members.keys());
+        self.is_unanimous(replicas.collect(), |member, replica| member.identity.met(replica))
+    }
+
+    /// Whether we have found all `replicas`, and each of them `reports` the same incarnation for every
+    /// other one as we have found.
+    fn is_unanimous(
+        &self, replicas: BTreeSet<&ReplicaID>,
+        reports: impl Fn(&PeerInfo, ReplicaID) -> Option<Incarnation>,
+    ) -> bool {
+        // A node without a log does not know whom to ask, and nobody relies on it yet.
+        if self.own.members.is_empty() {
+            return true;
+        }
+        let members: Option<Vec<_>> = replicas.into_iter().map(|it| self.found.get(it)).collect();
+        let Some(members) = members else { return false };
+        members.iter().all(|member| {
+            members.iter().all(|PeerInfo { identity: other, .. }| {
+                other.replica == member.identity.replica
+                    || reports(member, other.replica) == Some(other.incarnation())
+            })
+        })
+    }
+
+    /// Describes the first thing that holds up the roll call, for the operator.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        for member in self.found.values() {
+            for (replica, RosterEntry { node, .. }) in &self.own.members {
+                if *replica != member.identity.replica && !member.found.contains_key(replica) {
+                    return Some(format!(
+                        "node {} has not found node {node}",
+                        member.identity.node
+                    ));
+                }
+            }
+        }
+        None
+    }
+}

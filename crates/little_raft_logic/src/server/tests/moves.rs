@@ -1,0 +1,482 @@
+//! Nodes that change their addresses, and the machines that they leave behind.
+
+use super::forks::{error_kind, move_nodes, stopped_cluster, until_ready};
+use super::members::add;
+use super::rig::{Rig, SECOND, address, node_id};
+use crate::config::NodeID;
+use crate::error::ErrorKind;
+use crate::proto::frame::{Code, Kind};
+use crate::proto::message::AdminRequest;
+use crate::proto::status::{ClusterStatus, MemberState};
+use crate::server::io::Action;
+
+const ORDERS: [[usize; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
+
+/// Puts the new addresses of the `moved` nodes into the list of a machine.
+fn update_list(rig: &mut Rig, host: usize, moved: &[usize]) {
+    rig.host(host).config.seeds.extend(moved.iter().map(|it| (node_id(*it), address(10 + it))));
+}
+
+#[track_caller]
+fn make_leader(rig: &mut Rig, host: usize) {
+    let to = rig.status(host).id;
+    assert_eq!(rig.admin(host, &AdminRequest::Transfer { to }).code, Code::Done);
+}
+
+fn hears(rig: &Rig, host: usize, other: usize) -> bool {
+    rig.server(host).peers.address(rig.server(other).raft().id) == Some(&address(other))
+}
+
+#[test]
+fn a_quorum_that_has_moved_waits_for_the_last_member_and_says_so() {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2]);
+    rig.advance(8 * SECOND);
+    assert_eq!(rig.status(11).leader, None);
+    assert!(rig.status(11).health().unwrap_err().contains("node 3"));
+
+    // Being up is not enough, as long as it would still accept the old machines.
+    rig.start(3);
+    rig.advance(8 * SECOND);
+    assert_eq!(rig.status(11).leader, None);
+
+    update_list(&mut rig, 3, &[1, 2]);
+    rig.restart(3);
+    until_ready(&mut rig, &[11, 12, 3]);
+    assert_eq!(rig.write(3, 1), 2);
+}
+
+#[test]
+fn a_move_that_never_got_all_members_together_can_be_abandoned() {
+    let mut rig = stopped_cluster();
+    update_list(&mut rig, 1, &[3]);
+    rig.start(1);
+    move_nodes(&mut rig, &[3]);
+    rig.advance(8 * SECOND);
+    rig.crash(13);
+    rig.start(3);
+    until_ready(&mut rig, &[1, 3]);
+}
+
+#[test]
+fn a_roll_call_waits_until_every_member_would_remember_it_after_a_crash() {
+    let mut rig = stopped_cluster();
+    update_list(&mut rig, 3, &[1, 2]);
+    rig.host(3).hold(|action| matches!(action, Action::PersistMetadata(_)));
+    rig.start(3);
+    move_nodes(&mut rig, &[1, 2]);
+    rig.advance(3 * SECOND);
+    assert!(!hears(&rig, 11, 12));
+    rig.host(3).release();
+    until_ready(&mut rig, &[11, 12, 3]);
+}
+
+#[test]
+fn a_roll_call_survives_an_outage_before_the_log_has_its_result() {
+    let mut rig = stopped_cluster();
+    rig.hold_frames(|from, _, frame| from > 10 && frame.kind == Kind::Raft);
+    move_nodes(&mut rig, &[1, 2, 3]);
+    rig.advance(3 * SECOND);
+    for node in 1..=3 {
+        rig.crash(10 + node);
+        rig.start(node);
+    }
+    rig.release_frames();
+    until_ready(&mut rig, &[1, 2, 3]);
+    rig.write(1, 100);
+
+    // From now on, a quorum is enough.
+    rig.start(11);
+    rig.start(12);
+    until_ready(&mut rig, &[11, 12]);
+    assert_eq!(rig.write(11, 1), 2);
+    rig.start(13);
+    rig.until(|rig| !rig.server(11).metadata.has_agreed_addresses());
+}
+
+#[test]
+fn a_member_that_has_missed_a_removal_does_not_hold_up_a_roll_call() {
+    let mut rig = Rig::cluster(4);
+    rig.crash(3);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(4) }).code, Code::Done);
+    rig.advance(SECOND);
+    [1, 2, 4].into_iter().for_each(|host| rig.crash(host));
+    move_nodes(&mut rig, &[1, 2, 3]);
+    until_ready(&mut rig, &[11, 12, 13]);
+}
+
+#[test]
+fn neither_copy_of_a_node_helps_to_commit_its_move() {
+    for old_machine_boots in [false, true] {
+        let mut rig = Rig::cluster(3);
+        rig.crash(3);
+        move_nodes(&mut rig, &[3]);
+        rig.host(2).hold(|action| matches!(action, Action::PersistLog(_)));
+        rig.until(|rig| rig.admin_once(1, &add(3, 13)).code == Code::InProgress);
+        if old_machine_boots {
+            rig.start(3);
+        }
+        rig.advance(5 * SECOND);
+        assert_eq!(rig.status(1).lineage.moves, 0);
+        rig.host(2).release();
+        rig.until(|rig| rig.status(1).lineage.moves == 1);
+    }
+}
+
+#[test]
+fn a_node_can_go_back_if_its_move_was_lost_with_the_leader() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    rig.cut(1, 2);
+    rig.until(|rig| rig.admin_once(1, &add(3, 13)).code == Code::InProgress);
+    rig.crash(1);
+    rig.crash(13);
+    rig.start(3);
+    until_ready(&mut rig, &[2, 3]);
+    rig.crash(2);
+    rig.start(1);
+    until_ready(&mut rig, &[1, 3]);
+}
+
+/// Node 3 is listed at machine 13, but has not heard of that, and is down.
+fn cluster_with_a_move_that_its_node_missed() -> Rig {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    rig.host(2).hold(|action| matches!(action, Action::PersistLog(_)));
+    rig.until(|rig| rig.admin_once(1, &add(3, 13)).code == Code::InProgress);
+    rig.crash(13);
+    rig.host(2).release();
+    rig.until(|rig| rig.status(2).lineage.moves == 1);
+    rig
+}
+
+#[test]
+fn a_node_that_never_heard_of_its_move_can_move_again() {
+    let mut rig = cluster_with_a_move_that_its_node_missed();
+    let list = [(1, 21), (2, 22), (3, 23)];
+    rig.crash(1);
+    rig.crash(2);
+    for (node, host) in [(1, 1), (2, 2), (3, 13)] {
+        let disk = rig.host(host).disk.clone();
+        rig.add_host(20 + node, node, &list).disk = disk;
+        rig.start(20 + node);
+    }
+    until_ready(&mut rig, &[21, 22, 23]);
+}
+
+#[test]
+fn the_copy_that_stayed_behind_is_refused_even_if_nobody_has_met_the_new_one() {
+    let mut rig = cluster_with_a_move_that_its_node_missed();
+    rig.start(3);
+    rig.advance(3 * SECOND);
+    assert!(!hears(&rig, 1, 3));
+    assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Refused);
+    rig.crash(3);
+    rig.start(13);
+    until_ready(&mut rig, &[13]);
+}
+
+#[test]
+fn a_member_that_slept_through_a_move_and_met_the_old_copy_follows_the_new_one() {
+    let mut rig = Rig::cluster(5);
+    rig.crash(5);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+    make_leader(&mut rig, 13);
+    for host in [1, 2, 4, 13] {
+        rig.cut(host, 3);
+        rig.cut(host, 5);
+    }
+    rig.start(3);
+    rig.start(5);
+    rig.until(|rig| hears(rig, 5, 3));
+    rig.heal();
+    until_ready(&mut rig, &[5, 13]);
+    assert_eq!(rig.status(5).leader, Some(NodeID(3)));
+    rig.until(|rig| error_kind(rig, 3) == Some(ErrorKind::StaleData));
+}
+
+#[test]
+fn a_copy_that_was_made_too_early_says_so_and_can_be_made_again() {
+    let mut rig = Rig::cluster(3);
+    let early = rig.host(3).disk.clone();
+    rig.restart(3);
+    until_ready(&mut rig, &[3]);
+    rig.crash(3);
+    rig.add_host(13, 3, &[(3, 13)]).disk = early;
+    rig.start(13);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Refused);
+    assert!(rig.status(13).health().unwrap_err().contains("another copy"));
+    rig.crash(13);
+    move_nodes(&mut rig, &[3]);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+}
+
+#[test]
+fn the_only_voter_cannot_move_without_its_learners() {
+    let mut rig = Rig::cluster(2);
+    let demote = AdminRequest::Add { node: NodeID(2), address: address(2), votes: false };
+    assert_eq!(rig.admin(1, &demote).code, Code::Done);
+    rig.crash(1);
+    rig.crash(2);
+    move_nodes(&mut rig, &[1]);
+    rig.advance(3 * SECOND);
+    rig.until(|rig| rig.admin_once(11, &add(1, 11)).code == Code::Unavailable);
+    assert_eq!(rig.status(11).lineage.moves, 0);
+    update_list(&mut rig, 2, &[1]);
+    rig.start(2);
+    rig.until(|rig| rig.status(2).lineage.moves == 1);
+}
+
+/// The machines 1 to 3 and their copies 11 to 13 both run as a cluster. Either the old machines have
+/// booted after a move, or the move was only a rehearsal. The nodes cannot tell which.
+fn two_copies_of_a_cluster() -> Rig {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2, 3]);
+    rig.until(|rig| (11..=13).all(|host| rig.status(host).lineage.moves == 3));
+    (1..=3).for_each(|host| rig.start(host));
+    until_ready(&mut rig, &[1, 2, 3, 11, 12, 13]);
+    rig
+}
+
+#[test]
+fn the_status_is_that_of_the_moved_nodes_whoever_answers_first() {
+    let mut rig = two_copies_of_a_cluster();
+    // The old side gets the higher term.
+    for host in [1, 2, 3, 1, 2, 3] {
+        make_leader(&mut rig, host);
+    }
+    for hosts in [[11, 12, 3, 1, 2], [1, 2, 3, 11, 12]] {
+        let mut cluster = ClusterStatus::default();
+        for host in hosts {
+            cluster.insert(rig.status(host).clone());
+        }
+        assert_eq!(cluster.best().unwrap().members[&NodeID(1)].address, address(11));
+    }
+}
+
+#[test]
+fn two_copies_of_a_cluster_never_mix_although_their_lists_name_each_other() {
+    let mut rig = two_copies_of_a_cluster();
+    assert_eq!(rig.write(11, 1), 2);
+    for node in 1..=3 {
+        let others: Vec<_> = (1..=3).filter(|other| *other != node).collect();
+        update_list(&mut rig, node, &others);
+        let old_addresses = others.iter().map(|other| (node_id(*other), address(*other)));
+        rig.host(10 + node).config.seeds.extend(old_addresses);
+    }
+    let hosts = [1, 2, 3, 11, 12, 13];
+    hosts.into_iter().for_each(|host| rig.restart(host));
+    for down in [[1, 12, 13], [11, 2, 3], [3, 11, 12], [13, 1, 2]] {
+        down.into_iter().for_each(|host| rig.crash(host));
+        rig.advance(8 * SECOND);
+        down.into_iter().for_each(|host| rig.start(host));
+        until_ready(&mut rig, &hosts);
+    }
+    assert_eq!(hosts.map(|host| rig.read(host)), [1, 1, 1, 2, 2, 2]);
+}
+
+#[test]
+fn a_copy_that_has_moved_is_not_believed_by_an_idle_cluster_or_by_a_later_member() {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2, 3]);
+    rig.until(|rig| (11..=13).all(|host| rig.status(host).lineage.moves == 3));
+    rig.crash(12);
+    rig.host(11).config.seeds.insert(NodeID(2), address(2));
+    rig.restart(11);
+    rig.start(2);
+    rig.advance(3 * SECOND);
+    assert!(rig.runs(2) && !hears(&rig, 2, 11));
+
+    rig.start(1);
+    rig.start(3);
+    until_ready(&mut rig, &[1, 2, 3]);
+    rig.crash(11);
+    rig.wipe(2);
+    until_ready(&mut rig, &[1, 3]);
+    assert_eq!(rig.admin(1, &add(2, 2)).code, Code::Done);
+    rig.start(11);
+    rig.advance(3 * SECOND);
+    assert!(hears(&rig, 2, 1));
+}
+
+#[test]
+fn two_copies_of_a_cluster_cannot_add_each_others_nodes() {
+    let mut rig = two_copies_of_a_cluster();
+    make_leader(&mut rig, 1);
+    make_leader(&mut rig, 11);
+    rig.add_host(4, 4, &[(4, 4)]);
+    rig.start(4);
+    assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
+    assert_eq!(rig.admin(11, &add(4, 4)).code, Code::Refused);
+    rig.crash(2);
+    assert_eq!(rig.admin(1, &add(2, 12)).code, Code::Refused);
+}
+
+#[test]
+fn a_member_that_old_machines_have_added_cannot_lead_a_node_that_stayed() {
+    let mut rig = stopped_cluster();
+    update_list(&mut rig, 3, &[1, 2]);
+    rig.start(3);
+    move_nodes(&mut rig, &[1, 2]);
+    rig.until(|rig| rig.status(3).lineage.moves == 2);
+    rig.add_host(4, 4, &[(4, 4)]);
+    rig.cut(1, 3);
+    rig.cut(2, 3);
+    [1, 2, 4].into_iter().for_each(|host| rig.start(host));
+    until_ready(&mut rig, &[1, 2]);
+    assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
+    rig.advance(3 * SECOND);
+    assert!(!hears(&rig, 3, 4));
+}
+
+#[test]
+fn nodes_that_reach_each_other_only_through_their_lists_survive_a_failure() {
+    let mut rig = Rig::cluster(3);
+    rig.aliases.insert(23, 3);
+    rig.aliases.insert(3, 1);
+    for host in [1, 2] {
+        rig.host(host).config.seeds.insert(NodeID(3), address(23));
+        rig.restart(host);
+    }
+    rig.advance(3 * SECOND);
+    (1..=3).for_each(|host| rig.crash(host));
+    rig.start(2);
+    rig.start(3);
+    until_ready(&mut rig, &[2, 3]);
+}
+
+#[test]
+fn a_move_is_recorded_once_the_old_address_stops_leading_to_the_node() {
+    let mut rig = Rig::cluster(1);
+    rig.crash(1);
+    rig.aliases.insert(1, 11);
+    move_nodes(&mut rig, &[1]);
+    until_ready(&mut rig, &[11]);
+    rig.aliases.clear();
+    rig.add_host(2, 2, &[(2, 2)]);
+    rig.start(2);
+    assert_eq!(rig.admin(11, &add(2, 2)).code, Code::Done);
+}
+
+#[test]
+fn after_a_move_old_machines_may_boot_in_any_order() {
+    for order in ORDERS {
+        let mut rig = stopped_cluster();
+        move_nodes(&mut rig, &[1, 2, 3]);
+        until_ready(&mut rig, &[11, 12, 13]);
+        assert_eq!(rig.write(11, 1), 2);
+        for host in order {
+            rig.start(host);
+            rig.advance(2 * SECOND);
+        }
+        // The new addresses are in the log, so not even the old list leads back.
+        for host in 11..=13 {
+            rig.crash(host);
+            rig.host(host).config.seeds =
+                (1..=3).map(|node| (node_id(node), address(node))).collect();
+            rig.host(host).config.seeds.insert(node_id(host - 10), address(host));
+        }
+        for host in 11..=13 {
+            rig.start(host);
+            rig.advance(2 * SECOND);
+        }
+        until_ready(&mut rig, &[11, 12, 13]);
+        assert_eq!(rig.read(13), 2, "{order:?}");
+    }
+}
+
+#[test]
+fn a_rollback_whose_replica_was_replaced_does_not_make_a_later_move_look_like_a_fork() {
+    let mut rig = Rig::cluster(3);
+    let copy = rig.host(3).disk.clone();
+    // Only node 1 meets the next start of node 3, and only node 2 meets the copy.
+    rig.cut(2, 3);
+    rig.restart(3);
+    until_ready(&mut rig, &[3]);
+    rig.crash(3);
+    rig.heal();
+    rig.cut(1, 3);
+    rig.host(3).disk = copy;
+    rig.start(3);
+    rig.advance(2 * SECOND);
+    rig.heal();
+    rig.until(|rig| !rig.runs(3));
+    rig.wipe(3);
+    assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Done);
+
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+    rig.crash(13);
+    rig.advance(2 * SECOND);
+    assert!(rig.is_ready(1) && rig.is_ready(2));
+    assert_eq!(rig.write(1, 1), 1);
+}
+
+#[test]
+fn a_new_member_does_not_mistake_the_old_copy_for_a_node_that_is_down() {
+    let mut rig = Rig::cluster(5);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+    rig.crash(13);
+    // The old copy reaches only node 2, whose list still has the old address.
+    for witness in [1, 4, 5] {
+        rig.cut(3, witness);
+    }
+    rig.wipe(2);
+    rig.start(3);
+    assert_eq!(rig.admin(1, &add(2, 2)).code, Code::Done);
+    rig.advance(5 * SECOND);
+    rig.start(13);
+    rig.advance(5 * SECOND);
+    assert!(rig.is_ready(13));
+    assert_eq!(rig.status(2).members[&NodeID(3)].state, MemberState::Follower);
+}
+
+#[test]
+fn a_move_that_was_abandoned_does_not_stop_the_nodes_that_stayed() {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2, 3]);
+    until_ready(&mut rig, &[11, 12, 13]);
+    for node in 1..=3 {
+        rig.crash(10 + node);
+        rig.start(node);
+    }
+    until_ready(&mut rig, &[1, 2, 3]);
+    rig.write(1, 1);
+    // The copy dials the old addresses, and node 2 dials it back because node 1 is down.
+    rig.crash(1);
+    rig.host(11).config.seeds.extend([(NodeID(2), address(2)), (NodeID(3), address(3))]);
+    rig.start(11);
+    rig.advance(10 * SECOND);
+    assert_eq!(rig.read(2), 2);
+}
+
+#[test]
+fn a_single_node_that_has_moved_survives_its_old_copy() {
+    let mut rig = Rig::cluster(1);
+    rig.crash(1);
+    move_nodes(&mut rig, &[1]);
+    until_ready(&mut rig, &[11]);
+    rig.write(11, 1);
+    rig.start(1);
+    rig.restart(11);
+    until_ready(&mut rig, &[11]);
+    assert_eq!(rig.status(11).members[&NodeID(1)].address, address(11));
+    assert_eq!(rig.read(11), 1);
+}
+
+#[test]
+fn an_address_that_only_its_own_node_believes_in_is_not_recorded() {
+    let mut rig = Rig::cluster(3);
+    rig.host(3).config.seeds.insert(NodeID(3), address(9));
+    rig.restart(3);
+    rig.cut(3, 3);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.server(1).rosters.latest().unwrap().moves, 0);
+}
