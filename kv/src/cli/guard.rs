@@ -22,15 +22,14 @@ use clap::Args;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, setpgid, wait};
 use rustix::time::{ClockId, clock_gettime};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use std::io::{self, Read};
-use std::os::unix::net::UnixStream as StdStream;
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command as StdCommand, ExitCode};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 
 /// How often the guard checks the clock and the program. This must be small compared with the 150
@@ -58,6 +57,7 @@ pub(crate) struct Exec {
 /// `kv lock`'s handle on a guard and its program.
 pub(super) struct Guarded {
     guard: Child,
+    /// This is non-blocking, so that a frozen guard cannot hold us up.
     socket: UnixStream,
     grace: Duration,
     /// The time for SIGKILL that we last sent to the guard.
@@ -97,23 +97,27 @@ impl Guarded {
                 return Err(io::Error::other(format!("its guard process exited: {}", status?)));
             }
         };
-        Ok(Guarded { guard, socket, grace, kill_time: Duration::ZERO })
+        Ok(Guarded { guard, socket: socket.into_std()?, grace, kill_time: Duration::ZERO })
     }
 
     /// Schedules SIGTERM for `deadline`, a [`machine_time`], and SIGKILL one grace period later.
-    pub(super) async fn set_deadline(&mut self, deadline: Duration) {
-        self.send_kill_time(deadline + self.grace).await;
+    pub(super) fn set_deadline(&mut self, deadline: Duration) {
+        self.send_kill_time(deadline + self.grace);
     }
 
     /// Tells the guard to send SIGKILL right away.
-    pub(super) async fn kill(&mut self) {
-        self.send_kill_time(Duration::ZERO).await;
+    pub(super) fn kill(&mut self) {
+        self.send_kill_time(Duration::ZERO);
     }
 
-    async fn send_kill_time(&mut self, time: Duration) {
+    fn send_kill_time(&mut self, time: Duration) {
         self.kill_time = time;
-        // If this fails, the guard is gone, which `wait` reports.
-        let _ = self.socket.write_u64_le(time.as_millis() as u64).await;
+        let sent = self.socket.write_all(&(time.as_millis() as u64).to_le_bytes());
+        // If the socket is full, the guard is frozen and protects nothing, so we kill it and the
+        // program with it. After any other error it is already gone, which `wait` reports.
+        if sent.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            let _ = self.guard.start_kill();
+        }
     }
 
     /// Waits until the program and all its descendants have exited. Returns its exit code.
@@ -145,7 +149,7 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
         signal_hook::flag::register(signal, Arc::default())?;
     }
     let grace = Duration::from_millis(guard.grace);
-    let mut socket = StdStream::connect(&guard.socket)?;
+    let mut socket = UnixStream::connect(&guard.socket)?;
     let mut kill_time = read_time(&mut socket)?;
     if kill_time <= machine_time() + grace {
         let message = "the lock was lost before the program could be started";
@@ -218,7 +222,7 @@ fn own_program() -> io::Result<PathBuf> {
     if link.is_symlink() { Ok(link) } else { std::env::current_exe() }
 }
 
-fn read_time(socket: &mut StdStream) -> io::Result<Duration> {
+fn read_time(socket: &mut UnixStream) -> io::Result<Duration> {
     let mut milliseconds = [0; 8];
     socket.read_exact(&mut milliseconds)?;
     Ok(Duration::from_millis(u64::from_le_bytes(milliseconds)))
@@ -291,4 +295,21 @@ fn signal_descendants(program: Option<Pid>, signal: Signal) -> bool {
         has_sent |= kill_process(descendant, signal).is_ok();
     }
     has_sent
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_guard_that_does_not_read_its_deadlines_is_killed() {
+        let (socket, _unread) = UnixStream::pair().unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let guard = Command::new("sleep").arg("60").spawn().unwrap();
+        let mut guarded = Guarded { guard, socket, grace: POLL, kill_time: Duration::ZERO };
+        for _ in 0..100_000 {
+            guarded.set_deadline(machine_time());
+        }
+        assert_eq!(guarded.guard.wait().await.unwrap().code(), None);
+    }
 }

@@ -255,23 +255,23 @@ impl Held {
         // SIGTERM and its grace period.
         let failure = loop {
             let deadline = *self.deadline.borrow_and_update();
-            guarded.set_deadline(deadline).await;
+            guarded.set_deadline(deadline);
             tokio::select! {
                 biased;
                 loss = &mut lost => {
                     match loss {
-                        Loss::Ended(_) => guarded.kill().await,
+                        Loss::Ended(_) => guarded.kill(),
                         Loss::Expiring(_) => {
-                            guarded.set_deadline(deadline.min(machine_time())).await;
+                            guarded.set_deadline(deadline.min(machine_time()));
                         }
                     }
                     break loss.into();
                 }
                 () = &mut stop => {
-                    guarded.set_deadline(deadline.min(machine_time())).await;
+                    guarded.set_deadline(deadline.min(machine_time()));
                     // If we lose the lock during the grace period, we cut it short.
                     tokio::select! {
-                        _ = &mut lost => guarded.kill().await,
+                        _ = &mut lost => guarded.kill(),
                         _ = guarded.wait() => {}
                     }
                     break Failure::new(Kind::Other, "stopped", format!("{program} was stopped"));

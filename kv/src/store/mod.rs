@@ -80,18 +80,18 @@ const MAX_TTL: i64 = 9_000_000_000;
 
 /// After a restore, clients of the old cluster may have seen later revisions than the backup
 /// contains. If we reused those numbers, their watches would silently miss events. So the revision
-/// jumps to this many times the milliseconds since [`REVISION_EPOCH`]. To get ahead of that, the
+/// jumps to this many times the seconds since [`REVISION_EPOCH`]. To get ahead of that, the
 /// old cluster would have had to average 100,000 writes a second since it was created or last
 /// restored.
 ///
 /// We do not pick a larger factor because of clients written in Lua, whose cjson library writes
 /// numbers with only 14 digits. With this one, revisions stay below 10^14 until the year 2056.
-const REVISIONS_PER_MILLISECOND: i64 = 100;
-/// The beginning of 2025, in milliseconds since 1970.
-const REVISION_EPOCH: i64 = 1_735_689_600_000;
-/// The revision jumps by at least this much, in case the clocks are wrong. That is eleven days at a
-/// thousand writes a second.
-const MIN_REVISION_JUMP: i64 = 1_000_000_000;
+const REVISIONS_PER_SECOND: i64 = 100_000;
+/// The beginning of 2025, in seconds since 1970.
+const REVISION_EPOCH: i64 = 1_735_689_600;
+/// If the clock is so wrong that it would not advance the revision, we jump by this much instead.
+/// That is eleven days at a thousand writes a second.
+const FALLBACK_REVISION_JUMP: i64 = 1_000_000_000;
 /// The revision of a change that only serves to load a key which is older than the history. Real
 /// revisions start at 1, so such a change counts as compacted, and no watch sees it.
 const BEFORE_HISTORY: i64 = 0;
@@ -197,6 +197,17 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Ref
     Err(Refusal { code: code as i32, message: message.into() })
 }
 
+/// The first revision of a cluster that was restored from a backup at `revision`.
+///
+/// It must depend on the time of the restore rather than on the backup, or restoring one backup twice
+/// would use the same revisions twice. The cluster time won't do, because a backup carries it along
+/// if it was ahead. But the terms of a restored cluster start at the Unix time, so we use `term`.
+fn revision_after_restore(revision: i64, term: u64) -> i64 {
+    let seconds = (term as i64).saturating_sub(REVISION_EPOCH);
+    let by_time = seconds.saturating_mul(REVISIONS_PER_SECOND);
+    if by_time > revision { by_time } else { revision.saturating_add(FALLBACK_REVISION_JUMP) }
+}
+
 impl Store {
     fn new(history: History) -> Store {
         Store {
@@ -230,10 +241,9 @@ impl Store {
         }
         if is_restored {
             // This is the first call of a new cluster. We jump past every revision that the old one
-            // can have used (see `REVISIONS_PER_MILLISECOND`), and compact up to there, so that a
+            // can have used (see `REVISIONS_PER_SECOND`), and compact up to there, so that a
             // client that resumes an old watch gets an error instead of missing events.
-            let by_time = (self.time as i64 - REVISION_EPOCH) * REVISIONS_PER_MILLISECOND;
-            self.revision = by_time.max(self.revision.saturating_add(MIN_REVISION_JUMP));
+            self.revision = revision_after_restore(self.revision, term);
             self.history.compact(self.revision)?;
             // These describe the old cluster's members and their disks.
             self.nodes.clear();

@@ -777,6 +777,22 @@ fn leases_count_towards_the_quota() {
 }
 
 #[test]
+fn each_restore_starts_beyond_the_previous_one_whichever_backup_it_uses() {
+    let restore = |backup: &[u8], minute: usize| {
+        let mut store = Replica::imported(backup).unwrap();
+        store.durable.restored();
+        at_term(1_800_000_000 + 60 * minute, || put(&mut store, "a", "1"));
+        store
+    };
+    let older = Replica::new().export();
+    let newer = restore(&older, 0).export();
+    let revisions =
+        [restore(&newer, 1), restore(&newer, 2), restore(&older, 3)].map(|it| it.revision());
+    assert!(revisions.is_sorted_by(|earlier, later| earlier + 1_000_000 < *later), "{revisions:?}");
+    assert!(revisions[2] < 10_i64.pow(14), "Lua's cjson writes 14 digits");
+}
+
+#[test]
 fn a_restored_store_repeats_no_revisions() {
     let mut store = Replica::new();
     put(&mut store, "a", "1");
@@ -787,7 +803,6 @@ fn a_restored_store_repeats_no_revisions() {
     }
     put(&mut restored, "b", "new");
     assert!(restored.revision() > store.revision());
-    assert!(restored.revision() < 10_i64.pow(14), "Lua's cjson writes 14 digits");
     assert!(restored.compacted() > store.revision(), "a watch has to begin again");
     assert_eq!(read(&mut restored, 0).unwrap().kvs[0], read(&mut store, 0).unwrap().kvs[0]);
 }
