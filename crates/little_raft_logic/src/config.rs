@@ -148,6 +148,9 @@ pub struct Timeouts {
     pub max_disk_lag: Duration,
     /// Election timeouts grow with the time that an fsync takes, but we count at most this much.
     pub max_fsync: Duration,
+    /// A disk that has held up a node for this long counts as stalled rather than slow. It has to be
+    /// well above `max_fsync`, because one write can take several fsyncs.
+    pub stalled_disk: Duration,
     /// How often we record the commit position.
     pub record_commit: Duration,
     /// The leader repeats one of its own proposals if it has had no effect after this long.
@@ -229,6 +232,7 @@ impl Timeouts {
         slow_fsync: Duration::from_millis(100),
         max_disk_lag: Duration::from_millis(1500),
         max_fsync: Duration::from_secs(3),
+        stalled_disk: Duration::from_secs(10),
         record_commit: Duration::from_millis(100),
         propose_again: Duration::from_secs(1),
         max_loading: Duration::from_secs(1),

@@ -492,7 +492,7 @@ impl Host {
                 Action::ReadChunk { origin, name, offset } => {
                     let rest = disk.files.get(&name).and_then(|file| file.get(offset as usize..));
                     let chunk = rest.map(|rest| rest[..rest.len().min(CHUNK)].to_vec());
-                    events.push(Event::ChunkRead { origin, chunk });
+                    events.push(Event::ChunkRead { origin, name, chunk });
                 }
                 Action::StoreChunk { file, chunk, .. } => {
                     let stored = match free(disk) > chunk.len() as u64 {

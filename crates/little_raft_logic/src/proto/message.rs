@@ -144,8 +144,9 @@ pub(crate) enum PeerMessage {
     /// since 1970. `epoch` is how many resets that time has been through. This precedes each Raft
     /// message.
     Clock { wall: u64, epoch: u32, cluster_time: u64 },
-    /// The sender is in the middle of receiving a long Append.
-    Receiving,
+    /// The sender is alive, but its response to an Append or its vote will take a while, because it is
+    /// receiving a long message or waiting for its disk.
+    Busy,
     /// The sender's digest at a marker, for the leader's divergence check.
     Digest(Digest),
     /// The leader has proof that the receiver has lost entries that it had acknowledged.

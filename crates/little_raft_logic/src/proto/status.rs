@@ -317,6 +317,9 @@ impl NodeStatus {
         if !self.is_caught_up || !self.members.contains_key(&self.id) {
             return Err("is still catching up with the leader".into());
         }
+        if let MemberState::LoadingState { .. } = self.members[&self.id].state {
+            return Err("is loading its state".into());
+        }
         if self.members[&self.id].awaits_vote {
             return Err(
                 "is not a voter yet: the leader will promote it once it has caught up".into()

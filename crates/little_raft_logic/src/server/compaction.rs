@@ -81,6 +81,10 @@ pub(super) struct Compaction {
     retries: Interval,
     /// Why the latest checkpoint failed.
     error: Option<String>,
+    /// The last tick at which the log was not full.
+    had_room_at: Duration,
+    /// The log has been full for so long that the disk may have stalled.
+    is_overdue: bool,
 }
 
 /// The file of the checkpoint with which the log begins, if that has one.
@@ -117,7 +121,8 @@ impl Compaction {
 
     /// Why the log is not compacted, for the operator.
     pub(super) fn alert(&self) -> Option<String> {
-        let error = self.error.clone()?;
+        let overdue = self.is_overdue.then(|| "a snapshot is taking a long time".into());
+        let error = self.error.clone().or(overdue)?;
         if !self.is_full() {
             return Some(error);
         }
@@ -130,10 +135,6 @@ impl Compaction {
             Some(file) if !self.is_durable => file.size,
             _ => 0,
         }
-    }
-
-    pub(super) fn error(&self) -> Option<&String> {
-        self.error.as_ref()
     }
 
     /// The file of a checkpoint that the log does not know yet.
@@ -279,6 +280,10 @@ impl Server {
             }
             waiting => waiting,
         };
+        if !compaction.is_full() {
+            compaction.had_room_at = now;
+        }
+        compaction.is_overdue = now - compaction.had_room_at > config.timeouts.stalled_disk;
         shared.metrics.log_bytes.set(compaction.bytes as f64);
         // Only a newer checkpoint can replace a corrupt file, so on an idle cluster we have to
         // append an entry first.

@@ -12,7 +12,8 @@ use crate::fsm::tasks::Task;
 use crate::proto::frame::ConnectionID;
 use crate::proto::log::{NodeRaft, NodeUpdate, RaftMessage};
 use crate::proto::message::PeerMessage;
-use little_raft::{Body, LogId, ReplicaID, Term};
+use little_raft::{Body, Hint, LogId, ReplicaID, Term};
+use rand::RngExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,6 +117,35 @@ impl Server {
         }
         if let Some(connection) = self.peers.connection_to(message.to_id) {
             replication::send(message, &self.clock.message(self.now), connection, &mut self.io);
+        }
+    }
+
+    /// Tells the nodes that are waiting for our disk not to give up on us.
+    ///
+    /// Each node scales its timeouts to its own disk. Without this, a candidate with a fast disk would
+    /// start the next term just before our vote arrived, over and over (§5.6). And if it did win, it
+    /// would step down while we were still writing its first entry.
+    pub(super) fn tick_slow_disk(&mut self) {
+        let now = self.now.monotonic;
+        let period = self.config.timeouts.heartbeat;
+        if !self.wal.is_slow(now) || !self.schedule.persisting.is_due(now, period) {
+            return;
+        }
+        if let Some(leader) = self.leader() {
+            self.peers.send(leader, &PeerMessage::Busy, &mut self.io);
+        } else if self.wal.holds_vote(&self.raft) {
+            // The other voters must not start an election of their own either.
+            self.peers.broadcast(&PeerMessage::Busy, &mut self.io);
+        }
+    }
+
+    pub(super) fn handle_busy(&mut self, from: ReplicaID) {
+        let now = self.now.monotonic;
+        if self.leads() {
+            self.raft.hint(now, Hint::Streaming(from));
+        } else if self.leader().is_none() {
+            let timeout = self.random.random_range(self.raft.election_timeout.clone());
+            self.raft.campaign_at(now + timeout);
         }
     }
 
@@ -273,11 +303,11 @@ impl Server {
         // A leader cannot answer anything while its state is loading or a call is stuck, so it
         // hands over to a node that can.
         let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
-        // It also hands over if its log is full and its snapshots keep failing. The next leader's
-        // may fail too, so we only do that once per `timeouts.chunk`, which gives each leader time
+        // It also hands over if its log is full and its snapshots fail or stall. The next leader's
+        // may do so too, so we only do that once per `timeouts.chunk`, which gives each leader time
         // for several attempts.
         let cannot_compact = self.compaction.is_full()
-            && self.compaction.error().is_some()
+            && self.compaction.alert().is_some()
             && self.schedule.handovers.is_due(now, timeouts.chunk);
         if (is_loading || cannot_compact || self.watchdog.stuck_in().is_some())
             && let Some(next) = successor(raft, peers).and_then(|next| peers.info(next))

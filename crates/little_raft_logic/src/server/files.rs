@@ -125,8 +125,14 @@ impl Server {
         self.io.push(Action::ReadChunk { origin, name: file.name, offset: fetch.offset });
     }
 
-    pub(super) fn handle_chunk_read(&mut self, origin: Origin, chunk: Option<Vec<u8>>) {
+    pub(super) fn handle_chunk_read(&mut self, origin: Origin, name: &str, chunk: Option<Vec<u8>>) {
         self.io.end_fetch(origin.connection);
+        // A follower never asks for more than the file should have. If we kept offering a file that
+        // is cut short or has a bad sector, it would keep resuming at the same offset.
+        let is_follower = self.peers.sender(origin.connection).is_some();
+        if is_follower && chunk.as_ref().is_none_or(Vec::is_empty) {
+            self.handle_snapshot_corrupt(name);
+        }
         self.send_chunk(origin, chunk);
     }
 

@@ -153,7 +153,7 @@ impl Server {
             && self.schedule.receiving.is_due(now, self.config.timeouts.heartbeat)
         {
             self.raft.hint(now, Hint::Streaming(leader));
-            self.peers.send(leader, &PeerMessage::Receiving, &mut self.io);
+            self.peers.send(leader, &PeerMessage::Busy, &mut self.io);
         }
         Ok(FREE_INPUT)
     }

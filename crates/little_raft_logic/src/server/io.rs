@@ -62,8 +62,8 @@ pub enum Event {
     SnapshotWritten { purpose: Purpose, result: Result<(LogId, SnapshotFile), String> },
     /// [`Action::VerifySnapshot`] has found that the file with this name is corrupt or missing.
     SnapshotCorrupt(String),
-    /// [`Action::ReadChunk`] finished. `chunk` is `None` if the file is gone.
-    ChunkRead { origin: Origin, chunk: Option<Vec<u8>> },
+    /// [`Action::ReadChunk`] finished. `chunk` is `None` if the file is gone or unreadable.
+    ChunkRead { origin: Origin, name: String, chunk: Option<Vec<u8>> },
     /// [`Action::StoreChunk`] finished. On success, we get the number of bytes that the file has so
     /// far.
     ChunkStored(Result<u64, String>),

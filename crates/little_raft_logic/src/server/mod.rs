@@ -79,7 +79,7 @@ use forwarder::Forwarder;
 use frames::Unhandled;
 use identity::{MetadataKeeper, Stored};
 use io::{Action, Event, Outbox};
-use little_raft::{Hint, Membership, ReplicaID, Term};
+use little_raft::{Membership, ReplicaID, Term};
 use peers::Peers;
 use proposals::Proposals;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -188,6 +188,8 @@ struct Schedule {
     shutdown_at: Option<Duration>,
     /// Rate-limits the signs of life that we send while a long Append is arriving.
     receiving: Interval,
+    /// Rate-limits the signs of life that we send during a slow write to the WAL.
+    persisting: Interval,
     /// Rate-limits the handshakes that tell throttled clients that this node is alive.
     pings: Interval,
     /// The last tick at which nothing was holding up a promotion or an auto-join.
@@ -323,7 +325,9 @@ impl Server {
             Event::SnapshotWritten { purpose, result } => {
                 self.handle_snapshot_written(purpose, result)
             }
-            Event::ChunkRead { origin, chunk } => self.handle_chunk_read(origin, chunk),
+            Event::ChunkRead { origin, name, chunk } => {
+                self.handle_chunk_read(origin, &name, chunk)
+            }
             // Both a client's backup and the leader's snapshot are stored in chunks. Only an empty
             // node accepts a backup and only a member fetches a snapshot, so the backup's chunks
             // come first, and the disk stores them in order.
@@ -415,10 +419,7 @@ impl Server {
                 self.clock.set_reading(now, from, wall);
                 self.clock.see(now, epoch, cluster_time, &self.rosters);
             }
-            (PeerMessage::Receiving, Some(from)) if self.leads() => {
-                self.raft.hint(now, Hint::Streaming(from));
-            }
-            (PeerMessage::Receiving, _) => {}
+            (PeerMessage::Busy, Some(from)) => self.handle_busy(from),
             (PeerMessage::Digest(digest), Some(from)) => self.handle_digest(from, digest),
             (PeerMessage::LostEntries { acknowledged }, Some(_)) => self.stop_as_stale(&format!(
                 "the leader knows that it previously acknowledged the log up to index \
@@ -467,6 +468,7 @@ impl Server {
         self.admission.tick(now, &mut self.io);
         self.forwarder.tick(&mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
+        self.tick_slow_disk();
         self.tick_membership();
         self.windows.tick(now, self.config.timeouts.max_election, &mut self.raft);
         self.tick_divergence();

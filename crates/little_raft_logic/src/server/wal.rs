@@ -7,7 +7,7 @@ use super::io::{Action, Outbox};
 use crate::config::Timeouts;
 use crate::proto::log::{NodeRaft, RaftMessage};
 use crate::time::Interval;
-use little_raft::Index;
+use little_raft::{Body, Index};
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -55,10 +55,29 @@ impl Wal {
         self.in_flight.as_ref().is_none_or(|write| now - write.began > self.timeouts.slow_fsync)
     }
 
-    /// Whether our disk has trailed the commit index for so long that we should go silent and let
-    /// another node lead.
+    /// Whether our disk is so far behind that we should go silent and let another node lead.
+    ///
+    /// We normally see that because the others commit without us. But they may be unable to, for
+    /// example because we cannot talk to a restarted follower until its incarnation is on our disk. So
+    /// there is a limit on a single write too.
     pub(super) fn is_lagging(&self, now: Duration) -> bool {
-        self.in_flight.is_some() && now - self.kept_up_at > self.timeouts.max_disk_lag
+        self.in_flight.as_ref().is_some_and(|write| {
+            now - self.kept_up_at > self.timeouts.max_disk_lag
+                || now - write.began > self.timeouts.stalled_disk
+        })
+    }
+
+    /// Whether the write in flight is taking long, but is still worth waiting for.
+    pub(super) fn is_slow(&self, now: Duration) -> bool {
+        let slow = self.timeouts.slow_fsync..self.timeouts.stalled_disk;
+        self.in_flight.as_ref().is_some_and(|write| slow.contains(&(now - write.began)))
+    }
+
+    /// Whether we have cast a vote that cannot be sent until it is durable.
+    pub(super) fn holds_vote(&self, raft: &NodeRaft) -> bool {
+        let mut waiting =
+            self.in_flight.iter().flat_map(|it| &it.messages).chain(&raft.after_persist);
+        waiting.any(|message| matches!(message.body, Body::Vote { pre_vote: false }))
     }
 
     /// Ends an iteration of the core, and begins the next write. Returns the messages to send now,

@@ -329,8 +329,8 @@ impl EventLoop {
                 }
             }),
             Action::ReadChunk { origin, name, offset } => files.run(move |snapshots| {
-                inputs
-                    .event(Event::ChunkRead { origin, chunk: snapshots.read_chunk(&name, offset) });
+                let chunk = snapshots.read_chunk(&name, offset);
+                inputs.event(Event::ChunkRead { origin, name, chunk });
             }),
             Action::StoreChunk { file, chunk, is_backup } => downloads.run(move |snapshots| {
                 let result = snapshots.store_chunk(&file, &chunk, is_backup);

@@ -251,6 +251,15 @@ fn a_full_log_stays_full_while_snapshots_fail_and_they_are_tried_again_now_and_t
 }
 
 #[test]
+fn a_leader_whose_snapshot_stalls_while_its_log_is_full_says_so_and_hands_over() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    assert!(fill_log(&mut rig));
+    rig.until(|rig| rig.leads(2) || rig.leads(3));
+    assert!(rig.status(1).snapshot_error.is_some());
+}
+
+#[test]
 fn a_leader_that_cannot_compact_its_full_log_hands_over() {
     let mut rig = Rig::cluster_with(3, small_log);
     rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));

@@ -245,7 +245,7 @@ fn peer_messages(samples: &mut Samples) {
         PeerMessage::Subscribe,
         PeerMessage::Keepalive,
         PeerMessage::Clock { wall: 67, epoch: 68, cluster_time: 69 },
-        PeerMessage::Receiving,
+        PeerMessage::Busy,
         PeerMessage::Digest(DIGEST),
         PeerMessage::LostEntries { acknowledged: 70 },
         PeerMessage::Stopped("error".into()),

@@ -68,6 +68,37 @@ fn a_leader_whose_disk_hangs_is_replaced() {
 }
 
 #[test]
+fn a_leader_whose_disk_hangs_is_replaced_even_if_nothing_is_committed_without_it() {
+    let mut rig = Rig::cluster(3);
+    let session = rig.open_session(1);
+    rig.host(1).hold(|it| matches!(it, Action::PersistLog(_) | Action::PersistMetadata(_)));
+    rig.restart(3);
+    rig.begin_write(1, session, 1);
+    rig.until(|rig| rig.leads(2) || rig.leads(3));
+}
+
+#[test]
+fn nodes_with_fast_disks_wait_for_the_slow_one_that_their_quorum_needs() {
+    for (nodes, down) in [(3, 1), (5, 2)] {
+        let mut rig = Rig::cluster(nodes);
+        // The last node is the slow one. It misses an entry, so that it cannot win itself.
+        rig.isolate(nodes);
+        append(&mut rig, 1);
+        (1..=down).for_each(|host| rig.crash(host));
+        rig.heal();
+        let committed = last_index(&rig, down + 1);
+        rig.host(nodes).hold(is_wal_write);
+        rig.until(|rig| {
+            rig.advance(3 * SECOND);
+            rig.host(nodes).release();
+            rig.host(nodes).hold(is_wal_write);
+            rig.settle();
+            rig.status(down + 1).committed > committed
+        });
+    }
+}
+
+#[test]
 fn a_follower_with_a_slow_disk_waits_longer_before_it_campaigns() {
     let mut rig = Rig::cluster(3);
     rig.host(3).hold(is_wal_write);

@@ -536,10 +536,11 @@ impl Rig {
     fn run(&mut self, host: usize) -> bool {
         let Some((now, process)) = self.process(host) else { return false };
         let mut actions = take(&mut process.released);
+        let released = actions.len();
         actions.extend(process.server.poll(now));
         let is_busy = !actions.is_empty() || process.server.deadline() <= now.monotonic;
-        for action in actions {
-            if (self.host(host).holds)(&action) {
+        for (position, action) in actions.into_iter().enumerate() {
+            if position >= released && (self.host(host).holds)(&action) {
                 self.host(host).held.push(action);
             } else if let Err(error) = self.perform(host, action) {
                 self.report(host);
@@ -625,7 +626,7 @@ impl Host {
             Action::ReadChunk { origin, name, offset } => {
                 let rest = disk.files.get(&name).and_then(|file| file.get(offset as usize..));
                 let chunk = rest.map(|rest| rest[..rest.len().min(CHUNK)].to_vec());
-                return Ok(Some(Event::ChunkRead { origin, chunk }));
+                return Ok(Some(Event::ChunkRead { origin, name, chunk }));
             }
             Action::StoreChunk { file, chunk, .. } => {
                 return Ok(Some(Event::ChunkStored(disk.store_chunk(program, &file, &chunk))));

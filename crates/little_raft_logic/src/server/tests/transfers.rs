@@ -460,6 +460,30 @@ fn the_archive_may_use_the_space_of_a_checkpoint_unless_a_follower_is_fetching_i
 }
 
 #[test]
+fn a_snapshot_that_cannot_be_read_to_its_end_is_replaced() {
+    let mut rig = Rig::with_follower_left_behind();
+    let name = rig.snapshot_name(1);
+    rig.host(1).disk.files.get_mut(&name).unwrap().pop();
+    rig.start(3);
+    rig.until(|rig| rig.has_caught_up(3));
+}
+
+#[test]
+fn a_follower_is_not_ready_while_it_loads_the_leaders_snapshot() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    rig.isolate(3);
+    rig.advance(60 * SECOND);
+    rig.compact_all_so_far();
+    rig.host(3).hold(|action| matches!(action, Action::Restore(_) | Action::Apply(_)));
+    rig.heal();
+    rig.until(|rig| rig.snapshot_index(3) > 0);
+    rig.advance(3 * SECOND);
+    assert!(!rig.is_ready(3));
+    rig.host(3).release();
+    rig.until(|rig| rig.is_ready(3));
+}
+
+#[test]
 fn an_export_takes_the_place_of_a_corrupt_snapshot_and_is_deleted_afterwards() {
     let mut rig = Rig::with_follower_left_behind();
     prepare_export(&mut rig);
