@@ -71,6 +71,9 @@ pub(crate) struct PeerInfo {
     /// The process that the node has found for each peer, whether or not it accepts messages from it
     /// yet. See `server/moves.rs`.
     pub(crate) found: BTreeMap<ReplicaID, Incarnation>,
+    /// The processes that answer at a member's address, but that the node does not take for that
+    /// member.
+    pub(crate) refused: Vec<Incarnation>,
     /// The members that the node reaches at a different address than the roster's, with that
     /// address.
     pub(crate) found_elsewhere: BTreeMap<ReplicaID, String>,

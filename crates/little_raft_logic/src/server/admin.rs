@@ -29,6 +29,10 @@ use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+const MISSING_LEARNERS: &str = "the only voter cannot complete its move, or accept writes at its new \
+                                address, until all learners reach it there: restart them with that \
+                                address in their lists, or remove them";
+
 /// Why a change is not complete.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Incomplete {
@@ -150,7 +154,8 @@ impl Admin<'_> {
     /// is held up, returns the reason.
     pub(super) fn tick(&mut self) -> Option<String> {
         self.record_moves();
-        let mut obstacle = None;
+        let is_held_up = self.peers.may_have_moved() && self.needs_roll_call(self.raft.id);
+        let mut obstacle = is_held_up.then(|| MISSING_LEARNERS.into());
         let mut requests = self.pending_promotions();
         for peer in self.peers.inbound() {
             match self.join_request(peer) {
@@ -339,11 +344,7 @@ impl Admin<'_> {
             Some(listed) if listed.address == address => {
                 Ok(RosterEntry { should_vote, ..listed.clone() })
             }
-            _ if self.needs_roll_call(found.replica) => Err(Unavailable(format!(
-                "node {} is the only voter, so all learners must reach it before it can move: \
-                 restart them with its new address in their lists, or remove them",
-                found.node
-            ))),
+            _ if self.needs_roll_call(found.replica) => Err(Unavailable(MISSING_LEARNERS.into())),
             _ => Ok(self.place(found.node, address, found.incarnation(), should_vote)),
         }
     }

@@ -36,12 +36,10 @@ impl Server {
         // Anybody may dial this node, so only a peer that we have dialed can prove anything.
         if is_dialed {
             let own = self.peers.own();
-            let is_only_voter =
-                self.raft.log.membership().reached_by_quorum(|voter| voter == self.raft.id);
             // If we have had a leader since we started, or have been through a roll call, the other
             // members have chosen us over the other process, and we stay.
             let is_chosen = self.schedule.has_had_leader || self.metadata.has_agreed_addresses();
-            if forks::must_give_way_to(&peer, own, is_only_voter) && !is_chosen {
+            if forks::must_give_way_to(&peer, own, self.is_only_voter()) && !is_chosen {
                 return self.stop_as_clone();
             }
             self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
@@ -53,16 +51,21 @@ impl Server {
         }
     }
 
+    fn is_only_voter(&self) -> bool {
+        self.raft.log.membership().reached_by_quorum(|voter| voter == self.raft.id)
+    }
+
+    /// Whether this node can lead without anybody's vote, at an address that is not in its log yet. It
+    /// may still turn out to be a clone, so it must not accept writes.
+    pub(super) fn is_moving_alone(&self) -> bool {
+        self.peers.may_have_moved() && self.is_only_voter()
+    }
+
     /// Updates our routes and what we remember of our peers, and stops if one of them proves that our
     /// data directory is an old copy.
-    ///
-    /// A node that is in the middle of a move keeps running, because it cannot know yet whether the
-    /// log has chosen it over the copy that the witness met. If not, nobody is listening to it anyway.
     pub(super) fn poll_peers(&mut self) {
         self.peers.poll(self.now.monotonic, &self.config, &mut self.metadata, &mut self.io);
-        if let Some(node) = self.peers.witness()
-            && !self.peers.may_have_moved()
-        {
+        if let Some(node) = self.peers.witness() {
             return self.stop_as_stale(&format!("node {node} has seen a later incarnation of it"));
         }
         self.metadata.persist(&mut self.io);

@@ -29,7 +29,8 @@
 //! 3. Once all members remember them, each node accepts the new addresses.
 //!
 //! Then they elect a leader, which records the addresses in the log. Learners take part too, because
-//! old copies could otherwise feed them a log of their own.
+//! old copies could otherwise feed them a log of their own. The only voter of a cluster can elect
+//! itself without any of this, so it accepts no writes until its new address is in its log.
 //!
 //! The price is that a cluster cannot hold a roll call while a member is down. If that member is lost
 //! for good, the operator restores the cluster from a data directory instead, which is safe because
@@ -65,21 +66,22 @@ impl Listing {
     /// through the move or the addition of the very node that now leads.
     ///
     /// We can take its word for it, because it only got that entry from a leader that had accepted
-    /// it. The exception is a peer from a copy of the whole cluster, on which somebody has rehearsed
-    /// a move. We recognize that because it lists another copy of this node, or because it claims an
-    /// index at which we have committed something else.
+    /// it. But it could belong to a copy of the whole cluster, on which somebody has rehearsed a move.
+    /// So its roster must list this very copy of our own node, and it must not claim an index at which
+    /// we have committed something else.
     pub(super) fn newer_entry<'p>(
         &self, peer: &'p PeerInfo, own: &PeerInfo,
     ) -> Option<&'p RosterEntry> {
         let claimed = peer.entry()?;
         let is_newer = match self.entries.get(&peer.identity.replica) {
             Some(listed) => claimed.since > listed.since.max(self.commit),
-            // Old machines may have added members of their own.
+            // Old machines may have added members of their own. A real leader has at least the
+            // moves that we have committed (§5.4.3).
             None => peer.moves >= self.moves,
         };
         let our_entry = peer.members.get(&own.identity.replica);
-        let lists_another_copy = our_entry.is_some_and(|it| own.identity.lacks(it.incarnation));
-        (is_newer && !lists_another_copy).then_some(claimed)
+        let lists_us = our_entry.is_some_and(|entry| !own.identity.lacks(entry.incarnation));
+        (is_newer && lists_us).then_some(claimed)
     }
 }
 
@@ -135,7 +137,8 @@ impl RollCall<'_> {
         &self, replicas: BTreeSet<&ReplicaID>,
         reports: impl Fn(&PeerInfo, ReplicaID) -> Option<Incarnation>,
     ) -> bool {
-        // A node without a log does not know whom to ask, and nobody relies on it yet.
+        // A node without a log does not know whom to ask. It only finds peers that list it, so
+        // none of them is a copy from before it was added.
         if self.own.members.is_empty() {
             return true;
         }

@@ -60,7 +60,7 @@ pub(super) struct Peers {
     /// Addresses that we are dialing for `add` or `bootstrap`, each with the node that we expect
     /// there and the time at which we stop.
     probes: BTreeMap<String, (NodeID, Duration)>,
-    /// A peer that we trust, and that has met another copy of our data directory.
+    /// A peer that has proved that our data directory is an old copy.
     witness: Option<NodeID>,
     /// The members without a route.
     outages: BTreeMap<ReplicaID, Outage>,
@@ -251,6 +251,15 @@ impl Peers {
 
     pub(super) fn found_incarnations(&self) -> BTreeMap<ReplicaID, Incarnation> {
         self.all_found().map(|peer| (peer.identity.replica, peer.identity.incarnation())).collect()
+    }
+
+    /// See [`PeerInfo::refused`].
+    pub(super) fn refused_incarnations(&self) -> Vec<Incarnation> {
+        let missing =
+            self.listing.entries.iter().filter(|(replica, _)| self.found(**replica).is_none());
+        let instead =
+            missing.filter_map(|(_, entry)| self.links.get(&entry.address)?.peer.as_ref());
+        instead.map(|peer| peer.identity.incarnation()).collect()
     }
 
     pub(super) fn roll_call(&self) -> RollCall<'_> {
@@ -513,6 +522,12 @@ impl Peers {
                          directory than the one this node last saw"
                     )
                 }
+                Probe::Found(_) if self.may_have_moved() => {
+                    format!(
+                        "node {node} at {address} has not accepted this node at {}",
+                        self.own.address
+                    )
+                }
                 Probe::Found(_) => {
                     format!("node {node} at {address} has not connected to this node")
                 }
@@ -600,6 +615,7 @@ impl Peers {
         let mut wanted = self.addresses_for_joining(config);
         wanted.extend(self.find_replicas(config, metadata));
         self.advance_roll_call(metadata);
+        self.witness = self.find_witness();
         self.rebuild_routes(metadata, io);
         wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
         // Dial our own address too, as the top of this file explains.
@@ -685,16 +701,28 @@ impl Peers {
         }
     }
 
+    /// Looks for a peer that we trust, and that has met another copy of our data directory.
+    ///
+    /// In the middle of a move, we cannot know yet whether the log has chosen us over that copy, so we
+    /// keep running. Behind NAT, a node may always think that it is moving, because it cannot dial
+    /// itself. It learns better from a witness that has refused it at its listed address.
+    fn find_witness(&self) -> Option<NodeID> {
+        let own = self.own.identity.incarnation();
+        let accepted = self.found.iter().filter(|(_, found)| found.is_accepted);
+        let mut trusted = accepted.filter_map(|(replica, _)| self.found(*replica));
+        let witness = trusted.find(|peer| {
+            let is_moving = self.may_have_moved() && !peer.refused.contains(&own);
+            forks::proves_stale(peer, &self.own) && !is_moving
+        });
+        witness.map(|peer| peer.identity.node)
+    }
+
     /// Subscribes to each replica that we have found at an address that we accept.
     fn rebuild_routes(&mut self, metadata: &mut MetadataKeeper, io: &mut Outbox) {
         self.routes.clear();
-        self.witness = None;
         for (replica, found) in self.found.iter().filter(|(_, found)| found.is_accepted) {
             let Some(link) = self.links.get_mut(&found.address) else { continue };
             let (Some(receive), Some(peer)) = (link.connection, &link.peer) else { continue };
-            if forks::proves_stale(peer, &self.own) {
-                self.witness = Some(peer.identity.node);
-            }
             // We may only subscribe once this incarnation is durable in our metadata.
             if !metadata.remember(peer, found.since, &self.own) {
                 continue;

@@ -12,7 +12,7 @@ use crate::metrics::Metrics;
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
 use crate::proto::handshake::PeerInfo;
 use crate::proto::handshake::{Handshake, ServerInfo};
-use crate::proto::log::NodeRaft;
+use crate::proto::log::{NodeRaft, RosterEntry};
 use crate::proto::status::{
     CatchUpStep, Lineage, Member, MemberState, NodeStatus, describe_other_engine,
 };
@@ -278,6 +278,7 @@ impl Server {
             predecessors: latest.predecessors.clone(),
             moves: latest.moves,
             found: self.peers.found_incarnations(),
+            refused: self.peers.refused_incarnations(),
             found_elsewhere: self.peers.found_elsewhere(),
             leader: self.leader(),
             // Peers only learn our cluster ID once it is durable. Until then we would look empty to
@@ -350,7 +351,7 @@ impl Server {
                  or with a program that needs no migration"
                     .into(),
             ),
-            _ if leader.is_none() => self.move_notice(),
+            _ if leader.is_none() => self.move_notice().or_else(|| self.pending_move_notice()),
             _ => None,
         };
         let committed = rosters.at(raft.commit).cloned().unwrap_or_default();
@@ -398,7 +399,7 @@ impl Server {
         if own.members.keys().any(|member| self.peers.connection_to(*member).is_some()) {
             return None;
         }
-        let listed = &own.entry()?.address;
+        let RosterEntry { address: listed, should_vote, .. } = own.entry()?;
         let situation = format!("is at {address}, but the cluster has it on record at {listed}");
         let mut found = self.peers.all_found();
         if let Some(witness) = found.find(|peer| forks::proves_stale(peer, own)) {
@@ -409,12 +410,26 @@ impl Server {
             ));
         }
         let obstacle = self.peers.roll_call().obstacle()?;
+        let add = if *should_vote { "add" } else { "add-learner" };
         Some(format!(
-            "{situation}. If the other nodes have a leader, run `add {}={address}`. Otherwise, all \
-             members must be running with the new addresses in their lists, but {obstacle}. If a \
-             member is lost for good, see \"A new cluster from one directory\" in the runbook",
+            "{situation}. If the other nodes have a leader, run `{add} {}={address}`. Otherwise, \
+             all members must be running with the new addresses in their lists, but {obstacle}. If \
+             a member is lost for good, see \"A new cluster from one directory\" in the runbook",
             self.config.node
         ))
+    }
+
+    /// Explains why we don't ask a peer for its vote, if `moves::is_withheld` keeps us from it.
+    fn pending_move_notice(&self) -> Option<String> {
+        self.peers.all_found().find_map(|peer| {
+            let RosterEntry { node, address, incarnation, .. } = self.rosters.get(peer.identity.replica)?;
+            peer.identity.lacks(*incarnation).then(|| {
+                format!(
+                    "cannot count on node {node}, because its move to {address} may have been \
+                     committed. To settle that, start enough other nodes to form a quorum without it"
+                )
+            })
+        })
     }
 
     /// Periodically logs why this node is not serving, unless it has only just started. Also warns

@@ -166,6 +166,7 @@ fn handshakes(samples: &mut Samples) {
         predecessors: vec![41],
         moves: 42,
         found: [(43, INCARNATION)].into(),
+        refused: vec![INCARNATION],
         found_elsewhere: [(44, "host:2".into())].into(),
         leader: Some(45),
         is_bootstrapping: true,

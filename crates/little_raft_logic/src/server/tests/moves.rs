@@ -6,6 +6,7 @@ use super::rig::{Rig, SECOND, address, node_id};
 use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::proto::frame::{Code, Kind};
+use crate::proto::log::Command;
 use crate::proto::message::AdminRequest;
 use crate::proto::status::{ClusterStatus, MemberState};
 use crate::server::io::Action;
@@ -130,9 +131,12 @@ fn a_node_can_go_back_if_its_move_was_lost_with_the_leader() {
     move_nodes(&mut rig, &[3]);
     rig.cut(1, 2);
     rig.until(|rig| rig.admin_once(1, &add(3, 13)).code == Code::InProgress);
-    rig.crash(1);
     rig.crash(13);
+    rig.cut(2, 3);
     rig.start(3);
+    rig.until(|rig| rig.status(1).notice.as_ref().is_some_and(|it| it.contains("host13")));
+    rig.crash(1);
+    rig.heal();
     until_ready(&mut rig, &[2, 3]);
     rig.crash(2);
     rig.start(1);
@@ -216,6 +220,20 @@ fn a_copy_that_was_made_too_early_says_so_and_can_be_made_again() {
 }
 
 #[test]
+fn a_rolled_back_node_behind_nat_does_not_think_that_it_is_moving() {
+    let mut rig = Rig::cluster(3);
+    let copy = rig.host(3).disk.clone();
+    rig.host(3).config.seeds.insert(NodeID(3), address(9));
+    rig.cut(3, 3);
+    rig.restart(3);
+    until_ready(&mut rig, &[3]);
+    rig.crash(3);
+    rig.host(3).disk = copy;
+    rig.start(3);
+    rig.until(|rig| error_kind(rig, 3) == Some(ErrorKind::StaleData));
+}
+
+#[test]
 fn the_only_voter_cannot_move_without_its_learners() {
     let mut rig = Rig::cluster(2);
     let demote = AdminRequest::Add { node: NodeID(2), address: address(2), votes: false };
@@ -226,6 +244,8 @@ fn the_only_voter_cannot_move_without_its_learners() {
     rig.advance(3 * SECOND);
     rig.until(|rig| rig.admin_once(11, &add(1, 11)).code == Code::Unavailable);
     assert_eq!(rig.status(11).lineage.moves, 0);
+    let write = rig.ask(11, Kind::Command, &Command::Open);
+    assert_eq!(rig.wait(write).code, Code::Retry);
     update_list(&mut rig, 2, &[1]);
     rig.start(2);
     rig.until(|rig| rig.status(2).lineage.moves == 1);
@@ -294,11 +314,9 @@ fn a_copy_that_has_moved_is_not_believed_by_an_idle_cluster_or_by_a_later_member
     rig.start(1);
     rig.start(3);
     until_ready(&mut rig, &[1, 2, 3]);
-    rig.crash(11);
     rig.wipe(2);
     until_ready(&mut rig, &[1, 3]);
     assert_eq!(rig.admin(1, &add(2, 2)).code, Code::Done);
-    rig.start(11);
     rig.advance(3 * SECOND);
     assert!(hears(&rig, 2, 1));
 }
