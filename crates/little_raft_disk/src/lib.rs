@@ -265,11 +265,11 @@ where
             let message = format!("{dir} was not loaded, or a write has failed: open it again");
             return Err(io::Error::other(message));
         }
+        let last = last_index(&update)?;
         let snapshot = update.snapshot.take();
         if let Some(snapshot) = &snapshot {
             self.write_snapshot(&encode_readable(snapshot, MAX_SNAPSHOT_DEPTH, "the snapshot")?)?;
         }
-        let last = last_index(&update);
         let base = update.base.index;
         let payload = Payload { snapshot: self.snapshot, update };
         let record = encode_readable(&payload, MAX_DEPTH, "a transition")?;
@@ -316,7 +316,7 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
             let (mut segment, records) = self.read_segment(number, access)?;
             for record in records {
                 let mut payload: Payload<T, D> = decode(&record, &segment.path)?;
-                last = last_index(&payload.update);
+                last = last_index(&payload.update)?;
                 segment.max_index = segment.max_index.max(last);
                 // An update replaces all entries from `first` on, so drop those before we add its
                 // own.
@@ -364,8 +364,14 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
 }
 
 /// The index of the log's last entry once this update has been applied.
-fn last_index<T, D>(update: &LogUpdate<T, D>) -> Index {
-    update.first + update.entries.len() - 1
+fn last_index<T, D>(update: &LogUpdate<T, D>) -> io::Result<Index> {
+    let LogUpdate { first, base, entries, .. } = update;
+    // Reject absurd indices, so that no arithmetic on them can overflow.
+    if *first == 0 || base.index.max(*first) > Index::MAX / 2 {
+        let message = format!("no log can continue at index {first} from base {}", base.index);
+        return Err(io::Error::new(ErrorKind::InvalidData, message));
+    }
+    Ok(first + entries.len() - 1)
 }
 
 /// Encodes a value, and proves that we will be able to decode it again.

@@ -136,3 +136,17 @@ fn a_snapshot_is_written_once_even_if_it_is_larger_than_a_segment() {
     assert!(before.keys().eq(after.keys()), "no other file was necessary");
     assert!(after["000000000001.segment"].len() < 3_000);
 }
+
+#[test]
+fn an_update_at_an_impossible_index_is_refused_and_leaves_nothing_behind() {
+    for first in [0, usize::MAX] {
+        let dir = new_dir();
+        let mut storage = open(dir.path());
+        storage.load().unwrap();
+        let mut update = next_vote(&None);
+        update.first = first;
+        assert_eq!(storage.persist(update).unwrap_err().kind(), ErrorKind::InvalidData);
+        drop(storage);
+        assert!(load(dir.path()).unwrap().is_none());
+    }
+}
