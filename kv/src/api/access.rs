@@ -234,6 +234,10 @@ impl Auth for Arc<Server> {
     ) -> RpcResult<Done> {
         let client = client_of(&request)?;
         let ChangePasswordRequest { name, password, hashed_password } = request.into_inner();
+        // This is what a script with an unset variable sends, and it would let anybody log in.
+        if password.is_empty() && hashed_password.is_empty() {
+            return Err(Status::invalid_argument("the new password is empty: choose another one"));
+        }
         let password_hash = self.hash_password(&client, password, &hashed_password).await?;
         let user = UserRecord { name, password_hash, ..UserRecord::default() };
         self.change_only(&client, Action::ChangePassword(user)).await

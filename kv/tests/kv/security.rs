@@ -6,7 +6,7 @@ use kv::config::{Config, Tls};
 use kv::database::Database;
 use kv::proto::etcdserverpb::auth_client::AuthClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
-use kv::proto::etcdserverpb::{Empty, User, UserRole};
+use kv::proto::etcdserverpb::{ChangePasswordRequest, Empty, User, UserRole};
 use kv::proto::v3electionpb::LeaderRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
 use little_raft_node::Client;
@@ -115,6 +115,17 @@ async fn a_certificate_is_required_and_names_the_user() {
     auth.auth_enable(Empty {}).await.unwrap();
     assert_eq!(try_put(user(Some("ann"))).await, Err(Code::PermissionDenied));
     assert_eq!(try_put(user(Some("root"))).await, Ok(()));
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_password_cannot_be_changed_to_an_empty_one() {
+    let cluster = Cluster::start_with(1, |_| {}).await;
+    let mut auth = AuthClient::new(connect(&cluster, 0).await);
+    let user = User { name: "ann".into(), password: "secret".into(), ..User::default() };
+    auth.user_add(user).await.unwrap();
+    let change = ChangePasswordRequest { name: "ann".into(), ..ChangePasswordRequest::default() };
+    assert_eq!(auth.user_change_password(change).await.unwrap_err().code(), Code::InvalidArgument);
     cluster.end().await;
 }
 

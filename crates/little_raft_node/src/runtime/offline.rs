@@ -110,8 +110,8 @@ fn inspect_with(program: Program, path: PathBuf) -> Result<Inspection, Error> {
 /// backup.
 ///
 /// # Errors
-/// If [`inspect`] would fail, if this program cannot apply an entry, or if the file cannot be
-/// written.
+/// If [`inspect`] would fail, if this program cannot apply an entry, or if the file already exists or
+/// cannot be written.
 pub fn recover<S: Service>(
     data_dir: impl AsRef<Path>, backup: impl AsRef<Path>, before: Option<usize>,
 ) -> Result<DataDirSummary, Error> {
@@ -122,6 +122,8 @@ pub fn recover<S: Service>(
 fn recover_with(
     program: Program, dir: PathBuf, backup: PathBuf, before: Option<usize>,
 ) -> Result<DataDirSummary, Error> {
+    // The file may hold what was recovered from another, more recent directory.
+    refuse_to_overwrite(&backup)?;
     with_large_stack(move || {
         let (summary, log) = read_data_dir(&dir)?;
         if summary.last_index == 0 {

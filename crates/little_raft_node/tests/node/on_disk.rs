@@ -123,6 +123,8 @@ fn a_state_in_redb_survives_crashes_and_is_exported_only_for_others() {
     notes.backup(&backups[0]).wait().unwrap();
     nodes[0].halt().unwrap();
     recover::<Notes>(cluster.directory(1), &backups[1], None).unwrap();
+    let again = recover::<Notes>(cluster.directory(1), &backups[1], None);
+    assert!(again.is_err(), "it must not overwrite a backup");
     let other = Cluster::new(1, None);
     let foreign = other.directory.path().join("backup");
     other.client().draw("of another program").wait().unwrap();
