@@ -183,7 +183,7 @@ pub struct Timeouts {
     /// queries whose clients have disappeared.
     pub blocking_query: Duration,
     /// A query that has run on a view for this long is told to stop. It is well above the time for
-    /// which clients wait by default, so that a report with a longer timeout can finish.
+    /// which clients wait by default, so that a query whose client waits longer can finish.
     pub view: Duration,
     /// How often a node tells the clients that it is throttling that it is still alive.
     pub throttled: Duration,

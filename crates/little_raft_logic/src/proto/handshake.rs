@@ -9,7 +9,7 @@ use super::status::Lineage;
 use crate::codec::encoding::{decode_with_names, encode, encoded_with_names};
 use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_frame};
-use crate::proto::log::{ClusterID, RosterEntry};
+use crate::proto::log::{ClusterID, Incarnation, RosterEntry};
 use crate::proto::status::Progress;
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
@@ -106,6 +106,10 @@ pub(crate) struct PeerInfo {
 }
 
 impl PeerInfo {
+    pub(crate) fn leads(&self) -> bool {
+        self.leader == Some(self.identity.replica)
+    }
+
     /// The node's entry in its own roster, if it is a member there.
     pub(crate) fn entry(&self) -> Option<&RosterEntry> {
         self.members.get(&self.identity.replica)
@@ -143,7 +147,7 @@ pub struct Identity {
     pub(crate) replica: ReplicaID,
     /// The replica's most recent incarnations. The last one is the running process.
     pub(crate) history: Vec<Incarnation>,
-    /// For each peer, the latest incarnation that we have accepted messages from.
+    /// For each peer, the latest incarnation that we have subscribed to, or met in a roll call.
     pub(crate) peers: BTreeMap<ReplicaID, Sighting>,
 }
 
@@ -162,15 +166,6 @@ pub(crate) struct AgreedAddress {
     /// The [`RosterEntry::since`] that we knew for the peer at the time. A later entry replaces this
     /// address.
     pub(crate) since: Index,
-}
-
-/// One start of a replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Incarnation {
-    /// Increases with each start.
-    pub(crate) counter: u64,
-    /// A random number. A directory that was rolled back repeats the counter, but not the token.
-    pub(crate) token: u64,
 }
 
 /// What a data directory stores apart from the log and the snapshots.
@@ -222,9 +217,9 @@ impl Identity {
         !is_too_old && !self.history.contains(&incarnation)
     }
 
-    /// Whether `witness` has met another copy of this replica. `since` is the replica's
-    /// [`RosterEntry::since`]. We ignore a witness that did not know of that entry, because it may
-    /// have met the copy that stayed behind.
+    /// Whether `witness` has met another copy of this replica. `since` is the index of the log entry
+    /// that gave the replica its current address. We ignore a sighting that was made without knowing
+    /// of that entry, because it may be a sighting of the old machine.
     pub(crate) fn is_stale_to(&self, witness: &Identity, since: Index) -> bool {
         let Some(sighting) = witness.peers.get(&self.replica) else { return false };
         self.cluster == witness.cluster

@@ -5,7 +5,6 @@
 //! and exist because anything that affects the outcome of a call has to go through the log in order
 //! to be the same on every node.
 
-use super::handshake::Incarnation;
 use crate::codec::encoding::encoded;
 use crate::config::NodeID;
 use bytes::Bytes;
@@ -93,6 +92,15 @@ pub(crate) struct RosterEntry {
     /// The incarnation that answered there at the time. A copy of the data directory that stayed
     /// behind at an earlier address does not have it in its history.
     pub(crate) incarnation: Incarnation,
+}
+
+/// One start of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Incarnation {
+    /// Increases with each start.
+    pub(crate) counter: u64,
+    /// A random number. A directory that was rolled back repeats the counter, but not the token.
+    pub(crate) token: u64,
 }
 
 /// What the log knows about a snapshot. The state itself is in a file.

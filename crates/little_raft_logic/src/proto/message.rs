@@ -78,8 +78,8 @@ pub enum AdminRequest {
     Transfer { to: NodeID },
     /// The cluster time is not far ahead of the clocks of a quorum.
     ResetTime,
-    /// Either the cluster has the version of its members' program, or the migration has been tried
-    /// for this request. `id` is a random number that identifies the request.
+    /// The cluster version is the newest that the members support, or this request's attempt to
+    /// migrate has failed. `id` is a random number that identifies the request.
     Migrate { id: u64 },
     /// This cluster exists, and all its nodes have its data. Unlike the others, this request is
     /// handled by the node that receives it.

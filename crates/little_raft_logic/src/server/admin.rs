@@ -1,7 +1,8 @@
 //! Membership changes (§6) and leadership transfers (thesis §3.10).
 //!
 //! The server keeps nothing in memory about a request. The request says what must hold at the end,
-//! whichever node leads takes the next step that is missing, and the client asks again.
+//! whichever node leads takes the next step that is missing, and the client asks again. (The one
+//! exception is that `upgrade` remembers the ID of a pending `Migrate`.)
 //!
 //! `add` covers several cases, depending on what answers at the address:
 //!
@@ -22,8 +23,8 @@ use super::upgrade::Upgrade;
 use crate::config::{Config, NodeID};
 use crate::fsm::service::version_of;
 use crate::proto::frame::Code;
-use crate::proto::handshake::{Identity, Incarnation, Join, PeerInfo};
-use crate::proto::log::{NodeRaft, RosterEntry, check_address};
+use crate::proto::handshake::{Identity, Join, PeerInfo};
+use crate::proto::log::{Incarnation, NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
@@ -78,7 +79,7 @@ pub(super) struct Admin<'a> {
     pub(super) catch_up: &'a CatchUp,
     pub(super) config: &'a Config,
     /// The time on the clocks of a quorum, if the cluster time is far ahead of it.
-    pub(super) overtaken_clocks: Option<u64>,
+    pub(super) time_reset_target: Option<u64>,
 }
 
 impl Admin<'_> {
@@ -145,7 +146,7 @@ impl Admin<'_> {
         if !self.upgrade.is_past_barrier(self.raft) {
             return Err(Blocked("the leader has only just been elected".into()));
         }
-        let Some(clocks) = self.overtaken_clocks else { return Ok(()) };
+        let Some(clocks) = self.time_reset_target else { return Ok(()) };
         self.rosters.propose_time_reset(self.raft, clocks);
         Err(InProgress("the new time is not committed yet".into()))
     }
@@ -401,6 +402,8 @@ impl Admin<'_> {
                  give it the latest one, or an empty one"
             )));
         }
+        // Here the newcomer is the witness. If it has ever met another copy of any member, its log may
+        // have come from that copy. Passing 0 makes every sighting count.
         let mut members = self.peers.all_found().chain([own]);
         if member != Some(found.replica) && members.any(|it| it.identity.is_stale_to(found, 0)) {
             return Err(Refused(format!(
@@ -491,7 +494,7 @@ impl Admin<'_> {
 }
 
 /// The voter that could take over from this leader with the least delay: it answers, is not
-/// stuck, and has the most of the log. One that still loads its state is the last choice.
+/// stuck, and has the most of the log. One that is still loading its state is the last choice.
 pub(super) fn successor(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());

@@ -48,7 +48,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// We ignore a peer's clock once we have not heard from it for this many microseconds. That is dozens
-/// of heartbeats, but less time than anybody needs to repair a clock and break another.
+/// of heartbeats. `read` explains why old readings are dangerous.
 const MAX_READING_AGE: u64 = 5_000_000;
 
 /// The cluster time, and the clocks of the peers. All times are in microseconds since 1970.
@@ -122,7 +122,7 @@ impl Clock {
     }
 
     /// At the leader: the clocks of a quorum, if the cluster time is more than `limit` ahead of them.
-    pub(super) fn overtaken_clocks(
+    pub(super) fn time_reset_target(
         &self, now: Now, raft: &NodeRaft, limit: Duration,
     ) -> Option<u64> {
         let clocks = self.quorum_time(now, raft)?;
@@ -132,7 +132,7 @@ impl Clock {
     /// At the leader: how far the cluster time is ahead of a quorum's clocks, if that is more than
     /// `limit`. We round to seconds, so that the status does not change all the time.
     pub(super) fn ahead(&self, now: Now, raft: &NodeRaft, limit: Duration) -> Option<Duration> {
-        let clocks = self.overtaken_clocks(now, raft, limit)?;
+        let clocks = self.time_reset_target(now, raft, limit)?;
         Some(Duration::from_secs((self.time.latest - clocks).div_ceil(1_000_000)))
     }
 

@@ -3,7 +3,7 @@
 //! Both kinds of state go through the same life cycle. A *checkpoint* makes the state durable up to
 //! some entry: a durable state commits its own store, and a state in memory is written to a
 //! snapshot file. An *export* is such a file for a follower (`transfers.rs`), which *imports* it
-//! (`download.rs`, `recovery.rs`). Only the applier knows which kind of state it has.
+//! (`download.rs`, `recovery.rs`). The kind of state only matters here for the files that we keep.
 //!
 //! Dropping entries is the one step that we cannot undo, so a checkpoint has to earn our trust:
 //!
@@ -234,7 +234,8 @@ impl Server {
         NodeSnapshot { last_included_index: last.index, last_included_term: last.term, data }
     }
 
-    /// The applier's answer to `Task::Checkpoint`.
+    /// The applier's answer to `Task::Checkpoint`. `stored` is the last entry that a durable state has
+    /// stored, or `None` if the state is in memory, in which case we must write a snapshot.
     pub(super) fn handle_checkpoint(&mut self, stored: Option<LogId>) {
         match stored {
             Some(last) => self.compaction.written(Ok(self.snapshot(last, None))),

@@ -198,7 +198,7 @@ impl Server {
             if !self.schedule.is_busy {
                 self.propose();
             }
-            if self.leads() && self.reads.has_new() {
+            if self.leads() && self.reads.has_new() && !self.is_looking_for_original() {
                 let time = self.clock.advance(self.now, &self.raft, &self.rosters);
                 self.reads.begin(time, &mut self.raft);
             }
@@ -304,8 +304,8 @@ impl Server {
         // hands over to a node that can.
         let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
         // It also hands over if its log is full and its snapshots fail or stall. The next leader's
-        // may do so too, so we only do that once per `timeouts.chunk`, which gives each leader time
-        // for several attempts.
+        // snapshots may fail too, so we hand over at most once per `timeouts.chunk`, which gives each
+        // leader time for several attempts.
         let cannot_compact = self.compaction.is_full()
             && self.compaction.alert().is_some()
             && self.schedule.handovers.is_due(now, timeouts.chunk);

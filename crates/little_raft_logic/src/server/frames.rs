@@ -3,7 +3,7 @@
 //! Anybody can connect to a node and claim to be anything, so we only trust a connection as far as
 //! we have to. Until its handshake arrives, it may send nothing else. A client is read only while
 //! there is memory for its requests. A node that is not a member may only send small frames, and we
-//! don't serve its requests. Only members are always read, because heartbeats must never wait
+//! only tell it our status. Only members are always read, because heartbeats must never wait
 //! behind backpressure.
 
 use super::Server;

@@ -7,10 +7,8 @@ use super::io::{Action, Outbox};
 use super::moves::Listing;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
-use crate::proto::handshake::{
-    AgreedAddress, Identity, Incarnation, Join, Metadata, PeerInfo, Sighting,
-};
-use crate::proto::log::{ClusterID, NodeUpdate};
+use crate::proto::handshake::{AgreedAddress, Identity, Join, Metadata, PeerInfo, Sighting};
+use crate::proto::log::{ClusterID, Incarnation, NodeUpdate};
 use crate::proto::status::CallSite;
 use little_raft::{Index, LogId, ReplicaID};
 use rand::{Rng, RngExt};

@@ -80,7 +80,8 @@ pub enum Event {
 }
 
 /// Something for the runtime to do. Order matters within each of three groups: the actions for one
-/// connection, those for the WAL and the metadata, and those for the applier.
+/// connection, those for the WAL and the metadata, and those for the applier. `ReadChunk` and
+/// `DeleteFile` describe two further constraints.
 #[derive(Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum Action {

@@ -37,8 +37,10 @@ impl Server {
         if is_dialed {
             let own = self.peers.own();
             // If we have had a leader since we started, or have been through a roll call, the other
-            // members have chosen us over the other process, and we stay.
-            let is_chosen = self.schedule.has_had_leader || self.metadata.has_agreed_addresses();
+            // members have chosen us over the other process, and we stay. Electing ourselves does not
+            // count.
+            let has_quorum = self.schedule.has_had_leader && !self.is_moving_alone();
+            let is_chosen = has_quorum || self.metadata.has_agreed_addresses();
             if forks::must_give_way_to(&peer, own, self.is_only_voter()) && !is_chosen {
                 return self.stop_as_clone();
             }
@@ -59,6 +61,12 @@ impl Server {
     /// may still turn out to be a clone, so it must not accept writes.
     pub(super) fn is_moving_alone(&self) -> bool {
         self.peers.may_have_moved() && self.is_only_voter()
+    }
+
+    /// Whether such a node is still dialing its old address. If it finds its original there, its state
+    /// is out of date, so linearizable reads have to wait as well.
+    pub(super) fn is_looking_for_original(&self) -> bool {
+        self.is_moving_alone() && !self.peers.own().found_elsewhere.contains_key(&self.raft.id)
     }
 
     /// Updates our routes and what we remember of our peers, and stops if one of them proves that our
@@ -153,7 +161,7 @@ impl Server {
         let mut notice = bootstrap::waiting_for(&self.config, &self.peers);
         if self.config.bootstraps || (self.config.is_standalone && !self.config.auto_joins) {
             let request = BootstrapRequest::new(self.random.random());
-            match self.found(&request) {
+            match self.found_cluster(&request) {
                 Ok(()) => return,
                 Err(_) if bootstrap::nearest_member(&self.config, &self.peers).is_some() => {}
                 Err(obstacle) => {
@@ -182,7 +190,7 @@ impl Server {
     fn handle_bootstrap(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
         let cluster = match &self.phase {
             Phase::Empty(_) => {
-                self.found(request)?;
+                self.found_cluster(request)?;
                 Some(request.cluster)
             }
             Phase::Founding { cluster, .. } if *cluster != request.cluster => {
@@ -214,7 +222,7 @@ impl Server {
 
     /// Takes the next step towards founding a cluster. Returns `Ok` once we have begun to write its
     /// first entry.
-    fn found(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
+    fn found_cluster(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
         let now = self.now.monotonic;
         if let Some(backup) = &request.backup {
             if !self.upload.confirm(now, &backup.file) {
@@ -258,9 +266,9 @@ impl Server {
     fn admin(&mut self) -> Admin<'_> {
         let Server { raft, rosters, peers, upgrade, catch_up, config, .. } = self;
         let limit = config.timeouts.max_clock_skew;
-        let overtaken_clocks = self.clock.overtaken_clocks(self.now, raft, limit);
+        let time_reset_target = self.clock.time_reset_target(self.now, raft, limit);
         let now = self.now.monotonic;
-        Admin { now, raft, rosters, peers, upgrade, catch_up, config, overtaken_clocks }
+        Admin { now, raft, rosters, peers, upgrade, catch_up, config, time_reset_target }
     }
 
     pub(super) fn handle_admin(

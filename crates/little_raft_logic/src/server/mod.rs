@@ -153,8 +153,8 @@ enum Phase {
     Member,
     /// The node with this ID belongs to a cluster that was restored from ours, so we serve nothing.
     Superseded(NodeID),
-    /// The WAL or the applier failed. The node serves nothing, and stops as soon as it can tell its
-    /// peers why.
+    /// The WAL or the applier failed. The node serves nothing, and stops once it is connected to its
+    /// peers and can tell them why, or has given up on connecting.
     Failed(Error),
     /// The server has returned [`Action::Stop`].
     Stopped,

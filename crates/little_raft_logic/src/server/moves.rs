@@ -18,7 +18,7 @@
 //!
 //! # By a roll call
 //!
-//! If the other nodes are no quorum, for example because all of them have moved, nothing can be
+//! If the other nodes do not form a quorum, as when all of them have moved, nothing can be
 //! committed. Instead, *every* member has to become a witness against the old copies (see `forks`).
 //! The nodes look for each other at the addresses in their lists, and go through three steps, each
 //! of which shows in their handshakes:
@@ -36,8 +36,8 @@
 //! for good, the operator restores the cluster from a data directory instead, which is safe because
 //! it gets a new cluster ID.
 
-use crate::proto::handshake::{Incarnation, PeerInfo};
-use crate::proto::log::{RaftMessage, RosterEntry};
+use crate::proto::handshake::PeerInfo;
+use crate::proto::log::{Incarnation, RaftMessage, RosterEntry};
 use little_raft::{Body, Index, ReplicaID};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,7 +117,7 @@ impl RollCall<'_> {
             other.found.get(&own.replica) == Some(&own.incarnation())
                 && other.identity.met(peer.identity.replica) == Some(peer.identity.incarnation())
         };
-        let replicas = self.own.members.keys().chain([&peer.identity.replica]);
+        let replicas = self.expected(peer).chain([&peer.identity.replica]);
         self.found.values().any(is_ahead)
             || self.is_unanimous(replicas.collect(), |member, replica| {
                 member.found.get(&replica).copied()
@@ -127,8 +127,15 @@ impl RollCall<'_> {
     /// Step 3: whether we may accept messages from `peer`.
     pub(super) fn may_accept(&self, peer: &PeerInfo) -> bool {
         // One of us may be behind, so we go by both rosters.
-        let replicas = self.own.members.keys().chain(peer.members.keys());
+        let replicas = self.expected(peer).chain(peer.members.keys());
         self.is_unanimous(replicas.collect(), |member, replica| member.identity.met(replica))
+    }
+
+    /// The members whose answers we need. If `peer` leads, its roster is more recent than ours, and
+    /// we could not learn of a removal from anybody else.
+    fn expected<'p>(&'p self, peer: &'p PeerInfo) -> impl Iterator<Item = &'p ReplicaID> {
+        let best_informed = if peer.leads() { peer } else { self.own };
+        best_informed.members.keys().chain([&self.own.identity.replica])
     }
 
     /// Whether we have found all `replicas`, and each of them `reports` the same incarnation for every
@@ -137,8 +144,8 @@ impl RollCall<'_> {
         &self, replicas: BTreeSet<&ReplicaID>,
         reports: impl Fn(&PeerInfo, ReplicaID) -> Option<Incarnation>,
     ) -> bool {
-        // A node without a log does not know whom to ask. It only finds peers that list it, so
-        // none of them is a copy from before it was added.
+        // A new node has no roster yet, so it skips the roll call. That is safe because it only finds
+        // peers whose roster lists it, which rules out any copy that was made before it was added.
         if self.own.members.is_empty() {
             return true;
         }

@@ -28,8 +28,8 @@ use super::io::Outbox;
 use super::moves::{Listing, RollCall};
 use crate::config::{Config, NodeID, Timeouts};
 use crate::proto::frame::{ConnectionID, Kind, write_value};
-use crate::proto::handshake::{AgreedAddress, Handshake, Incarnation, PeerInfo};
-use crate::proto::log::RosterEntry;
+use crate::proto::handshake::{AgreedAddress, Handshake, PeerInfo};
+use crate::proto::log::{Incarnation, RosterEntry};
 use crate::proto::message::PeerMessage;
 use crate::time::{Interval, Warning};
 use little_raft::{Index, ReplicaID};
@@ -232,7 +232,7 @@ impl Peers {
 
     /// The handshake of a peer that says it leads.
     pub(super) fn leader(&self) -> Option<&PeerInfo> {
-        self.routed().find(|peer| peer.leader == Some(peer.identity.replica))
+        self.routed().find(|peer| peer.leads())
     }
 
     /// The handshake of a replica that we have found, even if we don't accept its messages yet. It may
@@ -705,7 +705,8 @@ impl Peers {
     ///
     /// In the middle of a move, we cannot know yet whether the log has chosen us over that copy, so we
     /// keep running. Behind NAT, a node may always think that it is moving, because it cannot dial
-    /// itself. It learns better from a witness that has refused it at its listed address.
+    /// itself. But if the witness has refused this very process at our listed address, we have not
+    /// moved, so we believe it.
     fn find_witness(&self) -> Option<NodeID> {
         let own = self.own.identity.incarnation();
         let accepted = self.found.iter().filter(|(_, found)| found.is_accepted);

@@ -160,7 +160,7 @@ impl Upgrade {
         !self.state.enabled.is_empty()
     }
 
-    /// Whether the migration failed that a new or restored cluster runs before its first call. Such
+    /// Whether a new or restored cluster failed the migration that precedes its first call. Such
     /// a cluster has no enabled methods to fall back on, so it serves nothing.
     pub(super) fn has_failed_first_migration(&self) -> bool {
         self.migration_error().is_some() && !self.has_enabled_capabilities()

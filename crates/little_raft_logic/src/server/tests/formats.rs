@@ -13,10 +13,12 @@ use crate::fsm::machine::Machine;
 use crate::fsm::program::Program;
 use crate::proto::frame::{Code, Kind, write_value};
 use crate::proto::handshake::{
-    AgreedAddress, Handshake, Identity, Incarnation, Join, ListedBy, Metadata, Sighting,
+    AgreedAddress, Handshake, Identity, Join, ListedBy, Metadata, Sighting,
 };
 use crate::proto::handshake::{PeerInfo, ServerInfo};
-use crate::proto::log::{Batch, Command, Digest, IdempotencyKey, Layout, RaftMessage, Roster};
+use crate::proto::log::{
+    Batch, Command, Digest, IdempotencyKey, Incarnation, Layout, RaftMessage, Roster,
+};
 use crate::proto::log::{RosterEntry, SessionCall, SnapshotFile, SnapshotHeader};
 use crate::proto::message::{AdminRequest, Backup, BootstrapRequest, Chunk, Consistency, Fetch};
 use crate::proto::message::{PeerMessage, Query, ReadPoint};

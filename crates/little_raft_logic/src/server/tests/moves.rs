@@ -7,7 +7,7 @@ use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::log::Command;
-use crate::proto::message::AdminRequest;
+use crate::proto::message::{AdminRequest, Consistency};
 use crate::proto::status::{ClusterStatus, MemberState};
 use crate::server::io::Action;
 
@@ -22,6 +22,11 @@ fn update_list(rig: &mut Rig, host: usize, moved: &[usize]) {
 fn make_leader(rig: &mut Rig, host: usize) {
     let to = rig.status(host).id;
     assert_eq!(rig.admin(host, &AdminRequest::Transfer { to }).code, Code::Done);
+}
+
+fn demote(rig: &mut Rig, host: usize) {
+    let request = AdminRequest::Add { node: node_id(host), address: address(host), votes: false };
+    assert_eq!(rig.admin(1, &request).code, Code::Done);
 }
 
 fn hears(rig: &Rig, host: usize, other: usize) -> bool {
@@ -234,10 +239,36 @@ fn a_rolled_back_node_behind_nat_does_not_think_that_it_is_moving() {
 }
 
 #[test]
+fn a_clone_of_the_only_voter_serves_nothing_and_stops_however_late_its_original_answers() {
+    let mut rig = Rig::cluster(1);
+    rig.hold_frames(|from, to, _| from == 1 && to == 11);
+    move_nodes(&mut rig, &[1]);
+    rig.until(|rig| rig.leads(11));
+    let read = rig.begin_read(11, Consistency::Leader);
+    rig.advance(SECOND);
+    assert_eq!(rig.reply(read), None);
+    rig.release_frames();
+    rig.until(|rig| error_kind(rig, 11) == Some(ErrorKind::StaleData));
+}
+
+#[test]
+fn the_only_voter_completes_its_move_once_a_dead_learner_is_removed() {
+    let mut rig = Rig::cluster(3);
+    demote(&mut rig, 2);
+    demote(&mut rig, 3);
+    (1..=3).for_each(|host| rig.crash(host));
+    update_list(&mut rig, 2, &[1]);
+    rig.start(2);
+    move_nodes(&mut rig, &[1]);
+    rig.until(|rig| rig.leads(11));
+    assert_eq!(rig.admin(11, &AdminRequest::Remove { node: NodeID(3) }).code, Code::Done);
+    rig.until(|rig| rig.status(2).lineage.moves == 1);
+}
+
+#[test]
 fn the_only_voter_cannot_move_without_its_learners() {
     let mut rig = Rig::cluster(2);
-    let demote = AdminRequest::Add { node: NodeID(2), address: address(2), votes: false };
-    assert_eq!(rig.admin(1, &demote).code, Code::Done);
+    demote(&mut rig, 2);
     rig.crash(1);
     rig.crash(2);
     move_nodes(&mut rig, &[1]);
