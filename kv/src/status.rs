@@ -66,11 +66,10 @@ impl Database {
 /// The library's advice refers to the commands of `little_raft_cli`, so we substitute kv's own.
 fn with_our_commands(advice: &str, own: &NodeConfig) -> String {
     let NodeConfig { name, id, raft, .. } = own;
+    let add = format!("kv members add {name} --id {id} --raft {raft}");
     advice
-        .replace(
-            &format!("`add {id}={raft}`"),
-            &format!("`kv members add {name} --id {id} --raft {raft}`"),
-        )
+        .replace(&format!("`add {id}={raft}`"), &format!("`{add}`"))
+        .replace(&format!("`add-learner {id}={raft}`"), &format!("`{add} --learner`"))
         .replace("`add`", "`kv members add`")
         .replace("`bootstrap", "`kv bootstrap")
         .replace("`recover`", "`kv recover`")

@@ -43,6 +43,9 @@ pub struct NodeStatus {
     /// may be empty or removed, or its cluster may have been restored elsewhere or have failed to
     /// migrate the data that it was created with. The text completes the sentence "node 1 ...".
     pub notice: Option<String>,
+    /// This node is the only voter, and accepts no writes because its new address is not in the log
+    /// yet.
+    pub is_moving: bool,
     /// The software that executes the calls, such as a version of SQLite. See `Durable::engine`.
     pub engine: Option<String>,
     /// If this node cannot compact its log, the reason. Writes stall once the log reaches its
@@ -291,6 +294,10 @@ pub(crate) fn describe_other_engine(
     })
 }
 
+/// Explains [`NodeStatus::is_moving`]. It completes the sentence "node 1 ...".
+const MOVING: &str = "accepts no writes until its move is complete. If any learners are unreachable, \
+                      restart them with its new address in their lists, or remove them";
+
 impl NodeStatus {
     /// Checks whether this node is ready, meaning that it serves calls, has caught up, and votes if
     /// it is meant to. When all nodes are ready and at least three of them vote, it is safe to take
@@ -307,6 +314,9 @@ impl NodeStatus {
         }
         if let Some(notice) = &self.notice {
             return Err(notice.clone());
+        }
+        if self.is_moving {
+            return Err(MOVING.into());
         }
         if !self.is_current {
             return Err("has not caught up since it started".into());
@@ -432,6 +442,9 @@ impl fmt::Display for ClusterStatus {
             }
         }
         for (id, status) in &self.nodes {
+            if status.is_moving {
+                writeln!(f, "node {id} {MOVING}")?;
+            }
             if status.is_migrating {
                 writeln!(f, "node {id} is migrating to the next version")?;
             }

@@ -155,8 +155,7 @@ impl Admin<'_> {
     /// is held up, returns the reason.
     pub(super) fn tick(&mut self) -> Option<String> {
         self.record_moves();
-        let is_held_up = self.peers.may_have_moved() && self.needs_roll_call(self.raft.id);
-        let mut obstacle = is_held_up.then(|| MISSING_LEARNERS.into());
+        let mut obstacle = self.is_own_move_held_up().then(|| MISSING_LEARNERS.into());
         let mut requests = self.pending_promotions();
         for peer in self.peers.inbound() {
             match self.join_request(peer) {
@@ -208,6 +207,10 @@ impl Admin<'_> {
         let is_new = |learner| self.peers.found(learner).is_some_and(|it| it.members.is_empty());
         let is_absent = |learner| self.peers.connection_to(learner).is_none() && !is_new(learner);
         is_only_voter && self.raft.log.membership().learners.iter().copied().any(is_absent)
+    }
+
+    fn is_own_move_held_up(&self) -> bool {
+        self.peers.may_have_moved() && self.needs_roll_call(self.raft.id)
     }
 
     /// The roster entry with which the next log entry would put a replica at a new address.
@@ -428,6 +431,10 @@ impl Admin<'_> {
         if voters.is_empty() {
             let node = self.peers.own().identity.node;
             return Err(Refused(format!("node {node} is the only voter: add another one first")));
+        }
+        // With a second voter, we would forget that our old copy is a quorum by itself.
+        if self.is_own_move_held_up() && voters != self.raft.log.membership().voters {
+            return Err(Unavailable(MISSING_LEARNERS.into()));
         }
         let is_up = |id: &ReplicaID| *id == self.raft.id || self.peers.connection_to(*id).is_some();
         let down = self.nodes(voters.iter().filter(|id| !is_up(id)));

@@ -284,10 +284,9 @@ impl Server {
             return Duration::ZERO;
         }
         let deadline = self.schedule.tick_at.min(self.peers.deadline());
-        // A silent node does not run the core's timers, so their deadline would stay in the past
-        // and make the event loop spin.
-        let is_silent = !self.is_member() || self.wal.is_lagging(self.now.monotonic);
-        if is_silent { deadline } else { deadline.min(self.raft.deadline()) }
+        // Only a member runs the core's timers. On any other node, their deadline would stay in the
+        // past and make the event loop spin.
+        if self.is_member() { deadline.min(self.raft.deadline()) } else { deadline }
     }
 
     fn is_member(&self) -> bool {

@@ -119,6 +119,7 @@ impl RollCall<'_> {
         };
         let replicas = self.expected(peer).chain([&peer.identity.replica]);
         self.found.values().any(is_ahead)
+            || self.is_joining(peer)
             || self.is_unanimous(replicas.collect(), |member, replica| {
                 member.found.get(&replica).copied()
             })
@@ -128,13 +129,23 @@ impl RollCall<'_> {
     pub(super) fn may_accept(&self, peer: &PeerInfo) -> bool {
         // One of us may be behind, so we go by both rosters.
         let replicas = self.expected(peer).chain(peer.members.keys());
-        self.is_unanimous(replicas.collect(), |member, replica| member.identity.met(replica))
+        self.is_joining(peer)
+            || self.is_unanimous(replicas.collect(), |member, replica| member.identity.met(replica))
     }
 
-    /// The members whose answers we need. If `peer` leads, its roster is more recent than ours, and
-    /// we could not learn of a removal from anybody else.
+    /// Whether we have no log yet, and `peer` has added this very process. Our list then cannot have
+    /// been changed for a move since, and may simply be the only way to reach the founder.
+    fn is_joining(&self, peer: &PeerInfo) -> bool {
+        let own = &self.own.identity;
+        let added = peer.members.get(&own.replica).map(|entry| entry.incarnation);
+        self.own.members.is_empty() && added == Some(own.incarnation())
+    }
+
+    /// The members whose answers we need. We go by the roster of `peer` if that must be more recent
+    /// than ours, because it leads, or because our log does not even list us yet.
     fn expected<'p>(&'p self, peer: &'p PeerInfo) -> impl Iterator<Item = &'p ReplicaID> {
-        let best_informed = if peer.leads() { peer } else { self.own };
+        let best_informed =
+            if peer.leads() || self.own.entry().is_none() { peer } else { self.own };
         best_informed.members.keys().chain([&self.own.identity.replica])
     }
 
@@ -144,17 +155,17 @@ impl RollCall<'_> {
         &self, replicas: BTreeSet<&ReplicaID>,
         reports: impl Fn(&PeerInfo, ReplicaID) -> Option<Incarnation>,
     ) -> bool {
-        // A new node has no roster yet, so it skips the roll call. That is safe because it only finds
-        // peers whose roster lists it, which rules out any copy that was made before it was added.
-        if self.own.members.is_empty() {
-            return true;
-        }
         let members: Option<Vec<_>> = replicas.into_iter().map(|it| self.found.get(it)).collect();
         let Some(members) = members else { return false };
         members.iter().all(|member| {
-            members.iter().all(|PeerInfo { identity: other, .. }| {
-                other.replica == member.identity.replica
-                    || reports(member, other.replica) == Some(other.incarnation())
+            members.iter().all(|other| {
+                let replica = other.identity.replica;
+                // A node can only be found through its own roster or the finder's. If it is in
+                // neither, it has only just been added, and its old copy could not lead anybody.
+                let is_unknown = other.entry().is_none() && !member.members.contains_key(&replica);
+                replica == member.identity.replica
+                    || is_unknown
+                    || reports(member, replica) == Some(other.identity.incarnation())
             })
         })
     }

@@ -373,6 +373,7 @@ impl Server {
             is_current: self.shared.is_current() && self.is_member(),
             is_caught_up: catch_up.is_close(now, raft),
             notice,
+            is_moving: self.is_moving_alone(),
             engine: self.upgrade.program.engine.map(String::from),
             // If the nodes disagree about results, no snapshot counts either.
             snapshot_error: compaction.alert().or_else(|| self.divergence.alert()),
@@ -422,7 +423,8 @@ impl Server {
     /// Explains why we don't ask a peer for its vote, if `moves::is_withheld` keeps us from it.
     fn pending_move_notice(&self) -> Option<String> {
         self.peers.all_found().find_map(|peer| {
-            let RosterEntry { node, address, incarnation, .. } = self.rosters.get(peer.identity.replica)?;
+            let latest = self.rosters.get(peer.identity.replica)?;
+            let RosterEntry { node, address, incarnation, .. } = latest;
             peer.identity.lacks(*incarnation).then(|| {
                 format!(
                     "cannot count on node {node}, because its move to {address} may have been \

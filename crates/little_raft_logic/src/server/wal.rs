@@ -88,13 +88,15 @@ impl Wal {
         if raft.commit <= raft.log.durable {
             self.kept_up_at = now;
         }
-        if self.is_lagging(now) {
-            return None;
-        }
         // The core stamps each heartbeat with the time, and only lets it confirm reads that started
         // strictly earlier. A read may have started in this very poll, so make sure that the core's
         // clock advances.
         let mut ready = raft.ready(now.max(raft.now + Duration::from_nanos(1)));
+        // We have still run the core's timers, so that a silent leader misses its quorum and steps
+        // down. Otherwise it would hold on to its clients if it never heard of its successor.
+        if self.is_lagging(now) {
+            return None;
+        }
         if let Some(update) = ready.update {
             debug_assert!(self.in_flight.is_none(), "one write is in flight at a time");
             let snapshot = raft.log.snapshot_last().index;

@@ -111,6 +111,42 @@ fn a_member_that_has_missed_a_removal_does_not_hold_up_a_roll_call() {
     until_ready(&mut rig, &[11, 12, 13]);
 }
 
+/// A stopped cluster of three voters and of the learners 4 and 5, which have no log yet.
+fn stopped_cluster_with_newcomers() -> Rig {
+    let mut rig = Rig::cluster(3);
+    rig.hold_frames(|_, to, frame| to > 3 && frame.kind == Kind::Raft);
+    for host in [4, 5] {
+        rig.add_host(host, host, &[(host, host)]);
+        rig.start(host);
+        rig.until(|rig| rig.admin_once(1, &add(host, host)).code == Code::InProgress);
+        rig.advance(SECOND);
+    }
+    (1..=5).for_each(|host| rig.crash(host));
+    rig.release_frames();
+    rig
+}
+
+#[test]
+fn members_without_a_log_do_not_hold_up_a_roll_call() {
+    let mut rig = stopped_cluster_with_newcomers();
+    move_nodes(&mut rig, &[1, 2, 3, 4, 5]);
+    until_ready(&mut rig, &[11, 12, 13, 14, 15]);
+}
+
+#[test]
+fn a_member_without_a_log_is_no_witness_after_a_move_that_was_abandoned() {
+    let mut rig = stopped_cluster_with_newcomers();
+    update_list(&mut rig, 4, &[1, 2]);
+    rig.start(4);
+    move_nodes(&mut rig, &[1, 2]);
+    rig.advance(3 * SECOND);
+    for node in [1, 2] {
+        rig.crash(10 + node);
+        rig.start(node);
+    }
+    until_ready(&mut rig, &[1, 2, 4]);
+}
+
 #[test]
 fn neither_copy_of_a_node_helps_to_commit_its_move() {
     for old_machine_boots in [false, true] {
@@ -277,6 +313,15 @@ fn the_only_voter_cannot_move_without_its_learners() {
     assert_eq!(rig.status(11).lineage.moves, 0);
     let write = rig.ask(11, Kind::Command, &Command::Open);
     assert_eq!(rig.wait(write).code, Code::Retry);
+    assert!(!rig.is_ready(11));
+
+    // Nor can it get around them by adding a voter.
+    rig.add_host(3, 3, &[(1, 11), (3, 3)]);
+    rig.start(3);
+    rig.until(|rig| rig.admin_once(11, &add(3, 3)).code == Code::InProgress);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.status(11).voters(), [NodeID(1)]);
+
     update_list(&mut rig, 2, &[1]);
     rig.start(2);
     rig.until(|rig| rig.status(2).lineage.moves == 1);
