@@ -79,8 +79,9 @@ pub struct Config {
     pub cluster: String,
     /// This node's ID.
     pub node: NodeID,
-    /// The addresses of all nodes, including this one. An empty node uses them to look for its
-    /// cluster. After that, they are only a fallback for the addresses in the log.
+    /// The addresses of all nodes, including this one, as the operator gave them in `--nodes`.
+    /// Comments and messages call this the node's *list*. An empty node uses it to look for its
+    /// cluster. After that, it is only a fallback for the addresses in the roster.
     pub seeds: BTreeMap<NodeID, String>,
     /// If true, an empty node keeps trying to bootstrap a cluster from `seeds`.
     pub bootstraps: bool,
@@ -171,7 +172,9 @@ pub struct Timeouts {
     pub chunk: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,
-    /// The longest that an export waits for the divergence check, as long as nobody disputes it.
+    /// How long the leader waits for a quorum to confirm the results in an export before it offers
+    /// the file to a follower anyway. If voters have reported conflicting results, it keeps
+    /// waiting.
     pub digests: Duration,
     /// The leader warns if the nodes' clocks differ by more than this, or if the cluster time is
     /// further than this ahead of them.

@@ -489,7 +489,9 @@ impl<T: Clone> Session<T> {
         self.leave(now, reason);
     }
 
-    /// Ends the connection to a node that is alive, so no query of ours has done it any harm.
+    /// Ends the connection, and prepares to dial again. Call this directly if the node is known to
+    /// be alive. A slow query that was running there cannot have crashed it, so we resend the
+    /// query, whereas `disconnected` fails it first.
     fn leave(&mut self, now: Duration, reason: &str) {
         for call in self.calls.values_mut() {
             call.is_running = false;

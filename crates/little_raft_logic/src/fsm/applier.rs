@@ -147,7 +147,9 @@ impl Applier {
             }
             self.replies.flush_above(ENTRY_REPLIES);
         })?;
-        // Committing a migration can take as long as running it, so the two count as one.
+        // If this entry raised the cluster version, `Machine::migrate_to` has left the flag set.
+        // Committing a migration can take as long as running it, so we take the checkpoint before
+        // we clear the flag, or the watchdog could report the checkpoint as stuck.
         if self.shared.activity.is_migrating() {
             self.checkpoint()?;
             self.shared.activity.set_migrating(false);

@@ -32,8 +32,9 @@ const SMALL_RESULT: usize = 256;
 /// What we keep of a dropped result, which is just the fact that the call was done.
 const FORGOTTEN: Bytes = Bytes::from_static(&[Code::Done as u8]);
 
-/// A restored cluster starts its IDs at a random point between this and twice this. As a time, that
-/// is more than 100,000 years away, and two clusters are very unlikely to come near each other.
+/// A restored cluster starts its session IDs at a random point between this and twice this.
+/// Ordinary IDs are times in microseconds, which won't get this high for 100,000 years, and the
+/// range is so wide that two restored clusters are very unlikely to overlap.
 const RESTORED_IDS: u64 = 1 << 62;
 
 /// The sessions of all clients.
@@ -42,6 +43,7 @@ pub(crate) struct Sessions {
     sessions: BTreeMap<u64, Session>,
     /// One entry per session, with the least recently used first.
     by_use: BTreeSet<LastUse>,
+    /// The ID of the session that was opened last. The next one gets a higher ID.
     pub(super) latest: u64,
     /// How many more bytes of large results we accept before we next drop old ones.
     #[serde(skip)]

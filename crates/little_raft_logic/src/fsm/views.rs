@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// How many queries run on views at a time. Each has a thread, and keeps old data alive, so there
-/// has to be some bound. With four, a few reports do not have to wait for each other.
+/// has to be some bound. Four is arbitrary, and lets a few slow queries run side by side.
 const MAX_VIEWS: usize = 4;
 
 /// A query together with its view, ready for another thread to run.
@@ -106,8 +106,12 @@ impl Views {
         }
     }
 
-    /// Ending each view in time is not enough for every store. SQLite can only start its log over at
-    /// a moment without any reader, so two clients whose reports always overlap would fill the disk.
+    /// Stops handing out views once there has been at least one open for longer than `limit`, until
+    /// all of them have ended.
+    ///
+    /// Limiting the age of each view is not enough. SQLite can only reset its own write-ahead log
+    /// while it has no readers, so two clients whose slow queries always overlap would fill the
+    /// disk.
     pub(super) fn drain_if_busy_for(&mut self, now: Duration, limit: Duration) {
         self.is_draining = self.busy_since.is_some_and(|since| now.saturating_sub(since) > limit);
     }

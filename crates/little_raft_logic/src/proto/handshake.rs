@@ -71,8 +71,10 @@ pub(crate) struct PeerInfo {
     /// The process that the node has found for each peer, whether or not it accepts messages from it
     /// yet. See `server/moves.rs`.
     pub(crate) found: BTreeMap<ReplicaID, Incarnation>,
-    /// The processes that answer at a member's address, but that the node does not take for that
-    /// member.
+    /// The processes that answer at a member's address, but that the node does not accept as that
+    /// member, for example because they run from an old copy of its data directory. A process that
+    /// sees itself here learns that it is still reachable at its address in the roster, and so has
+    /// not moved. See `Peers::find_witness`.
     pub(crate) refused: Vec<Incarnation>,
     /// The members that the node reaches at a different address than the roster's, with that
     /// address.
@@ -155,7 +157,9 @@ pub struct Identity {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sighting {
     pub(crate) incarnation: Incarnation,
-    /// The [`RosterEntry::since`] that we knew for the peer at the time.
+    /// The log index that gave the peer its address, as far as we knew when we met it (see
+    /// [`RosterEntry::since`]). If a later entry moves the peer, we may have met the machine that
+    /// it left behind, so this sighting stops counting as proof of a rollback.
     pub(crate) since: Index,
 }
 
@@ -163,8 +167,8 @@ pub(crate) struct Sighting {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AgreedAddress {
     pub(crate) address: String,
-    /// The [`RosterEntry::since`] that we knew for the peer at the time. A later entry replaces this
-    /// address.
+    /// The log index that gave the peer its address in the roster, as far as we knew during the
+    /// roll call. Once a later entry moves or removes the peer, we forget this address.
     pub(crate) since: Index,
 }
 

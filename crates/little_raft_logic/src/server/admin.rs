@@ -174,8 +174,12 @@ impl Admin<'_> {
         obstacle
     }
 
-    /// Records the new address of a member, once a quorum no longer finds it at the old one and does
-    /// find it where it says it is. Then nobody dials the old machine, should that boot again.
+    /// Records the new address of a member, once a quorum no longer finds it at the old one and
+    /// does find it where it says it is. After that, nobody dials the old machine if it boots
+    /// again.
+    ///
+    /// The member's previous address must be committed first, because `Rosters::listing` falls back
+    /// to that one until the new one is committed too.
     fn record_moves(&mut self) {
         for (replica, entry) in self.rosters.members(self.raft) {
             let Some(PeerInfo { address, identity, .. }) = self.peers.found(replica) else {
@@ -203,7 +207,10 @@ impl Admin<'_> {
     /// that has missed the move.
     fn needs_roll_call(&self, replica: ReplicaID) -> bool {
         let is_only_voter = self.raft.log.membership().reached_by_quorum(|voter| voter == replica);
-        // A learner that has no log yet may need the new address to reach us in the first place.
+        // A learner only subscribes to our messages once it has accepted our address, so having a
+        // connection to it shows that it is done. We don't wait for a learner that is running but
+        // has no log yet, because it may only be able to find us once our roster has the new
+        // address.
         let is_new = |learner| self.peers.found(learner).is_some_and(|it| it.members.is_empty());
         let is_absent = |learner| self.peers.connection_to(learner).is_none() && !is_new(learner);
         is_only_voter && self.raft.log.membership().learners.iter().copied().any(is_absent)
@@ -321,8 +328,9 @@ impl Admin<'_> {
         if !is_listed {
             return Err(InProgress("the roster is not committed yet".into()));
         }
-        // Having the log is not enough. The node may be unable to apply it, or may have just gone
-        // down. And a node that has moved needs its new entry, to show to members that are behind.
+        // Having the log is not enough, because the node may be unable to apply it, or may have
+        // just gone down. We also wait until its own roster has this address. A member that has
+        // missed a move learns the new address from the moved node's handshake.
         let is_current = self.info(replica).is_some_and(|peer| {
             peer.is_current && peer.entry().is_some_and(|it| it.address == address)
         });
@@ -405,8 +413,10 @@ impl Admin<'_> {
                  give it the latest one, or an empty one"
             )));
         }
-        // Here the newcomer is the witness. If it has ever met another copy of any member, its log may
-        // have come from that copy. Passing 0 makes every sighting count.
+        // Now check the other direction. If a node that is not a member has met another copy of one
+        // of our members, it may have got its log from a copy of this cluster, with different
+        // entries under the same terms and indices. Raft would not notice that. We pass 0 so that
+        // even a sighting from before a move counts.
         let mut members = self.peers.all_found().chain([own]);
         if member != Some(found.replica) && members.any(|it| it.identity.is_stale_to(found, 0)) {
             return Err(Refused(format!(
@@ -432,7 +442,9 @@ impl Admin<'_> {
             let node = self.peers.own().identity.node;
             return Err(Refused(format!("node {node} is the only voter: add another one first")));
         }
-        // With a second voter, we would forget that our old copy is a quorum by itself.
+        // We are the only voter, and our move is waiting for learners that our old machine could
+        // still lead. `needs_roll_call` only enforces that wait while we are the only voter, so
+        // adding another one would let the move go through without them.
         if self.is_own_move_held_up() && voters != self.raft.log.membership().voters {
             return Err(Unavailable(MISSING_LEARNERS.into()));
         }

@@ -50,7 +50,9 @@ pub(super) struct Archive {
     segments: BTreeMap<Index, Segment>,
     /// The size of all segments.
     bytes: u64,
-    /// The term and the membership at the base of the archive, and wherever either changes.
+    /// The term and the membership at the base of the archive, and wherever either changes. An
+    /// Append needs the term of the preceding entry, and the offer of a snapshot needs the
+    /// membership at its end. Keeping both in memory saves us from reading a segment for them.
     contexts: BTreeMap<Index, Context>,
     /// How many [`Action::WriteEntries`] are in flight.
     writes: usize,

@@ -66,6 +66,8 @@ impl Clock {
     /// The cluster time for what the leader does now.
     pub(super) fn advance(&mut self, now: Now, raft: &NodeRaft, rosters: &Rosters) -> u64 {
         self.follow_epoch(rosters);
+        // If we know too few clocks, we pass 0. That looks as if the clocks had been set far back,
+        // so the time carries on from where it was, following our monotonic clock.
         let clocks = self.quorum_time(now, raft);
         self.time.advance(clocks.unwrap_or_default(), now.monotonic)
     }

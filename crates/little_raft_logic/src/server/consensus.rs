@@ -139,6 +139,11 @@ impl Server {
         }
     }
 
+    /// Handles a peer's message that it is alive, but held up by its disk or by a long Append.
+    ///
+    /// A leader counts that as a sign of life, so that it does not step down for lack of a quorum.
+    /// If there is no leader, the peer is probably persisting a vote, so we restart our election
+    /// timer to give that election time to finish.
     pub(super) fn handle_busy(&mut self, from: ReplicaID) {
         let now = self.now.monotonic;
         if self.leads() {

@@ -136,9 +136,12 @@ impl Divergence {
         self.dispute.take_if(|disputed| *disputed <= self.settled);
     }
 
-    /// Called when a replica's process exits. If the operator stopped it to settle a dispute, the
-    /// others may need an export before they can commit again, so the dispute must not outlive it.
-    /// But a dispute between two other voters stays.
+    /// Drops the reports of a replica whose process has exited, and checks whether the remaining
+    /// voters still disagree.
+    ///
+    /// An operator settles a dispute by stopping the node that is wrong. The others may then need
+    /// to bring a follower up to date before they have a quorum again, but we offer no export
+    /// during a dispute. If the stopped node's reports still counted, the cluster would be stuck.
     pub(super) fn forget(&mut self, replica: ReplicaID, raft: &NodeRaft) {
         let voters = raft.log.membership().all_voters();
         self.dispute = None;

@@ -190,6 +190,8 @@ impl Download {
     ) -> Option<RaftMessage> {
         debug_assert!(self.is_storing, "nobody asked the disk to store a chunk");
         self.is_storing = false;
+        // If the active download has not asked the disk for anything yet, this result belongs to an
+        // earlier one that we have abandoned.
         if let Some(active) = self.active.as_mut().filter(|active| active.has_begun) {
             self.error = None;
             match result {

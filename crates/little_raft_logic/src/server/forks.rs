@@ -33,8 +33,10 @@ pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo) -> bool {
 /// Whether this node is a clone that must give way to `peer`, which answers at its address.
 ///
 /// Finding another copy there is not enough, because we may be the one that has moved, and the old
-/// machine has booted again. So we wait until a quorum has accepted the other copy, which it shows by
-/// having a leader. Until then we do no harm, unless we are a quorum all by ourselves.
+/// machine has booted again. If it knows of fewer moves than we do, we never give way. Otherwise we
+/// wait until it has a leader, which shows that a quorum has accepted it. Waiting is harmless
+/// because nobody listens to us, except that the only voter can elect itself, so that one gives way
+/// at once.
 pub(super) fn must_give_way_to(peer: &PeerInfo, own: &PeerInfo, is_only_voter: bool) -> bool {
     peer.identity.is_clone_of(&own.identity)
         && peer.moves >= own.moves

@@ -177,7 +177,9 @@ impl MetadataKeeper {
         let replica = peer.identity.replica;
         let incarnation = peer.identity.incarnation();
         let peers = &mut self.next.identity.peers;
-        // After a restart, we may know less about what is committed than we did before.
+        // Never lower `since`. After a restart, we may not know yet that the peer's move is
+        // committed, and so be given the index of its previous address. A sighting with that index
+        // would no longer count as proof of a rollback.
         let since = peers.get(&replica).map_or(since, |earlier| earlier.since.max(since));
         let sighting = Sighting { incarnation, since };
         if peers.get(&replica) != Some(&sighting) {

@@ -114,8 +114,9 @@ pub enum Action {
     /// complete, make it durable and check that it can be loaded. That check is slow for a durable
     /// state, so it is skipped unless `is_backup` is set: a backup could come from any program.
     StoreChunk { file: SnapshotFile, chunk: Vec<u8>, is_backup: bool },
-    /// Write entries to a file beside the snapshots, unless that would use the reserve. The file
-    /// need not survive a crash. `freed` bytes count as free, because they are about to be deleted.
+    /// Write entries to a file beside the snapshots, but fail if that would eat into the disk space
+    /// that is reserved for the WAL and for checkpoints. The file need not survive a crash. `freed`
+    /// is the size of an old snapshot that we are about to delete, so count it as free.
     WriteEntries { name: String, entries: Vec<NodeEntry>, freed: u64 },
     /// Read a file from `WriteEntries`, and verify its checksum.
     ReadEntries(String),

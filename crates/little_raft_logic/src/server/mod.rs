@@ -194,8 +194,11 @@ struct Schedule {
     pings: Interval,
     /// The last tick at which nothing was holding up a promotion or an auto-join.
     unobstructed_at: Duration,
+    /// Rate-limits the warning about whatever is holding up a promotion, an auto-join or a move.
     obstacles: Warning,
+    /// Rate-limits the warnings about connections that violate the protocol.
     malformed: Warning,
+    /// Rate-limits the warnings that this node is not serving, or that a peer has another engine.
     notices: Warning,
 }
 
@@ -213,6 +216,8 @@ impl Server {
         let mut metadata = MetadataKeeper::new(stored.metadata.ok_or_else(no_metadata)?);
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let replica = metadata.identity().replica;
+        // The recorded commit position is not fsynced, so a durable state's checkpoint may be ahead
+        // of it. Both only ever name committed entries, so we take the later one.
         let commit = max_by_key(stored.commit, stored.checkpoint, |id| id.index);
         let raft = load_raft(&config, replica, stored.log, commit, random.random())?;
         let rosters = Rosters::of(&raft);

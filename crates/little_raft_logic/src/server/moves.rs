@@ -65,10 +65,14 @@ impl Listing {
     /// The entry that `peer` has for itself, if it is newer than what we know. We may have slept
     /// through the move or the addition of the very node that now leads.
     ///
-    /// We can take its word for it, because it only got that entry from a leader that had accepted
-    /// it. But it could belong to a copy of the whole cluster, on which somebody has rehearsed a move.
-    /// So its roster must list this very copy of our own node, and it must not claim an index at which
-    /// we have committed something else.
+    /// We can normally take its word for it, because it only got that entry from a leader that had
+    /// accepted it. But somebody may have copied all the data directories to rehearse a move, and
+    /// `peer` may belong to that second cluster. Two checks guard against that:
+    ///
+    /// - If it claims to have moved, the entry must come after our commit index. Had our own
+    ///   cluster moved it any earlier, we would have the entry ourselves.
+    /// - Its roster must list us with an incarnation from our own history. A rehearsal that has
+    ///   moved our copy lists an incarnation of that copy instead.
     pub(super) fn newer_entry<'p>(
         &self, peer: &'p PeerInfo, own: &PeerInfo,
     ) -> Option<&'p RosterEntry> {
@@ -109,8 +113,9 @@ pub(super) struct RollCall<'a> {
 impl RollCall<'_> {
     /// Step 2: whether we may remember `peer`, which we have found at an address that no roster has.
     ///
-    /// If we are behind, we may be waiting for a member that has since been removed. So it is also
-    /// enough that another node has already taken this step.
+    /// Normally, all members must have found the same processes. But if our log is behind, we may
+    /// be waiting for a member that has since been removed. So it is also enough that another node
+    /// is ahead of us, meaning that it has found our process and already remembers that of `peer`.
     pub(super) fn may_remember(&self, peer: &PeerInfo) -> bool {
         let own = &self.own.identity;
         let is_ahead = |other: &&PeerInfo| {
@@ -133,8 +138,12 @@ impl RollCall<'_> {
             || self.is_unanimous(replicas.collect(), |member, replica| member.identity.met(replica))
     }
 
-    /// Whether we have no log yet, and `peer` has added this very process. Our list then cannot have
-    /// been changed for a move since, and may simply be the only way to reach the founder.
+    /// Whether we may skip the roll call because we are only just joining: we have no log yet, and
+    /// we have not restarted since the cluster of `peer` added us.
+    ///
+    /// Changing our list of nodes takes a restart, so the address at which we found `peer` cannot
+    /// come from a move that began after we were added. It is just another way to reach `peer`, and
+    /// behind NAT it may be the only one.
     fn is_joining(&self, peer: &PeerInfo) -> bool {
         let own = &self.own.identity;
         let added = peer.members.get(&own.replica).map(|entry| entry.incarnation);
@@ -160,8 +169,10 @@ impl RollCall<'_> {
         members.iter().all(|member| {
             members.iter().all(|other| {
                 let replica = other.identity.replica;
-                // A node can only be found through its own roster or the finder's. If it is in
-                // neither, it has only just been added, and its old copy could not lead anybody.
+                // `member` only looks for `other` if one of their two rosters lists `other`. If
+                // neither does, as with two new nodes that have no log yet, we would wait for this
+                // report forever. We can do without it, because an old copy of `other` would not
+                // know that it is a member either, and so could not lead anybody.
                 let is_unknown = other.entry().is_none() && !member.members.contains_key(&replica);
                 replica == member.identity.replica
                     || is_unknown

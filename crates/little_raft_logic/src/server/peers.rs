@@ -703,10 +703,12 @@ impl Peers {
 
     /// Looks for a peer that we trust, and that has met another copy of our data directory.
     ///
-    /// In the middle of a move, we cannot know yet whether the log has chosen us over that copy, so we
-    /// keep running. Behind NAT, a node may always think that it is moving, because it cannot dial
-    /// itself. But if the witness has refused this very process at our listed address, we have not
-    /// moved, so we believe it.
+    /// We ignore such a witness while we seem to be moving. It may only have met the machine that
+    /// we left behind, and the log may yet record our move.
+    ///
+    /// Behind NAT, though, a node that cannot dial itself may always seem to be moving, and would
+    /// never notice a rollback. So we do believe a witness that has us in `refused`. It has reached
+    /// this very process at our address in the roster, which shows that we have not moved.
     fn find_witness(&self) -> Option<NodeID> {
         let own = self.own.identity.incarnation();
         let accepted = self.found.iter().filter(|(_, found)| found.is_accepted);

@@ -29,7 +29,8 @@ pub(super) struct Recovery {
     leader_term: Term,
     leader_commit: Index,
     is_marked_current: bool,
-    /// The last index of the log when the loading began.
+    /// The last index of the log when we started, or when we last began to import a snapshot. The
+    /// state counts as loading until it has applied all committed entries up to here.
     last: Index,
     /// The bytes of the snapshot, and of the entries after it.
     size: u64,

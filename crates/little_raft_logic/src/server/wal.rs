@@ -57,9 +57,10 @@ impl Wal {
 
     /// Whether our disk is so far behind that we should go silent and let another node lead.
     ///
-    /// We normally see that because the others commit without us. But they may be unable to, for
-    /// example because we cannot talk to a restarted follower until its incarnation is on our disk. So
-    /// there is a limit on a single write too.
+    /// We normally notice because the others commit entries that we have not persisted yet. But our
+    /// disk can also keep them from committing anything. For example, we ignore a restarted
+    /// follower until we have persisted its new incarnation, and that write is queued behind the
+    /// one that hangs. So we also go silent if a single write takes longer than `stalled_disk`.
     pub(super) fn is_lagging(&self, now: Duration) -> bool {
         self.in_flight.as_ref().is_some_and(|write| {
             now - self.kept_up_at > self.timeouts.max_disk_lag
@@ -92,8 +93,10 @@ impl Wal {
         // strictly earlier. A read may have started in this very poll, so make sure that the core's
         // clock advances.
         let mut ready = raft.ready(now.max(raft.now + Duration::from_nanos(1)));
-        // We have still run the core's timers, so that a silent leader misses its quorum and steps
-        // down. Otherwise it would hold on to its clients if it never heard of its successor.
+        // We call `ready` even when we are going to stay silent, because it runs the core's timers.
+        // That makes a silent leader step down for lack of a quorum, instead of holding on to its
+        // clients until it hears of a successor. Dropping `ready` only loses messages: a write is
+        // in flight, so the core has not handed us another update.
         if self.is_lagging(now) {
             return None;
         }

@@ -83,6 +83,7 @@ impl<R> Call<R> {
             _ => replace(&mut *progress, Progress::Awaited(context.waker().clone())),
         };
         drop(progress);
+        // Only the first poll of a wait starts the timeout. Later ones just replace the waker.
         if let (Progress::Running, Some(call)) = (previous, &self.in_session) {
             call.client.driver.wait(call.tag, call.timeout);
         }

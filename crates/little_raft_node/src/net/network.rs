@@ -42,9 +42,9 @@ fn token_of(ConnectionID(number): ConnectionID) -> Token {
 /// How many file descriptors we leave for files on disk. This is a generous guess.
 const OTHER_FILES: u64 = 64;
 
-/// The limit of connections if the port is only for other nodes, each of which needs two. The
-/// program probably has a port of its own for clients, and strangers at ours must not be able to
-/// use up its file descriptors.
+/// The connection limit if the port is only for other nodes. The program probably has a port of its
+/// own for clients, and strangers at ours must not be able to use up its file descriptors. Each
+/// peer needs two connections, so this is enough for 24, far more than a typical cluster has.
 const MAX_PEER_CONNECTIONS: usize = 48;
 
 /// How many connections the process's limit of open files allows. The limit belongs to the program,
