@@ -21,7 +21,7 @@ const MAX_FOUNDERS: usize = 9;
 /// a request of [`MAX_TRANSACTION`] bytes in full.
 const MIN_MEMORY: usize = 32 << 20;
 /// The upper limit for `transaction_bytes`, and the largest gRPC request that a node reads. A write
-/// has to fit into the node's 4 MB call together with the rest of its batch.
+/// has to fit into the node's 4 MB call, with room to spare.
 pub const MAX_TRANSACTION: usize = 2 << 20;
 
 /// The configuration of a cluster. Use [`Config::load`] or [`Config::parse`] to read and validate

@@ -38,8 +38,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-/// We close a batch of writes at this many bytes. With one more write of the largest size, it is
-/// still below the 4 MB that a node accepts in a call.
+/// We close a batch of writes at this many bytes. A larger write gets a batch of its own, so one
+/// with several writes stays well below the 4 MB that a node accepts in a call.
 const MAX_BATCH: usize = 1 << 20;
 /// How often the background tasks check for work. This is also the precision of lease expiry.
 const TICK: Duration = Duration::from_millis(100);
@@ -583,6 +583,11 @@ async fn carry_out_writes(
         while size < MAX_BATCH
             && let Some(mut next) = writes.gathered.pop_front()
         {
+            // The node may refuse a command of this size, and must not refuse others along with it.
+            if next.command.len() > MAX_BATCH && !commands.is_empty() {
+                writes.gathered.push_front(next);
+                break;
+            }
             // The outcomes travel between the nodes too, so they count towards the batch.
             size += next.command.len() + next.response_limit;
             result_bytes += next.response_limit;

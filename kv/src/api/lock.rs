@@ -19,6 +19,7 @@ use crate::api::{
 };
 use crate::budget::SMALL;
 use crate::database::Failure;
+use crate::database::own_command;
 use crate::dispatcher::Subscription;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::permission::Type;
@@ -291,7 +292,10 @@ impl Server {
             let Ok(store) = self.database.read().await else { continue };
             let Some(lease) = store.lease(id) else { return };
             if !lease.keys.is_empty() {
-                let _ = self.keep_alive(client, LeaseId { id }).await;
+                // We renew in our own name, because the caller's token may stop being valid, and we
+                // would have no way to tell it that it has lost the lock.
+                let renewal = own_command(Action::KeepAlive(LeaseId { id }));
+                let _ = self.propose(client, &renewal).await;
             }
         }
     }

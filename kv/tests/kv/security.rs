@@ -9,6 +9,8 @@ use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::{ChangePasswordRequest, Empty, User, UserRole};
 use kv::proto::v3electionpb::LeaderRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
+use kv::proto::v3lockpb::LockRequest;
+use kv::proto::v3lockpb::lock_client::LockClient;
 use little_raft_node::Client;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
@@ -126,6 +128,31 @@ async fn a_password_cannot_be_changed_to_an_empty_one() {
     auth.user_add(user).await.unwrap();
     let change = ChangePasswordRequest { name: "ann".into(), ..ChangePasswordRequest::default() };
     assert_eq!(auth.user_change_password(change).await.unwrap_err().code(), Code::InvalidArgument);
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_lock_without_a_lease_is_renewed_after_its_holder_has_lost_the_right_to() {
+    let cluster = Cluster::start(1).await;
+    let mut holder = LockClient::new(connect(&cluster, 0).await);
+    holder.lock(LockRequest { name: "deploy".into(), lease: 0 }).await.unwrap();
+    let id = cluster.post(0, "/v3/lease/leases", "{}").await.ok().json()["leases"][0]["ID"].clone();
+    let root = json!({ "name": "root", "password": "pear" }).to_string();
+    cluster.post(0, "/v3/auth/user/add", &root).await.ok();
+    cluster.post(0, "/v3/auth/user/grant", r#"{"user": "root", "role": "root"}"#).await.ok();
+    cluster.post(0, "/v3/auth/enable", "{}").await.ok();
+    let login = cluster.post(0, "/v3/auth/authenticate", &root).await.ok().json();
+    let headers = [("authorization", login["token"].as_str().unwrap())];
+    let query = json!({ "ID": id }).to_string();
+    let mut least = i64::MAX;
+    eventually("the node renews the lease", async || {
+        let response =
+            send(cluster.address(0), "POST", "/v3/lease/timetolive", &headers, &query).await;
+        let left: i64 = response.ok().json()["TTL"].as_str().unwrap().parse().unwrap();
+        least = least.min(left);
+        left > least
+    })
+    .await;
     cluster.end().await;
 }
 

@@ -261,6 +261,7 @@ pub(super) struct Host {
     pub(super) has_power: bool,
     pub(super) paused_until: Duration,
     pub(super) max_fsync: Duration,
+    pub(super) fsync_delay: Duration,
     pub(super) max_apply: Duration,
     pub(super) disk_hangs_until: Duration,
     pub(super) disk_full_until: Duration,
@@ -289,6 +290,7 @@ impl Host {
             has_power: true,
             paused_until: Duration::ZERO,
             max_fsync,
+            fsync_delay: Duration::ZERO,
             max_apply: Duration::from_micros(100),
             disk_hangs_until: Duration::ZERO,
             disk_full_until: Duration::ZERO,
@@ -384,7 +386,7 @@ impl Host {
         self.apply(now, monotonic, &mut process, random, outputs);
         process.receive(clock);
         for action in process.server.poll(clock) {
-            let fsync_at = now + up_to(self.max_fsync, random);
+            let fsync_at = now + self.fsync_delay + up_to(self.max_fsync, random);
             match action {
                 Action::Dial { connection, .. } => {
                     process.inputs.insert(connection, Buffer::default());

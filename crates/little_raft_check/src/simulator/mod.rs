@@ -388,6 +388,7 @@ impl<'w> Cluster<'w> {
         config.timeouts.first_contact = Duration::ZERO;
         let mut host = Host::new(config, self.operator.binary(), max_fsync);
         host.max_apply = self.scenario.max_apply_of(number);
+        host.fsync_delay = self.scenario.fsync_delays.get(number).copied().unwrap_or_default();
         host.disk_size = self.scenario.disk_size;
         host.clock_rate = self.random.random_range(0.95..1.05);
         self.schedule_within(Duration::from_millis(100), Due::Start(number));

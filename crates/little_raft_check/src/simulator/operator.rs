@@ -52,8 +52,9 @@ pub(super) enum Change {
     Heal { host: usize, is_idle: bool },
     /// Wait until this machine says that it is stuck, and another one leads. Then restart it.
     Unstick(usize),
-    /// Wait until these new machines have a leader, at which point the power fails.
-    Move(Vec<usize>),
+    /// Wait until these new machines work, at which point the power fails. Then go on with the change
+    /// that the move has interrupted.
+    Move { hosts: Vec<usize>, then: Box<Change> },
     /// Run `wait` until it passes. If this machine asks to be added meanwhile, add it.
     Wait(Option<usize>),
     /// Ask for this until it is done, or until `status` shows that it will finish by itself.
@@ -71,6 +72,8 @@ pub(super) struct Operator {
     voters: BTreeSet<NodeID>,
     /// A data directory that is not mounted at the moment, and its machine.
     unmounted: Option<(usize, Disk)>,
+    /// When the operator will interrupt the present change to move some nodes.
+    moves_at: Option<Duration>,
     is_asking: bool,
     /// The tag of the latest request.
     pub(super) tag: u64,
@@ -97,6 +100,7 @@ impl Operator {
             change: None,
             voters: BTreeSet::new(),
             unmounted: None,
+            moves_at: None,
             is_asking: false,
             tag: 0,
             before_removal: None,
@@ -112,6 +116,7 @@ impl Operator {
     pub(super) fn begin_again(&mut self, voters: BTreeSet<NodeID>) {
         self.change = Some(Change::Bootstrap);
         self.voters = voters;
+        self.moves_at = None;
         self.images.clear();
         self.can_spare_a_node = false;
     }
@@ -121,7 +126,7 @@ impl Operator {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.change.is_none()
+        self.change.is_none() && self.moves_at.is_none()
     }
 
     /// Whether the clients make no calls at the moment.
@@ -159,7 +164,7 @@ impl Cluster<'_> {
             self.crash(host, false, self.now);
             return true;
         }
-        let leader = self.leader().filter(|_| self.operator.change.is_none());
+        let leader = self.leader().filter(|_| self.operator.is_idle());
         let Some(status) = leader.and_then(|leader| self.status(leader)) else { return false };
         let voters = self.operator.voters.len();
         let members = status.members.len();
@@ -177,6 +182,11 @@ impl Cluster<'_> {
                 self.operator.before_removal = is_member.then_some((term, votes));
                 Change::Request(AdminRequest::Remove { node })
             }
+            // A learner that replaces itself through auto-join may come back as a voter.
+            Fault::Demote if votes && voters > 1 && !self.scenario.auto_joins => {
+                self.operator.voters.remove(&node);
+                self.add(host)
+            }
             Fault::Wipe if may_fail => self.wipe(host),
             Fault::Unmount if may_fail => {
                 self.kill(host, false);
@@ -187,10 +197,16 @@ impl Cluster<'_> {
                 self.move_nodes(&self.members());
                 Change::Wait(None)
             }
-            Fault::MoveSome if voters >= 2 && self.is_ready() => {
-                let mut moving = self.members();
-                moving.retain(|other| *other == host || self.random.random());
-                Change::Move(self.move_nodes(&moving))
+            Fault::MoveSome if self.is_ready() => self.move_some(host),
+            Fault::MoveDuringChange if self.is_ready() => {
+                let change = pick(&[Fault::Add, Fault::Demote, Fault::Remove], &mut self.random);
+                if !self.try_change(change, host) {
+                    return false;
+                }
+                // A change takes about this many messages and fsyncs in a row.
+                let duration = 12 * (self.scenario.max_latency + self.scenario.max_fsync);
+                self.operator.moves_at = Some(self.within(duration));
+                return true;
             }
             Fault::Rollback if may_fail => match self.roll_back(host) {
                 Some(change) => change,
@@ -249,6 +265,45 @@ impl Cluster<'_> {
         // It passes without the nodes that are not members yet, but the operator looks for them.
         let members = cluster.best().map_or(0, |status| status.members.len());
         cluster.is_ready() && members == self.members().len()
+    }
+
+    /// Interrupts the present change, if there is one, and moves `host` and some other members.
+    fn move_some(&mut self, host: usize) -> Change {
+        let mut moving = self.members();
+        moving.retain(|other| *other == host || self.random.random());
+        self.note(format_args!("the machines {moving:?} move"));
+        self.stop_asking();
+        self.operator.before_removal = None;
+        let hosts = self.move_nodes(&moving);
+        let moved = |old| moving.iter().position(|it| *it == old).map_or(old, |at| hosts[at]);
+        let added = self.host_being_added().map(moved);
+        let then = match (self.operator.change.take(), added) {
+            (Some(Change::Request(_)), Some(added)) => self.add(added),
+            (Some(Change::Request(removal)), None) => Change::Request(removal),
+            _ => Change::Wait(added),
+        };
+        Change::Move { hosts, then: Box::new(then) }
+    }
+
+    /// Whether the leader and those of `hosts` that it counts as members have completed their move.
+    fn has_moved(&self, hosts: &[usize]) -> bool {
+        let Some(leader) = self.leader().and_then(|host| self.status(host)) else { return false };
+        let is_member =
+            |host: &&usize| leader.members.contains_key(&self.hosts[**host].config.node);
+        let has_leader = |host: &usize| self.status(*host).is_some_and(|it| it.leader.is_some());
+        !leader.is_moving && hosts.iter().filter(is_member).all(has_leader)
+    }
+
+    /// If the removal of a node was already under way when we copied it, the cluster may have moved
+    /// without it. Its new machine is then no more than a clone of the old one.
+    fn disown_removed_copy(&mut self, hosts: &[usize], change: &Change) {
+        if let Change::Request(AdminRequest::Remove { node }) = change
+            && let Some(leader) = self.leader().and_then(|host| self.status(host))
+            && !leader.members.contains_key(node)
+            && let Some(&copy) = hosts.iter().find(|it| self.hosts[**it].config.node == *node)
+        {
+            self.operator.roles[copy] = Role::Clone;
+        }
     }
 
     /// Stops the cluster, copies the data directories of `moving` to new machines, and starts all
@@ -470,6 +525,10 @@ impl Cluster<'_> {
     /// Takes the next step of the present change.
     pub(super) fn operate(&mut self) -> Result<(), Violation> {
         self.mount_again();
+        if self.operator.moves_at.take_if(|at| *at <= self.now).is_some() {
+            let host = pick(&self.members(), &mut self.random);
+            self.operator.change = Some(self.move_some(host));
+        }
         let is_ready = self.is_ready();
         self.operator.can_spare_a_node |=
             self.operator.is_idle() && self.operator.voters.len() >= 3 && is_ready;
@@ -501,13 +560,14 @@ impl Cluster<'_> {
                     self.operator.change = None;
                 }
             }
-            Some(Change::Move(hosts)) => {
-                let has_leader = |host| self.status(host).is_some_and(|it| it.leader.is_some());
-                if hosts.into_iter().all(has_leader) {
-                    self.blackout();
+            Some(Change::Move { hosts, then }) if self.has_moved(&hosts) => {
+                self.disown_removed_copy(&hosts, &then);
+                self.blackout();
+                // As in `admit`, a node with auto-join could join the old machines instead.
+                if !(self.scenario.auto_joins && matches!(*then, Change::Wait(Some(_)))) {
                     self.boot_old_machines();
-                    self.operator.change = Some(Change::Wait(None));
                 }
+                self.operator.change = Some(*then);
             }
             Some(Change::Wait(host)) if is_ready && self.operator.unmounted.is_none() => {
                 self.check_voters()?;
@@ -587,10 +647,14 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    pub(super) fn change_ended(&mut self, outcome: Outcome) {
+    fn stop_asking(&mut self) {
         self.operator.is_asking = false;
         // A late result must not be taken for that of the next change.
         self.clients[self.scenario.clients].session.cancel(self.operator.tag);
+    }
+
+    pub(super) fn change_ended(&mut self, outcome: Outcome) {
+        self.stop_asking();
         self.note(format_args!("the change ends as {:?}", outcome.as_ref().map(drop)));
         let added = self.host_being_added();
         if let Err(error) = outcome {

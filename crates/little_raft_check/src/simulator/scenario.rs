@@ -61,6 +61,8 @@ pub enum Fault {
     Add,
     /// A node is removed.
     Remove,
+    /// A voter becomes a learner.
+    Demote,
     /// A node moves to another address.
     Move,
     /// All nodes move to other addresses at once.
@@ -68,6 +70,8 @@ pub enum Fault {
     /// Some nodes move while the cluster is stopped, and the others are slow to come back. As soon as
     /// the new machines work, the power fails, and the old machines boot along with the rest.
     MoveSome,
+    /// The same, but the cluster is stopped while a node is being added, demoted or removed.
+    MoveDuringChange,
     /// Machines boot that were switched off after a move, a removal or a restore.
     OldMachines,
     /// The leadership is transferred.
@@ -84,7 +88,7 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds.
-    pub const ALL: [Fault; 33] = {
+    pub const ALL: [Fault; 35] = {
         use Fault::*;
         [
             Reset,
@@ -111,9 +115,11 @@ impl Fault {
             StuckCall,
             Add,
             Remove,
+            Demote,
             Move,
             MoveAll,
             MoveSome,
+            MoveDuringChange,
             OldMachines,
             Transfer,
             Upgrade,
@@ -147,6 +153,9 @@ pub struct Scenario {
     pub bandwidth: Option<u64>,
     /// The longest fsync of a healthy disk.
     pub max_fsync: Duration,
+    /// What each machine adds to every fsync, even after the faults have ended. Machines beyond the
+    /// list add nothing.
+    pub fsync_delays: Vec<Duration>,
     /// The longest that each node's applier takes for a task, by machine. Machines beyond the list
     /// begin it again. Unlike [`Fault::SlowNode`], this lasts after the faults have ended.
     pub max_apply: Vec<Duration>,
@@ -186,6 +195,7 @@ impl Scenario {
             max_latency: Duration::from_millis(1),
             bandwidth: None,
             max_fsync: Duration::from_millis(2),
+            fsync_delays: Vec::new(),
             max_apply: vec![FAST_APPLIER],
             disk_size: None,
             snapshot_growth: 1_000,
@@ -222,6 +232,7 @@ impl Scenario {
             max_latency: millis(&[1, 1, 5, 30, 100], random),
             bandwidth: pick(&[None, None, None, Some(100_000)], random),
             max_fsync: millis(&[1, 1, 10, 40], random),
+            fsync_delays: Vec::new(),
             max_apply: vec![FAST_APPLIER, slow_applier, slow_applier],
             disk_size: is_log_small.then_some(12 * snapshot_growth + 200_000),
             snapshot_growth,

@@ -77,8 +77,19 @@ impl Activity {
         }
     }
 
+    /// Marks the applier as idle, but only once it has written that to the journal. If the disk hangs
+    /// in that write, the watchdog must still see a call that does not return.
     pub(crate) fn end(&self) {
-        self.begin("", 0, None);
+        let mut running = self.lock();
+        if running.site.method.is_empty() {
+            return;
+        }
+        running.origin = None;
+        drop(running);
+        if let Some(journal) = &self.journal {
+            journal(&CallSite::default());
+        }
+        self.lock().site = CallSite::default();
     }
 }
 

@@ -296,7 +296,7 @@ impl Applier {
             }
             Task::Read(read) => {
                 self.shared.activity.begin("Node::read_with", self.machine.last().index, None);
-                (read.look)(Ok(self.machine.state()));
+                (read.callback)(Ok(self.machine.state()));
                 check_host_failure("Node::read_with", self.machine.last().index)?;
             }
             Task::Resume { connection, is_open } => {

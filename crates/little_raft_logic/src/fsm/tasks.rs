@@ -70,19 +70,19 @@ impl PendingQuery {
     }
 }
 
-type Look = dyn FnOnce(Result<&dyn Any, Error>) + Send;
+type Callback = dyn FnOnce(Result<&dyn Any, Error>) + Send;
 
 /// A function in this process that is called with the user's state, or with the reason why it
 /// cannot have it.
 pub struct InProcessRead {
-    pub(crate) look: Box<Look>,
+    pub(crate) callback: Box<Callback>,
 }
 
 impl InProcessRead {
-    /// Wraps a function. If the read fails, `look` is called on the event loop, so it must not
+    /// Wraps a function. If the read fails, `callback` is called on the event loop, so it must not
     /// block in that case.
-    pub fn new(look: impl FnOnce(Result<&dyn Any, Error>) + Send + 'static) -> InProcessRead {
-        InProcessRead { look: Box::new(look) }
+    pub fn new(callback: impl FnOnce(Result<&dyn Any, Error>) + Send + 'static) -> InProcessRead {
+        InProcessRead { callback: Box::new(callback) }
     }
 }
 

@@ -11,7 +11,7 @@ use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_frame};
 use crate::proto::log::{ClusterID, Incarnation, RosterEntry};
 use crate::proto::status::Progress;
-use little_raft::{Index, ReplicaID};
+use little_raft::{Index, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,7 +64,11 @@ pub(crate) struct PeerInfo {
     pub(crate) address: String,
     /// The members, according to the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
-    /// The clusters from whose backups the node's cluster was restored, according to that roster.
+    /// The term and the index of the node's last log entry, from which its peers can tell whose
+    /// `members` are the newest. The node only updates this when the term or the members change, so
+    /// that it does not have to send a handshake after every write.
+    pub(crate) members_as_of: (Term, Index),
+    /// The clusters from whose backups the node's cluster was restored, according to its roster.
     pub(crate) predecessors: Vec<ClusterID>,
     /// How many *moves* that roster records, meaning that a member changed its address.
     pub(crate) moves: u64,
@@ -72,9 +76,9 @@ pub(crate) struct PeerInfo {
     /// yet. See `server/moves.rs`.
     pub(crate) found: BTreeMap<ReplicaID, Incarnation>,
     /// The processes that answer at a member's address, but that the node does not accept as that
-    /// member, for example because they run from an old copy of its data directory. A process that
+    /// member, because they run from an old copy of its data directory. A process that
     /// sees itself here learns that it is still reachable at its address in the roster, and so has
-    /// not moved. See `Peers::find_witness`.
+    /// not moved. See `Peers::may_have_moved`.
     pub(crate) refused: Vec<Incarnation>,
     /// The members that the node reaches at a different address than the roster's, with that
     /// address.
@@ -110,6 +114,11 @@ pub(crate) struct PeerInfo {
 impl PeerInfo {
     pub(crate) fn leads(&self) -> bool {
         self.leader == Some(self.identity.replica)
+    }
+
+    /// Whether the node has found this very process.
+    pub(crate) fn has_found(&self, process: &Identity) -> bool {
+        self.found.get(&process.replica) == Some(&process.incarnation())
     }
 
     /// The node's entry in its own roster, if it is a member there.

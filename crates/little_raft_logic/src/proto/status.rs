@@ -87,7 +87,7 @@ pub struct NodeStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// `None` on an empty node.
-    pub(crate) cluster: Option<ClusterID>,
+    pub cluster: Option<ClusterID>,
     /// The clusters from whose backups this one was restored, directly or indirectly.
     pub(crate) predecessors: Vec<ClusterID>,
     /// How many times a member has changed its address.
@@ -295,13 +295,14 @@ pub(crate) fn describe_other_engine(
 }
 
 /// Explains [`NodeStatus::is_moving`]. It completes the sentence "node 1 ...".
-const MOVING: &str = "accepts no writes until its move is complete. If any learners are unreachable, \
-                      restart them with its new address in their lists, or remove them";
+pub(crate) const MOVING: &str = "accepts no writes until its move is complete. If any learners are \
+                                 unreachable, restart them with its new address in their lists, or \
+                                 remove them";
 
 impl NodeStatus {
     /// Checks whether this node is ready, meaning that it serves calls, has caught up, and votes if
     /// it is meant to. When all nodes are ready and at least three of them vote, it is safe to take
-    /// one down.
+    /// one down, provided that the others reach each other. [`ClusterStatus::is_ready`] checks that too.
     ///
     /// Use this for a readiness probe. A liveness probe should only look at
     /// [`stuck_in`](Self::stuck_in), because that is the only problem that a restart fixes.
@@ -383,10 +384,30 @@ impl ClusterStatus {
         self.best().filter(|status| status.leader == Some(status.id)).map(|status| status.id)
     }
 
-    /// Whether there is a leader, and all members are [ready](NodeStatus::health) and not
-    /// migrating. If so, it is safe to take one of them down, provided that at least three vote.
+    /// The pairs of voters that both responded, and of which the first cannot reach the second. The
+    /// cluster may work without such a link for now, but could need it to elect its next leader.
+    fn broken_links(&self) -> Vec<(NodeID, NodeID)> {
+        let voters = self.best().map(NodeStatus::voters).unwrap_or_default();
+        let mut links = Vec::new();
+        for from in voters.iter().filter_map(|id| self.nodes.get(id)) {
+            for (to, member) in &from.members {
+                let is_unreachable = matches!(member.state, MemberState::Unreachable { .. });
+                if is_unreachable && voters.contains(to) && self.nodes.contains_key(to) {
+                    links.push((from.id, *to));
+                }
+            }
+        }
+        links
+    }
+
+    /// Whether there is a leader, all members are [ready](NodeStatus::health) and not migrating, and
+    /// all voters reach each other. If so, it is safe to take one of them down, provided that at least
+    /// three vote.
     pub fn is_ready(&self) -> bool {
         let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
+        if !self.broken_links().is_empty() {
+            return false;
+        }
         leader.members.iter().all(|(id, member)| {
             let follows = self.nodes.get(id).is_some_and(|node| node.leader == leader.leader);
             let is_healthy =
@@ -469,6 +490,9 @@ impl fmt::Display for ClusterStatus {
             if let Some(text) = describe_other_engine(*id, status.engine.as_deref(), best) {
                 writeln!(f, "{text}")?;
             }
+        }
+        for (from, to) in self.broken_links() {
+            writeln!(f, "node {from} cannot reach node {to}")?;
         }
         if let Some(ahead) = best.time_ahead {
             writeln!(f, "{}", describe_time_ahead(ahead))?;

@@ -17,6 +17,7 @@
 //! and every leader promotes such learners by itself.
 
 use super::catch_up::CatchUp;
+use super::lone_move::LoneMove;
 use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
@@ -26,13 +27,10 @@ use crate::proto::frame::Code;
 use crate::proto::handshake::{Identity, Join, PeerInfo};
 use crate::proto::log::{Incarnation, NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
+use crate::proto::status::MOVING;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-const MISSING_LEARNERS: &str = "the only voter cannot complete its move, or accept writes at its new \
-                                address, until all learners reach it there: restart them with that \
-                                address in their lists, or remove them";
 
 /// Why a change is not complete.
 #[derive(Debug, PartialEq, Eq)]
@@ -154,8 +152,10 @@ impl Admin<'_> {
     /// Advances the changes that need no client: moves, promotions and auto-joins. If one of them
     /// is held up, returns the reason.
     pub(super) fn tick(&mut self) -> Option<String> {
-        self.record_moves();
-        let mut obstacle = self.is_own_move_held_up().then(|| MISSING_LEARNERS.into());
+        if matches!(LoneMove::of(self.raft, self.peers), None | Some(LoneMove::Recording)) {
+            self.record_moves();
+        }
+        let mut obstacle = self.check_lone_move().err().map(|it| it.reason().to_string());
         let mut requests = self.pending_promotions();
         for peer in self.peers.inbound() {
             match self.join_request(peer) {
@@ -193,7 +193,6 @@ impl Admin<'_> {
                 && check_address(address).is_ok()
                 && entry.since <= self.raft.commit
                 && self.raft.log.membership().reached_by_quorum(agrees)
-                && !self.needs_roll_call(replica)
             {
                 let moved =
                     self.place(entry.node, address, identity.incarnation(), entry.should_vote);
@@ -202,22 +201,15 @@ impl Admin<'_> {
         }
     }
 
-    /// Whether a move of `replica` has to wait until all members have accepted it. The only voter
-    /// could commit its own move alone, but its old copy is a quorum too, and would lead any learner
-    /// that has missed the move.
-    fn needs_roll_call(&self, replica: ReplicaID) -> bool {
-        let is_only_voter = self.raft.log.membership().reached_by_quorum(|voter| voter == replica);
-        // A learner only subscribes to our messages once it has accepted our address, so having a
-        // connection to it shows that it is done. We don't wait for a learner that is running but
-        // has no log yet, because it may only be able to find us once our roster has the new
-        // address.
-        let is_new = |learner| self.peers.found(learner).is_some_and(|it| it.members.is_empty());
-        let is_absent = |learner| self.peers.connection_to(learner).is_none() && !is_new(learner);
-        is_only_voter && self.raft.log.membership().learners.iter().copied().any(is_absent)
-    }
-
-    fn is_own_move_held_up(&self) -> bool {
-        self.peers.may_have_moved() && self.needs_roll_call(self.raft.id)
+    /// Fails while we are the only voter, and our move is not complete.
+    fn check_lone_move(&self) -> Result<(), Incomplete> {
+        match LoneMove::of(self.raft, self.peers) {
+            None => Ok(()),
+            Some(LoneMove::AwaitingLearners) => {
+                Err(Unavailable(format!("the only voter {MOVING}")))
+            }
+            Some(_) => Err(Blocked("the only voter is still completing its move".into())),
+        }
     }
 
     /// The roster entry with which the next log entry would put a replica at a new address.
@@ -284,6 +276,7 @@ impl Admin<'_> {
                           would found a second cluster. Restart it with a list first";
             return Err(Refused(advice.into()));
         }
+        self.check_lone_move()?;
         let member = self.rosters.replica_of(self.raft, node);
         let mut next = Membership::clone(self.raft.log.membership());
         // We normally probe the address to find out which replica is there. There are two
@@ -297,7 +290,7 @@ impl Admin<'_> {
             (voter, RosterEntry { should_vote, ..listed.clone() })
         } else {
             let found = self.identify(node, address, should_vote, member)?;
-            (found.replica, self.entry_for(&found, address, should_vote)?)
+            (found.replica, self.entry_for(&found, address, should_vote))
         };
         let is_listed = self.rosters.get(replica) == Some(&entry);
         if !should_vote && next.voters.contains(&replica) {
@@ -349,15 +342,12 @@ impl Admin<'_> {
     }
 
     /// The roster entry for the replica that we have `found` at `address`.
-    fn entry_for(
-        &self, found: &Identity, address: &str, should_vote: bool,
-    ) -> Result<RosterEntry, Incomplete> {
+    fn entry_for(&self, found: &Identity, address: &str, should_vote: bool) -> RosterEntry {
         match self.rosters.get(found.replica) {
             Some(listed) if listed.address == address => {
-                Ok(RosterEntry { should_vote, ..listed.clone() })
+                RosterEntry { should_vote, ..listed.clone() }
             }
-            _ if self.needs_roll_call(found.replica) => Err(Unavailable(MISSING_LEARNERS.into())),
-            _ => Ok(self.place(found.node, address, found.incarnation(), should_vote)),
+            _ => self.place(found.node, address, found.incarnation(), should_vote),
         }
     }
 
@@ -389,7 +379,7 @@ impl Admin<'_> {
                  start it with an empty one"
             )));
         }
-        self.check_past(&peer.identity, address, member)?;
+        self.check_not_forked(&peer.identity, address, member)?;
         if should_vote && !self.upgrade.is_past_barrier(self.raft) {
             return Err(Blocked("the leader is still loading its state".into()));
         }
@@ -400,7 +390,7 @@ impl Admin<'_> {
     }
 
     /// Refuses a data directory that is an old copy, or whose log may have come from old copies.
-    fn check_past(
+    fn check_not_forked(
         &self, found: &Identity, address: &str, member: Option<ReplicaID>,
     ) -> Result<(), Incomplete> {
         let node = found.node;
@@ -441,12 +431,6 @@ impl Admin<'_> {
         if voters.is_empty() {
             let node = self.peers.own().identity.node;
             return Err(Refused(format!("node {node} is the only voter: add another one first")));
-        }
-        // We are the only voter, and our move is waiting for learners that our old machine could
-        // still lead. `needs_roll_call` only enforces that wait while we are the only voter, so
-        // adding another one would let the move go through without them.
-        if self.is_own_move_held_up() && voters != self.raft.log.membership().voters {
-            return Err(Unavailable(MISSING_LEARNERS.into()));
         }
         let is_up = |id: &ReplicaID| *id == self.raft.id || self.peers.connection_to(*id).is_some();
         let down = self.nodes(voters.iter().filter(|id| !is_up(id)));

@@ -44,7 +44,8 @@ impl CatchUp {
     }
 
     pub(super) fn tick(&mut self, now: Duration, raft: &NodeRaft) {
-        let mut reached = BTreeMap::from([(raft.id, raft.commit)]);
+        // Our commit index keeps advancing even if our disk hangs, but we are no use to a quorum then.
+        let mut reached = BTreeMap::from([(raft.id, raft.commit.min(raft.log.durable))]);
         let mut target = self.leader_commit;
         if let Role::Leader { peers, .. } = &raft.role {
             reached.extend(peers.iter().map(|(replica, progress)| (*replica, progress.matched)));

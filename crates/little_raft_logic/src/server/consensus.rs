@@ -3,6 +3,7 @@
 use super::admin::{successor, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
+use super::lone_move::LoneMove;
 use super::upgrade::Cluster;
 use super::window::MIN_LAG;
 use super::{Server, identity, moves, replication};
@@ -203,7 +204,10 @@ impl Server {
             if !self.schedule.is_busy {
                 self.propose();
             }
-            if self.leads() && self.reads.has_new() && !self.is_looking_for_original() {
+            if self.leads()
+                && self.reads.has_new()
+                && self.lone_move() != Some(LoneMove::SeekingOriginal)
+            {
                 let time = self.clock.advance(self.now, &self.raft, &self.rosters);
                 self.reads.begin(time, &mut self.raft);
             }

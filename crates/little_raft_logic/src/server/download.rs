@@ -179,6 +179,12 @@ impl Download {
                 active.receive(now, chunk);
                 self.advance(now, io);
             }
+            // We have asked for more at once than the leader's memory budget allows.
+            Some((_, Code::Retry, _)) => {
+                active.requests.clear();
+                active.window = 1;
+                self.advance(now, io);
+            }
             // The leader no longer offers this file.
             _ => self.active = None,
         }

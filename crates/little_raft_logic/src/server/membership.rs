@@ -13,6 +13,9 @@ use super::admin::Admin;
 use super::admin::Incomplete::{self, Blocked, Failed, InProgress, Refused};
 use super::consensus::load_raft;
 use super::io::Action;
+use super::lone_move::LoneMove;
+use super::moves::is_only_voter;
+use super::reads::Read;
 use super::rosters::Rosters;
 use super::{Phase, Server, bootstrap, forks};
 use crate::codec::values::packed_unit;
@@ -33,47 +36,40 @@ impl Server {
     pub(super) fn handle_peer_info(
         &mut self, connection: ConnectionID, is_dialed: bool, peer: PeerInfo,
     ) {
-        // Anybody may dial this node, so only a peer that we have dialed can prove anything.
         if is_dialed {
-            let own = self.peers.own();
-            // If we have had a leader since we started, or have been through a roll call, the other
-            // members have chosen us over the other process, and we stay. Electing ourselves does not
-            // count.
-            let has_quorum = self.schedule.has_had_leader && !self.is_moving_alone();
-            let is_chosen = has_quorum || self.metadata.has_agreed_addresses();
-            if forks::must_give_way_to(&peer, own, self.is_only_voter()) && !is_chosen {
-                return self.stop_as_clone();
-            }
             self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
         }
         self.peers.handle_handshake(self.now.monotonic, connection, peer, &mut self.io);
+        if self.is_clone() {
+            return self.stop_as_clone();
+        }
         self.update_phase();
         if !self.is_member() {
             self.publish();
         }
     }
 
-    fn is_only_voter(&self) -> bool {
-        self.raft.log.membership().reached_by_quorum(|voter| voter == self.raft.id)
+    /// Whether another copy of this node answers at our address, and is the one that should stay.
+    fn is_clone(&self) -> bool {
+        let own = self.peers.own();
+        let other = own.entry().and_then(|entry| self.peers.at(&entry.address));
+        // If we have had a leader since we started, or have been through a roll call, the other voters
+        // have chosen us over that copy. The only voter has nobody to choose it but itself.
+        let is_only_voter = is_only_voter(&self.raft);
+        let is_chosen = !is_only_voter
+            && (self.schedule.has_had_leader || self.metadata.has_agreed_addresses());
+        !is_chosen && other.is_some_and(|it| forks::must_give_way_to(it, own, is_only_voter))
     }
 
-    /// Whether this node can lead without anybody's vote, at an address that is not in its log yet. It
-    /// may still turn out to be a clone, so it must not accept writes.
-    pub(super) fn is_moving_alone(&self) -> bool {
-        self.peers.may_have_moved() && self.is_only_voter()
-    }
-
-    /// Whether such a node is still dialing its old address. If it finds its original there, its state
-    /// is out of date, so linearizable reads have to wait as well.
-    pub(super) fn is_looking_for_original(&self) -> bool {
-        self.is_moving_alone() && !self.peers.own().found_elsewhere.contains_key(&self.raft.id)
+    pub(super) fn lone_move(&self) -> Option<LoneMove> {
+        LoneMove::of(&self.raft, &self.peers)
     }
 
     /// Updates our routes and what we remember of our peers, and stops if one of them proves that our
     /// data directory is an old copy.
     pub(super) fn poll_peers(&mut self) {
-        self.peers.poll(self.now.monotonic, &self.config, &mut self.metadata, &mut self.io);
-        if let Some(node) = self.peers.witness() {
+        let now = self.now.monotonic;
+        if let Some(node) = self.peers.poll(now, &self.config, &mut self.metadata, &mut self.io) {
             return self.stop_as_stale(&format!("node {node} has seen a later incarnation of it"));
         }
         self.metadata.persist(&mut self.io);
@@ -130,9 +126,7 @@ impl Server {
             // Restoring an old backup must never stop a cluster that is running, so only nodes that
             // have had no leader since their start give way.
             Phase::Member if !self.schedule.has_had_leader && self.peers.leader().is_none() => {
-                let own = self.peers.own();
-                let successor = self.peers.dialed().find(|peer| forks::is_successor(peer, own));
-                if let Some(successor) = successor {
+                if let Some(successor) = self.find_successor() {
                     self.phase = Phase::Superseded(successor.identity.node);
                 }
             }
@@ -141,6 +135,15 @@ impl Server {
             Phase::Superseded(_) if self.peers.leader().is_some() => self.phase = Phase::Member,
             _ => {}
         }
+    }
+
+    /// Looks for a node that was restored from a backup of our cluster, and has taken the place of a
+    /// member. At any other address, it is just somebody's test of that backup.
+    fn find_successor(&self) -> Option<&PeerInfo> {
+        let own = self.peers.own();
+        let listed = own.members.values().filter_map(|it| self.config.seeds.get(&it.node));
+        let addresses = own.members.values().map(|it| &it.address).chain(listed);
+        addresses.filter_map(|it| self.peers.at(it)).find(|peer| forks::is_successor(peer, own))
     }
 
     /// On an empty node, joins the cluster of any peer whose roster lists us. Failing that, tries
@@ -280,7 +283,12 @@ impl Server {
             _ => return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io),
         };
         match result {
-            Ok(()) => self.io.reply(origin, Code::Done, packed_unit()),
+            Ok(()) if matches!(request, AdminRequest::Bootstrap(_)) => {
+                self.io.reply(origin, Code::Done, packed_unit());
+            }
+            // Finding that nothing is left to do is a read. If we have been deposed, the node that we
+            // are asked to remove may have been added since, so we confirm that we lead (thesis §6.4).
+            Ok(()) => self.reads.add_linearizable(self.now.monotonic, Read::Admin(origin)),
             Err(incomplete) => self.io.reply(origin, incomplete.code(), incomplete.reason()),
         }
         self.publish();

@@ -28,17 +28,21 @@
 //!    that sooner, an operator could no longer abandon a move that never got all nodes together.
 //! 3. Once all members remember them, each node accepts the new addresses.
 //!
+//! A node that is behind, or has no log yet, does not know who "all members" are. So everybody goes by
+//! the roster of the node with the most up-to-date log (§5.4.1), which we call the *roll*.
+//!
 //! Then they elect a leader, which records the addresses in the log. Learners take part too, because
 //! old copies could otherwise feed them a log of their own. The only voter of a cluster can elect
-//! itself without any of this, so it accepts no writes until its new address is in its log.
+//! itself without any of this, so `lone_move` has further rules for it.
 //!
 //! The price is that a cluster cannot hold a roll call while a member is down. If that member is lost
 //! for good, the operator restores the cluster from a data directory instead, which is safe because
 //! it gets a new cluster ID.
 
 use crate::proto::handshake::PeerInfo;
-use crate::proto::log::{Incarnation, RaftMessage, RosterEntry};
+use crate::proto::log::{Incarnation, NodeRaft, RaftMessage, RosterEntry};
 use little_raft::{Body, Index, ReplicaID};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Where the members are, according to our log.
@@ -50,6 +54,8 @@ pub(super) struct Listing {
     pub(super) commit: Index,
     /// The number of moves up to `commit`.
     pub(super) moves: u64,
+    /// This node is a quorum all by itself.
+    pub(super) is_only_voter: bool,
 }
 
 impl Listing {
@@ -89,6 +95,11 @@ impl Listing {
     }
 }
 
+/// Whether this node is a quorum all by itself.
+pub(super) fn is_only_voter(raft: &NodeRaft) -> bool {
+    raft.log.membership().reached_by_quorum(|voter| voter == raft.id)
+}
+
 /// Whether we must not send `message` to `peer`, because it asks for a vote or an acknowledgement,
 /// and `latest`, the peer's entry in our latest roster, names another copy of it.
 ///
@@ -110,32 +121,28 @@ pub(super) struct RollCall<'a> {
     pub(super) found: BTreeMap<ReplicaID, &'a PeerInfo>,
 }
 
-impl RollCall<'_> {
-    /// Step 2: whether we may remember `peer`, which we have found at an address that no roster has.
+impl<'a> RollCall<'a> {
+    /// The members according to the most up-to-date log that we have found. Once we have found all of
+    /// them, no log can have committed a later change, because one of them would have it.
     ///
-    /// Normally, all members must have found the same processes. But if our log is behind, we may
-    /// be waiting for a member that has since been removed. So it is also enough that another node
-    /// is ahead of us, meaning that it has found our process and already remembers that of `peer`.
+    /// Nodes with the same log may still differ in whether they know that a removal is committed. We
+    /// prefer one that does, because the node that was removed may be gone.
+    pub(super) fn roll(&self) -> &'a BTreeMap<ReplicaID, RosterEntry> {
+        let handshakes = self.found.values().copied();
+        let newest = handshakes.max_by_key(|it| (it.members_as_of, Reverse(it.members.len())));
+        &newest.unwrap_or(self.own).members
+    }
+
+    /// Step 2: whether we may remember `peer`, which we have found at an address that we don't accept.
     pub(super) fn may_remember(&self, peer: &PeerInfo) -> bool {
-        let own = &self.own.identity;
-        let is_ahead = |other: &&PeerInfo| {
-            other.found.get(&own.replica) == Some(&own.incarnation())
-                && other.identity.met(peer.identity.replica) == Some(peer.identity.incarnation())
-        };
-        let replicas = self.expected(peer).chain([&peer.identity.replica]);
-        self.found.values().any(is_ahead)
-            || self.is_joining(peer)
-            || self.is_unanimous(replicas.collect(), |member, replica| {
-                member.found.get(&replica).copied()
-            })
+        self.is_joining(peer)
+            || self.is_unanimous(peer, |member, replica| member.found.get(&replica).copied())
     }
 
     /// Step 3: whether we may accept messages from `peer`.
     pub(super) fn may_accept(&self, peer: &PeerInfo) -> bool {
-        // One of us may be behind, so we go by both rosters.
-        let replicas = self.expected(peer).chain(peer.members.keys());
         self.is_joining(peer)
-            || self.is_unanimous(replicas.collect(), |member, replica| member.identity.met(replica))
+            || self.is_unanimous(peer, |member, replica| member.identity.met(replica))
     }
 
     /// Whether we may skip the roll call because we are only just joining: we have no log yet, and
@@ -150,32 +157,19 @@ impl RollCall<'_> {
         self.own.members.is_empty() && added == Some(own.incarnation())
     }
 
-    /// The members whose answers we need. We go by the roster of `peer` if that must be more recent
-    /// than ours, because it leads, or because our log does not even list us yet.
-    fn expected<'p>(&'p self, peer: &'p PeerInfo) -> impl Iterator<Item = &'p ReplicaID> {
-        let best_informed =
-            if peer.leads() || self.own.entry().is_none() { peer } else { self.own };
-        best_informed.members.keys().chain([&self.own.identity.replica])
-    }
-
-    /// Whether we have found all `replicas`, and each of them `reports` the same incarnation for every
-    /// other one as we have found.
+    /// Whether we have found everybody on the roll, and each of them `reports` the same incarnation for
+    /// every other one as we have found. This node and `peer` count even if they are not on the roll.
     fn is_unanimous(
-        &self, replicas: BTreeSet<&ReplicaID>,
-        reports: impl Fn(&PeerInfo, ReplicaID) -> Option<Incarnation>,
+        &self, peer: &PeerInfo, reports: impl Fn(&PeerInfo, ReplicaID) -> Option<Incarnation>,
     ) -> bool {
+        let mut replicas: BTreeSet<_> = self.roll().keys().collect();
+        replicas.extend([&self.own.identity.replica, &peer.identity.replica]);
         let members: Option<Vec<_>> = replicas.into_iter().map(|it| self.found.get(it)).collect();
         let Some(members) = members else { return false };
         members.iter().all(|member| {
             members.iter().all(|other| {
                 let replica = other.identity.replica;
-                // `member` only looks for `other` if one of their two rosters lists `other`. If
-                // neither does, as with two new nodes that have no log yet, we would wait for this
-                // report forever. We can do without it, because an old copy of `other` would not
-                // know that it is a member either, and so could not lead anybody.
-                let is_unknown = other.entry().is_none() && !member.members.contains_key(&replica);
                 replica == member.identity.replica
-                    || is_unknown
                     || reports(member, replica) == Some(other.identity.incarnation())
             })
         })
@@ -184,7 +178,7 @@ impl RollCall<'_> {
     /// Describes the first thing that holds up the roll call, for the operator.
     pub(super) fn obstacle(&self) -> Option<String> {
         for member in self.found.values() {
-            for (replica, RosterEntry { node, .. }) in &self.own.members {
+            for (replica, RosterEntry { node, .. }) in self.roll() {
                 if *replica != member.identity.replica && !member.found.contains_key(replica) {
                     return Some(format!(
                         "node {} has not found node {node}",

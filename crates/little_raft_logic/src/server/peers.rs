@@ -17,7 +17,8 @@
 //!
 //! A node also dials the address that the roster has for the node itself. If it answers its own
 //! call, all is well. If another process with its replica ID answers, one of the two is a clone.
-//! And if nobody answers, the node has probably moved.
+//! And if nobody answers, the node has moved, unless a peer says that it reaches the node there. That
+//! happens behind NAT, where a node often cannot dial its own public address.
 //!
 //! We subscribe only to an incarnation whose history includes the last one that we met, and only
 //! after our metadata has recorded it durably. `forks` explains why.
@@ -60,13 +61,12 @@ pub(super) struct Peers {
     /// Addresses that we are dialing for `add` or `bootstrap`, each with the node that we expect
     /// there and the time at which we stop.
     probes: BTreeMap<String, (NodeID, Duration)>,
-    /// A peer that has proved that our data directory is an old copy.
-    witness: Option<NodeID>,
     /// The members without a route.
     outages: BTreeMap<ReplicaID, Outage>,
-    /// The address at which we dialed ourselves and reached this very process. We don't have to
-    /// dial it again.
+    /// The address at which we last dialed ourselves, if we reached this very process there.
     found_itself_at: Option<String>,
+    /// We are dialing `found_itself_at` again, to check that it still leads to us.
+    is_rechecking: bool,
     /// Something has changed that may change the routes.
     is_dirty: bool,
     keepalives: Interval,
@@ -132,8 +132,25 @@ struct Found {
     address: String,
     /// The newest [`RosterEntry::since`] that we know for the replica.
     since: Index,
-    /// A roster or a roll call has put the replica at this address.
-    is_accepted: bool,
+    standing: Standing,
+}
+
+impl Found {
+    fn is_accepted(&self) -> bool {
+        self.standing == Standing::Accepted
+    }
+}
+
+/// Whether we take messages from a replica that we have found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    /// We do, because a roster or a roll call has put it at this address.
+    Accepted,
+    /// We will once a roll call is complete.
+    Moved,
+    /// We only know of it from a third node's roster. It counts in a roll call, but we have nothing to
+    /// say to it until our log has caught up.
+    Hearsay,
 }
 
 /// What we found at an address.
@@ -157,9 +174,9 @@ impl Peers {
             found: BTreeMap::new(),
             routes: BTreeMap::new(),
             probes: BTreeMap::new(),
-            witness: None,
             outages: BTreeMap::new(),
             found_itself_at: None,
+            is_rechecking: false,
             is_dirty: true,
             keepalives: Interval::default(),
             clones: Warning::default(),
@@ -173,7 +190,7 @@ impl Peers {
 
     /// The handshake of a replica to which there is a route.
     pub(super) fn info(&self, replica: ReplicaID) -> Option<&PeerInfo> {
-        self.links.get(&self.routes.get(&replica)?.address)?.peer.as_ref()
+        self.at(&self.routes.get(&replica)?.address)
     }
 
     /// The handshakes of all nodes that have dialed this one. They may be anybody.
@@ -203,11 +220,11 @@ impl Peers {
     }
 
     /// Whether a connection leads to a replica of this cluster.
-    pub(super) fn is_route(&self, connection: ConnectionID) -> bool {
+    pub(super) fn leads_to_member(&self, connection: ConnectionID) -> bool {
         self.routes.values().any(|route| route.uses(connection))
     }
 
-    /// The node to which a connection leads, if it is a [route](Self::is_route).
+    /// The node to which a connection leads, if it is part of a route.
     pub(super) fn member_at(&self, connection: ConnectionID) -> Option<NodeID> {
         let mut routes = self.routes.iter();
         let (replica, _) = routes.find(|(_, route)| route.uses(connection))?;
@@ -241,7 +258,7 @@ impl Peers {
         if replica == self.own.identity.replica {
             return Some(&self.own);
         }
-        self.links.get(&self.found.get(&replica)?.address)?.peer.as_ref()
+        self.at(&self.found.get(&replica)?.address)
     }
 
     /// The handshakes of all peers that we have found.
@@ -257,9 +274,10 @@ impl Peers {
     pub(super) fn refused_incarnations(&self) -> Vec<Incarnation> {
         let missing =
             self.listing.entries.iter().filter(|(replica, _)| self.found(**replica).is_none());
-        let instead =
-            missing.filter_map(|(_, entry)| self.links.get(&entry.address)?.peer.as_ref());
-        instead.map(|peer| peer.identity.incarnation()).collect()
+        let copies = missing.filter_map(|(replica, entry)| {
+            self.at(&entry.address).filter(|peer| peer.identity.replica == *replica)
+        });
+        copies.map(|peer| peer.identity.incarnation()).collect()
     }
 
     pub(super) fn roll_call(&self) -> RollCall<'_> {
@@ -268,16 +286,35 @@ impl Peers {
         RollCall { own: &self.own, found }
     }
 
-    pub(super) fn witness(&self) -> Option<NodeID> {
-        self.witness
+    /// Whether we were started with another address than our roster has for us, and neither we nor a
+    /// peer have reached this process at the roster's.
+    pub(super) fn may_have_moved(&self) -> bool {
+        let Some(RosterEntry { address: listed, .. }) = self.own.entry() else { return false };
+        let own = &self.own.identity;
+        let reaches_us_there = |peer: &PeerInfo| {
+            let has_found_us =
+                peer.has_found(own) && !peer.found_elsewhere.contains_key(&own.replica);
+            peer.members.get(&own.replica).is_some_and(|entry| entry.address == *listed)
+                && (has_found_us || peer.refused.contains(&own.incarnation()))
+        };
+        *listed != self.own.address
+            && self.found_itself_at.as_ref() != Some(listed)
+            && !self.all_found().any(reaches_us_there)
     }
 
-    /// Whether we were started with another address than our roster has for us, and have not reached
-    /// ourselves at the roster's.
-    pub(super) fn may_have_moved(&self) -> bool {
-        self.own.entry().is_some_and(|RosterEntry { address: listed, .. }| {
-            *listed != self.own.address && self.found_itself_at.as_ref() != Some(listed)
-        })
+    /// Whether we know who answers, if anybody, at every address that we are dialing.
+    pub(super) fn has_tried_all(&self) -> bool {
+        self.links.values().all(Link::has_been_tried)
+    }
+
+    /// The handshake of whoever answers at `address`, if we are dialing it.
+    pub(super) fn at(&self, address: &str) -> Option<&PeerInfo> {
+        self.links.get(address)?.peer.as_ref()
+    }
+
+    /// Whether our log has a new address for us that is not committed yet.
+    pub(super) fn has_uncommitted_move(&self) -> bool {
+        self.listing.entries.get(&self.own.identity.replica) != self.own.entry()
     }
 
     /// The members that are not at their address in the roster, and where they are instead. The
@@ -426,6 +463,7 @@ impl Peers {
             link.backoff = Duration::ZERO;
             if is_itself {
                 self.found_itself_at = Some(address.clone());
+                self.is_rechecking = false;
             }
         } else if let Some(inbound) = self.inbound.get_mut(&connection) {
             inbound.peer = peer;
@@ -484,9 +522,8 @@ impl Peers {
         // After a move, our old address may keep leading to us for a while, for example through a
         // DNS cache. Losing touch with a member suggests that the old address no longer works, so
         // we dial it again to check. Otherwise we would never report our own move.
-        if !self.reaches_all() {
-            self.found_itself_at.take_if(|address| *address != self.own.address);
-        }
+        self.is_rechecking |= !self.reaches_all()
+            && self.found_itself_at.as_ref().is_some_and(|address| *address != self.own.address);
         // If we have not subscribed to whoever answered, we count the silence from when we dialed,
         // whatever they send. That closes the link after a while, and the address may lead to the
         // right process next time.
@@ -565,6 +602,8 @@ impl Peers {
         }
         entries.sort_by_key(|(_, entry)| Reverse(entry.since));
         entries.extend(&self.listing.entries);
+        let roll = self.roll_call().roll();
+        entries.extend(roll.iter().filter(|(id, _)| !self.listing.entries.contains_key(id)));
         let mut candidates: BTreeMap<ReplicaID, (NodeID, Vec<String>)> = BTreeMap::new();
         for (replica, entry) in entries {
             let (_, addresses) = candidates.entry(*replica).or_insert((entry.node, Vec::new()));
@@ -604,24 +643,28 @@ impl Peers {
     }
 
     /// Chooses a route to each replica, and opens and closes connections, if anything has changed.
+    /// If a peer proves that our data directory is an old copy, returns that peer.
     pub(super) fn poll(
         &mut self, now: Duration, config: &Config, metadata: &mut MetadataKeeper, io: &mut Outbox,
-    ) {
+    ) -> Option<NodeID> {
         if now < self.deadline() {
-            return;
+            return None;
         }
         self.is_dirty = false;
         metadata.expire_agreed_addresses(&self.listing);
         let mut wanted = self.addresses_for_joining(config);
         wanted.extend(self.find_replicas(config, metadata));
         self.advance_roll_call(metadata);
-        self.witness = self.find_witness();
         self.rebuild_routes(metadata, io);
         wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
         // Dial our own address too, as the top of this file explains.
         if let Some(own) = self.own.entry()
-            && self.found_itself_at.as_ref() != Some(&own.address)
+            && (self.is_rechecking || self.found_itself_at.as_ref() != Some(&own.address))
         {
+            // Had we answered that call, `handle_handshake` would have ended the check.
+            if self.links.get(&own.address).is_some_and(Link::has_been_tried) {
+                self.found_itself_at = None;
+            }
             wanted.insert(own.address.clone(), own.node);
         }
         self.dial(now, &wanted, io);
@@ -633,6 +676,7 @@ impl Peers {
             }
         }
         self.outages = outages;
+        self.find_witness()
     }
 
     /// Works out where each replica answers. Returns the addresses that we have tried along the way,
@@ -641,12 +685,12 @@ impl Peers {
         &mut self, config: &Config, metadata: &MetadataKeeper,
     ) -> BTreeMap<String, NodeID> {
         let mut tried = BTreeMap::new();
-        self.found.clear();
+        let mut all_found = BTreeMap::new();
         for (replica, (node, addresses)) in self.candidates(config, metadata) {
             for address in addresses {
                 tried.insert(address.clone(), node);
                 if let Some(found) = self.examine(replica, &address, metadata) {
-                    self.found.insert(replica, found);
+                    all_found.insert(replica, found);
                     break;
                 }
                 // It is too early to fall back to the next address.
@@ -655,6 +699,7 @@ impl Peers {
                 }
             }
         }
+        self.found = all_found;
         tried
     }
 
@@ -662,68 +707,72 @@ impl Peers {
     fn examine(
         &self, replica: ReplicaID, address: &str, metadata: &MetadataKeeper,
     ) -> Option<Found> {
-        let peer = self.links.get(address)?.peer.as_ref()?;
+        let peer = self.at(address)?;
         let identity = &peer.identity;
         if identity.replica != replica || identity.cluster != self.own.identity.cluster {
             return None;
         }
         let listed = self.listing.entries.get(&replica);
         let newer = self.listing.newer_entry(peer, &self.own);
-        let since = newer.or(listed)?.since;
-        let has_stayed_behind = listed.is_some_and(|entry| identity.lacks(entry.incarnation));
+        let best = newer.or(listed).or_else(|| self.roll_call().roll().get(&replica))?;
+        let since = best.since;
+        let has_stayed_behind = identity.lacks(listed.unwrap_or(best).incarnation);
         if has_stayed_behind || metadata.finds_stale(identity, since) {
             return None;
         }
         let is_listed = newer.into_iter().chain(listed).any(|entry| entry.address == address);
         let is_agreed = metadata.agreed_address(replica).is_some_and(|agreed| agreed == address);
-        Some(Found { address: address.into(), since, is_accepted: is_listed || is_agreed })
+        let standing = match newer.or(listed) {
+            Some(_) if is_listed || is_agreed => Standing::Accepted,
+            Some(_) => Standing::Moved,
+            None => Standing::Hearsay,
+        };
+        Some(Found { address: address.into(), since, standing })
     }
 
     /// Takes the next step for each replica that we have found at an address that we don't accept.
     fn advance_roll_call(&mut self, metadata: &mut MetadataKeeper) {
         let roll_call = self.roll_call();
         let mut accepted = Vec::new();
-        for (replica, Found { address, since, is_accepted }) in &self.found {
+        for (replica, Found { address, since, standing }) in &self.found {
             let Some(peer) = self.found(*replica) else { continue };
-            if *is_accepted || self.listing.has_replaced(*replica, *since) {
+            if *standing == Standing::Accepted {
                 continue;
             }
             if roll_call.may_remember(peer) {
                 metadata.remember(peer, *since, &self.own);
             }
-            if roll_call.may_accept(peer) {
+            let has_moved =
+                *standing == Standing::Moved && !self.listing.has_replaced(*replica, *since);
+            if has_moved && roll_call.may_accept(peer) {
                 metadata.agree(*replica, AgreedAddress { address: address.clone(), since: *since });
                 accepted.push(*replica);
             }
         }
         for (replica, found) in &mut self.found {
-            found.is_accepted |= accepted.contains(replica);
+            if accepted.contains(replica) {
+                found.standing = Standing::Accepted;
+            }
         }
     }
 
-    /// Looks for a peer that we trust, and that has met another copy of our data directory.
-    ///
-    /// We ignore such a witness while we seem to be moving. It may only have met the machine that
-    /// we left behind, and the log may yet record our move.
-    ///
-    /// Behind NAT, though, a node that cannot dial itself may always seem to be moving, and would
-    /// never notice a rollback. So we do believe a witness that has us in `refused`. It has reached
-    /// this very process at our address in the roster, which shows that we have not moved.
+    /// Looks for a peer that has met another copy of our data directory, and that we have to believe.
     fn find_witness(&self) -> Option<NodeID> {
-        let own = self.own.identity.incarnation();
-        let accepted = self.found.iter().filter(|(_, found)| found.is_accepted);
-        let mut trusted = accepted.filter_map(|(replica, _)| self.found(*replica));
-        let witness = trusted.find(|peer| {
-            let is_moving = self.may_have_moved() && !peer.refused.contains(&own);
-            forks::proves_stale(peer, &self.own) && !is_moving
-        });
-        witness.map(|peer| peer.identity.node)
+        let is_moving = self.may_have_moved();
+        // During a move, the peer may only have met the machine that we left behind, and the log may
+        // yet choose us over it. But if we are the only voter, that machine may have accepted writes.
+        let is_believed = |found: &Found| {
+            if is_moving { self.listing.is_only_voter } else { found.is_accepted() }
+        };
+        let believed = self.found.values().filter(|found| is_believed(found));
+        let mut peers = believed.filter_map(|found| self.at(&found.address));
+        peers.find(|peer| forks::proves_stale(peer, &self.own)).map(|peer| peer.identity.node)
     }
 
     /// Subscribes to each replica that we have found at an address that we accept.
     fn rebuild_routes(&mut self, metadata: &mut MetadataKeeper, io: &mut Outbox) {
         self.routes.clear();
-        for (replica, found) in self.found.iter().filter(|(_, found)| found.is_accepted) {
+        for (replica, found) in self.found.iter().filter(|(_, found)| found.is_accepted()) {
             let Some(link) = self.links.get_mut(&found.address) else { continue };
             let (Some(receive), Some(peer)) = (link.connection, &link.peer) else { continue };
             // We may only subscribe once this incarnation is durable in our metadata.

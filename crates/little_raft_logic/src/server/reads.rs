@@ -13,6 +13,7 @@ use super::backups::Backups;
 use super::io::{Action, Outbox};
 use crate::budget::Reservation;
 use crate::codec::encoding::encoded;
+use crate::codec::values::packed_unit;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::{InProcessRead, PendingQuery, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_value};
@@ -36,6 +37,8 @@ pub(super) enum Read {
     Backup(Origin),
     /// A follower asks for a [`ReadPoint`].
     Follower(Origin),
+    /// An operator's request that is complete, provided that we are still the leader.
+    Admin(Origin),
 }
 
 #[derive(Debug)]
@@ -73,11 +76,12 @@ impl Pending {
         match self.read {
             Read::Query(PendingQuery { origin, .. }, _)
             | Read::Backup(origin)
-            | Read::Follower(origin) => io.retry([origin]),
+            | Read::Follower(origin)
+            | Read::Admin(origin) => io.retry([origin]),
             Read::InProcess(read) => {
                 let text = "this node's state is not fresh enough for this read: try again once it \
                             is loaded and the cluster has a leader";
-                (read.look)(Err(Error::new(ErrorKind::NotCurrent, text)));
+                (read.callback)(Err(Error::new(ErrorKind::NotCurrent, text)));
             }
         }
     }
@@ -158,6 +162,7 @@ impl Reads {
             for pending in reads {
                 match pending.read {
                     Read::Follower(origin) => io.reply(origin, Code::Done, encoded(&point)),
+                    Read::Admin(origin) => io.reply(origin, Code::Done, packed_unit()),
                     _ => own.push(pending),
                 }
             }
@@ -177,7 +182,8 @@ impl Reads {
                         backups.begin(origin, io);
                         continue;
                     }
-                    Read::Follower(_) => continue,
+                    // We have answered these above, because they don't need the state.
+                    Read::Follower(_) | Read::Admin(_) => continue,
                 };
                 io.push(action);
             }

@@ -56,7 +56,7 @@ impl Server {
             proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
         } else if !self.upgrade.has_enabled_capabilities()
-            || self.is_moving_alone()
+            || self.lone_move().is_some()
             || is_excess
             || is_log_full
         {
@@ -137,7 +137,7 @@ impl Server {
             }
             None => return self.add_read(consistency, Read::InProcess(read)),
         };
-        (read.look)(Err(Error::new(ErrorKind::NotCurrent, refusal)));
+        (read.callback)(Err(Error::new(ErrorKind::NotCurrent, refusal)));
     }
 
     pub(super) fn handle_backup(&mut self, origin: Origin) {

@@ -4,7 +4,7 @@
 //! truncated. It is always appended before the first membership with a replica that it introduces.
 //! Only a member's new address has to be committed first, for a reason that `moves` explains.
 
-use super::moves::Listing;
+use super::moves::{Listing, is_only_voter};
 use crate::config::NodeID;
 use crate::proto::log::{Batch, Command, NodeRaft, Roster, RosterEntry};
 use little_raft::{Index, LogId, ReplicaID};
@@ -73,7 +73,7 @@ impl Rosters {
             }
         }
         let moves = self.at(raft.commit).map_or(0, |roster| roster.moves);
-        Listing { entries, commit: raft.commit, moves }
+        Listing { entries, commit: raft.commit, moves, is_only_voter: is_only_voter(raft) }
     }
 
     /// The index from which the latest roster is in force.

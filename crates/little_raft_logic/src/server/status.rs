@@ -272,9 +272,18 @@ impl Server {
         let identity = self.metadata.identity().clone();
         let is_empty = matches!(self.phase, Phase::Empty(_));
         let latest = self.rosters.latest().cloned().unwrap_or_default();
+        let members = self.rosters.members(&self.raft);
+        let last = self.raft.log.last();
+        let members_as_of = match self.peers.own().members_as_of {
+            (term, index) if term == last.term && members == self.peers.own().members => {
+                (term, index)
+            }
+            _ => (last.term, last.index),
+        };
         let own = PeerInfo {
             address: self.config.address().into(),
-            members: self.rosters.members(&self.raft),
+            members,
+            members_as_of,
             predecessors: latest.predecessors.clone(),
             moves: latest.moves,
             found: self.peers.found_incarnations(),
@@ -373,7 +382,7 @@ impl Server {
             is_current: self.shared.is_current() && self.is_member(),
             is_caught_up: catch_up.is_close(now, raft),
             notice,
-            is_moving: self.is_moving_alone(),
+            is_moving: self.lone_move().is_some(),
             engine: self.upgrade.program.engine.map(String::from),
             // If the nodes disagree about results, no snapshot counts either.
             snapshot_error: compaction.alert().or_else(|| self.divergence.alert()),
@@ -396,10 +405,6 @@ impl Server {
     fn move_notice(&self) -> Option<String> {
         let own = self.peers.own();
         let address = own.found_elsewhere.get(&self.raft.id)?;
-        // Behind NAT, a node may be unable to dial its listed address although its peers can.
-        if own.members.keys().any(|member| self.peers.connection_to(*member).is_some()) {
-            return None;
-        }
         let RosterEntry { address: listed, should_vote, .. } = own.entry()?;
         let situation = format!("is at {address}, but the cluster has it on record at {listed}");
         let mut found = self.peers.all_found();

@@ -43,15 +43,26 @@ fn fetch(node: &Arc<Handle>, request: Request) -> io::Result<Vec<u8>> {
     ask(node, request, Duration::MAX).map(|response| response.result).map_err(into_io)
 }
 
+/// What we learn by asking all nodes for their status.
+pub(super) struct Survey {
+    pub(super) status: ClusterStatus,
+    /// The address at which we reached each node directly, which may differ from the address that its
+    /// peers use.
+    pub(super) reached_at: BTreeMap<NodeID, String>,
+    /// One address for each cluster that has a leader. There are several if the client was given a
+    /// former member on which somebody is now testing a backup, for example.
+    pub(super) running_clusters: Vec<String>,
+}
+
 impl Cluster {
     pub(super) fn connect(&self, address: &str) -> Arc<Handle> {
         Handle::new(Cluster { addresses: vec![address.into()], ..self.clone() }, Routing::Direct)
     }
 
     /// Asks all nodes for their status, in parallel, including any that we only learn about from
-    /// the answers. Also returns the address at which we reached each node directly, which may
-    /// differ from the address that its peers use.
-    pub(super) fn status(&self) -> (ClusterStatus, BTreeMap<NodeID, String>) {
+    /// the answers.
+    pub(super) fn survey(&self) -> Survey {
+        let mut running = BTreeMap::new();
         let mut reached_at = BTreeMap::new();
         let mut result = ClusterStatus::default();
         let mut asked = BTreeSet::new();
@@ -80,6 +91,9 @@ impl Cluster {
                     if self.own_node.is_none() {
                         next.extend(status.members.values().map(|member| member.address.clone()));
                     }
+                    if status.leader.is_some() {
+                        running.insert(status.lineage.cluster, address.clone());
+                    }
                     let id = status.id;
                     if result.insert(status) {
                         reached_at.insert(id, address);
@@ -93,7 +107,7 @@ impl Cluster {
         if let Some(relay) = result.best().map(|status| status.id) {
             self.ask_through(relay, &reached_at[&relay], &mut result);
         }
-        (result, reached_at)
+        Survey { status: result, reached_at, running_clusters: running.into_values().collect() }
     }
 
     /// Asks the node `relay` at `address` for the status of the members that it can reach but we

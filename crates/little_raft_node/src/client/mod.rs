@@ -15,6 +15,7 @@ use crate::net::pipe::PipeDialer;
 use crate::net::tls::Tls;
 pub use bootstrap::Bootstrap;
 pub use call::Call;
+use direct::Survey;
 use driver::{Cluster, Handle};
 use little_raft_logic::codec::values::{pack, pack_untyped, value_digest};
 use little_raft_logic::config::NodeID;
@@ -315,7 +316,8 @@ impl Client {
     /// happened.
     pub fn bootstrap(&self, bootstrap: Bootstrap) -> Call<()> {
         let timeout = self.timeout.unwrap_or(LONG_TIMEOUT);
-        self.work(move |cluster| bootstrap.run(cluster, timeout))
+        let given = self.handle.driver.cluster.clone();
+        Client::work(move || bootstrap.run(&given, timeout))
     }
 
     /// Makes the node at this address a voter. It can be a new node, a learner, a member that has
@@ -373,8 +375,8 @@ impl Client {
     /// Asks every reachable node for its view of the cluster. This works even without a leader.
     pub fn status(&self) -> Call<ClusterStatus> {
         let driver = self.handle.driver.clone();
-        self.work(move |cluster| {
-            let (status, _) = cluster.status();
+        Client::work(move || {
+            let status = driver.cluster().survey().status;
             // Remember the members, because the nodes that we know of may be gone next time.
             if let Some(best) = status.best() {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
@@ -389,7 +391,8 @@ impl Client {
     pub fn status_of(&self, id: impl Into<NodeID>) -> Call<NodeStatus> {
         let id = id.into();
         let timeout = self.timeout.unwrap_or(TIMEOUT);
-        self.work(move |cluster| cluster.status_of(id, timeout))
+        let given = self.handle.driver.cluster.clone();
+        Client::work(move || given.status_of(id, timeout))
     }
 
     /// Blocks until it has the status of the node at the first address. Used by the probes of
@@ -408,8 +411,15 @@ impl Client {
     /// log, the call fails, and you need [`recover`](crate::offline::recover) instead.
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
-        self.work(move |cluster| {
-            let (status, reached_at) = cluster.status();
+        let cluster = self.handle.driver.cluster();
+        Client::work(move || {
+            let Survey { status, reached_at, running_clusters } = cluster.survey();
+            if let [one, other, ..] = &running_clusters[..] {
+                return Err(CallError::NotDone(format!(
+                    "the nodes at {one} and {other} belong to different clusters, which are both \
+                     running: only list nodes of the one that you want to back up"
+                )));
+            }
             let mut reached = status.clone();
             reached.nodes.retain(|id, _| reached_at.contains_key(id));
             let Some(best) = reached.best() else {
@@ -429,14 +439,12 @@ impl Client {
 
     /// Runs blocking work on a new thread, and returns a call that completes with its result.
     fn work<R: Serialize + DeserializeOwned>(
-        &self, work: impl FnOnce(&Cluster) -> Result<R, CallError> + Send + 'static,
+        work: impl FnOnce() -> Result<R, CallError> + Send + 'static,
     ) -> Call<R> {
         let slot = Arc::new(Slot::default());
         let call = Call::from_slot(slot.clone());
-        let cluster = self.handle.driver.cluster();
         std::thread::spawn(move || {
-            let result =
-                work(&cluster).and_then(|it| pack_untyped(&it).map_err(CallError::NotDone));
+            let result = work().and_then(|it| pack_untyped(&it).map_err(CallError::NotDone));
             slot.end(result.map(|result| Response { result, index: 0 }));
         });
         call

@@ -81,6 +81,23 @@ fn terms_do_not_go_back_when_a_cluster_is_restored() {
 }
 
 #[test]
+fn a_backup_is_refused_if_the_addresses_also_lead_to_a_restored_copy() {
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().join("backup");
+    let addresses = [free_address(), free_address()];
+    let open = |name, address: &String| {
+        Node::<Probe>::open(directory.path().join(name)).member(1, [(1, address.clone())])
+    };
+    let real = open("real", &addresses[0]).bootstrap().start().unwrap();
+    real.backup(&backup).unwrap();
+    let copy = open("copy", &addresses[1]).start().unwrap();
+    restore(&copy, &backup).unwrap();
+    let client = little_raft_node::Client::connect(addresses);
+    let error = client.backup(directory.path().join("next")).wait().unwrap_err();
+    assert!(error.to_string().contains("different clusters"), "{error}");
+}
+
+#[test]
 fn linearizable_reads_are_done_at_the_node_that_is_asked() {
     let cluster = Cluster::prepare(3, None);
     let nodes = start_probes(&cluster, &MemoryNetwork::default());

@@ -345,6 +345,18 @@ mod watchdog {
     }
 
     #[test]
+    fn a_call_counts_as_running_for_as_long_as_the_disk_could_hold_it_up() {
+        let mut activity = Watched::new().shared.activity;
+        let watched = activity.clone();
+        let (sender, seen) = std::sync::mpsc::channel();
+        let journal = move |_: &_| sender.send(watched.running().is_some()).unwrap();
+        activity.journal = Some(std::sync::Arc::new(journal));
+        activity.begin("sum", 5, None);
+        activity.end();
+        assert_eq!(seen.try_iter().collect::<Vec<_>>(), [true, true]);
+    }
+
+    #[test]
     fn many_short_calls_are_not_one_long_one() {
         let mut node = Watched::new();
         for _ in 0..10 {

@@ -6,7 +6,7 @@ use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::proto::frame::Code;
 use crate::proto::handshake::Sighting;
-use crate::proto::message::{BootstrapRequest, Consistency};
+use crate::proto::message::{AdminRequest, BootstrapRequest, Consistency};
 use crate::server::io::Action;
 
 /// Copies the directories of these stopped nodes to the machines 11, 12 and so on, and starts them
@@ -207,4 +207,19 @@ fn a_restore_by_mistake_does_not_stop_a_cluster_that_is_at_work() {
     rig.heal();
     until_ready(&mut rig, &[2, 3, 4]);
     assert_eq!(rig.write(follower, 5), 5);
+}
+
+#[test]
+fn a_backup_that_is_tested_on_a_former_member_does_not_supersede_the_cluster() {
+    let mut rig = Rig::cluster(3);
+    let backup = rig.backup(1);
+    assert_eq!(rig.admin(2, &AdminRequest::Remove { node: NodeID(1) }).code, Code::Done);
+    rig.advance(SECOND);
+    restore_on_first(&mut rig, &backup);
+    for host in [2, 3] {
+        // With auto-join, a node dials its whole list while it has no leader.
+        rig.host(host).config.auto_joins = true;
+        rig.restart(host);
+    }
+    until_ready(&mut rig, &[2, 3]);
 }

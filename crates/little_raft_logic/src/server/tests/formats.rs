@@ -165,6 +165,7 @@ fn handshakes(samples: &mut Samples) {
         identity: identity(),
         address: "host:1".into(),
         members: roster().replicas.clone(),
+        members_as_of: (97, 98),
         predecessors: vec![41],
         moves: 42,
         found: [(43, INCARNATION)].into(),

@@ -388,3 +388,32 @@ fn a_demotion_that_was_refused_does_not_cost_a_replacement_its_vote() {
     rig.until(|rig| rig.is_ready(3) && all_are_ready(rig, &[1, 2, 3]));
     assert_eq!(rig.status(1).voters(), [1, 2, 3].map(NodeID));
 }
+
+/// For all that this leader knows, a successor has added node 4 in the meantime.
+#[test]
+fn a_leader_that_is_cut_off_does_not_report_a_removal_as_done() {
+    let mut rig = Rig::cluster(3);
+    let remove = AdminRequest::Remove { node: NodeID(4) };
+    assert_eq!(rig.admin_once(1, &remove).code, Code::Done);
+    rig.cut(1, 2);
+    rig.cut(1, 3);
+    assert_eq!(rig.admin_once(1, &remove).code, Code::Retry);
+}
+
+#[test]
+fn a_cluster_is_not_ready_while_its_followers_cannot_reach_each_other() {
+    let mut rig = Rig::cluster(3);
+    rig.until(|rig| all_are_ready(rig, &[1, 2, 3]));
+    rig.cut(2, 3);
+    rig.until(|rig| !all_are_ready(rig, &[1, 2, 3]));
+}
+
+#[test]
+fn a_follower_whose_disk_hangs_is_not_ready() {
+    let mut rig = Rig::cluster(3);
+    hold_log(&mut rig, 3);
+    rig.write(1, 1);
+    rig.until(|rig| !rig.is_ready(3));
+    rig.host(3).release();
+    rig.until(|rig| rig.is_ready(3));
+}

@@ -111,9 +111,11 @@ fn a_member_that_has_missed_a_removal_does_not_hold_up_a_roll_call() {
     until_ready(&mut rig, &[11, 12, 13]);
 }
 
-/// A stopped cluster of three voters and of the learners 4 and 5, which have no log yet.
+/// A stopped cluster of three voters and of the learners 4 and 5, which have no log yet. Node 3 has not
+/// heard of them.
 fn stopped_cluster_with_newcomers() -> Rig {
     let mut rig = Rig::cluster(3);
+    rig.crash(3);
     rig.hold_frames(|_, to, frame| to > 3 && frame.kind == Kind::Raft);
     for host in [4, 5] {
         rig.add_host(host, host, &[(host, host)]);
@@ -121,7 +123,7 @@ fn stopped_cluster_with_newcomers() -> Rig {
         rig.until(|rig| rig.admin_once(1, &add(host, host)).code == Code::InProgress);
         rig.advance(SECOND);
     }
-    (1..=5).for_each(|host| rig.crash(host));
+    [1, 2, 4, 5].into_iter().for_each(|host| rig.crash(host));
     rig.release_frames();
     rig
 }
@@ -134,17 +136,19 @@ fn members_without_a_log_do_not_hold_up_a_roll_call() {
 }
 
 #[test]
-fn a_member_without_a_log_is_no_witness_after_a_move_that_was_abandoned() {
+fn members_that_are_behind_are_no_witnesses_after_a_move_that_was_abandoned() {
     let mut rig = stopped_cluster_with_newcomers();
-    update_list(&mut rig, 4, &[1, 2]);
-    rig.start(4);
+    for host in [3, 4] {
+        update_list(&mut rig, host, &[1, 2]);
+        rig.start(host);
+    }
     move_nodes(&mut rig, &[1, 2]);
     rig.advance(3 * SECOND);
     for node in [1, 2] {
         rig.crash(10 + node);
         rig.start(node);
     }
-    until_ready(&mut rig, &[1, 2, 4]);
+    until_ready(&mut rig, &[1, 2, 3, 4]);
 }
 
 #[test]
@@ -287,18 +291,72 @@ fn a_clone_of_the_only_voter_serves_nothing_and_stops_however_late_its_original_
     rig.until(|rig| error_kind(rig, 11) == Some(ErrorKind::StaleData));
 }
 
-#[test]
-fn the_only_voter_completes_its_move_once_a_dead_learner_is_removed() {
+/// A stopped cluster in which only node 1 votes.
+fn stopped_voter_with_two_learners() -> Rig {
     let mut rig = Rig::cluster(3);
     demote(&mut rig, 2);
     demote(&mut rig, 3);
     (1..=3).for_each(|host| rig.crash(host));
+    rig
+}
+
+#[test]
+fn a_copy_of_the_only_voter_stops_if_a_learner_has_seen_the_original_run_since() {
+    let mut rig = stopped_voter_with_two_learners();
+    let early = rig.host(1).disk.clone();
+    rig.start(1);
+    rig.start(2);
+    until_ready(&mut rig, &[1, 2]);
+    rig.crash(1);
+    rig.add_host(11, 1, &[(1, 11)]).disk = early;
+    rig.start(11);
+    rig.until(|rig| error_kind(rig, 11) == Some(ErrorKind::StaleData));
+}
+
+#[test]
+fn the_only_voter_gives_way_to_its_old_machine_until_its_move_is_complete() {
+    let mut rig = stopped_voter_with_two_learners();
+    move_nodes(&mut rig, &[1, 2]);
+    rig.advance(3 * SECOND);
+    rig.start(1);
+    rig.until(|rig| error_kind(rig, 11) == Some(ErrorKind::StaleData));
+}
+
+#[test]
+fn the_only_voter_is_not_moving_if_a_learner_reaches_it_through_nat() {
+    let mut rig = stopped_voter_with_two_learners();
+    rig.host(1).config.seeds.insert(NodeID(1), address(9));
+    rig.cut(1, 1);
+    rig.start(1);
+    rig.start(2);
+    until_ready(&mut rig, &[1, 2]);
+    assert_eq!(rig.write(1, 1), 1);
+    assert_eq!(rig.status(1).lineage.moves, 0);
+}
+
+#[test]
+fn the_only_voter_completes_its_move_once_a_dead_learner_is_removed() {
+    let mut rig = stopped_voter_with_two_learners();
     update_list(&mut rig, 2, &[1]);
     rig.start(2);
     move_nodes(&mut rig, &[1]);
     rig.until(|rig| rig.leads(11));
     assert_eq!(rig.admin(11, &AdminRequest::Remove { node: NodeID(3) }).code, Code::Done);
     rig.until(|rig| rig.status(2).lineage.moves == 1);
+}
+
+#[test]
+fn the_only_voter_is_not_ready_before_its_move_is_durable() {
+    let mut rig = Rig::cluster(1);
+    rig.hold_frames(|from, to, _| from == 1 && to == 11);
+    move_nodes(&mut rig, &[1]);
+    rig.until(|rig| rig.leads(11) && rig.status(11).is_current);
+    rig.host(11).hold(|action| matches!(action, Action::PersistLog(_)));
+    rig.crash(1);
+    rig.until(|rig| rig.server(11).peers.own().moves == 1);
+    assert!(!rig.is_ready(11));
+    rig.host(11).release();
+    until_ready(&mut rig, &[11]);
 }
 
 #[test]
@@ -318,9 +376,7 @@ fn the_only_voter_cannot_move_without_its_learners() {
     // Nor can it get around them by adding a voter.
     rig.add_host(3, 3, &[(1, 11), (3, 3)]);
     rig.start(3);
-    rig.until(|rig| rig.admin_once(11, &add(3, 3)).code == Code::InProgress);
-    rig.advance(5 * SECOND);
-    assert_eq!(rig.status(11).voters(), [NodeID(1)]);
+    assert_eq!(rig.admin(11, &add(3, 3)).code, Code::Unavailable);
 
     update_list(&mut rig, 2, &[1]);
     rig.start(2);

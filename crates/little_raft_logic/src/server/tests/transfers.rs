@@ -4,7 +4,7 @@ use super::rig::{Rig, SECOND};
 use super::snapshots::{UNLUCKY, fetched_offset, is_digest, small_log};
 use crate::codec::values::pack_untyped;
 use crate::config::NodeID;
-use crate::proto::frame::{Code, Frame, Kind, write_value};
+use crate::proto::frame::{Code, Frame, Kind, write_frame, write_value};
 use crate::proto::log::{Command, RaftMessage, SessionCall};
 use crate::proto::message::AdminRequest;
 use crate::proto::status::{CatchUpStep, MemberState, Progress};
@@ -518,4 +518,17 @@ fn a_disputed_export_is_not_offered_until_the_other_voter_is_stopped() {
     assert_eq!(rig.snapshot_index(3), 0);
     rig.crash(2);
     rig.until(|rig| rig.snapshot_index(3) > 0);
+}
+
+#[test]
+fn a_follower_asks_again_at_once_if_the_leader_had_no_room_for_a_chunk() {
+    let mut rig = stalled_download();
+    let offset = held_offsets(&rig)[0];
+    let request = take(&mut rig.held).remove(0);
+    let tag = Frame::read(&request.bytes).unwrap().unwrap().tag;
+    let mut reply = Vec::new();
+    write_frame(&mut reply, Kind::Reply, tag, |to| to.push(Code::Retry as u8));
+    rig.send(request.to, &reply);
+    rig.settle();
+    assert_eq!(held_offsets(&rig), [offset]);
 }

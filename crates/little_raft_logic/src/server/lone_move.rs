@@ -1,0 +1,57 @@
+//! The move of a cluster's only voter.
+//!
+//! Any other node that starts at a new address can do no harm until the members accept it there (see
+//! `moves`). The only voter needs nobody's consent: it elects itself at once, and so would its old
+//! copy. We still let it lead, because the operator may have to remove a learner that is lost. But
+//! until its move is committed, it does nothing that would be wrong if the old copy turned out to be
+//! the real node:
+//!
+//! * It accepts no writes, and no change of the members except for a removal.
+//! * It stops if the old copy is running, or if a learner has seen it run.
+//! * It fails its health check.
+
+use super::moves::is_only_voter;
+use super::peers::Peers;
+use crate::proto::log::NodeRaft;
+use little_raft::Role;
+
+/// The steps of the move, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LoneMove {
+    /// We are dialing our old address and the learners. Any of them may prove that our state is out
+    /// of date, so linearizable reads have to wait too.
+    SeekingOriginal,
+    /// A learner has not accepted us yet, so it would follow the old copy if that booted.
+    AwaitingLearners,
+    /// The new address may go into the log, but is not committed yet.
+    Recording,
+}
+
+impl LoneMove {
+    /// How far this node has got, or `None` if it is not moving or is not the only voter.
+    pub(super) fn of(raft: &NodeRaft, peers: &Peers) -> Option<LoneMove> {
+        let is_unrecorded = peers.may_have_moved();
+        if !(is_unrecorded || peers.has_uncommitted_move()) || !is_only_voter(raft) {
+            None
+        } else if is_unrecorded && !peers.has_tried_all() {
+            Some(LoneMove::SeekingOriginal)
+        } else if is_unrecorded && !reaches_learners(raft, peers) {
+            Some(LoneMove::AwaitingLearners)
+        } else {
+            Some(LoneMove::Recording)
+        }
+    }
+}
+
+/// Whether we lead, and every learner that the old copy knows of has accepted this process.
+fn reaches_learners(raft: &NodeRaft, peers: &Peers) -> bool {
+    let Role::Leader { since: elected_at, .. } = raft.role else { return false };
+    let own = peers.own();
+    // We may have added learners ourselves, while the old address still led to us.
+    let mut known = own.members.iter().filter(|(id, it)| **id != raft.id && it.since < elected_at);
+    known.all(|(&learner, _)| {
+        // A peer only subscribes to our messages once it has accepted our address.
+        let is_subscribed = peers.connection_to(learner).is_some();
+        is_subscribed && peers.info(learner).is_some_and(|it| it.has_found(&own.identity))
+    })
+}
