@@ -93,6 +93,8 @@ pub struct Config {
     /// How many bytes the node may use for requests, replies and unapplied entries.
     pub memory_budget: usize,
     /// A request larger than this many bytes has to be charged to the budget before we read it.
+    /// This must not exceed `FREE_INPUT`, which is all that we buffer without a charge, or a
+    /// request with a size between the two could never arrive in full.
     pub large_request: usize,
     /// The leader accepts no new idempotency keys while the existing ones take up this many bytes.
     pub idempotency_cache: usize,
@@ -220,6 +222,12 @@ pub struct Timeouts {
 
 impl Timeouts {
     /// The defaults.
+    ///
+    /// Several of them depend on each other. The shortest election timeout is six heartbeats, so a
+    /// few late ones don't cause an election, and the longest is twice that, which makes split
+    /// votes rare (§5.2). Likewise, `peer_silence` is five keepalives. `throttled` has to stay
+    /// below `unhelpful`, so that a client hears from a node that is throttling it before it starts
+    /// to doubt that the node is alive.
     pub const DEFAULT: Timeouts = Timeouts {
         heartbeat: Duration::from_millis(50),
         min_election: Duration::from_millis(300),

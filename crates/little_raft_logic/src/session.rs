@@ -594,6 +594,8 @@ impl<T: Clone> Session<T> {
         self.addresses.referrer = None;
         if self.routing == Routing::Leader && self.addresses.redirect(info) {
             self.disconnected(now, "another node is the leader");
+            // Set this after disconnecting. `leave` goes back to the referrer, so it would
+            // otherwise undo the redirect.
             self.addresses.referrer = Some(self.addresses.current.clone());
             return;
         }
@@ -679,6 +681,9 @@ impl<T: Clone> Session<T> {
             Some(earlier) if earlier.code == code && code != Code::InProgress => earlier.since,
             _ => now,
         };
+        // Nothing was really lost, but `lose` makes the next poll resend the request. If no attempt
+        // has had an effect, `handle_reply` has set the call back to `Unsent`. It stays that way
+        // here, so it can still end as `NotDone`.
         call.obstacle = Some(Obstacle { code, since, reason });
         call.delivery.lose();
         let Timeouts { blocked, unavailable, .. } = self.timeouts;

@@ -271,6 +271,9 @@ impl<'a> ser::Serializer for Hasher<'a> {
         let has_nested_none = inner.has_nested_none || inner.is_none;
         let digest =
             if self.between == Between::Versions { inner.digest } else { mix(inner.digest, 5) };
+        // We inherit `is_blank`, because a field with the value 0 may have become `Some(0)` in
+        // another version. The price is that `Between::Versions` cannot tell a field that is
+        // `Some(0)` from one that is `None`.
         Ok(Structure { digest, has_nested_none, ..inner })
     }
 

@@ -380,10 +380,12 @@ impl Applier {
     pub fn finish(&mut self, now: Duration, outcome: ViewReply) -> Result<(), Error> {
         let ViewReply { mut query, index, reply } = outcome;
         self.views.end(query.origin);
-        // If this is a blocking query, it has missed whatever was applied while it ran.
+        // If this is a blocking query, it has missed whatever was applied while it ran. Its next
+        // run starts on the apply thread again, and only gets another view if it yields again.
         self.has_news |= index != self.last().index;
         query.needs_view = false;
         self.conclude(query, index, reply)?;
+        // A view has ended, so the first query that is waiting for one gets another try.
         match self.parked.iter().position(|query| query.needs_view) {
             Some(next) => {
                 let query = self.parked.remove(next);

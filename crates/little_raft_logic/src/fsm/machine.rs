@@ -587,6 +587,7 @@ impl Machine {
             header.migration = None;
             self.has_upgraded = true;
         }
+        // This does nothing if no attempt is pending, which includes the case above.
         self.abort_migration("the leader changed while it was trying the migration");
     }
 }

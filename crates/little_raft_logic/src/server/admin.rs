@@ -114,6 +114,9 @@ impl Admin<'_> {
         }
     }
 
+    /// Takes the next step towards the next cluster version. If no member that we can reach offers
+    /// one, there is nothing left to do. That is also how the request completes after a successful
+    /// migration.
     fn migrate(&mut self, id: u64) -> Result<(), Incomplete> {
         if !self.upgrade.is_past_barrier(self.raft) {
             return Err(Blocked("the leader has only just been elected".into()));
@@ -128,6 +131,7 @@ impl Admin<'_> {
         let Some(capability) = offered.find(|it| version_of(it) == Some(next)) else {
             return Ok(());
         };
+        // Narrow `members` down to those that hold the migration up.
         members.retain(|id| self.info(*id).is_none_or(|it| !it.capabilities.contains(capability)));
         if !members.is_empty() {
             let old = self.nodes(members.iter());
@@ -152,6 +156,8 @@ impl Admin<'_> {
     /// Advances the changes that need no client: moves, promotions and auto-joins. If one of them
     /// is held up, returns the reason.
     pub(super) fn tick(&mut self) -> Option<String> {
+        // If we are the only voter, we are a quorum by ourselves, and `record_moves` would record
+        // our own move right away. It has to wait for the checks in `lone_move.rs`.
         if matches!(LoneMove::of(self.raft, self.peers), None | Some(LoneMove::Recording)) {
             self.record_moves();
         }
@@ -328,6 +334,9 @@ impl Admin<'_> {
             peer.is_current && peer.entry().is_some_and(|it| it.address == address)
         });
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
+            // `InProgress` tells the client that its request may have had an effect, which is true
+            // of a node that we are adding. For an existing voter we are only waiting, so `Blocked`
+            // lets the client give up.
             return Err(match keeps_vote {
                 true => Blocked(format!("node {node} is not responding, or has not caught up")),
                 false => InProgress(format!("node {node} is catching up")),

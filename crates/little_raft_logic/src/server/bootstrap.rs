@@ -224,9 +224,11 @@ pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) ->
     NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
 }
 
-/// At an empty node: whether it is too early to trust [`listed_by`], because members pause between
-/// their attempts to dial a node that was down. Nodes that bootstrap themselves are for development,
-/// where a quick start matters more.
+/// On an empty node, whether it is too early to trust [`listed_by`]. Members back off from dialing
+/// a node that is down, so a cluster that lists us may not have noticed yet that we are back.
+///
+/// A node that bootstraps itself skips this wait. That mode is meant for development, where a quick
+/// start matters more.
 pub(super) fn has_just_started(now: Duration, config: &Config) -> bool {
     now < config.timeouts.first_contact && !config.bootstraps && !config.is_standalone
 }

@@ -90,6 +90,8 @@ impl Clock {
 
     /// The time that the clocks of a quorum have reached, or `None` if we know too few of them.
     fn quorum_time(&self, now: Now, raft: &NodeRaft) -> Option<u64> {
+        // This is the rule for the commit index, applied to clocks: the highest value that a quorum
+        // has reached. `None` sorts first, so an unknown clock counts as the earliest.
         raft.log.membership().reached_by_quorum(|id| self.read(now, raft, id))
     }
 

@@ -109,7 +109,11 @@ impl Compaction {
         self.bytes >= self.limit
     }
 
-    /// Whether the node must take no more entries for now. See the top of this file.
+    /// Whether the node must stop accepting entries for now.
+    ///
+    /// Being over the limit is not enough. We only stop while our own applier or disk is holding up
+    /// the compaction, because a checkpoint is in progress or has failed. In `Unconfirmed` we are
+    /// waiting for a log entry, so refusing entries would be a deadlock.
     pub(super) fn is_full(&self) -> bool {
         let waits_for_itself = match self.stage {
             Stage::Writing | Stage::Confirmed(_) => true,
@@ -269,6 +273,8 @@ impl Server {
                 // refuse entries that are about to fit.
                 let is_offered = self.transfers.files().any(|it| Some(it) == latest_file(raft));
                 let freed = if is_offered { 0 } else { compaction.snapshot_size(raft) };
+                // `compact(next)` only drops the entries up to the checkpoint before `next`, which
+                // is `latest`, so those are the ones to archive.
                 archive.add(position, latest.index, freed, raft, io);
                 for name in archive.files() {
                     self.files.add(name);

@@ -73,6 +73,8 @@ impl Server {
             return Ok(());
         }
         let Some(mut message) = self.hold_back_snapshot(message)? else { return Ok(()) };
+        // Once we hold one Append, later ones have to queue behind it. When `hold` keeps a
+        // message's entries, it leaves a heartbeat in `message`, so we step the core either way.
         if !self.held_appends.is_empty() || !self.has_room_for_entries() {
             self.held_appends.hold(&mut message, self.windows.limit(), &self.raft);
         }
@@ -216,6 +218,8 @@ impl Server {
         // The core may have a new snapshot, which is about to go to the applier and the WAL. Note
         // its file first, so that we keep it for as long as a restart could need it.
         self.files.observe(&self.raft);
+        // The core only hands a snapshot over once it is durable in the WAL. So although this comes
+        // before the WAL write below, the applier never discards its state too early.
         if self.raft.take_restore().is_some() {
             self.import();
         }

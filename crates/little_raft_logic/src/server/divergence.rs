@@ -43,7 +43,8 @@ const MIN_LIMIT: u64 = 64 * ENTRY_OVERHEAD;
 #[derive(Debug)]
 pub(super) struct Divergence {
     progress: Progress,
-    /// The bound of the unconfirmed log, in bytes.
+    /// How many bytes of entries may have unconfirmed results before the leader stops accepting
+    /// commands.
     limit: u64,
     /// What each replica has reported for each marker after `settled`.
     reports: BTreeMap<Index, BTreeMap<ReplicaID, u64>>,

@@ -205,6 +205,8 @@ impl Download {
                     info!("fetched the snapshot");
                     return Some(self.active.take()?.message);
                 }
+                // Only the disk's first answer sets the offset, by telling us where to resume.
+                // After that, `offset` counts what has arrived, which may be ahead of the disk.
                 Ok(size) => active.offset = active.offset.or(Some(size)),
                 Err(error) => {
                     let error = format!("cannot store the leader's snapshot: {error}");

@@ -317,7 +317,12 @@ impl Outbox {
         open.unsent + open.frames.len() > allowance
     }
 
-    /// Whether a peer has so much unsent output that we stop sending it entries and requests.
+    /// Whether a peer has so much unsent output that we stop sending it Raft messages, requests and
+    /// results.
+    ///
+    /// This is the counterpart of `is_backlogged` for members. We never stop reading from a member,
+    /// so all we can do is send it less. The limit is about two windows of entries, so that
+    /// replication alone does not normally reach it.
     pub(super) fn is_congested(&self, peer: ConnectionID) -> bool {
         self.unsent(peer) > FREE_OUTPUT.max(self.budget.replication.limit)
     }

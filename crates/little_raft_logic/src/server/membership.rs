@@ -205,6 +205,8 @@ impl Server {
         if cluster != Some(request.cluster) {
             return Err(Refused(bootstrap::has_data(self.config.node)));
         }
+        // This is the cluster that the client asked for. What remains is to wait until it can serve
+        // calls, which takes a migration if the program is newer than the data.
         if let Some(error) = self.upgrade.migration_error() {
             return Err(Failed(format!(
                 "{error}. The cluster has its data, but cannot serve it yet. Either run a program \

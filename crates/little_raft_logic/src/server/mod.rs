@@ -333,9 +333,10 @@ impl Server {
             Event::ChunkRead { origin, name, chunk } => {
                 self.handle_chunk_read(origin, &name, chunk)
             }
-            // Both a client's backup and the leader's snapshot are stored in chunks. Only an empty
-            // node accepts a backup and only a member fetches a snapshot, so the backup's chunks
-            // come first, and the disk stores them in order.
+            // The event does not say whether the chunk was part of a client's backup or of the
+            // leader's snapshot, but the order does. We only accept a backup while we are empty,
+            // and only fetch snapshots later, as a member. The disk stores chunks in order, so if
+            // the upload is waiting for a result, this is it.
             Event::ChunkStored(result) if self.upload.is_storing() => {
                 self.upload.stored(now, result, &mut self.io);
             }
@@ -361,6 +362,8 @@ impl Server {
         match report {
             Report::Replies(replies) => self.deliver_replies(replies),
             Report::Checkpoint(stored) => self.handle_checkpoint(stored),
+            // The applier also sends this whenever it opens or loads a state, which is how
+            // `upgrade` first learns what is enabled.
             Report::Upgraded(header) => self.upgrade.set_state(*header),
             Report::Verdict(verdict) => self.upgrade.set_verdict(verdict),
             Report::Barrier { term, time } => self.handle_barrier(term, time),

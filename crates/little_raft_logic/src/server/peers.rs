@@ -286,8 +286,13 @@ impl Peers {
         RollCall { own: &self.own, found }
     }
 
-    /// Whether we were started with another address than our roster has for us, and neither we nor a
-    /// peer have reached this process at the roster's.
+    /// Whether this node seems to have moved away from its address in the roster.
+    ///
+    /// Being started with a different address does not prove that, because both addresses may lead
+    /// here, through NAT or a second DNS name. So we only assume a move as long as nobody has
+    /// reached this process at the roster's address, neither we nor a peer. A peer counts even if
+    /// it then refused us as an old copy. Otherwise a copy that was rolled back could take itself
+    /// for a node that has moved, and `find_witness` would ignore the proof.
     pub(super) fn may_have_moved(&self) -> bool {
         let Some(RosterEntry { address: listed, .. }) = self.own.entry() else { return false };
         let own = &self.own.identity;
@@ -661,7 +666,9 @@ impl Peers {
         if let Some(own) = self.own.entry()
             && (self.is_rechecking || self.found_itself_at.as_ref() != Some(&own.address))
         {
-            // Had we answered that call, `handle_handshake` would have ended the check.
+            // If we had reached ourselves, `handle_handshake` would have set `found_itself_at` and
+            // cleared `is_rechecking`, and we would not be here. So if the dial has an outcome, it
+            // either failed or reached another process.
             if self.links.get(&own.address).is_some_and(Link::has_been_tried) {
                 self.found_itself_at = None;
             }
@@ -712,10 +719,15 @@ impl Peers {
         if identity.replica != replica || identity.cluster != self.own.identity.cluster {
             return None;
         }
+        // Up to three rosters have an entry for the replica. We prefer its own if that is newer
+        // than ours, then ours, and as a last resort the most up-to-date one among our peers.
         let listed = self.listing.entries.get(&replica);
         let newer = self.listing.newer_entry(peer, &self.own);
         let best = newer.or(listed).or_else(|| self.roll_call().roll().get(&replica))?;
         let since = best.since;
+        // There are two ways to recognize an old copy. It may lack the incarnation that the log
+        // recorded when it added or moved the replica, or one that we have met ourselves. For the
+        // first, we go by our own roster if we can, so that a copy cannot vouch for itself.
         let has_stayed_behind = identity.lacks(listed.unwrap_or(best).incarnation);
         if has_stayed_behind || metadata.finds_stale(identity, since) {
             return None;
@@ -759,8 +771,10 @@ impl Peers {
     /// Looks for a peer that has met another copy of our data directory, and that we have to believe.
     fn find_witness(&self) -> Option<NodeID> {
         let is_moving = self.may_have_moved();
-        // During a move, the peer may only have met the machine that we left behind, and the log may
-        // yet choose us over it. But if we are the only voter, that machine may have accepted writes.
+        // We normally believe the peers whose messages we accept. While we are moving, we believe
+        // nobody: a peer may just have met the machine that we left behind, and the log may still
+        // choose us over it. The exception is the only voter, which believes every peer that it has
+        // found, because its old machine could have committed writes all by itself.
         let is_believed = |found: &Found| {
             if is_moving { self.listing.is_only_voter } else { found.is_accepted() }
         };

@@ -107,6 +107,8 @@ impl Reads {
     /// On the leader, starts one ReadIndex for all new reads. Its heartbeats also tell a quorum the
     /// cluster time, so no later leader can go back to a time before these reads.
     pub(super) fn begin(&mut self, time: u64, raft: &mut NodeRaft) {
+        // The core may give us a ReadIndex that earlier reads are still waiting for. The new reads
+        // then join them, and all of them run at the later time.
         let (latest, reads) = self.unconfirmed.entry(raft.read_index()).or_default();
         *latest = time;
         reads.append(&mut self.new);

@@ -23,7 +23,9 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Recovery {
     progress: Progress,
-    /// The last index of the log at startup, or `None` if the log was empty.
+    /// The last index of the log at startup. The state is current once it has got that far. If the
+    /// log was empty, this is `None` rather than 0, because a new node would otherwise count as
+    /// current right away, and show its empty state.
     found: Option<Index>,
     /// The term of the latest leader, and the commit index in its first Append.
     leader_term: Term,

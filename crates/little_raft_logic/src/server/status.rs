@@ -268,12 +268,17 @@ impl Server {
     }
 
     /// Tells peers, clients and the program what has changed.
+    ///
+    /// This is more than reporting. It also gives `peers` our own handshake and the addresses from
+    /// the roster, so a new roster only affects whom we dial and accept once this has run.
     pub(super) fn publish(&mut self) {
         let identity = self.metadata.identity().clone();
         let is_empty = matches!(self.phase, Phase::Empty(_));
         let latest = self.rosters.latest().cloned().unwrap_or_default();
         let members = self.rosters.members(&self.raft);
         let last = self.raft.log.last();
+        // Keep the old position for as long as the members and the term of our last entry stay the
+        // same. Otherwise every write would change our handshake, and we would have to resend it.
         let members_as_of = match self.peers.own().members_as_of {
             (term, index) if term == last.term && members == self.peers.own().members => {
                 (term, index)

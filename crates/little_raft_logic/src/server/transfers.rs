@@ -49,7 +49,8 @@ pub(super) struct Transfers {
     error: Option<String>,
     /// We begin no export before this time.
     paused_until: Duration,
-    /// The size of the largest file that we have offered or are writing.
+    /// The size of the largest file that we have offered or are writing. It serves as our estimate
+    /// of the size of the state, which determines how large the archive may grow.
     state_size: u64,
 }
 

@@ -107,6 +107,8 @@ impl Wal {
             io.push(Action::PersistLog(update));
         } else {
             debug_assert!(self.in_flight.is_none() || ready.after_persist.is_empty());
+            // There is nothing to write, so these messages have nothing to wait for. While an
+            // earlier write is in flight, the core holds on to them, and this list is empty.
             ready.before_persist.append(&mut ready.after_persist);
         }
         Some(ready.before_persist)

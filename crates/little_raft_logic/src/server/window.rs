@@ -130,6 +130,8 @@ impl Windows {
         self.followers.retain(|id, _| self.term == raft.term && peers.contains_key(id));
         self.term = raft.term;
         for (&to_id, peer) in peers {
+            // The core's Appends have no entries, and only tell us that a heartbeat is due. We
+            // remove them, and if there was one, send at least one Append of our own below.
             let count = messages.len();
             messages.retain(|it| it.to_id != to_id || !matches!(it.body, Body::Append { .. }));
             let mut is_heartbeat_due = messages.len() < count;

@@ -149,6 +149,8 @@ impl Connection {
             Stream::Dialing | Stream::Transport(_) => return Err(ErrorKind::WouldBlock.into()),
         };
         match &mut self.session {
+            // The shortcut below stops after a short read, so it would miss the end of the stream.
+            // If the other side has already closed, no further event would tell us about that.
             None if self.is_closing || !cfg!(target_os = "linux") => {
                 stream.take(limit as u64).read_to_end(&mut self.input)
             }

@@ -100,6 +100,7 @@ impl ApplyQueue {
     /// entries are in the log.
     pub(super) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
+        // Wake the thread with an empty job, because it only checks the flag when it gets one.
         self.run(|_| Ok(()));
     }
 

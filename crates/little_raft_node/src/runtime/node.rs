@@ -231,6 +231,8 @@ impl<S: Service> Node<S> {
     /// # Errors
     /// If [`read_stale`](Self::read_stale) would fail, or if the file cannot be written.
     pub fn backup(&self, path: impl AsRef<Path>) -> Result<(), Error> {
+        // This empty read waits until the state is current, so that we don't back up one that is
+        // still being replayed.
         self.read_stale(|_| ())?;
         self.inner.backup(path.as_ref().to_path_buf())
     }

@@ -26,7 +26,9 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf, absolute};
 
-/// Snapshots and backups are sent in chunks of this size.
+/// Snapshots and backups are sent in chunks of this size. Larger chunks need fewer round trips, but
+/// hold up the heartbeats behind them for longer. A client uploads each chunk as one request, so it
+/// also has to stay within the 4 MB limit for those.
 pub(crate) const CHUNK: u64 = 1 << 20;
 
 const ARCHIVE: FormatLine =
