@@ -93,8 +93,9 @@ pub struct Config {
     /// How many bytes the node may use for requests, replies and unapplied entries.
     pub memory_budget: usize,
     /// A request larger than this many bytes has to be charged to the budget before we read it.
-    /// This must not exceed `FREE_INPUT`, which is all that we buffer without a charge, or a
-    /// request with a size between the two could never arrive in full.
+    /// This must not exceed `FREE_INPUT`, the 64 KB that a connection may buffer without a charge.
+    /// Otherwise, a request with a size between the two would be too small to get charged and too
+    /// large for the buffer, so it would never arrive in full.
     pub large_request: usize,
     /// The leader accepts no new idempotency keys while the existing ones take up this many bytes.
     pub idempotency_cache: usize,
@@ -149,10 +150,11 @@ pub struct Timeouts {
     /// A node whose WAL trails the commit index for this long goes silent, so that another node can
     /// take over as leader.
     pub max_disk_lag: Duration,
-    /// Election timeouts grow with the time that an fsync takes, but we count at most this much.
+    /// An election has to wait for fsyncs, so a node with a slow disk extends its election timeout.
+    /// For that purpose, we cap the measured duration of an fsync at this value.
     pub max_fsync: Duration,
-    /// A disk that has held up a node for this long counts as stalled rather than slow. It has to be
-    /// well above `max_fsync`, because one write can take several fsyncs.
+    /// A disk that has held up a node for this long counts as stalled rather than slow. It has to
+    /// be well above `max_fsync`, because one write can take several fsyncs.
     pub stalled_disk: Duration,
     /// How often we record the commit position.
     pub record_commit: Duration,
@@ -168,9 +170,9 @@ pub struct Timeouts {
     pub measure_disk: Duration,
     /// How often we verify the checksum of the latest snapshot.
     pub scrub: Duration,
-    /// We abandon the transfer of a snapshot or a backup if it makes no progress for this long.
-    /// This is also the longest pause after a failed export, and the pause between the handovers of
-    /// a leader whose snapshots fail.
+    /// We abandon the transfer of a snapshot or a backup if it makes no progress for this long. It
+    /// is also the longest that we wait before retrying a failed export. And a leader that cannot
+    /// write snapshots tries to hand over the leadership at most this often.
     pub chunk: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,
@@ -187,10 +189,12 @@ pub struct Timeouts {
     /// After this long, we tell the client of a blocking query to ask again. That gets rid of
     /// queries whose clients have disappeared.
     pub blocking_query: Duration,
-    /// A query that has run on a view for this long is told to stop. It is well above the time for
-    /// which clients wait by default, so that a query whose client waits longer can finish.
+    /// A slow query that has run on a view (a frozen copy of the state) for this long is told to
+    /// stop. This is well above a client's default timeout, so that raising that timeout really
+    /// does give a query more time.
     pub view: Duration,
-    /// How often a node tells the clients that it is throttling that it is still alive.
+    /// While a node has stopped reading a client's requests, it pings the client this often to show
+    /// that it is still alive.
     pub throttled: Duration,
     /// How long a client waits before it resends a call or dials the next node.
     pub retry: Duration,
@@ -223,46 +227,62 @@ pub struct Timeouts {
 impl Timeouts {
     /// The defaults.
     ///
-    /// Several of them depend on each other. The shortest election timeout is six heartbeats, so a
-    /// few late ones don't cause an election, and the longest is twice that, which makes split
-    /// votes rare (§5.2). Likewise, `peer_silence` is five keepalives. `throttled` has to stay
-    /// below `unhelpful`, so that a client hears from a node that is throttling it before it starts
-    /// to doubt that the node is alive.
+    /// A comment below gives the reason for each value that is tied to another one or has a
+    /// trade-off. The exact numbers, and all values without a comment, are arbitrary.
     pub const DEFAULT: Timeouts = Timeouts {
         heartbeat: Duration::from_millis(50),
+        // Six heartbeats, so that a few late ones don't cause an election.
         min_election: Duration::from_millis(300),
+        // Twice the minimum, which spreads the candidates out and makes split votes rare (§5.2).
         max_election: Duration::from_millis(600),
+        // A shorter tick makes timers more punctual, but wakes an idle node more often.
         tick: Duration::from_millis(20),
+        // Tiny, so that we quickly find a peer that restarts right away. It takes nine doublings to
+        // reach `max_backoff`.
         min_backoff: Duration::from_millis(2),
         max_backoff: Duration::from_secs(1),
+        // Twice `max_backoff`.
         first_contact: Duration::from_secs(2),
         connect: Duration::from_secs(2),
         keepalive: Duration::from_secs(1),
+        // Five keepalives, so that a few late ones don't close the connection.
         peer_silence: Duration::from_secs(5),
         frame: Duration::from_secs(10),
+        // Below `min_election`, because this is also when a node starts telling its peers that it
+        // is waiting for its disk, and they have to hear that before they give up on it.
         slow_fsync: Duration::from_millis(100),
         max_disk_lag: Duration::from_millis(1500),
         max_fsync: Duration::from_secs(3),
+        // Enough for a write with three fsyncs that each take `max_fsync`.
         stalled_disk: Duration::from_secs(10),
         record_commit: Duration::from_millis(100),
         propose_again: Duration::from_secs(1),
         max_loading: Duration::from_secs(1),
         stuck: Duration::from_secs(5),
+        // Calls wait during each checkpoint, but with fewer of them, a restart has more to replay.
         checkpoint: Duration::from_secs(1),
         measure_disk: Duration::from_secs(1),
+        // Long, because each check reads the whole file.
         scrub: Duration::from_secs(600),
         chunk: Duration::from_secs(30),
         compare: Duration::from_secs(1),
+        // Five times `compare`, so that several markers get a chance to confirm the results.
         digests: Duration::from_secs(5),
         max_clock_skew: Duration::from_secs(5),
         query_again: Duration::from_secs(1),
         blocking_query: Duration::from_secs(10),
+        // Six times a client's default timeout.
         view: Duration::from_secs(60),
+        // Below `unhelpful`, so that a throttled client hears from its node before it starts to
+        // suspect that the node is dead.
         throttled: Duration::from_millis(200),
         retry: Duration::from_millis(10),
+        // A third of `unhelpful`. A client only checks its timeouts when it polls, so they can fire
+        // this much too late.
         client_tick: Duration::from_millis(100),
         unhelpful: Duration::from_millis(300),
         open_session: Duration::from_secs(1),
+        // Half of the day for which the cluster keeps an idle session.
         idle_session: Duration::from_secs(12 * 3600),
         blocked: Duration::from_secs(60),
         unavailable: Duration::from_secs(1),
@@ -282,12 +302,13 @@ impl Default for Config {
             bootstraps: false,
             is_standalone: false,
             auto_joins: false,
+            // These sizes are arbitrary, except that `large_request` equals `FREE_INPUT`.
             memory_budget: 128 << 20,
             large_request: 64 << 10,
             idempotency_cache: 64 << 20,
             snapshot_growth: 16 << 20,
             is_log_bounded: false,
-            // Enough for a log of the usual size and three segments of the WAL.
+            // Enough for a log of the default size (48 MB) plus three WAL segments of 64 MB each.
             disk_reserve: 256 << 20,
             timeouts: Timeouts::DEFAULT,
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 /// How often we take a sample. Sampling more often would only make the status change needlessly.
 const PERIOD: Duration = Duration::from_secs(1);
-/// We average rates over this many samples, because bytes arrive in bursts of megabytes.
+/// We average rates over this many samples, because bytes arrive in bursts of megabytes. Six
+/// samples span five seconds, which is arbitrary.
 const SAMPLES: usize = 6;
 
 /// Measures the progress of one long-running job.

@@ -179,7 +179,8 @@ pub struct Session<T> {
     /// When we last dialed. `round_trip` is how long it then took to connect.
     dialed_at: Duration,
     round_trip: Duration,
-    /// How long the next dial may take, see [`Session::check_health`].
+    /// How long we wait for a dial before we try another address. [`Session::check_health`] doubles
+    /// this each time that it runs out.
     dial_patience: Duration,
     /// If the node has been telling us that it cannot serve our calls, when that started.
     failing_since: Option<Duration>,
@@ -190,6 +191,7 @@ pub struct Session<T> {
     /// When we last started a command. This is on the wall clock, because the monotonic clock may
     /// stand still while the machine is suspended.
     used_at: u64,
+    /// Limits how often we repeat the request to open a session.
     opening: Interval,
     /// Set when a node has turned a command away. Later commands must not overtake that one, so we
     /// hold them back until we resend it.
@@ -350,7 +352,7 @@ impl<T: Clone> Session<T> {
     ) -> Session<T> {
         let mut timeouts = Timeouts::DEFAULT;
         if routing == Routing::Direct {
-            // `check_health` gives up after three times this, which makes `timeouts.request`.
+            // `check_health` gives up after `3 * unhelpful`, which we want to equal `request`.
             timeouts.unhelpful = timeouts.request / 3;
         }
         Session {
@@ -489,9 +491,9 @@ impl<T: Clone> Session<T> {
         self.leave(now, reason);
     }
 
-    /// Ends the connection, and prepares to dial again. Call this directly if the node is known to
-    /// be alive. A slow query that was running there cannot have crashed it, so we resend the
-    /// query, whereas `disconnected` fails it first.
+    /// Ends the connection, and prepares to dial again. Unlike `disconnected`, this lets us resend
+    /// any slow queries that were running on the node. So only call it directly if the node is
+    /// known to be alive, which proves that they did not crash it.
     fn leave(&mut self, now: Duration, reason: &str) {
         for call in self.calls.values_mut() {
             call.is_running = false;
@@ -573,13 +575,15 @@ impl<T: Clone> Session<T> {
             return self.disconnected(now, "its data is from before a restore or a move");
         }
         if let Some(found) = info.lineage.cluster {
-            // The log of a restored cluster starts again at index 1.
+            // The log of a restored cluster starts again at index 1. If we kept `seen`, our stale
+            // reads would wait for an index that it may not reach for a long time.
             if self.lineage.cluster.is_some_and(|known| known != found) {
                 self.seen = 0;
                 self.addresses.keep_all();
             }
-            // A new member knows its cluster before it has the roster that names the predecessors.
-            // It must not make us forget them.
+            // A new member learns its cluster's ID before it gets the roster, so it may report no
+            // predecessors yet. If we adopted that lineage, we would go back to accepting nodes
+            // from before the restore.
             let knows_less = self.lineage.cluster == Some(found)
                 && info.lineage.predecessors.len() < self.lineage.predecessors.len();
             if !knows_less {
@@ -619,8 +623,9 @@ impl<T: Clone> Session<T> {
         }
         if tag == OPEN {
             self.opening = Interval::default();
-            // Ignore a duplicate reply. Calls that were sent in one session must not move to
-            // another.
+            // If we asked twice, the cluster has opened two sessions, and we keep the first. A call
+            // that we resent in the second would not be recognized as a duplicate, and could run
+            // twice.
             if code == Code::Done && self.id.is_none() {
                 self.id = postcard::from_bytes(body).ok();
                 self.write_calls(now);
@@ -802,9 +807,9 @@ impl<T: Clone> Session<T> {
 
     /// Moves on from a node that is silent or cannot serve our calls.
     fn check_health(&mut self, now: Duration) {
-        // Behind NAT, packets to the addresses that the members have among themselves just vanish.
-        // So if there is another address to try, we don't wait for the operating system to give up.
-        // The patience doubles each time, so that even a slow network or DNS gets its chance.
+        // If the cluster is behind NAT, dialing a member's internal address just hangs. So if there
+        // is another address to try, we move on without waiting for the dial to time out.
+        // `dial_patience` doubles each time, or we could never connect over a slow network.
         let is_overdue = now.saturating_sub(self.dialed_at) >= self.dial_patience;
         if self.link == Link::Dialing && is_overdue && self.addresses.all.len() > 1 {
             self.dial_patience *= 2;
@@ -812,8 +817,9 @@ impl<T: Clone> Session<T> {
         }
         let timeout = self.timeouts.unhelpful + 2 * self.round_trip;
         // A node answers a plain handshake in one round trip, so one `timeout` is enough for that.
-        // TLS needs more round trips, a direct session has no other node to try, and on an
-        // established connection we first ping the node and wait for its answer. Those get three.
+        // We wait three times as long in the other cases: TLS needs more round trips, a direct
+        // session has no other node to try, and on an established connection we first ping the node
+        // and wait for its answer.
         let max_silence = match self.link {
             Link::Down | Link::Dialing => return,
             Link::Handshake { is_encrypted: false } if self.routing != Routing::Direct => timeout,
@@ -852,9 +858,10 @@ impl<T: Clone> Session<T> {
             }
             (Request::Command { .. }, _) if self.commands_wait => return,
             (Request::Command { method, arguments, key }, Some(session)) => {
-                // Tell the cluster two things about our other commands. We no longer need the
-                // results of any before the oldest one in flight. And this one must not run before
-                // the one in flight just ahead of it, where 0 means that there is none.
+                // `answered` is our oldest command in flight, so the cluster can drop the results
+                // of all earlier ones. `previous` is the command in flight just before this one, or
+                // 0 if there is none. The cluster only runs this one after `previous`, which keeps
+                // our writes in order even if one of them gets lost.
                 let first = self.calls.iter().find(|(_, call)| call.is_command());
                 let answered = first.map_or(tag, |(first, _)| *first);
                 let mut earlier = self.calls.range(..tag).rev();

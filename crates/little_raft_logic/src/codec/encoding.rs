@@ -9,8 +9,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind, Read};
 
-/// How deeply a handshake or a status may be nested. Today's have about five levels. Skipping an
-/// unknown field is recursive, so we keep a stranger from using much of our stack.
+/// How deeply a handshake or a status may be nested. Skipping an unknown field is recursive, so
+/// without a limit, anybody who can connect could overflow our stack. The value is arbitrary, but
+/// well above the five or so levels that we use today.
 const MAX_NAMED_DEPTH: usize = 32;
 
 /// The line that a file begins with.

@@ -20,10 +20,10 @@ use std::cell::RefCell;
 /// The name of a struct or a variant, and the name of one of its fields.
 pub(crate) type Field = (&'static str, &'static str);
 
-/// Each kind of value seeds its digest with a different, arbitrary number, so that an empty list
-/// differs from an empty map, for example. Those are the literals from 3 to 14 in the serializer
-/// below. The one for maps has a name because structs use it too. Digests are stored and compared
-/// across releases, so none of the numbers may ever change.
+/// The seed for the digest of a map. Each kind of value has a different, arbitrary seed, so that an
+/// empty list differs from an empty map, for example. The other seeds are the literals from 3 to 14
+/// in the serializer below. This one has a name because structs use it too. Digests are stored and
+/// compared across releases, so no seed may ever change.
 const MAP: u64 = 12;
 
 /// What we have found out about a value.

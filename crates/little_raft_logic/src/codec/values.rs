@@ -20,10 +20,10 @@ use std::fmt;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
 /// The maximum nesting depth of arguments and results. Without a limit, a recursive type could
-/// overflow the stack.
+/// overflow the stack. The value is arbitrary.
 pub(crate) const MAX_DEPTH: usize = 128;
-/// The maximum nesting depth of a state. It can be much higher, because the runtime only handles
-/// states on threads with a large stack.
+/// The maximum nesting depth of a state. It can be much higher than `MAX_DEPTH`, because the
+/// runtime only handles states on threads with a 64 MB stack, which is sized for this many levels.
 const MAX_STATE_DEPTH: usize = 10_000;
 
 /// The initial capacity of a buffer for arguments or a result. Most of them fit.
@@ -317,7 +317,8 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
             text.rsplit_once(RON_FOOTER_PREFIX).and_then(|(_, footer)| ron::from_str(footer).ok());
         (state, footer)
     };
-    // The RON that `simulation::text` shows has no footer.
+    // Without a footer, there is nothing to check the state against. That happens in tests, because
+    // `simulation::text` strips the footer from the RON that it returns.
     let Some(footer) = footer else { return Ok(state) };
     let mut lost = lost_fields(&state, &footer).map_err(invalid)?;
     if must_be_same && state_digest(&state, Between::RoundTrip).map_err(invalid)? != footer.digest {
@@ -337,7 +338,8 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
 /// as we have loaded it.
 fn lost_fields<S: Serialize>(state: &S, written: &Footer) -> Result<Vec<String>, String> {
     let mut lost: Vec<_> = written.fields.iter().collect();
-    // The first few entries of each list are usually enough to show that nothing is lost.
+    // Walking a large state is slow, and the first 100 entries of each list (an arbitrary number)
+    // usually contain every field. We only walk all of it if some fields are still missing.
     for entries in [100, usize::MAX] {
         let (_, fields) = structure_with_fields(state, MAX_STATE_DEPTH, entries)?;
         for (name, field) in &fields {

@@ -34,8 +34,9 @@ impl Activity {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The call that is running. A migration does not count: it may take as long as it likes, and
-    /// a liveness probe that killed the node would only make it start over.
+    /// The call that is running, for the watchdog. Returns `None` during a migration, which may
+    /// legitimately take a long time. If we reported it as stuck, a liveness probe would kill the
+    /// node, and the migration would have to start over.
     pub(crate) fn running(&self) -> Option<Running> {
         let running = self.lock();
         let counts = !running.site.method.is_empty() && !self.is_migrating();
@@ -77,8 +78,8 @@ impl Activity {
         }
     }
 
-    /// Marks the applier as idle, but only once it has written that to the journal. If the disk hangs
-    /// in that write, the watchdog must still see a call that does not return.
+    /// Marks the applier as idle, but only once it has written that to the journal. If the disk
+    /// hangs in that write, the watchdog must still see a call that does not return.
     pub(crate) fn end(&self) {
         let mut running = self.lock();
         if running.site.method.is_empty() {

@@ -34,9 +34,10 @@ use std::path::Path;
 use std::time::Duration;
 
 /// We report replies once this many bytes have piled up, or when there is nothing else to do.
+/// Batching saves waking the event loop for each reply. The value is arbitrary.
 const REPLY_BATCH: usize = 64 << 10;
 /// The threshold for reporting replies in the middle of an entry. We cannot always wait for the
-/// end, because one entry's results may not fit into memory.
+/// end, because one entry's results may not fit into memory. The value is arbitrary.
 const ENTRY_REPLIES: usize = 1 << 20;
 const TOO_MANY_QUERIES: &str =
     "too many queries are waiting on this node: send fewer, or raise --memory-budget";
@@ -58,7 +59,8 @@ pub struct Applier {
     /// Queries that cannot run or finish yet: blocking queries, queries that are waiting for a
     /// view, and queries from clients that have not read their earlier replies.
     parked: Vec<PendingQuery>,
-    /// Whether something has changed since we last ran the parked queries.
+    /// Whether the parked queries are worth rerunning, for example because the state has changed or
+    /// a client has caught up on its replies.
     has_news: bool,
     reruns: Interval,
     replies: Replies,
@@ -166,6 +168,8 @@ impl Applier {
     fn try_migration(&mut self) -> Result<(), Error> {
         self.shared.activity.set_migrating(true);
         self.checkpoint()?;
+        // A durable state undoes the trial by rolling back to its last checkpoint. Without the one
+        // above, that would also undo entries that we have applied.
         if let Some(verdict) = self.machine.try_migration()? {
             (self.replies.report)(Report::Verdict(verdict));
         }
@@ -176,6 +180,7 @@ impl Applier {
     /// Answers a query, parks it, or starts it on a view.
     fn answer(&mut self, now: Duration, mut query: PendingQuery) -> Result<(), Error> {
         let index = self.machine.last().index;
+        // If the client is not reading its replies, another one would only pile up in memory.
         if self.shared.limits.backlogged.contains(query.origin.connection) {
             self.park(query, &[Code::Retry as u8]);
             return Ok(());
@@ -201,6 +206,8 @@ impl Applier {
         self.checkpoint()?;
         match self.machine.view(time) {
             Ok(view) => {
+                // Warn the client, so that if this query crashes the node, the client does not go
+                // on to crash the next one with it.
                 self.replies.add(query.origin, index, &[Code::Running as u8]);
                 self.views.start(now, query, view);
             }
@@ -286,8 +293,10 @@ impl Applier {
             Task::Apply { id, batch, origins, reservations: _held } => {
                 self.apply(id, &batch, origins)?;
             }
-            // With `since` as the present time, the first run sees exactly the cluster time of its
-            // ReadIndex, which a quorum has been told. Only reruns add the time that has passed.
+            // We pass `query.since` instead of `now`, so that `answer` does not advance the query's
+            // cluster time on its first run. A quorum has been told the time of the ReadIndex, but
+            // not any later one, so a new leader could go back behind a later time. Only reruns add
+            // the time that has passed.
             Task::Query { query, reservation: _held } => self.answer(query.since, query)?,
             Task::Checkpoint => {
                 self.checkpoint()?;

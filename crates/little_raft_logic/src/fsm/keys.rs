@@ -103,6 +103,7 @@ impl Keys {
         if let Some(reply) = self.known_reply(method, key) {
             return Some(reply);
         }
+        // The key is new. The leader sets `must_be_known` when it has no room for new keys.
         if !key.must_be_known {
             return None;
         }
@@ -135,6 +136,7 @@ impl Keys {
         self.first_calls.insert(name, first);
     }
 
+    /// Starts recording changes for `take_changes`. All existing keys count as changed.
     pub(super) fn track_changes(&mut self) {
         self.changed = Some(self.first_calls.keys().cloned().collect());
     }

@@ -166,7 +166,8 @@ impl Machine {
             reply(self.apply_command(index, command, previous)?);
         }
         self.system.results.count(batch.commands.len());
-        // Take the digest last, because any calls after the marker have the same log index.
+        // Take the digest at the end of the entry rather than at the marker. A digest is identified
+        // by its log index, so it has to cover all the calls at that index.
         Ok(has_marker.then(|| self.system.results.mark(index)))
     }
 
@@ -239,7 +240,9 @@ impl Machine {
         if let Some(reply) = self.system.sessions.deduplicate(call, self.system.header.time) {
             return Ok(reply);
         }
-        // If the previous call got lost, this makes the client resend both.
+        // If the client's previous call was lost with an old leader, running this one would reorder
+        // them. `Retry` is not stored in the session, so the client can resend both in order. The
+        // same reply keeps it retrying while a migration has frozen the state.
         if self.is_frozen() || self.must_wait(call.session, previous) {
             return Ok(Bytes::from_static(&[Code::Retry as u8]));
         }
@@ -251,8 +254,9 @@ impl Machine {
         Ok(reply)
     }
 
-    /// Whether the session's previous call is still outstanding. Call 0, which stands for "none",
-    /// never is: a client numbers its calls from 1, so its session's `answered` is at least 1.
+    /// Whether the session's previous call still has to be applied. A client sends 0 if there is no
+    /// previous call. That needs no special case: calls are numbered from 1, so the session's
+    /// `answered` is at least 1, and `is_over` is true for any number below that.
     fn must_wait(&self, session: u64, previous: Option<u64>) -> bool {
         previous.is_some_and(|previous| !self.system.sessions.is_over(session, previous))
     }
@@ -429,8 +433,9 @@ impl Machine {
         }
     }
 
-    /// Loads the state in a file and drops it again. Unlike [`load`](Self::load), this blames the
-    /// file for an error, and not the machine. A durable state needs an empty directory.
+    /// Checks that the state in a file can be loaded, and drops it again. If a durable state fails
+    /// to import it, we report `IncompatibleProgram`, whereas [`load`](Self::load) reports
+    /// `MachineFailed`. A durable state needs an empty directory.
     pub fn load_on_trial(program: &Program, dir: &Path, file: &mut dyn Read) -> Result<(), Error> {
         let load = |_: System, from: &mut dyn Read| (program.load)(dir, from).map(drop);
         snapshot::read(file, load)?.0.map_err(|error| incompatible(error.to_string()))
@@ -468,9 +473,9 @@ impl Machine {
     /// Loads the snapshot that a log begins with. A durable state needs an empty directory, and is
     /// durable there when this returns.
     ///
-    /// A cluster that is restored begins with the very file of its backup, which is still labeled
-    /// with the old cluster and its log position. Each node adapts the state as it loads it, and
-    /// all arrive at the same one.
+    /// A restored cluster uses the unmodified backup as its first snapshot, so the file still has
+    /// the old cluster's ID and log position. Each node relabels the state as it loads it. That is
+    /// deterministic, so they all end up with the same state.
     pub fn import(
         program: &Program, import: &Import, dir: &Path, file: &mut dyn Read,
     ) -> Result<Machine, Error> {
@@ -495,10 +500,12 @@ impl Machine {
     }
 }
 
-/// Upgrades and migrations. `server/upgrade.rs` explains the entries, and why they are safe.
+/// Upgrades and migrations. If a migration failed at some log entry, no node could ever get past
+/// that entry. So the leader first freezes the state with `Prepare`, and does a trial run. It then
+/// appends either `Enable`, at which every node migrates, or `Abort`. See `server/upgrade.rs`.
 impl Machine {
-    /// Whether calls and timers must wait, so that the migration finds the very state on which it
-    /// was tried.
+    /// Whether calls and timers have to wait for a migration. If they changed the state after the
+    /// trial run, the real migration could fail even though the trial succeeded.
     fn is_frozen(&self) -> bool {
         self.system.header.pending_migration().is_some()
     }
@@ -582,7 +589,9 @@ impl Machine {
     /// leader, so we abort the attempt.
     fn interrupt_migration(&mut self) {
         let header = &mut self.system.header;
-        // A new cluster serves no calls yet, so its next leader may as well try again.
+        // If nothing is enabled yet, the cluster is new, and another trial would not hold up any
+        // calls. So we forget the attempt instead of marking it as failed, which lets the new
+        // leader retry without an operator.
         if header.enabled.is_empty() && header.pending_migration().is_some() {
             header.migration = None;
             self.has_upgraded = true;
@@ -643,8 +652,8 @@ pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
 /// Returns the cluster version, which is the state's own unless a later one has been enabled since.
 ///
 /// # Errors
-/// If this program does not support that version or the cluster's protocol version, or if it has
-/// other migrations than the cluster ran.
+/// If this program does not support that version or the cluster's protocol version, or if its
+/// migrations differ from the ones that the cluster ran.
 fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error> {
     let version = version_in(&header.enabled).max(header.version);
     if version > program.version {
@@ -661,6 +670,8 @@ fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error>
              run a newer one on this node"
         )));
     }
+    // We support the cluster's version, so if we lack the capability for a version, it is because
+    // the migration checksum in its name differs from ours.
     if let Some(edited) = missing.filter_map(|it| version_of(it)).min() {
         return Err(incompatible(format!(
             "this program's migration to version {edited} differs from the one that the cluster \

@@ -1,5 +1,6 @@
-//! Runs the user's migration, either for real or as a trial. `server/upgrade.rs` has the whole
-//! story.
+//! Runs the user's migration, either for real or as a trial. The leader does a trial before it lets
+//! the cluster migrate, because no node could get past a log entry whose migration fails. See
+//! `server/upgrade.rs`.
 
 use crate::fsm::context::{at_version, take_failure};
 use crate::fsm::service::Service;
@@ -60,7 +61,8 @@ pub fn migrate_on_trial<S: Service>(
         let copy = (S::KIND.view)(state).map_err(cannot_try);
         return Ok(copy.and_then(|mut copy| migrate(&mut copy, versions)));
     };
-    // There is nothing to undo yet, but we need to find out now if the state cannot roll back.
+    // `Durable::roll_back` is optional, so call it once while there is nothing to undo. If we only
+    // found out after the trial that it is missing, the node would have to stop.
     if let Err(error) = roll_back(state) {
         return Ok(Err(cannot_try(error)));
     }

@@ -1,9 +1,8 @@
 //! The user's service with its type erased.
 //!
-//! Nothing in a node depends on the type of the state, except for the calls of its methods. If the
-//! applier and the runtime were generic all the same, every user would compile both again for each
-//! replicated struct. So this file is the only one that is instantiated per type, at the price of a
-//! virtual call for each command.
+//! A node only needs the type of the state in order to call its methods. If the applier and the
+//! runtime were generic over it, they would be compiled again for each replicated struct. So we
+//! hide the type behind a trait object here, at the price of a virtual call for each command.
 
 use crate::fsm::migration::{migrate, migrate_on_trial};
 use crate::fsm::service::{NoResult, Service, capabilities};

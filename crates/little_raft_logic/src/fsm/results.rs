@@ -1,4 +1,7 @@
-//! The divergence check as the state sees it. `server/divergence.rs` has the whole story.
+//! The state's half of the divergence check, which catches methods that are not deterministic. The
+//! leader regularly appends a *marker*, at which each node reports a digest of its results. Once a
+//! quorum agrees, the leader appends that digest as a *confirmation*, and any node that had a
+//! different one stops. The leader's half is in `server/divergence.rs`.
 //!
 //! The state keeps one running digest of everything that its methods have ever returned. It also
 //! remembers what that digest was at each marker which no quorum has confirmed yet, because the
@@ -29,7 +32,7 @@ pub(crate) struct Results {
 struct Span {
     /// The index of the first call.
     first: Index,
-    /// The size of all entries before that index.
+    /// The value of `Results::log_bytes` just before the entry at `first`.
     log_bytes: u64,
     /// The running digest after the last call.
     digest: u64,

@@ -82,11 +82,12 @@ pub trait Service: Storable {
     /// `S: Service<Client: Connect>`.
     type Client;
 
-    /// A checksum for each cluster version from 1 on, of the migrations that lead to it. It is empty
-    /// unless the migrations are data, such as SQL.
+    /// One checksum for each cluster version, starting with version 1, which covers the migrations
+    /// that lead to that version. The list is empty unless the migrations are data, such as SQL.
     ///
-    /// Two builds may both have version 2, but disagree about what it is, because somebody corrected
-    /// the migration in between. With checksums, the cluster waits until all nodes have the same one.
+    /// Two builds may both have version 2, but disagree about what it is, because somebody
+    /// corrected the migration in between. With checksums, the cluster waits until all nodes have
+    /// the same one.
     fn migration_checksums() -> Vec<u32> {
         Vec::new()
     }

@@ -27,7 +27,7 @@ const MAX_SESSIONS: usize = 100_000;
 /// The most results that one session keeps. Further calls have to wait until the client has
 /// received some of them. The value is arbitrary.
 const MAX_RESULTS: usize = 30_000;
-/// We never drop a result of up to this many bytes to save memory.
+/// We never drop a result of up to this many bytes to save memory. The value is arbitrary.
 const SMALL_RESULT: usize = 256;
 /// What we keep of a dropped result, which is just the fact that the call was done.
 const FORGOTTEN: Bytes = Bytes::from_static(&[Code::Done as u8]);
@@ -90,10 +90,11 @@ impl Sessions {
 
     /// Gives a cluster that was just restored from a backup a range of IDs of its own.
     ///
-    /// The old cluster went on opening sessions after the backup, and their clients may carry on
-    /// with us. The time does not always keep our IDs apart from theirs: once it has been set back,
-    /// IDs just count up from `latest`. Two clients would then share a session, and a write of one
-    /// would be acknowledged as a duplicate of the other's, without ever running.
+    /// The old cluster went on opening sessions after the backup, and their clients may now connect
+    /// to us. IDs normally come from the time, so ours would differ from theirs. But if the time
+    /// has been set back, both clusters just count up from the same `latest`. Two clients could
+    /// then share a session, and we would mistake one's write for a duplicate of the other's, and
+    /// acknowledge it without running it.
     pub(super) fn restored(&mut self, cluster: ClusterID) {
         self.latest = RESTORED_IDS + mix(cluster, self.latest) % RESTORED_IDS;
     }
@@ -162,7 +163,8 @@ impl Sessions {
             return Some(Code::Refused.with("the client has already received this result"));
         }
         // A call only runs after all earlier ones that its client still wants. So if a later call
-        // has run and this one has not, it was cancelled, and has merely been slow on its way here.
+        // has run and this one has not, the client cancelled this one while it was in transit.
+        // Running it now would apply the client's writes out of order.
         let is_overtaken =
             session.results.last_key_value().is_some_and(|(last, _)| *last > call.number);
         if is_overtaken && !session.results.contains_key(&call.number) {
@@ -194,11 +196,11 @@ impl Sessions {
 
     /// Drops old large results, each time that new ones have added up to half of `limit` bytes.
     ///
-    /// We go through the sessions starting with the most recently used. Each keeps about `limit`
-    /// bytes of its latest results, until we have kept about 1.5 times `limit` in total. That way,
-    /// one client cannot push out the results of all the others. Together with the half that
-    /// arrives before we next look, that makes about twice `limit`, which is the quarter of the
-    /// memory budget that is set aside for results.
+    /// We go through the sessions starting with the most recently used, and keep about
+    /// `1.5 * limit` bytes in total. Each session gets at most about `limit` of that, so one client
+    /// cannot push out the results of all the others. Another `0.5 * limit` arrives before the next
+    /// pass, so the peak is about `2 * limit`. That is the quarter of the memory budget which is
+    /// set aside for results.
     ///
     /// It is fine if nodes drop different results, because a call whose result was dropped still
     /// does not run again.

@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 /// The size that we assume for a method's results until it has returned once. It is a deliberately
 /// high guess.
 const UNKNOWN_RESULT: usize = 1 << 20;
-/// With each call, the expected size of a method's results decays by this fraction of itself
-/// (1/32), so one large result is remembered for a while.
+/// With each call, the expected size of a method's results shrinks by `1 / SHRINK`. The value is
+/// arbitrary. After one large result, it halves the estimate about every 22 calls.
 const SHRINK: usize = 32;
 
 /// What the server and the applier of one node share.

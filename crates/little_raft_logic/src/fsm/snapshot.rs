@@ -64,8 +64,8 @@ impl Description {
         }
     }
 
-    /// Fails unless this is the file that the log or the leader refers to. It might be a different
-    /// one that is intact in itself.
+    /// Fails unless this is the file that the log or the leader refers to. A valid checksum only
+    /// shows that a file is intact, not that it is the right one.
     pub fn expect(&self, file: &SnapshotFile) -> io::Result<()> {
         if self.size != file.size || self.checksum != file.checksum {
             return Err(invalid("it does not contain the expected state"));
@@ -167,14 +167,15 @@ fn write(file: &mut dyn Write, system: &System, state: Capture) -> io::Result<io
 /// Reads a whole file, and lets `load` read the user's state on the way.
 ///
 /// # Errors
-/// If the file cannot be read, is not a snapshot, or is corrupt. That takes precedence over
-/// whatever `load` made of it, because corruption explains any other error.
+/// If the file cannot be read, is not a snapshot, or is corrupt. We then discard the result of
+/// `load`, because any error in it is probably just a symptom.
 pub(super) fn read<T>(
     file: &mut dyn Read, load: impl FnOnce(System, &mut dyn Read) -> T,
 ) -> io::Result<(T, Description)> {
     let mut file = Checksummed::new(file);
     FORMAT.read(&mut file)?;
     let loaded = read_system(&mut file).map(|it| (it.header.clone(), load(it, &mut file)));
+    // `load` may have stopped early, but the checksum covers the whole file.
     io::copy(&mut file, &mut io::sink())?;
     if let Some(error) = file.error {
         return Err(error);

@@ -25,8 +25,9 @@ const KEY: u8 = b'k';
 /// key sorts first, so we check the version before we try to decode any of the others.
 const FORMAT: FormatLine = FormatLine { line: "little_raft records 1\n", what: "a checkpoint" };
 
-/// How many restores a state remembers. The list is in every handshake, so it needs some bound, and
-/// we don't expect a machine to boot after sleeping through more restores than this.
+/// How many predecessor clusters a state remembers, so that we recognize their machines if they
+/// boot again. The list is in every handshake, so it needs a bound. The value is arbitrary, but we
+/// don't expect a machine to stay off through this many restores.
 const MAX_PREDECESSORS: usize = 16;
 
 /// Identifies the state in a file. This is part of the replicated state.

@@ -21,8 +21,9 @@ pub enum Task {
     /// Apply a committed entry. If this node proposed it, `origins` says where the result of each
     /// command goes. The reservations are released once the entry has been applied.
     Apply { id: LogId, batch: Batch, origins: Vec<Origin>, reservations: Vec<Reservation> },
-    /// Answer a query. The reservation is released after the first attempt, so that a blocking
-    /// query cannot keep out the very command that it is waiting for.
+    /// Answer a query. Its reservation is released after the first run, and a query that has to
+    /// wait is charged to the `parked` share instead. Otherwise, blocking queries could keep the
+    /// node from admitting more requests, including the command that they are waiting for.
     Query { query: PendingQuery, reservation: Reservation },
     /// Take a checkpoint, and answer with [`Report::Checkpoint`].
     Checkpoint,
@@ -108,8 +109,8 @@ pub enum Report {
     /// The applier has reached the [`Task::Barrier`] for this term. `time` is the cluster time of
     /// the latest entry.
     Barrier { term: Term, time: u64 },
-    /// The cluster time at which the state next needs an entry, for a timer or an expiring key, has
-    /// changed to this.
+    /// The cluster time at which the leader should append an entry so that a timer fires or a key
+    /// expires, or `None` if there is no need. This is only sent when it changes.
     Timer(Option<u64>),
     /// The state has reached a marker for the divergence check, and had this digest there.
     Digest(Digest),

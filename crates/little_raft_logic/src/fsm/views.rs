@@ -10,12 +10,13 @@
 //!  read thread:                                    └───► the query again ─────┘
 //! ```
 //!
-//! The view is at least as new as the state that the query was admitted to, and it is taken before
-//! the reply, so the read is as consistent as it would have been. The reply has the view's index.
+//! This does not weaken the read's consistency. The view is at least as new as the state on which
+//! the query first ran, and it is taken between the request and the reply. The reply carries the
+//! view's log index.
 //!
-//! A slow query may also be one that collects rows until the process runs out of memory, which
-//! leaves no chance to reply. So we tell the client beforehand, with [`Code::Running`], and it does
-//! not take that query to the next node if this one is lost.
+//! A slow query might also collect rows until the process runs out of memory. If its client then
+//! retried on the next node, it would crash that one too. So we send [`Code::Running`] before we
+//! start, which tells the client not to retry if it loses this node.
 
 use crate::error::Error;
 use crate::fsm::machine::{View, check_host_failure, run_query};
@@ -66,7 +67,7 @@ pub(super) struct Views {
     /// The queries that no thread has picked up yet.
     new: Vec<ViewQuery>,
     running: Vec<Running>,
-    /// Since when there has been at least one view without a break.
+    /// When `running` last became non-empty, or `None` while it is empty.
     busy_since: Option<Duration>,
     /// No query gets a view until all that have one are done.
     is_draining: bool,

@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum length of a frame, which also limits the size of a result. The value is arbitrary.
 pub(crate) const MAX_FRAME: usize = 256 << 20;
-/// The maximum size of a call's arguments, in bytes. Anything larger would hold up the heartbeats
-/// that are queued behind it.
+/// The maximum size of a call's arguments, in bytes. We need a limit because heartbeats have to
+/// queue behind a large entry, but the exact value is arbitrary.
 pub(crate) const MAX_ARGUMENTS: usize = 4 << 20;
-/// Every connection may buffer this many bytes of input without being charged to the budget. A
-/// handshake always fits.
+/// Every connection may buffer this many bytes of input without being charged to the budget. The
+/// value is arbitrary, except that a handshake has to fit.
 pub const FREE_INPUT: usize = 64 << 10;
 /// The size of the length, kind and tag together.
 pub(crate) const HEADER: usize = 4 + 1 + 8;

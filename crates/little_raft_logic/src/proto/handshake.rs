@@ -72,8 +72,9 @@ pub(crate) struct PeerInfo {
     pub(crate) predecessors: Vec<ClusterID>,
     /// How many *moves* that roster records, meaning that a member changed its address.
     pub(crate) moves: u64,
-    /// The process that the node has found for each peer, whether or not it accepts messages from it
-    /// yet. See `server/moves.rs`.
+    /// The incarnation that the node has reached for each peer, even if it does not accept its
+    /// messages yet. Members compare these in a *roll call*, which lets them accept new addresses
+    /// without a leader once they have all met the same processes. See `server/moves.rs`.
     pub(crate) found: BTreeMap<ReplicaID, Incarnation>,
     /// The processes that answer at a member's address, but that the node does not accept as that
     /// member, because they run from an old copy of its data directory. A process that
@@ -116,7 +117,7 @@ impl PeerInfo {
         self.leader == Some(self.identity.replica)
     }
 
-    /// Whether the node has found this very process.
+    /// Whether the node has found this replica, in the same incarnation as `process`.
     pub(crate) fn has_found(&self, process: &Identity) -> bool {
         self.found.get(&process.replica) == Some(&process.incarnation())
     }
@@ -191,8 +192,8 @@ pub struct Metadata {
     pub stale: Option<String>,
     /// True if the replica is or was a member. See [`Join::Returning`].
     pub(crate) has_joined: bool,
-    /// The results of roll calls that the log does not have yet. Without them, all members would have
-    /// to be present again after a restart.
+    /// The addresses that were agreed in a roll call but are not in the log yet. If we forgot them
+    /// in a restart, we would need another roll call, for which every member has to be up.
     pub(crate) agreed: BTreeMap<ReplicaID, AgreedAddress>,
 }
 
@@ -223,16 +224,16 @@ impl Identity {
     }
 
     /// Whether an incarnation of this replica is missing from its history. If so, there must be two
-    /// copies of its data directory. The history is bounded, so an incarnation from before its start
-    /// proves nothing.
+    /// copies of its data directory. The history is bounded, so an incarnation from before its
+    /// start proves nothing.
     pub(crate) fn lacks(&self, incarnation: Incarnation) -> bool {
         let is_too_old = self.history.first().is_some_and(|it| incarnation.counter < it.counter);
         !is_too_old && !self.history.contains(&incarnation)
     }
 
-    /// Whether `witness` has met another copy of this replica. `since` is the index of the log entry
-    /// that gave the replica its current address. We ignore a sighting that was made without knowing
-    /// of that entry, because it may be a sighting of the old machine.
+    /// Whether `witness` has met another copy of this replica. `since` is the index of the log
+    /// entry that gave the replica its current address. We ignore a sighting that was made without
+    /// knowing of that entry, because it may be a sighting of the old machine.
     pub(crate) fn is_stale_to(&self, witness: &Identity, since: Index) -> bool {
         let Some(sighting) = witness.peers.get(&self.replica) else { return false };
         self.cluster == witness.cluster

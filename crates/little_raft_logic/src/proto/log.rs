@@ -43,8 +43,8 @@ pub(crate) type RaftMessage = Message<Batch, SnapshotHeader>;
 /// A random number that is drawn when a cluster is bootstrapped.
 pub type ClusterID = u64;
 
-/// The first byte of everything that we hand to Raft. After an upgrade, one log and even one Append
-/// holds entries from two releases, so each has to say how the rest of it is to be read.
+/// A format version, which is the first byte of every batch and snapshot header. After an upgrade,
+/// a log or even a single Append can hold entries from two releases, so each entry needs its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) enum Layout {
     #[default]
@@ -70,8 +70,8 @@ pub(crate) struct Roster {
     /// The clusters from whose backups this one was restored, directly or indirectly.
     pub(crate) predecessors: Vec<ClusterID>,
     pub(crate) replicas: BTreeMap<ReplicaID, RosterEntry>,
-    /// How many times a member has changed its address. Old machines that boot after a move know of
-    /// fewer.
+    /// How many times any member has changed its address. If a machine that was left behind in a
+    /// move boots again, its lower count shows that it is out of date.
     pub(crate) moves: u64,
     /// What the programs of all the founders supported. The first leader can enable these
     /// capabilities even if some founders are down.
@@ -180,8 +180,9 @@ pub enum Command<'a> {
     Compare,
     /// A quorum reported this digest for an earlier marker. A node that had a different one stops.
     Agreed(Digest),
-    /// Stands in for a call that the leader's program cannot decode. Another leader may have
-    /// proposed that very call, so only its session can tell whether it was applied.
+    /// Stands in for a call that the leader's program cannot decode. The leader cannot simply
+    /// refuse the call, because an earlier leader with a different program may already have
+    /// proposed it. By going through the log, the client gets the stored result if there is one.
     Refuse {
         /// The call, without its method and arguments.
         #[serde(borrow)]

@@ -144,8 +144,8 @@ pub(crate) enum PeerMessage {
     /// since 1970. `epoch` is how many resets that time has been through. This precedes each Raft
     /// message.
     Clock { wall: u64, epoch: u32, cluster_time: u64 },
-    /// The sender is alive, but its response to an Append or its vote will take a while, because it is
-    /// receiving a long message or waiting for its disk.
+    /// The sender is alive, but its response to an Append or its vote will take a while, because it
+    /// is receiving a long message or waiting for its disk.
     Busy,
     /// The sender's digest at a marker, for the leader's divergence check.
     Digest(Digest),

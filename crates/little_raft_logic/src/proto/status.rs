@@ -12,7 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 /// The widest that we pad a column of the status table. Addresses come from the network, so they
-/// could be of any length.
+/// could be of any length. The value is arbitrary.
 const MAX_COLUMN: usize = 100;
 
 /// A node's view of itself and its cluster.
@@ -82,8 +82,9 @@ pub struct NodeStatus {
     pub old_programs: BTreeMap<NodeID, String>,
 }
 
-/// The restores and moves that a node knows to be committed. Old machines may boot after either, and
-/// even elect a leader, so clients need this to tell them from the cluster that took their place.
+/// The restores and moves that a node knows to be committed. Old machines may boot after either,
+/// and even elect a leader, so clients need this to tell them from the cluster that took their
+/// place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// `None` on an empty node.
@@ -268,8 +269,7 @@ fn in_words(time: Duration) -> String {
 }
 
 /// Explains [`NodeStatus::time_ahead`], for the log and for the status table. While the cluster
-/// time is ahead it runs 1% slow (see `server/clock.rs`), so losing its lead takes 100 times as
-/// long as the lead itself.
+/// time is ahead, it runs 1% slow, so the clocks need 100 times `ahead` to catch up with it.
 pub(crate) fn describe_time_ahead(ahead: Duration) -> String {
     format!(
         "the cluster time is {} ahead of the clocks of a quorum, and will take about {} to fall \
@@ -302,7 +302,8 @@ pub(crate) const MOVING: &str = "accepts no writes until its move is complete. I
 impl NodeStatus {
     /// Checks whether this node is ready, meaning that it serves calls, has caught up, and votes if
     /// it is meant to. When all nodes are ready and at least three of them vote, it is safe to take
-    /// one down, provided that the others reach each other. [`ClusterStatus::is_ready`] checks that too.
+    /// one down, provided that the others reach each other. [`ClusterStatus::is_ready`] checks that
+    /// too.
     ///
     /// Use this for a readiness probe. A liveness probe should only look at
     /// [`stuck_in`](Self::stuck_in), because that is the only problem that a restart fixes.
@@ -384,8 +385,9 @@ impl ClusterStatus {
         self.best().filter(|status| status.leader == Some(status.id)).map(|status| status.id)
     }
 
-    /// The pairs of voters that both responded, and of which the first cannot reach the second. The
-    /// cluster may work without such a link for now, but could need it to elect its next leader.
+    /// Returns `(from, to)` for each voter that cannot reach another, even though both responded to
+    /// us. The cluster may work without that link for now, but could need it to elect its next
+    /// leader.
     fn broken_links(&self) -> Vec<(NodeID, NodeID)> {
         let voters = self.best().map(NodeStatus::voters).unwrap_or_default();
         let mut links = Vec::new();
@@ -400,9 +402,9 @@ impl ClusterStatus {
         links
     }
 
-    /// Whether there is a leader, all members are [ready](NodeStatus::health) and not migrating, and
-    /// all voters reach each other. If so, it is safe to take one of them down, provided that at least
-    /// three vote.
+    /// Whether there is a leader, all members are [ready](NodeStatus::health) and not migrating,
+    /// and all voters reach each other. If so, it is safe to take one of them down, provided that
+    /// at least three vote.
     pub fn is_ready(&self) -> bool {
         let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
         if !self.broken_links().is_empty() {

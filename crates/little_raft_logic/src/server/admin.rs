@@ -1,8 +1,8 @@
 //! Membership changes (§6) and leadership transfers (thesis §3.10).
 //!
-//! The server keeps nothing in memory about a request. The request says what must hold at the end,
-//! whichever node leads takes the next step that is missing, and the client asks again. (The one
-//! exception is that `upgrade` remembers the ID of a pending `Migrate`.)
+//! The server keeps nothing in memory about a request. The request describes the desired end state,
+//! the current leader takes the next missing step, and the client keeps asking until no step is
+//! left. (The one exception is that `upgrade` remembers the ID of a pending `Migrate`.)
 //!
 //! `add` covers several cases, depending on what answers at the address:
 //!
@@ -12,9 +12,9 @@
 //! | an empty replica | is a member's | it becomes a learner, and the lost replica is taken out |
 //! | a member | is its own | the roster gets the new role, or the new address (see `moves`) |
 //!
-//! A new voter spends the time that it takes to catch up as a learner (thesis §4.2.1), and the
-//! operator's terminal may not live that long. So the roster records that the learner should vote,
-//! and every leader promotes such learners by itself.
+//! A new voter first catches up as a learner (thesis §4.2.1), and the operator's client may be gone
+//! by the time it has. So the roster records that the learner should vote, and any leader promotes
+//! such learners without being asked.
 
 use super::catch_up::CatchUp;
 use super::lone_move::LoneMove;
@@ -67,7 +67,7 @@ impl Incomplete {
     }
 }
 
-/// What the leader needs for one step.
+/// The parts of the server that the leader borrows to take one step of a change.
 pub(super) struct Admin<'a> {
     pub(super) now: Duration,
     pub(super) raft: &'a mut NodeRaft,
@@ -84,8 +84,8 @@ impl Admin<'_> {
     /// Takes the next step of a client's request. Returns `Ok` once the change is complete.
     pub(super) fn handle(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
         let result = self.step(request);
-        // A promotion that is in the roster goes on without the client, whatever holds it up at the
-        // moment. So we must not tell the client that nothing was done.
+        // Once a promotion is in the roster, the leader keeps pursuing it even if the client gives
+        // up. So whatever the obstacle, we must not tell the client that its request had no effect.
         if let Err(obstacle) = &result
             && self.pending_promotions().contains(request)
         {
@@ -144,7 +144,8 @@ impl Admin<'_> {
     }
 
     fn reset_time(&mut self) -> Result<(), Incomplete> {
-        // After a restart, only the state knows how far the time had got.
+        // After a restart, only the state knows the latest cluster time, and it tells us at the
+        // barrier. Until then, we could wrongly conclude that there is nothing to reset.
         if !self.upgrade.is_past_barrier(self.raft) {
             return Err(Blocked("the leader has only just been elected".into()));
         }
@@ -218,7 +219,8 @@ impl Admin<'_> {
         }
     }
 
-    /// The roster entry with which the next log entry would put a replica at a new address.
+    /// Builds a roster entry that puts a replica at `address`. It must be proposed as the very next
+    /// log entry, because `since` is set to that index.
     fn place(
         &self, node: NodeID, address: &str, incarnation: Incarnation, should_vote: bool,
     ) -> RosterEntry {
@@ -302,7 +304,7 @@ impl Admin<'_> {
         if !should_vote && next.voters.contains(&replica) {
             next.voters.remove(&replica);
             next.learners.insert(replica);
-            // The roster follows only once the change has been accepted. After a refusal, it would
+            // Only update the roster if the core accepts the change. After a refusal, it would
             // otherwise say that this voter should not vote, and auto-join would act on that later.
             let result = self.change(next);
             if matches!(result, Err(InProgress(_))) && !is_listed {
@@ -505,8 +507,9 @@ impl Admin<'_> {
     }
 }
 
-/// The voter that could take over from this leader with the least delay: it answers, is not
-/// stuck, and has the most of the log. One that is still loading its state is the last choice.
+/// The voter that could take over from this leader with the least delay: it responds, is not stuck
+/// in a call, and has the highest match index. One that is still loading its state is the last
+/// choice.
 pub(super) fn successor(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
@@ -521,7 +524,7 @@ pub(super) fn successor(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
 /// Transfers the leadership to the [`successor`]. Returns whether there is one.
 pub(super) fn transfer_leadership(raft: &mut NodeRaft, peers: &Peers) -> bool {
     let Some(next) = successor(raft, peers) else { return false };
-    // This is rejected while a transfer is in progress.
+    // The core rejects this if a transfer is already in progress, which is fine.
     let _ = raft.request(Request::TransferLeadership(next));
     true
 }

@@ -1,4 +1,4 @@
-//! Admission control: which requests of clients are read, and which have to wait (backpressure).
+//! Admission control: decides which client requests we read, and which have to wait (backpressure).
 //!
 //! Invariant: a connection holds 64 KB in each direction for free. Anything more is charged to the
 //! [`Budget`] before it is read. A request that has to wait holds up only its own connection.
@@ -19,10 +19,10 @@ pub(super) const LARGE_RESULT: usize = 1 << 10;
 /// or we close its connection. Otherwise a few stalled clients could hold the whole share. The
 /// value is arbitrary, and lets the largest call take about 40 seconds.
 const MIN_UPLOAD_RATE: f64 = 100_000.0;
-/// The rate only counts after this long, which gives TCP time to speed up.
+/// We only enforce `MIN_UPLOAD_RATE` after this long, which gives TCP time to speed up.
 const UPLOAD_GRACE: Duration = Duration::from_secs(2);
 
-/// What the next frame of a client needs.
+/// What a client's next frame needs from the memory budget.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Need {
     /// No share of the budget. The client only has to be reading its replies.
@@ -137,7 +137,7 @@ impl Admission {
         self.uploads.remove(&connection);
     }
 
-    /// The clients that wait for this node, or whose bytes are still on their way.
+    /// The clients that are paused, or are in the middle of sending a large frame.
     pub(super) fn waiting(&self) -> impl Iterator<Item = ConnectionID> {
         self.paused.keys().chain(self.uploads.keys()).copied()
     }

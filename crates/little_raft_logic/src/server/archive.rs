@@ -13,11 +13,11 @@
 //!   snapshot         │   the archive          │ the core's log
 //! ```
 //!
-//! The core knows nothing of this. To it, the follower simply goes on needing a snapshot, until it
-//! acknowledges an entry that is in memory.
+//! The core knows nothing of this. As far as it can tell, the follower still needs a snapshot until
+//! it acknowledges an entry that is in memory.
 //!
-//! The archive is only a cache. We may drop it at any time, at the price of another snapshot, and we
-//! do so after a restart, when another node leads, and when the disk runs short.
+//! The archive is only a cache. We may drop it at any time, at the price of another snapshot, and
+//! we do so after a restart, when another node becomes the leader, and when disk space runs low.
 //!
 //! Invariant: the segments have no gaps, and the last one ends at the base of the log.
 
@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How the name of each file ends.
+/// The suffix of a segment's file name.
 pub const SEGMENT_SUFFIX: &str = ".entries";
 /// A segment ends once its entries take this much memory. We hold one in memory for each follower
 /// that is reading the archive, so it is about as large as the largest entry.
@@ -95,7 +95,8 @@ impl Archive {
         self.contexts.range(..=index).next_back().map(|(_, context)| context)
     }
 
-    /// The term and index of an entry, which may be the base.
+    /// The term and index of the entry at `index`. This also works for the base, although we no
+    /// longer have that entry itself.
     pub(super) fn id(&self, index: Index, raft: &NodeRaft) -> Option<LogId> {
         match self.context(index, raft) {
             Some(context) => Some(LogId { term: context.term, index }),
@@ -142,7 +143,7 @@ impl Archive {
         self.segments.values().map(|segment| segment.name.as_str())
     }
 
-    /// Whether entries are on their way to the disk, and so still take memory.
+    /// Whether any segments are still being written. Their entries take up memory until then.
     pub(super) fn is_writing(&self) -> bool {
         self.writes > 0
     }
@@ -227,7 +228,7 @@ impl Archive {
         }
     }
 
-    /// Drops everything, although a follower needs it.
+    /// Drops the whole archive, and warns that a follower will have to start over.
     pub(super) fn abandon(&mut self, now: Duration, reason: &str) {
         if !self.segments.is_empty() {
             self.warn(now, reason);

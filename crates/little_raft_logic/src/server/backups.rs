@@ -1,7 +1,7 @@
 //! Backups that clients fetch.
 //!
 //! A backup is a snapshot file like any other. We write one for each request, tell the client its
-//! name and size, and keep it for as long as that connection goes on fetching chunks of it.
+//! name and size, and keep it for as long as that connection keeps fetching chunks of it.
 
 use super::io::{Action, Outbox, Purpose};
 use crate::codec::encoding::encoded;
@@ -16,7 +16,7 @@ const MAX_BACKUPS: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Backups {
-    /// How many are being written.
+    /// How many backups are being written.
     writing: usize,
     written: Vec<Backup>,
 }
@@ -38,7 +38,7 @@ impl Backups {
         self.writing > 0
     }
 
-    /// Gives up the backups that are written, to free their space. Returns whether there were any.
+    /// Discards the finished backups to free their disk space. Returns whether there were any.
     pub(super) fn abandon(&mut self) -> bool {
         let had_any = !self.written.is_empty();
         for backup in self.written.drain(..) {
@@ -53,7 +53,8 @@ impl Backups {
     /// Starts writing a backup, unless too many are in progress. It will contain every entry that
     /// the applier has been given so far.
     pub(super) fn begin(&mut self, origin: Origin, io: &mut Outbox) {
-        // A client that has just finished one may already be back for the next, before any tick.
+        // A client may finish one backup and reconnect for the next before `tick` has cleaned up.
+        // The finished one must not count against the limit.
         self.written.retain(|backup| io.is_open(backup.client));
         if self.writing + self.written.len() >= MAX_BACKUPS {
             let text = "other backups are in progress: try again later";
@@ -83,8 +84,8 @@ impl Backups {
         }
     }
 
-    /// A client asks for a chunk. Returns the file, or `None` if it is not one of this client's
-    /// backups.
+    /// Looks up the backup that `client` wants a chunk of, and restarts its timeout. Returns `None`
+    /// if `name` is not one of this client's backups.
     pub(super) fn fetch(
         &mut self, now: Duration, client: ConnectionID, name: &str,
     ) -> Option<SnapshotFile> {

@@ -18,7 +18,7 @@
 //! 3. It lowers its flag if a node with a lower ID has raised one meanwhile. Otherwise it waits
 //!    until no other flag is up, and founds the cluster.
 //!
-//! Of two nodes that raise their flags, the later one is bound to see the earlier one's.
+//! If two nodes raise their flags, whichever does so later is bound to see the other's flag.
 
 use super::admin::Incomplete::{self, Blocked, Refused, Unavailable};
 use super::identity::empty_update;
@@ -120,7 +120,7 @@ fn survey(
     let mut silent = None;
     for (&node, address) in nodes {
         check_address(address).map_err(Refused)?;
-        // An empty node dials its own list anyway.
+        // An empty node already dials the nodes in its own list, so those need no probe.
         let is_dialed = node == config.node || config.seeds.get(&node) == Some(address);
         if !is_dialed && !peers.begin_probe(now, node, address) {
             return Err(Refused("too many nodes: bootstrap fewer, and `add` the rest".into()));
@@ -159,7 +159,8 @@ fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), String> {
     let Some(ListedBy { cluster, node: member, has_leader }) = peer.listed_by else {
         return Ok(());
     };
-    // What is left of a cluster without a quorum must not get in the way of restoring it.
+    // If we are restoring a cluster that lost its quorum, its surviving nodes still list this one
+    // as a member. That must not block the restore.
     let is_restored = backup.is_some_and(|backup| backup.clusters.contains(&cluster));
     if is_restored && !has_leader {
         return Ok(());
@@ -216,8 +217,9 @@ pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) ->
         last_included_term: term,
         data: SnapshotHeader::new(Some(backup.file.clone()), roster),
     });
-    // Terms are fencing tokens, and the old cluster went on after the backup was taken. It cannot
-    // have held an election every second since 1970, so the Unix time is above all of its terms.
+    // Terms are fencing tokens, and the old cluster may have reached higher terms after the backup
+    // was taken. It cannot have held an election every second since 1970, so the Unix time is above
+    // all of its terms.
     let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
     let term = backup.term.saturating_add(1).max(seconds);
     let first = FOUNDING.index + 1;
@@ -233,8 +235,8 @@ pub(super) fn has_just_started(now: Duration, config: &Config) -> bool {
     now < config.timeouts.first_contact && !config.bootstraps && !config.is_standalone
 }
 
-/// At an empty node: the cluster that has a member with its node ID and address, if one of that
-/// cluster's nodes has dialed it. Most likely this node was that member, and has lost its disk.
+/// On an empty node, looks for a peer that has dialed us and whose roster has a member with our
+/// node ID and address. If there is one, we most likely were that member and lost our disk.
 pub(super) fn listed_by(config: &Config, peers: &Peers) -> Option<ListedBy> {
     let is_this_node = |it: &RosterEntry| it.node == config.node && it.address == config.address();
     let mut found = Vec::new();
@@ -249,7 +251,8 @@ pub(super) fn listed_by(config: &Config, peers: &Peers) -> Option<ListedBy> {
     found.into_iter().max_by_key(|listed| listed.has_leader)
 }
 
-/// At an empty node: a peer that belongs to a cluster of our name, if possible one with a leader.
+/// On an empty node, finds a peer that belongs to a cluster with our cluster name, preferring one
+/// that has a leader.
 pub(super) fn nearest_member<'p>(config: &Config, peers: &'p Peers) -> Option<&'p PeerInfo> {
     let is_member = |peer: &&PeerInfo| {
         peer.identity.cluster_name == config.cluster && peer.identity.cluster.is_some()

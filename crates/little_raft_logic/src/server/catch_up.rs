@@ -44,7 +44,8 @@ impl CatchUp {
     }
 
     pub(super) fn tick(&mut self, now: Duration, raft: &NodeRaft) {
-        // Our commit index keeps advancing even if our disk hangs, but we are no use to a quorum then.
+        // Our commit index keeps advancing even if our disk hangs, but we are no use to a quorum
+        // then.
         let mut reached = BTreeMap::from([(raft.id, raft.commit.min(raft.log.durable))]);
         let mut target = self.leader_commit;
         if let Role::Leader { peers, .. } = &raft.role {
@@ -62,8 +63,8 @@ impl CatchUp {
         }
     }
 
-    /// At the leader: whether a member responds, and is so close that a quorum which depends on it
-    /// would not stall for longer than an election takes.
+    /// Whether a member is responding, and is close enough that a quorum which depends on it would
+    /// stall for at most an election timeout. Only meaningful on the leader.
     pub(super) fn has_caught_up(&self, now: Duration, raft: &NodeRaft, replica: ReplicaID) -> bool {
         raft.is_caught_up(replica) && self.is_within(now, replica, self.timeouts.max_election)
     }

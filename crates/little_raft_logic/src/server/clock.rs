@@ -10,8 +10,8 @@
 //!    three changes nothing, whichever way it is wrong.
 //! 2. **It never goes back.** Every node also sends the latest cluster time that it has seen, so
 //!    whoever acknowledges an entry or a read has learned its time. One of those nodes votes for
-//!    the next leader, which goes on from there. After a restart of all nodes, the new leader gets
-//!    the time of the last entry from its state.
+//!    the next leader, which continues from there. After a restart of all nodes, the new leader
+//!    gets the time of the last entry from its state.
 //! 3. **It never stands still.** If the clocks are set back, we cannot follow them, but stopping
 //!    until they catch up would stop every timer too. Instead the time is *slewed*: it follows the
 //!    leader's monotonic clock, slowed by 1%, until the wall clocks have caught up.
@@ -29,13 +29,14 @@
 //!
 //! # Resetting the time
 //!
-//! Slewing works off a minute in 100 minutes, but a year in a century. If a quorum of the clocks
-//! was that far ahead, the leader says so, and the operator can break rule 2 on purpose with
-//! `reset-time`. The leader then appends an entry that sets the time in the state back.
+//! Slewing takes 100 minutes to absorb a lead of one minute, and a century to absorb a year. If a
+//! quorum of the clocks was that far ahead, the leader says so, and the operator can break rule 2
+//! on purpose with `reset-time`. The leader then appends an entry that sets the time in the state
+//! back.
 //!
 //! That alone would not last, because the next message from any node would bring the old time back.
-//! So the entry also starts a new *epoch*, and a time only counts within the epoch of the receiver.
-//! The epoch is part of the roster, because a leader knows the roster from its log before it stamps
+//! So the entry also starts a new *epoch*, and a node ignores times from any epoch but its own. The
+//! epoch is part of the roster, because a leader knows the roster from its log before it stamps
 //! anything, and because it is rolled back with the entry if that is never committed.
 
 use super::rosters::Rosters;
@@ -47,8 +48,8 @@ use little_raft::ReplicaID;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// We ignore a peer's clock once we have not heard from it for this many microseconds. That is dozens
-/// of heartbeats. `read` explains why old readings are dangerous.
+/// We ignore a peer's clock once we have not heard from it for this many microseconds. That is
+/// dozens of heartbeats. `read` explains why old readings are dangerous.
 const MAX_READING_AGE: u64 = 5_000_000;
 
 /// The cluster time, and the clocks of the peers. All times are in microseconds since 1970.
@@ -63,7 +64,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// The cluster time for what the leader does now.
+    /// Advances the cluster time and returns it, for the leader to stamp an entry or a read with.
     pub(super) fn advance(&mut self, now: Now, raft: &NodeRaft, rosters: &Rosters) -> u64 {
         self.follow_epoch(rosters);
         // If we know too few clocks, we pass 0. That looks as if the clocks had been set far back,
@@ -95,11 +96,12 @@ impl Clock {
         raft.log.membership().reached_by_quorum(|id| self.read(now, raft, id))
     }
 
-    /// What the clock of a replica shows by now, or `None` if it has not told us recently.
+    /// Estimates a replica's wall clock from its last reading. Returns `None` if we have no recent
+    /// one.
     ///
-    /// The reading of a node that is down, or that used to be the leader, can be months old. If that
-    /// clock was wrong at the time, it would form a quorum with one that is wrong today. We can do
-    /// without such readings, because a leader hears from a quorum all the time.
+    /// The reading of a node that is down, or that used to be the leader, can be months old. If
+    /// that clock was wrong at the time, it would form a quorum with one that is wrong today. We
+    /// can do without such readings, because a leader hears from a quorum all the time.
     fn read(&self, now: Now, raft: &NodeRaft, replica: ReplicaID) -> Option<u64> {
         if replica == raft.id {
             return Some(now.wall);
@@ -125,7 +127,8 @@ impl Clock {
         self.readings.insert(replica, Reading { clock, at: now });
     }
 
-    /// At the leader: the clocks of a quorum, if the cluster time is more than `limit` ahead of them.
+    /// Returns the time that `reset-time` should go back to, which is the time on a quorum's
+    /// clocks. Returns `None` unless the cluster time is more than `limit` ahead of that.
     pub(super) fn time_reset_target(
         &self, now: Now, raft: &NodeRaft, limit: Duration,
     ) -> Option<u64> {
@@ -133,15 +136,15 @@ impl Clock {
         (Duration::from_micros(self.time.latest.saturating_sub(clocks)) > limit).then_some(clocks)
     }
 
-    /// At the leader: how far the cluster time is ahead of a quorum's clocks, if that is more than
-    /// `limit`. We round to seconds, so that the status does not change all the time.
+    /// On the leader, returns how far the cluster time is ahead of a quorum's clocks, if that is
+    /// more than `limit`. We round to seconds, so that the status does not change all the time.
     pub(super) fn ahead(&self, now: Now, raft: &NodeRaft, limit: Duration) -> Option<Duration> {
         let clocks = self.time_reset_target(now, raft, limit)?;
         Some(Duration::from_secs((self.time.latest - clocks).div_ceil(1_000_000)))
     }
 
-    /// At the leader: warns if the clocks differ by more than `limit`, or if the cluster time is
-    /// that far ahead of them. Returns how far the clocks of the members are apart.
+    /// On the leader, warns if the clocks differ by more than `limit`, or if the cluster time is
+    /// that far ahead of them. Returns the largest difference between two members' clocks.
     pub(super) fn check(
         &mut self, now: Now, raft: &NodeRaft, rosters: &Rosters, limit: Duration,
     ) -> Duration {
@@ -243,8 +246,8 @@ mod tests {
 
     const SECOND: u64 = 1_000_000;
 
-    /// A leader whose monotonic clock runs at this speed in percent looks at the clocks each 20 ms
-    /// for 100 seconds. Returns how far the time is ahead of them then.
+    /// Simulates a leader that reads the clocks every 20 ms for 100 seconds, while its monotonic
+    /// clock runs at `speed` percent. Returns how far ahead of the clocks the time ends up.
     fn run(time: &mut ClusterTime, clocks: u64, speed: u64) -> u64 {
         let start = time.at;
         let mut latest = time.latest;
@@ -269,7 +272,7 @@ mod tests {
         let mut time = ClusterTime::default();
         time.advance(9000 * SECOND, time.at);
         assert_eq!(run(&mut time, 1000 * SECOND, 100), 7999 * SECOND);
-        // They are set ahead again, and the time does not jump with them.
+        // The clocks are set forward, but are still behind the cluster time, so it does not jump.
         assert_eq!(run(&mut time, 5000 * SECOND, 100), 4098 * SECOND);
         assert_eq!(run(&mut time, 20_000 * SECOND, 100), 0);
     }
@@ -300,7 +303,7 @@ mod tests {
         time.see(9000 * SECOND, start);
         time.see(8000 * SECOND, start + Duration::from_secs(60));
         assert_eq!(time.latest, 9000 * SECOND);
-        // When it leads, it goes on from there.
+        // Once the follower becomes the leader, it continues from that time.
         assert_eq!(time.advance(0, start + Duration::from_secs(100)), 9099 * SECOND);
     }
 }

@@ -14,15 +14,17 @@
 //!   └──────────────── the log is compacted ◄──────────────┘
 //! ```
 //!
-//! * `Writing`: the applier takes the checkpoint. A file is also loaded on trial, which catches
-//!   types that serialize but do not deserialize while we still have the log.
-//! * `Unconfirmed`: we wait until a quorum has had the same results up to its last entry. Otherwise
-//!   a node that has diverged would bake its mistake into a snapshot, and pass it on.
+//! * `Writing`: the applier takes the checkpoint. If it is a file, we also load it back, which
+//!   catches types that serialize but do not deserialize while we still have the log.
+//! * `Unconfirmed`: we wait until a quorum reports the same results up to the checkpoint's last
+//!   entry. Otherwise a node that has diverged would bake its mistake into a snapshot, and pass it
+//!   on.
 //! * `Confirmed`: we only wait if the entries that the previous compaction moved to the archive are
 //!   not on the disk yet. We never wait for a follower.
 //!
 //! The core then compacts its log up to the *previous* checkpoint, so that followers which are a
-//! little slow still find their entries in memory. Those that are slower get them from `archive.rs`.
+//! little slow still find their entries in memory. Those that are slower get them from
+//! `archive.rs`.
 //!
 //! A new checkpoint begins once the log has grown by the size of the last file, which keeps the
 //! cost of snapshots proportional to the cost of the log. One also begins if that file turns out
@@ -30,8 +32,8 @@
 //!
 //! The log is in memory, so it has a limit. Beyond it, a node takes no more entries while it is
 //! waiting for its own applier or disk: a leader makes writes wait, and a follower falls behind. In
-//! `Unconfirmed` it has to go on, because the confirmation is itself an entry. The divergence check
-//! has its own limit for that stage.
+//! `Unconfirmed` it has to keep accepting entries, because the confirmation is itself an entry. The
+//! divergence check has its own limit for that stage.
 
 use super::Server;
 use super::io::{Action, Outbox, Purpose};
@@ -68,14 +70,14 @@ pub(super) struct Compaction {
     stage: Stage,
     /// The bytes that were committed since the latest checkpoint began.
     growth: u64,
-    /// The next checkpoint begins at this growth.
+    /// The next checkpoint begins when `growth` reaches this value.
     threshold: u64,
     /// The memory that the applied entries in the log take.
     bytes: u64,
     /// The log is full at this many bytes.
     limit: u64,
     is_durable: bool,
-    /// The name of a file of the log that has turned out to be corrupt.
+    /// The name of the last checkpoint file that we found to be corrupt.
     corrupt: Option<String>,
     scrubs: Interval,
     retries: Interval,
@@ -87,7 +89,8 @@ pub(super) struct Compaction {
     is_overdue: bool,
 }
 
-/// The file of the checkpoint with which the log begins, if that has one.
+/// The file of the log's latest snapshot. Returns `None` if there is no snapshot, or if it is a
+/// checkpoint in a durable state's own store.
 pub(super) fn latest_file(raft: &NodeRaft) -> Option<&SnapshotFile> {
     raft.log.snapshot.as_ref()?.data.file.as_ref()
 }
@@ -141,7 +144,7 @@ impl Compaction {
         }
     }
 
-    /// The file of a checkpoint that the log does not know yet.
+    /// The file of a checkpoint that we have written, but not yet handed to the core.
     pub(super) fn file(&self) -> Option<&SnapshotFile> {
         match &self.stage {
             Stage::Unconfirmed(next) | Stage::Confirmed(next) => next.data.file.as_ref(),
@@ -158,13 +161,14 @@ impl Compaction {
         self.limit = LIMIT * growth;
     }
 
-    /// Counts a committed entry whose commands have this many bytes.
+    /// Adds a committed entry to the totals. `bytes` is the size of its commands.
     pub(super) fn count(&mut self, bytes: usize) {
         self.growth += bytes as u64 + ENTRY_OVERHEAD;
         self.bytes += bytes as u64 + ENTRY_OVERHEAD;
     }
 
-    /// Call this when the log has a new base. The entries after `applied` are counted later.
+    /// Recomputes the log's memory use after its base has changed. We stop at `applied`, because
+    /// `count` adds the later entries as they are applied.
     pub(super) fn recount(&mut self, applied: Index, raft: &NodeRaft) {
         let entries = (raft.log.base.index + 1..=applied).filter_map(|index| raft.log.entry(index));
         self.bytes = entries.map(memory_size).sum();
@@ -177,7 +181,7 @@ impl Compaction {
         }
     }
 
-    /// Whether the file with which the log begins is corrupt.
+    /// Whether the file of the log's latest snapshot is corrupt.
     pub(super) fn is_corrupt(&self, raft: &NodeRaft) -> bool {
         latest_file(raft).is_some_and(|file| self.corrupt.as_ref() == Some(&file.name))
     }
@@ -190,7 +194,7 @@ impl Compaction {
         }
     }
 
-    /// Leaves `Idle` if a checkpoint is due.
+    /// Starts a checkpoint if one is due, and returns the new stage.
     fn begin(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) -> Stage {
         // The core only accepts a checkpoint that is newer than its latest one.
         if raft.applied <= raft.log.snapshot_last().index {
@@ -216,7 +220,7 @@ impl Compaction {
         Stage::Writing
     }
 
-    /// Leaves `Writing`.
+    /// Handles the outcome of writing a checkpoint, which ends the `Writing` stage.
     pub(super) fn written(&mut self, result: Result<NodeSnapshot, String>) {
         debug_assert!(matches!(self.stage, Stage::Writing), "nobody asked for this checkpoint");
         self.error = result.as_ref().err().cloned();
@@ -238,8 +242,8 @@ impl Server {
         NodeSnapshot { last_included_index: last.index, last_included_term: last.term, data }
     }
 
-    /// The applier's answer to `Task::Checkpoint`. `stored` is the last entry that a durable state has
-    /// stored, or `None` if the state is in memory, in which case we must write a snapshot.
+    /// The applier's answer to `Task::Checkpoint`. `stored` is the last entry that a durable state
+    /// has stored, or `None` if the state is in memory, in which case we must write a snapshot.
     pub(super) fn handle_checkpoint(&mut self, stored: Option<LogId>) {
         match stored {
             Some(last) => self.compaction.written(Ok(self.snapshot(last, None))),
@@ -256,7 +260,7 @@ impl Server {
         let latest = raft.log.snapshot_last();
         compaction.stage = match take(&mut compaction.stage) {
             Stage::Idle => compaction.begin(now, raft, io),
-            // The leader has sent us a newer one meanwhile.
+            // A snapshot from the leader has made this checkpoint obsolete.
             Stage::Unconfirmed(next) | Stage::Confirmed(next)
                 if next.last().index <= latest.index =>
             {
@@ -282,7 +286,9 @@ impl Server {
                 raft.compact(next);
                 compaction.recount(raft.applied, raft);
                 compaction.set_threshold(raft, config, &mut self.random);
-                // If the log is still full, no entry may slip in before the next checkpoint begins.
+                // If the log is still over its limit, start the next checkpoint right away.
+                // `is_full` is false in `Idle`, so waiting for the next tick would let more entries
+                // in.
                 compaction.begin(now, raft, io)
             }
             waiting => waiting,

@@ -125,9 +125,9 @@ impl Server {
 
     /// Tells the nodes that are waiting for our disk not to give up on us.
     ///
-    /// Each node scales its timeouts to its own disk. Without this, a candidate with a fast disk would
-    /// start the next term just before our vote arrived, over and over (§5.6). And if it did win, it
-    /// would step down while we were still writing its first entry.
+    /// Each node scales its timeouts to its own disk. Without this, a candidate with a fast disk
+    /// would start the next term just before our vote arrived, over and over (§5.6). And if it did
+    /// win, it would step down while we were still writing its first entry.
     pub(super) fn tick_slow_disk(&mut self) {
         let now = self.now.monotonic;
         let period = self.config.timeouts.heartbeat;
@@ -239,7 +239,8 @@ impl Server {
             let id = self.raft.entry_applied();
             self.apply(id.index, is_loading);
         }
-        // This cannot wait for the next tick, by which time a fast link has delivered many windows.
+        // We only stop accepting entries once a checkpoint is under way. If we left that to the
+        // next tick, a fast link could push the log far past its limit in the meantime.
         if self.compaction.is_over_limit() {
             self.tick_compaction();
         }
@@ -317,8 +318,8 @@ impl Server {
         // hands over to a node that can.
         let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
         // It also hands over if its log is full and its snapshots fail or stall. The next leader's
-        // snapshots may fail too, so we hand over at most once per `timeouts.chunk`, which gives each
-        // leader time for several attempts.
+        // snapshots may fail too, so we hand over at most once per `timeouts.chunk`, which gives
+        // each leader time for several attempts.
         let cannot_compact = self.compaction.is_full()
             && self.compaction.alert().is_some()
             && self.schedule.handovers.is_due(now, timeouts.chunk);

@@ -1,9 +1,9 @@
 //! The divergence check: finds a node whose methods return different results than those of a
 //! quorum, because a method is not deterministic, a program was changed, or a state is damaged.
 //!
-//! Hashing the state would cost as much as the state is large, so we compare results. Each state
-//! keeps one running digest of all its results (`fsm/results.rs`), and the check goes through the
-//! log:
+//! The cost of hashing the state would grow with its size, so we compare results instead. Each
+//! state keeps one running digest of all its results (`fsm/results.rs`), and the check goes through
+//! the log:
 //!
 //! ```text
 //!  log:   call  call  Compare  call  call  Compare  Agreed(3, d)  call
@@ -12,15 +12,15 @@
 //!                           which logs the first digest that a quorum reports
 //! ```
 //!
-//! A node that applies `Agreed` and had another digest at that marker stops. That includes the
+//! A node that applies `Agreed` and had a different digest at that marker stops. That includes the
 //! leader, and a node that replays its log with a changed program. Because the digest is a running
 //! one, confirming a marker confirms everything before it. So lost reports need no retries, and a
 //! quorum may take as long as it likes: any marker that it confirms counts.
 //!
-//! Compaction waits for the confirmation, or a node that has diverged would bake its mistake into
-//! a snapshot. If no quorum confirms, the log therefore grows. Once it has reached a bound, the
-//! leader accepts no more commands from clients and raises an alert. Its own entries and
-//! membership changes still pass, because they are the way out.
+//! Compaction waits for the confirmation, or a node that has diverged would bake its mistake into a
+//! snapshot. If no quorum confirms, the log therefore grows. Once it has reached a bound, the
+//! leader accepts no more commands from clients and raises an alert. Its own entries and membership
+//! changes still go through, because the cluster needs them to recover.
 
 use super::Server;
 use super::proposals::Proposals;
@@ -36,8 +36,8 @@ use std::time::Duration;
 /// Under load we append a marker after this many bytes, so that compaction does not have to wait
 /// for the timer. It is a quarter of the default growth between two snapshots.
 const MARKER_BYTES: u64 = 4 << 20;
-/// However small the memory budget is, the bound has room for 64 small entries. With much less, the
-/// markers themselves would count as load, and each would call for the next.
+/// The minimum for `Divergence::limit`, however small the memory budget is. Markers are entries
+/// too, so with a much lower limit, each marker would be enough to trigger the next.
 const MIN_LIMIT: u64 = 64 * ENTRY_OVERHEAD;
 
 #[derive(Debug)]
@@ -62,8 +62,9 @@ impl Divergence {
     pub(super) fn new(config: &Config, progress: Progress) -> Divergence {
         Divergence {
             progress,
-            // A follower takes no more entries while a quarter of the budget waits for its
-            // applier. With twice as much, the bound never holds up a quorum that is merely slow.
+            // A follower stops accepting entries once a quarter of the budget is queued for its
+            // applier. We allow twice that, so that a quorum that is merely slow never hits this
+            // limit.
             limit: (config.memory_budget as u64 / 2).max(MIN_LIMIT),
             reports: BTreeMap::new(),
             settled: 0,
@@ -106,12 +107,13 @@ impl Divergence {
         })
     }
 
-    /// Counts a committed entry whose commands have this many bytes.
+    /// Counts a committed entry towards the next marker. `bytes` is the size of its commands.
     pub(super) fn count(&mut self, bytes: usize) {
         self.unmarked_bytes += bytes as u64 + ENTRY_OVERHEAD;
     }
 
-    /// At the leader: takes a report, and logs the digest if a quorum has now reported it.
+    /// On the leader, records a replica's digest, and proposes `Agreed` if a quorum has now
+    /// reported the same one.
     fn report(&mut self, from: ReplicaID, digest: Digest, raft: &NodeRaft, log: &mut Proposals) {
         // A node that replays its log reports old markers again. Nobody can have applied one that
         // is not in our log, and ignoring such reports bounds their memory.
@@ -155,12 +157,13 @@ impl Divergence {
         }
     }
 
-    /// At the leader: appends a marker now and then, for as long as any result is unconfirmed.
+    /// On the leader, appends markers periodically for as long as any result is unconfirmed.
     fn mark(&mut self, now: Duration, period: Duration, log: &mut Proposals) {
         if self.progress.unconfirmed_bytes() == 0 {
             return;
         }
-        // Several markers must fit below the bound, or writes would stall until the timer.
+        // Several markers must fit within `limit`. Otherwise a burst of writes would reach the
+        // limit, and stall until the timer triggered the next marker.
         let is_early = self.unmarked_bytes > MARKER_BYTES.min(self.limit / 4);
         if self.markers.is_due(now, period) || is_early {
             self.unmarked_bytes = 0;
@@ -173,7 +176,7 @@ impl Divergence {
 }
 
 impl Server {
-    /// Our own state has reached a marker.
+    /// Reports our digest to the leader when our own state reaches a marker.
     pub(super) fn report_digest(&mut self, digest: Digest) {
         match self.leader() {
             Some(leader) if leader == self.raft.id => self.handle_digest(leader, digest),

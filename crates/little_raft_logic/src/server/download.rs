@@ -6,7 +6,7 @@
 //!
 //! The disk knows how much of the file we have, so a download resumes where an earlier one ended,
 //! even after a restart. That makes failure simple: whatever goes wrong, we give up, and the
-//! leader's next `InstallSnapshot` sets us going again.
+//! leader's next `InstallSnapshot` restarts the download.
 //!
 //! On a long link, waiting for each chunk before we ask for the next would leave the link idle most
 //! of the time, so several requests are in flight. Too many are harmful as well, because everything
@@ -39,11 +39,11 @@ const JITTER: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(super) struct Download {
     active: Option<Active>,
-    /// The name of the file that we last fetched, of which the disk may have a part.
+    /// The name of the file that we last started to fetch. Part of it may be on the disk.
     latest: Option<String>,
-    /// An `Action::StoreChunk` is in flight, perhaps of a download that we have given up since.
+    /// An `Action::StoreChunk` is in flight, possibly for a download that we have since abandoned.
     is_storing: bool,
-    /// The most bytes that we have asked for and not yet handed to the disk.
+    /// The limit on the bytes that we have requested but not yet handed to the disk.
     max_bytes: u64,
     fetches: u64,
     /// Why the disk refused the latest chunk.
@@ -67,7 +67,8 @@ struct Active {
     requests: VecDeque<(u64, Duration)>,
     /// The size of the leader's chunks, which we learn from the first one.
     chunk_size: u64,
-    /// When bytes of a reply last arrived. On a thin link, a whole chunk takes long.
+    /// When bytes of a reply last arrived. On a thin link, a whole chunk could take longer than the
+    /// timeout.
     heard_at: Duration,
     /// How many requests may be in flight.
     window: usize,
@@ -100,12 +101,13 @@ impl Download {
         self.active.as_ref().map_or(0, |active| active.file.size)
     }
 
-    /// Why we cannot store the file, unless the log has overtaken it. The text completes "node 1 ...".
+    /// Why we cannot store the file, unless the log has overtaken it. The text completes "node 1
+    /// ...".
     pub(super) fn error(&self, raft: &NodeRaft) -> Option<&String> {
         self.file(raft).and(self.error.as_ref())
     }
 
-    /// A part of a reply has arrived through this connection.
+    /// Notes that part of a reply has arrived, so that a slow chunk does not time out.
     pub(super) fn heard(&mut self, now: Duration, connection: ConnectionID) {
         if let Some(active) = self.active.as_mut().filter(|it| it.connection == connection) {
             active.heard_at = now;
@@ -190,7 +192,8 @@ impl Download {
         }
     }
 
-    /// The disk has this many bytes of the file. Returns the leader's message if that is all of it.
+    /// Handles the result of `StoreChunk`, which is the size of the file so far. Once the file is
+    /// complete, returns the `InstallSnapshot` that we held back.
     fn stored(
         &mut self, now: Duration, result: Result<u64, String>, io: &mut Outbox,
     ) -> Option<RaftMessage> {
@@ -221,7 +224,7 @@ impl Download {
     }
 
     /// Gives up if a request has had no reply for `timeout`. Otherwise we would wait forever, and
-    /// take each new offer of the file for a repetition. If the connection was lost, we need not
+    /// ignore each new offer of the file as a duplicate. If the connection was lost, we need not
     /// wait that long: the next offer comes with a new connection, and so begins a new download.
     pub(super) fn tick(&mut self, now: Duration, timeout: Duration) {
         self.active.take_if(|active| {
@@ -232,7 +235,7 @@ impl Download {
 }
 
 impl Active {
-    /// Takes the reply to the oldest request.
+    /// Buffers the chunk that answers the oldest request, and adjusts the window.
     fn receive(&mut self, now: Duration, chunk: &[u8]) {
         let Some((_, asked_at)) = self.requests.pop_front() else { return };
         self.heard_at = now;
@@ -243,7 +246,8 @@ impl Active {
         self.fastest_reply = self.fastest_reply.min(delay);
         let is_queueing = delay > 2 * self.fastest_reply + JITTER;
         let window = if is_queueing { self.window - 1 } else { self.window + 1 };
-        // With two, the leader reads the next chunk while this one travels.
+        // Keep at least two requests in flight, so that the leader can read one chunk from its disk
+        // while the previous one is on the wire.
         self.window = window.clamp(2, MAX_CHUNKS);
     }
 }
@@ -260,7 +264,7 @@ impl Server {
         if message.term < self.raft.term || self.raft.log.contains_or_compacted(snapshot.last()) {
             return Ok(Some(message));
         }
-        // The name comes from the network, and becomes that of a file.
+        // The name comes from the network and ends up in a path, so we have to validate it.
         let index = Some(snapshot.last_included_index);
         let file = match &snapshot.data.file {
             Some(file) if SnapshotFile::index_in(&file.name) == index => file.clone(),

@@ -1,10 +1,10 @@
 //! The directory `snapshots/`: which of its files we keep, and who may read them.
 //!
 //! No component deletes a file. Each one only says which files it needs at the moment, and at every
-//! tick we delete all others that we know of, including those that we found at the start. So
-//! nothing is left behind by a crash, a transfer that was given up, or a path that nobody thought
-//! of. We delete by name instead of sweeping the directory, because a sweep could catch a new file
-//! whose event is still on its way to us.
+//! tick we delete all others that we know of, including those that we found at startup. So nothing
+//! is left behind by a crash, an abandoned transfer, or a code path that nobody thought of. We
+//! delete by name instead of sweeping the directory, because a sweep could catch a new file whose
+//! event is still on its way to us.
 
 use super::compaction::latest_file;
 use super::download::MAX_CHUNKS;
@@ -32,14 +32,15 @@ impl Files {
         files
     }
 
-    /// Takes note of a file that may exist from now on.
+    /// Starts tracking a file, so that we delete it once nobody needs it.
     pub(super) fn add(&mut self, name: &str) {
         if !self.known.contains(name) {
             self.known.insert(name.into());
         }
     }
 
-    /// Call this before the log's snapshot may go to the WAL or to the applier.
+    /// Protects the file of the log's current snapshot from deletion. Call this before handing that
+    /// snapshot to the WAL or the applier.
     pub(super) fn observe(&mut self, raft: &NodeRaft) {
         if let Some(file) = latest_file(raft).filter(|file| !self.of_log.contains(&file.name)) {
             self.of_log.insert(file.name.clone());
@@ -58,7 +59,8 @@ impl Files {
 impl Server {
     /// Deletes the files that nobody needs.
     pub(super) fn tick_files(&mut self) {
-        // The backup on which we are founding a cluster is not in the core's log yet.
+        // While we are founding a cluster from a backup, the core's log does not refer to that file
+        // yet, so we could mistake it for an unused one.
         if matches!(self.phase, Phase::Founding { .. }) {
             return;
         }
@@ -100,8 +102,8 @@ impl Server {
         self.transfers.withdraw(name);
     }
 
-    /// A follower asks for a chunk of the file that we have offered it, or a client for one of its
-    /// backup. No other name from the network ever reaches the disk.
+    /// Handles a request for a chunk. A follower may only read the file that we offered it, and a
+    /// client only its own backup, so nobody can use this to read arbitrary files.
     pub(super) fn handle_fetch(&mut self, origin: Origin, fetch: &Fetch<'_>) {
         let now = self.now.monotonic;
         let follower = self.peers.sender(origin.connection);
@@ -112,7 +114,7 @@ impl Server {
             None => self.backups.fetch(now, origin.connection, fetch.name),
         };
         let Some(file) = file else { return self.send_chunk(origin, None) };
-        // This bounds the queue of the disk.
+        // Without a limit, one connection could queue up any number of disk reads.
         let limit = if follower.is_some() { MAX_CHUNKS } else { 1 };
         if !self.io.begin_fetch(origin.connection, limit) {
             return self.io.reply(origin, Code::Refused, "fetch one chunk at a time");
@@ -127,8 +129,9 @@ impl Server {
 
     pub(super) fn handle_chunk_read(&mut self, origin: Origin, name: &str, chunk: Option<Vec<u8>>) {
         self.io.end_fetch(origin.connection);
-        // A follower never asks for more than the file should have. If we kept offering a file that
-        // is cut short or has a bad sector, it would keep resuming at the same offset.
+        // A follower never reads past the size that we announced, so a missing or empty chunk means
+        // that our file is damaged. If we kept offering a file that is cut short or has a bad
+        // sector, it would keep resuming at the same offset.
         let is_follower = self.peers.sender(origin.connection).is_some();
         if is_follower && chunk.as_ref().is_none_or(Vec::is_empty) {
             self.handle_snapshot_corrupt(name);

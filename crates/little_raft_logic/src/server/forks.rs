@@ -1,22 +1,23 @@
 //! How we notice that there are two copies of a data directory, or of a whole cluster.
 //!
 //! A copy of a data directory has forgotten every vote and write since it was made, so Raft cannot
-//! rely on it. Each start of a replica therefore gets an *incarnation*, and peers remember the latest
-//! one that they have met. If a peer, the *witness*, has met an incarnation that the replica's own
-//! history lacks, then the directory has forked:
+//! rely on it. Each start of a replica therefore gets an *incarnation*, and peers remember the
+//! latest one that they have met. If a peer, the *witness*, has met an incarnation that the
+//! replica's own history lacks, then the directory has forked:
 //!
 //! ```text
 //!   1 ── 2 ── 3    the real history, which the witness has met
 //!   └─── 2'        started from an old copy of the directory
 //! ```
 //!
-//! The witness refuses to talk to the copy, and the copy stops when it reads the witness's handshake.
+//! The witness refuses to talk to the copy, and the copy stops when it reads the witness's
+//! handshake.
 //!
 //! The machines that stay behind after a move (see `moves`) are such copies too, and if they boot,
-//! they produce false witnesses of two kinds. They meet each other, which is why a node only believes
-//! a witness that it would also accept messages from. And a member that has not heard of the move yet
-//! may meet them, which is why a [`Sighting`] stops counting once the log has placed the replica
-//! somewhere else.
+//! they produce false witnesses of two kinds. They meet each other, which is why a node only
+//! believes a witness that it would also accept messages from. And a member that has not heard of
+//! the move yet may meet them, which is why a [`Sighting`] stops counting once the log has placed
+//! the replica somewhere else.
 //!
 //! A restored cluster is the other way in which old machines come back. It has a cluster ID of its
 //! own, and its roster names the clusters that it descends from.
@@ -35,8 +36,8 @@ pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo) -> bool {
 /// Finding another copy there is not enough, because we may be the one that has moved, and the old
 /// machine has booted again. If it knows of fewer moves than we do, we never give way. Otherwise we
 /// wait until it has a leader, which shows that a quorum has accepted it. Waiting is harmless
-/// because nobody listens to us, except that the only voter can elect itself, so that one gives way
-/// at once.
+/// because nobody listens to us, unless we are the only voter. In that case we could elect
+/// ourselves, so we give way at once.
 pub(super) fn must_give_way_to(peer: &PeerInfo, own: &PeerInfo, is_only_voter: bool) -> bool {
     peer.identity.is_clone_of(&own.identity)
         && peer.moves >= own.moves

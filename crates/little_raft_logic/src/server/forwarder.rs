@@ -31,7 +31,7 @@ struct Forwarded {
     /// blocking query that held on to the budget could keep out the very command that it is waiting
     /// for.
     reservations: Vec<Reservation>,
-    /// The other node has said [`Code::Running`].
+    /// True once the other node has replied with [`Code::Running`].
     is_running: bool,
 }
 
@@ -57,8 +57,8 @@ impl Forwarder {
         &mut self, through: Option<ConnectionID>, origin: Origin, frame: Frame<'_>,
         reservations: Vec<Reservation>, io: &mut Outbox,
     ) {
-        // A request takes one hop at most. Two nodes that each take the other for the leader would
-        // otherwise pass it back and forth forever.
+        // A request takes one hop at most. Two nodes that each believe the other to be the leader
+        // would otherwise pass it back and forth forever.
         let is_from_client = io.party(origin.connection) == Party::Client;
         let through = match through {
             Some(through) if is_from_client && !io.is_congested(through) => through,

@@ -87,7 +87,7 @@ impl Server {
         Received { used, limit, is_known: party != Party::Unknown, is_member }
     }
 
-    /// The member of this cluster to which a connection leads, if any.
+    /// The cluster member at the other end of a connection, if any.
     pub fn member_at(&self, connection: ConnectionID) -> Option<NodeID> {
         self.peers.member_at(connection)
     }
@@ -223,8 +223,8 @@ impl Server {
         Ok(true)
     }
 
-    /// If nothing listens at a peer's address any more, we need not wait for an election timeout to
-    /// know that it is down.
+    /// Handles a closed connection. If it was refused, nothing is listening at the peer's address,
+    /// so we need not wait for an election timeout to know that it is down.
     pub(super) fn handle_closed(
         &mut self, connection: ConnectionID, reason: &str, is_refused: bool,
     ) {

@@ -20,8 +20,8 @@ use std::sync::Arc;
 /// the value is arbitrary. A peer that last met an older incarnation cannot prove a rollback.
 const MAX_HISTORY: usize = 64;
 /// Once we remember more peers than this, we forget those that are no longer members. Every
-/// replacement adds one, and all of them are in the handshake, which would outgrow its limit at about
-/// a thousand. We keep some former members, because one may be added again.
+/// replacement adds one, and all of them are in the handshake, which would outgrow its limit at
+/// about a thousand. We keep some former members, because one may be added again.
 const MAX_PEERS: usize = 128;
 
 /// What a node finds in its data directory at startup.
@@ -35,7 +35,7 @@ pub struct Stored {
     pub commit: LogId,
     /// The last entry that a durable state contains.
     pub checkpoint: LogId,
-    /// The names of the snapshots on the disk, including those of which only a part was stored.
+    /// The names of the snapshots on the disk, including partially stored ones.
     pub files: BTreeSet<String>,
     /// The call that was running when the previous process died, if any.
     pub crashed_in: Option<CallSite>,
@@ -161,7 +161,8 @@ impl MetadataKeeper {
         self.is_dirty |= previous.is_none();
     }
 
-    /// What this replica asks of the leader if it has auto-join.
+    /// The request that this replica makes if auto-join is enabled. It says whether we were a
+    /// member before, so that the leader does not add back a node that an operator removed.
     pub(super) fn join_request(&self) -> Join {
         if self.next.has_joined { Join::Returning } else { Join::New }
     }
@@ -171,8 +172,8 @@ impl MetadataKeeper {
         self.next.has_joined = true;
     }
 
-    /// Remembers a peer's current incarnation. Returns true once that is durable. `since` is from the
-    /// peer's roster entry, and `own` is our own handshake.
+    /// Remembers a peer's current incarnation. Returns true once that is durable. `since` is from
+    /// the peer's roster entry, and `own` is our own handshake.
     pub(super) fn remember(&mut self, peer: &PeerInfo, since: Index, own: &PeerInfo) -> bool {
         let replica = peer.identity.replica;
         let incarnation = peer.identity.incarnation();
@@ -184,7 +185,8 @@ impl MetadataKeeper {
         let sighting = Sighting { incarnation, since };
         if peers.get(&replica) != Some(&sighting) {
             if peers.len() >= MAX_PEERS {
-                // One of us may be far behind, so we go by both rosters.
+                // Either we or the peer may have an outdated roster, so keep anybody who is in
+                // either.
                 peers.retain(|it, _| own.members.contains_key(it) || peer.members.contains_key(it));
             }
             peers.insert(replica, sighting);

@@ -103,8 +103,8 @@ pub enum Action {
     Apply(Task),
     /// Have the applier load a snapshot.
     Restore(Import),
-    /// Have the applier capture its state, write that durably, and check that it can be loaded. Only
-    /// a checkpoint may use the [reserve](crate::fsm::shared::DiskCounters::reserve).
+    /// Have the applier capture its state, write that durably, and check that it can be loaded.
+    /// Only a checkpoint may use the [reserve](crate::fsm::shared::DiskCounters::reserve).
     WriteSnapshot(Purpose),
     /// Read a snapshot, and check its checksum.
     VerifySnapshot(SnapshotFile),
@@ -145,7 +145,7 @@ pub struct DiskUsage {
 /// Why we are writing a snapshot. The file is the same in each case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// The checkpoint of a state in memory.
+    /// As the checkpoint of an in-memory state.
     Checkpoint,
     /// For followers that need entries that we have compacted.
     Export,
@@ -263,7 +263,8 @@ impl Outbox {
         self.update(connection, |open| open.party = party);
     }
 
-    /// Counts a chunk that is to be read for a connection, unless `limit` are being read already.
+    /// Counts a new chunk read for a connection. Returns false instead if the connection is closed,
+    /// or already has `limit` reads in flight.
     pub(super) fn begin_fetch(&mut self, connection: ConnectionID, limit: usize) -> bool {
         let is_allowed = self.get(connection).is_some_and(|open| open.fetches < limit);
         self.update(connection, |open| open.fetches += usize::from(is_allowed));
@@ -291,7 +292,7 @@ impl Outbox {
         self.connections.len()
     }
 
-    /// How many bytes wait to be sent to a connection.
+    /// How many bytes are waiting to be sent on a connection.
     pub(super) fn unsent(&self, connection: ConnectionID) -> usize {
         self.connections.get(&connection).map_or(0, |open| open.unsent + open.frames.len())
     }

@@ -18,7 +18,8 @@ impl Server {
     }
 
     /// Stops a node that has failed, once it can tell its peers why. A replay of the log can fail
-    /// before the first connections are up, and then `status` would not show the reason.
+    /// before the first connections are up, and if we stopped right away, `status` on the other
+    /// nodes would not show the reason.
     pub(super) fn tick_failure(&mut self, error: Error) {
         let is_starting = self.now.monotonic <= self.config.timeouts.connect;
         if self.peers.reaches_all() || !is_starting {

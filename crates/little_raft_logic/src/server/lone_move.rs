@@ -1,12 +1,12 @@
 //! The move of a cluster's only voter.
 //!
-//! Any other node that starts at a new address can do no harm until the members accept it there (see
-//! `moves`). The only voter needs nobody's consent: it elects itself at once, and so would its old
-//! copy. We still let it lead, because the operator may have to remove a learner that is lost. But
-//! until its move is committed, it does nothing that would be wrong if the old copy turned out to be
-//! the real node:
+//! Any other node that starts at a new address can do no harm until the members accept it there
+//! (see `moves`). The only voter needs nobody's consent: it elects itself at once, and so would its
+//! old copy. We still let it lead, because the operator may have to remove a learner that is lost.
+//! But until its move is committed, it does nothing that would be wrong if the old copy turned out
+//! to be the real node:
 //!
-//! * It accepts no writes, and no change of the members except for a removal.
+//! * It accepts no writes, and no membership changes except removals.
 //! * It stops if the old copy is running, or if a learner has seen it run.
 //! * It fails its health check.
 
@@ -43,11 +43,13 @@ impl LoneMove {
     }
 }
 
-/// Whether we lead, and every learner that the old copy knows of has accepted this process.
+/// Whether we are the leader, and every learner that the old copy knows of has accepted this
+/// process.
 fn reaches_learners(raft: &NodeRaft, peers: &Peers) -> bool {
     let Role::Leader { since: elected_at, .. } = raft.role else { return false };
     let own = peers.own();
-    // We may have added learners ourselves, while the old address still led to us.
+    // Skip the learners that were added since our election, which can happen while the old address
+    // still leads to us. The old copy does not know about them.
     let mut known = own.members.iter().filter(|(id, it)| **id != raft.id && it.since < elected_at);
     known.all(|(&learner, _)| {
         // A peer only subscribes to our messages once it has accepted our address.

@@ -28,8 +28,9 @@ use little_raft::LogId;
 use rand::RngExt;
 use std::collections::BTreeSet;
 
-/// We must not say that the cluster exists before that is durable. The operator would stop asking,
-/// and after a crash all nodes would be empty again.
+/// The reply while we are still persisting a new cluster's first entry. We must not say yet that
+/// the cluster exists. The operator would stop asking, and after a crash all nodes would be empty
+/// again.
 const STILL_FOUNDING: &str = "an earlier `bootstrap` has not finished yet: try again in a moment";
 
 impl Server {
@@ -53,8 +54,9 @@ impl Server {
     fn is_clone(&self) -> bool {
         let own = self.peers.own();
         let other = own.entry().and_then(|entry| self.peers.at(&entry.address));
-        // If we have had a leader since we started, or have been through a roll call, the other voters
-        // have chosen us over that copy. The only voter has nobody to choose it but itself.
+        // If we have had a leader since we started, or have been through a roll call, the other
+        // voters have chosen us over that copy. That does not apply if we are the only voter,
+        // because then we elected ourselves.
         let is_only_voter = is_only_voter(&self.raft);
         let is_chosen = !is_only_voter
             && (self.schedule.has_had_leader || self.metadata.has_agreed_addresses());
@@ -65,8 +67,8 @@ impl Server {
         LoneMove::of(&self.raft, &self.peers)
     }
 
-    /// Updates our routes and what we remember of our peers, and stops if one of them proves that our
-    /// data directory is an old copy.
+    /// Updates our routes and what we remember of our peers, and stops if one of them proves that
+    /// our data directory is an old copy.
     pub(super) fn poll_peers(&mut self) {
         let now = self.now.monotonic;
         if let Some(node) = self.peers.poll(now, &self.config, &mut self.metadata, &mut self.io) {
@@ -124,7 +126,7 @@ impl Server {
         match self.phase {
             Phase::Empty(_) => self.join_or_wait(),
             // Restoring an old backup must never stop a cluster that is running, so only nodes that
-            // have had no leader since their start give way.
+            // have had no leader since they started give way.
             Phase::Member if !self.schedule.has_had_leader && self.peers.leader().is_none() => {
                 if let Some(successor) = self.find_successor() {
                     self.phase = Phase::Superseded(successor.identity.node);
@@ -137,8 +139,8 @@ impl Server {
         }
     }
 
-    /// Looks for a node that was restored from a backup of our cluster, and has taken the place of a
-    /// member. At any other address, it is just somebody's test of that backup.
+    /// Looks for a node that was restored from a backup of our cluster, and has taken the place of
+    /// a member. At any other address, it is just somebody's test of that backup.
     fn find_successor(&self) -> Option<&PeerInfo> {
         let own = self.peers.own();
         let listed = own.members.values().filter_map(|it| self.config.seeds.get(&it.node));
@@ -188,8 +190,8 @@ impl Server {
         }
     }
 
-    /// The request names the ID of the new cluster, so we can tell a client that asks again from
-    /// one that tries to bootstrap a cluster which was there before.
+    /// Takes the next step of a `bootstrap` request. The request carries the ID of the new cluster,
+    /// which lets us tell a retry from an attempt to bootstrap a cluster that already existed.
     fn handle_bootstrap(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
         let cluster = match &self.phase {
             Phase::Empty(_) => {
@@ -288,8 +290,9 @@ impl Server {
             Ok(()) if matches!(request, AdminRequest::Bootstrap(_)) => {
                 self.io.reply(origin, Code::Done, packed_unit());
             }
-            // Finding that nothing is left to do is a read. If we have been deposed, the node that we
-            // are asked to remove may have been added since, so we confirm that we lead (thesis §6.4).
+            // Concluding that there is nothing left to do is a read, and could be stale. For
+            // example, we may have been deposed, and the new leader may have added the node that we
+            // are asked to remove. So we confirm our leadership before we reply (thesis §6.4).
             Ok(()) => self.reads.add_linearizable(self.now.monotonic, Read::Admin(origin)),
             Err(incomplete) => self.io.reply(origin, incomplete.code(), incomplete.reason()),
         }

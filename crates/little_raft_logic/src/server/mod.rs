@@ -4,9 +4,9 @@
 //!
 //! 1. Give it the bytes that have arrived ([`receive`](Server::receive)) and the [`Event`]s that
 //!    have happened ([`handle`](Server::handle)), in any order. Time must never go back.
-//! 2. Call [`poll`](Server::poll), and carry out the [`Action`]s that it returns. Most of them end
-//!    in an event.
-//! 3. Sleep until something arrives, but no longer than until the [`deadline`](Server::deadline).
+//! 2. Call [`poll`](Server::poll), and carry out the [`Action`]s that it returns. Most of them
+//!    report their outcome as an event.
+//! 3. Sleep until something arrives, or until the [`deadline`](Server::deadline).
 //!
 //! This file only dispatches frames and events. Five files wire the components together, and are
 //! the best ones to read next: `frames`, `requests`, `consensus`, `membership` and `lifecycle`. The
@@ -154,8 +154,8 @@ enum Phase {
     Member,
     /// The node with this ID belongs to a cluster that was restored from ours, so we serve nothing.
     Superseded(NodeID),
-    /// The WAL or the applier failed. The node serves nothing, and stops once it is connected to its
-    /// peers and can tell them why, or has given up on connecting.
+    /// The WAL or the applier failed. The node serves nothing, and stops once it is connected to
+    /// its peers and can tell them why, or has given up on connecting.
     Failed(Error),
     /// The server has returned [`Action::Stop`].
     Stopped,
@@ -199,7 +199,8 @@ struct Schedule {
     obstacles: Warning,
     /// Rate-limits the warnings about connections that violate the protocol.
     malformed: Warning,
-    /// Rate-limits the warnings that this node is not serving, or that a peer has another engine.
+    /// Rate-limits the warnings that this node is not serving, or that a peer runs a different
+    /// engine.
     notices: Warning,
 }
 
@@ -234,7 +235,8 @@ impl Server {
                 None => Phase::Empty("is empty".into()),
             },
             wal: Wal::new(config.timeouts),
-            // Half of what a follower accepts, so that it can apply one half while the other arrives.
+            // The window is half of what a follower accepts, so that it can apply one half while
+            // the other arrives.
             windows: Windows::new(shared.budget.replication.limit / 2),
             held_appends: HeldAppends::default(),
             metadata,

@@ -5,16 +5,17 @@
 //! while node 2 was down. After an outage, node 2 and the old machine would form a second quorum,
 //! and write a log with the same terms and indices as the real one. No rule could untangle the two
 //! afterwards, so we make sure that it never comes to that: **a node is only heard at a new address
-//! once its old copy can no longer form a quorum with any member.** There are two ways to get there.
+//! once its old copy can no longer form a quorum with any member.** There are two ways to get
+//! there.
 //!
 //! # Through the log
 //!
 //! The leader appends a roster with the new address, and with the incarnation that it found there.
 //! Unlike the rest of a roster, a new address only takes effect when it is committed (see
-//! [`Listing`]), so the node that moves has no part in committing it. Nor has its old copy, because
-//! nobody who has the entry asks that copy for anything (see [`is_withheld`]). From then on, every
-//! leader has the entry (§5.4.3). A member that is behind may still meet the old copy, but the two
-//! cannot win an election.
+//! [`Listing`]), so the node that moves has no part in committing it. Neither does its old copy,
+//! because nobody who has the entry asks that copy for anything (see [`is_withheld`]). From then
+//! on, every leader has the entry (§5.4.3). A member that is behind may still meet the old copy,
+//! but the two cannot win an election.
 //!
 //! # By a roll call
 //!
@@ -28,16 +29,16 @@
 //!    that sooner, an operator could no longer abandon a move that never got all nodes together.
 //! 3. Once all members remember them, each node accepts the new addresses.
 //!
-//! A node that is behind, or has no log yet, does not know who "all members" are. So everybody goes by
-//! the roster of the node with the most up-to-date log (§5.4.1), which we call the *roll*.
+//! A node that is behind, or has no log yet, does not know who "all members" are. So everybody goes
+//! by the roster of the node with the most up-to-date log (§5.4.1), which we call the *roll*.
 //!
-//! Then they elect a leader, which records the addresses in the log. Learners take part too, because
-//! old copies could otherwise feed them a log of their own. The only voter of a cluster can elect
-//! itself without any of this, so `lone_move` has further rules for it.
+//! After the roll call, the nodes elect a leader, which records the addresses in the log. Learners
+//! take part too, because old copies could otherwise feed them a log of their own. The only voter
+//! of a cluster can elect itself without any of this, so `lone_move` has further rules for it.
 //!
-//! The price is that a cluster cannot hold a roll call while a member is down. If that member is lost
-//! for good, the operator restores the cluster from a data directory instead, which is safe because
-//! it gets a new cluster ID.
+//! The price is that a cluster cannot hold a roll call while a member is down. If that member is
+//! lost for good, the operator restores the cluster from a data directory instead, which is safe
+//! because it gets a new cluster ID.
 
 use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{Incarnation, NodeRaft, RaftMessage, RosterEntry};
@@ -68,8 +69,9 @@ impl Listing {
         }
     }
 
-    /// The entry that `peer` has for itself, if it is newer than what we know. We may have slept
-    /// through the move or the addition of the very node that now leads.
+    /// The entry that `peer` has for itself, if it is newer than what we know. We need this because
+    /// the current leader may itself have been moved or added while we were down, and we could
+    /// never catch up if we ignored it.
     ///
     /// We can normally take its word for it, because it only got that entry from a leader that had
     /// accepted it. But somebody may have copied all the data directories to rehearse a move, and
@@ -117,23 +119,25 @@ pub(super) fn is_withheld(message: &RaftMessage, peer: &PeerInfo, latest: &Roste
 /// has got.
 pub(super) struct RollCall<'a> {
     pub(super) own: &'a PeerInfo,
-    /// This includes our own.
+    /// The handshake of each replica that we have found, including our own.
     pub(super) found: BTreeMap<ReplicaID, &'a PeerInfo>,
 }
 
 impl<'a> RollCall<'a> {
-    /// The members according to the most up-to-date log that we have found. Once we have found all of
-    /// them, no log can have committed a later change, because one of them would have it.
+    /// The members according to the most up-to-date log that we have found. Once we have found all
+    /// of those members, we know that no later membership change was committed, because at least
+    /// one of them would have it in its log.
     ///
-    /// Nodes with the same log may still differ in whether they know that a removal is committed. We
-    /// prefer one that does, because the node that was removed may be gone.
+    /// Nodes with the same log may still differ in whether they know that a removal is committed.
+    /// We prefer one that does, because the node that was removed may be gone.
     pub(super) fn roll(&self) -> &'a BTreeMap<ReplicaID, RosterEntry> {
         let handshakes = self.found.values().copied();
         let newest = handshakes.max_by_key(|it| (it.members_as_of, Reverse(it.members.len())));
         &newest.unwrap_or(self.own).members
     }
 
-    /// Step 2: whether we may remember `peer`, which we have found at an address that we don't accept.
+    /// Step 2: whether we may remember `peer`, which we have found at an address that we don't
+    /// accept.
     pub(super) fn may_remember(&self, peer: &PeerInfo) -> bool {
         self.is_joining(peer)
             || self.is_unanimous(peer, |member, replica| member.found.get(&replica).copied())
@@ -157,8 +161,9 @@ impl<'a> RollCall<'a> {
         self.own.members.is_empty() && added == Some(own.incarnation())
     }
 
-    /// Whether we have found everybody on the roll, and each of them `reports` the same incarnation for
-    /// every other one as we have found. This node and `peer` count even if they are not on the roll.
+    /// Whether we have found everybody on the roll, and they all agree with us about each other's
+    /// incarnations. `reports(member, replica)` is the incarnation that `member` reports for
+    /// `replica`. This node and `peer` count even if they are not on the roll.
     fn is_unanimous(
         &self, peer: &PeerInfo, reports: impl Fn(&PeerInfo, ReplicaID) -> Option<Incarnation>,
     ) -> bool {

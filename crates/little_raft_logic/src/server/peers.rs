@@ -10,15 +10,15 @@
 //!   Inbound  ◄─ dials, then sends Subscribe ───  Link        carries node 1's messages to node 2
 //! ```
 //!
-//! We look for a replica at several addresses, and try a later one only while the earlier ones fail:
-//! the one in its own roster if that is newer than ours, the one in our roster, the one from a roll
-//! call, and the one in our list of nodes. Finding it at the last of these is not enough to accept
-//! its messages. That takes a roll call, which `moves` explains.
+//! We look for a replica at several addresses, and try a later one only while the earlier ones
+//! fail: the one in its own roster if that is newer than ours, the one in our roster, the one from
+//! a roll call, and the one in our list of nodes. Finding it at the last of these is not enough to
+//! accept its messages. That takes a roll call, which `moves` explains.
 //!
 //! A node also dials the address that the roster has for the node itself. If it answers its own
 //! call, all is well. If another process with its replica ID answers, one of the two is a clone.
-//! And if nobody answers, the node has moved, unless a peer says that it reaches the node there. That
-//! happens behind NAT, where a node often cannot dial its own public address.
+//! And if nobody answers, the node has moved, unless a peer says that it reaches the node there.
+//! That happens behind NAT, where a node often cannot dial its own public address.
 //!
 //! We subscribe only to an incarnation whose history includes the last one that we met, and only
 //! after our metadata has recorded it durably. `forks` explains why.
@@ -56,7 +56,7 @@ pub(super) struct Peers {
     inbound: BTreeMap<ConnectionID, Inbound>,
     /// Where each replica answers.
     found: BTreeMap<ReplicaID, Found>,
-    /// The replicas among them that we exchange messages with.
+    /// The replicas in `found` that we exchange messages with.
     routes: BTreeMap<ReplicaID, Route>,
     /// Addresses that we are dialing for `add` or `bootstrap`, each with the node that we expect
     /// there and the time at which we stop.
@@ -74,7 +74,7 @@ pub(super) struct Peers {
     timeouts: Timeouts,
 }
 
-/// An address that this node dials, again and again if need be.
+/// An address that this node dials, and redials whenever the connection fails.
 #[derive(Debug, Default)]
 struct Link {
     connection: Option<ConnectionID>,
@@ -148,8 +148,8 @@ enum Standing {
     Accepted,
     /// We will once a roll call is complete.
     Moved,
-    /// We only know of it from a third node's roster. It counts in a roll call, but we have nothing to
-    /// say to it until our log has caught up.
+    /// We only know of it from a third node's roster. It counts in a roll call, but we have nothing
+    /// to say to it until our log has caught up.
     Hearsay,
 }
 
@@ -158,7 +158,7 @@ enum Standing {
 pub(super) enum Probe<'a> {
     /// The expected node. It belongs to this cluster, or to none.
     Found(&'a PeerInfo),
-    /// Nobody has answered, for this reason.
+    /// Nobody has answered yet. The text says why.
     Pending(String),
     /// Somebody else has answered.
     Mismatch(String),
@@ -193,7 +193,8 @@ impl Peers {
         self.at(&self.routes.get(&replica)?.address)
     }
 
-    /// The handshakes of all nodes that have dialed this one. They may be anybody.
+    /// The handshakes of all nodes that have dialed this one. We have not checked that they are
+    /// members.
     pub(super) fn inbound(&self) -> impl Iterator<Item = &PeerInfo> {
         self.inbound.values().map(|inbound| &inbound.peer)
     }
@@ -224,7 +225,7 @@ impl Peers {
         self.routes.values().any(|route| route.uses(connection))
     }
 
-    /// The node to which a connection leads, if it is part of a route.
+    /// The node at the other end of a connection, if the connection is part of a route.
     pub(super) fn member_at(&self, connection: ConnectionID) -> Option<NodeID> {
         let mut routes = self.routes.iter();
         let (replica, _) = routes.find(|(_, route)| route.uses(connection))?;
@@ -236,7 +237,7 @@ impl Peers {
         self.routes.get(&replica).map(|route| &route.address)
     }
 
-    /// Since when a member has been unreachable.
+    /// When a member became unreachable, or `None` if we can reach it.
     pub(super) fn down_since(&self, replica: ReplicaID) -> Option<Duration> {
         self.outages.get(&replica).map(|outage| outage.since)
     }
@@ -247,13 +248,13 @@ impl Peers {
         others.all(|replica| self.connection_to(*replica).is_some())
     }
 
-    /// The handshake of a peer that says it leads.
+    /// The handshake of a peer that claims to be the leader.
     pub(super) fn leader(&self) -> Option<&PeerInfo> {
         self.routed().find(|peer| peer.leads())
     }
 
-    /// The handshake of a replica that we have found, even if we don't accept its messages yet. It may
-    /// be this node.
+    /// The handshake of a replica that we have found, even if we don't accept its messages yet. It
+    /// may be this node.
     pub(super) fn found(&self, replica: ReplicaID) -> Option<&PeerInfo> {
         if replica == self.own.identity.replica {
             return Some(&self.own);
@@ -382,7 +383,8 @@ impl Peers {
         }
     }
 
-    /// Dials an address for a while, to see what is there. Returns false if too many are dialed.
+    /// Dials an address for a while, to see what is there. Returns false if too many probes are
+    /// already running.
     pub(super) fn begin_probe(&mut self, now: Duration, node: NodeID, address: &str) -> bool {
         if self.probes.len() >= MAX_PROBES && !self.probes.contains_key(address) {
             return false;
@@ -392,7 +394,7 @@ impl Peers {
         true
     }
 
-    /// Drops the connections to these addresses, so that the next answers are newer than this call.
+    /// Reconnects to `addresses`, so that any handshake we see from them was sent after this call.
     pub(super) fn redial<'a>(
         &mut self, addresses: impl Iterator<Item = &'a String>, io: &mut Outbox,
     ) {
@@ -404,7 +406,7 @@ impl Peers {
         self.is_dirty = true;
     }
 
-    /// What was found at an address where this node is expected.
+    /// Checks who answers at `address`, where we expect to find `node`.
     pub(super) fn probe(&self, node: NodeID, address: &str) -> Probe<'_> {
         let link = self.links.get(address);
         let Some(peer) = link.and_then(|link| link.peer.as_ref()) else {
@@ -551,7 +553,7 @@ impl Peers {
             let Some(since) = self.down_since(*replica) else { continue };
             let text = match self.probe(*node, address) {
                 Probe::Mismatch(text) => text,
-                // A node that is being restarted is back after a few seconds.
+                // Don't warn yet. The node may just be restarting, which only takes a few seconds.
                 _ if now - since < self.timeouts.peer_silence => continue,
                 Probe::Pending(text) => text,
                 Probe::Found(peer) if peer.identity.replica != *replica => format!(
@@ -594,7 +596,7 @@ impl Peers {
         }
     }
 
-    /// Where each replica may be, the best address first.
+    /// The addresses at which to look for each replica, in order of preference.
     fn candidates(
         &self, config: &Config, metadata: &MetadataKeeper,
     ) -> BTreeMap<ReplicaID, (NodeID, Vec<String>)> {
@@ -686,8 +688,8 @@ impl Peers {
         self.find_witness()
     }
 
-    /// Works out where each replica answers. Returns the addresses that we have tried along the way,
-    /// all of which we want to keep dialing.
+    /// Works out where each replica answers. Returns the addresses that we have tried along the
+    /// way, all of which we want to keep dialing.
     fn find_replicas(
         &mut self, config: &Config, metadata: &MetadataKeeper,
     ) -> BTreeMap<String, NodeID> {
@@ -700,7 +702,8 @@ impl Peers {
                     all_found.insert(replica, found);
                     break;
                 }
-                // It is too early to fall back to the next address.
+                // Don't fall back to the next address until we know the outcome of dialing this
+                // one.
                 if !self.links.get(&address).is_some_and(Link::has_been_tried) {
                     break;
                 }
@@ -768,7 +771,8 @@ impl Peers {
         }
     }
 
-    /// Looks for a peer that has met another copy of our data directory, and that we have to believe.
+    /// Looks for a peer that has met another copy of our data directory, and that we have to
+    /// believe.
     fn find_witness(&self) -> Option<NodeID> {
         let is_moving = self.may_have_moved();
         // We normally believe the peers whose messages we accept. While we are moving, we believe
@@ -789,7 +793,8 @@ impl Peers {
         for (replica, found) in self.found.iter().filter(|(_, found)| found.is_accepted()) {
             let Some(link) = self.links.get_mut(&found.address) else { continue };
             let (Some(receive), Some(peer)) = (link.connection, &link.peer) else { continue };
-            // We may only subscribe once this incarnation is durable in our metadata.
+            // Only subscribe once this incarnation is durable in our metadata. Otherwise we could
+            // count its votes, forget it in a crash, and then accept an older copy of the replica.
             if !metadata.remember(peer, found.since, &self.own) {
                 continue;
             }
@@ -812,7 +817,8 @@ impl Peers {
         }
     }
 
-    /// Keeps a connection to each of these addresses, and to no other.
+    /// Dials the `wanted` addresses that are due, and closes our connections to all other
+    /// addresses.
     fn dial(&mut self, now: Duration, wanted: &BTreeMap<String, NodeID>, io: &mut Outbox) {
         for (_, link) in self.links.extract_if(.., |address, _| !wanted.contains_key(address)) {
             if let Some(connection) = link.connection {

@@ -1,4 +1,4 @@
-//! Commands at the leader, from their arrival until the applier gets them.
+//! Tracks commands on the leader, from their arrival until the applier gets them.
 //!
 //! Invariant: each command gets exactly one reply. If its entry is committed while this node is
 //! still the leader, the applier sends the result. Otherwise we send `Retry`, which is safe because
@@ -90,12 +90,12 @@ impl Proposals {
         reserve(&self.budget, party, command.len(), result_bytes, &mut self.next.reservations);
     }
 
-    /// Adds a command for which no client waits.
+    /// Adds one of the leader's own commands, which has no client to reply to.
     pub(super) fn add_own(&mut self, command: &Command<'_>) {
         self.add(NOBODY, Party::Unknown, &command.to_bytes(None), 0);
     }
 
-    /// Proposes the next entry even if it is empty.
+    /// Makes sure that the next entry gets proposed, even if it is empty.
     pub(super) fn force(&mut self) {
         self.next.is_due = true;
     }
@@ -114,7 +114,7 @@ impl Proposals {
         commands >= earlier + 2 && commands < ENOUGH_COMMANDS
     }
 
-    /// Proposes the next entry, with this cluster time.
+    /// Proposes the next entry, stamped with the cluster time `time`.
     pub(super) fn propose(
         &mut self, now: Duration, time: u64, raft: &mut NodeRaft, io: &mut Outbox,
     ) {

@@ -93,7 +93,7 @@ impl Reads {
         self.new.push(Pending { read, arrived_at: now });
     }
 
-    /// Delays a read until the state has the log up to an index.
+    /// Delays a read until the log has been applied up to `point.index`.
     pub(super) fn add_at(&mut self, now: Duration, point: ReadPoint, read: Read) {
         let mut pending = Pending { read, arrived_at: now };
         pending.set_time(now, point.time);

@@ -1,4 +1,4 @@
-//! How the state comes back after a start: it loads the latest snapshot, and replays the log.
+//! Rebuilds the state at startup, by loading the latest snapshot and replaying the log.
 //!
 //! Meanwhile the node votes and persists what the leader sends, because that needs only the log.
 //!
@@ -109,8 +109,9 @@ impl Recovery {
         if self.is_marked_current {
             return;
         }
-        // An entry of the present term covers what earlier leaders have committed (§5.4.2), and the
-        // commit index of the present one covers the rest.
+        // Catching up with a leader takes two things. Applying an entry from the current term gives
+        // us everything that earlier leaders committed (§5.4.2). Reaching the commit index from
+        // this leader's first Append gives us whatever it committed before we restarted.
         let has_term = raft.log.id(raft.applied).is_some_and(|id| id.term == raft.term);
         let has_commit = raft.leader == Some(raft.id)
             || (self.leader_term == raft.term && raft.applied >= self.leader_commit);
@@ -123,8 +124,8 @@ impl Recovery {
 }
 
 impl Server {
-    /// At the start: gives the applier everything that the core counts as applied and that the
-    /// state lacks. The state ends at `checkpoint`, which is 0 for a state in memory.
+    /// At startup, gives the applier everything that the core counts as applied and that the state
+    /// lacks. The state ends at `checkpoint`, which is 0 for a state in memory.
     pub(super) fn replay(&mut self, checkpoint: Index) -> Result<(), Error> {
         let last = self.raft.log.snapshot_last().index;
         if checkpoint < last && latest_file(&self.raft).is_none() {
@@ -152,7 +153,7 @@ impl Server {
         Ok(())
     }
 
-    /// Has the applier load the snapshot with which the log begins.
+    /// Tells the applier to load the log's latest snapshot.
     pub(super) fn import(&mut self) {
         let import = self.raft.log.snapshot.as_ref().and_then(Import::of);
         debug_assert!(import.is_some(), "a snapshot that is newer than the state has a file");

@@ -17,6 +17,8 @@ pub(super) fn send(
     message: RaftMessage, clock: &PeerMessage, connection: ConnectionID, io: &mut Outbox,
 ) {
     io.write(connection, |to| write_value(to, Kind::Peer, 0, clock));
+    // The tag carries an Append's term, so that the follower can count a long Append as a sign of
+    // life before it has enough of the frame to decode it.
     let tag = if let Body::Append { .. } = message.body { message.term as u64 } else { 0 };
     // If the connection is congested, we drop the message. Raft copes with lost messages.
     if !io.is_congested(connection) {
@@ -43,17 +45,17 @@ pub(super) fn memory_size(entry: &NodeEntry) -> u64 {
     command_bytes(entry) as u64 + ENTRY_OVERHEAD
 }
 
-/// The bytes of the entries that wait for the disk.
+/// The size of the commands in the entries that are not durable yet.
 pub(super) fn unpersisted(raft: &NodeRaft) -> usize {
     (raft.log.durable + 1..=raft.log.last().index).map(|index| bytes_at(raft, index)).sum()
 }
 
 /// Backpressure at a follower: the Appends that it has no room for yet.
 ///
-/// We cannot simply stop reading, because we have to go on answering heartbeats. And if we dropped
-/// the entries, the leader would send its whole window again, which a thin link cannot afford. So we
-/// let them wait here, unacknowledged. The leader stops when its window is full, and to the core they
-/// are messages that the network has delayed.
+/// We cannot simply stop reading, because we have to keep answering heartbeats. And if we dropped
+/// the entries, the leader would send its whole window again, which a thin link cannot afford. So
+/// we let them wait here, unacknowledged. The leader stops when its window is full, and to our core
+/// it just looks as if the network had delayed them.
 #[derive(Debug, Default)]
 pub(super) struct HeldAppends {
     messages: VecDeque<RaftMessage>,
@@ -109,8 +111,9 @@ impl HeldAppends {
     }
 }
 
-/// At the leader: if this is a follower's rejection of an Append, returns where its log ends.
-/// Ignores a rejection that may be older than what we have learned about that follower since.
+/// On the leader, checks whether `message` rejects an Append, and if so, returns where the
+/// follower's log ends. We ignore it unless the Append was sent after we last updated that
+/// follower's progress, because a delayed rejection would look like lost entries.
 fn rejection(raft: &NodeRaft, message: &RaftMessage) -> Option<Index> {
     let Body::AppendResponse { success: false, last, sent_at, .. } = message.body else {
         return None;
@@ -131,8 +134,9 @@ fn progress<'r>(raft: &'r NodeRaft, message: &RaftMessage) -> Option<&'r Progres
     peers.get(&message.from_id)
 }
 
-/// The index of a committed entry with which the present leader's log conflicts. A leader has all
-/// committed entries (§5.4.3), unless replicas have lost what they had acknowledged.
+/// If a message from the current leader conflicts with an entry that we know is committed, returns
+/// that entry's index. A leader has all committed entries (§5.4.3), so this can only happen if
+/// replicas have lost entries that they acknowledged.
 pub(super) fn conflict(raft: &NodeRaft, message: &RaftMessage) -> Option<Index> {
     let (first, entries) = match &message.body {
         Body::Append { prev, entries, .. } => (*prev, &entries[..]),

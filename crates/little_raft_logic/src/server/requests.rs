@@ -60,8 +60,8 @@ impl Server {
             || is_excess
             || is_log_full
         {
-            // All of these are temporary. A new cluster is about to enable its methods, a move will be
-            // recorded, and the applier, the divergence check and compaction will make room.
+            // All of these are temporary. A new cluster is about to enable its methods, a move will
+            // be recorded, and the applier, the divergence check and compaction will make room.
             self.io.retry([origin]);
         } else {
             // If our program cannot decode the call, we log a `Refuse` in its place. We cannot just
@@ -111,7 +111,9 @@ impl Server {
         } else if !self.leads() && (consistency == Consistency::Leader || cannot_serve_reads) {
             self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
         } else if (waits || party == Party::Peer) && !share.has_capacity() {
-            // Admission has only checked `queries`, and only for clients.
+            // Admission control only covers the `queries` share, and only for clients. So we have
+            // to enforce the limit here for parked queries, and for those that a peer has
+            // forwarded.
             self.io.retry([origin]);
         } else {
             let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);
@@ -147,8 +149,9 @@ impl Server {
                         and run `recover`";
             return self.io.reply(origin, Code::Refused, text);
         }
-        // While there is a leader, the backup has everything that was committed before the request,
-        // even at a follower, which may be the only node that the client can reach.
+        // If there is a leader, the backup is a linearizable read, so it contains everything that
+        // was committed before the request. We use `Local` because a follower may be the only node
+        // that the client can reach. Without a leader, we back up the state that we have.
         let consistency =
             if self.leader().is_some() { Consistency::Local } else { Consistency::Stale };
         self.add_read(consistency, Read::Backup(origin));
@@ -179,7 +182,8 @@ impl Server {
     }
 
     pub(super) fn tick_clients(&mut self) {
-        // A client leaves a node that is silent, so we tell those that we throttle that we are alive.
+        // A client gives up on a silent node, so tell the clients that we are throttling that we
+        // are still alive.
         if self.schedule.pings.is_due(self.now.monotonic, self.config.timeouts.throttled) {
             for client in self.admission.waiting() {
                 self.publisher.send_handshake(client, &mut self.io);

@@ -1,8 +1,8 @@
 //! The rosters in the log: who the members are, where they are, and whether they should vote.
 //!
-//! A roster takes effect when it is appended, like a membership (§6), and ends if that entry is
-//! truncated. It is always appended before the first membership with a replica that it introduces.
-//! Only a member's new address has to be committed first, for a reason that `moves` explains.
+//! A roster takes effect when it is appended, like a membership (§6), and is undone if that entry
+//! is truncated. A new replica always appears in a roster before it appears in a membership. Only a
+//! member's new address has to be committed first, for a reason that `moves` explains.
 
 use super::moves::{Listing, is_only_voter};
 use crate::config::NodeID;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct Rosters {
-    /// The rosters that we have seen since the start, keyed by the index at which each takes effect.
+    /// The rosters that we have seen since startup, keyed by the index at which each takes effect.
     by_index: BTreeMap<Index, Arc<Roster>>,
     /// The last entry that we have checked for a roster.
     scanned: LogId,
@@ -63,8 +63,8 @@ impl Rosters {
     pub(super) fn listing(&self, raft: &NodeRaft) -> Listing {
         let mut entries = self.members(raft);
         for (replica, entry) in &mut entries {
-            // A leader only moves a member whose previous move is committed, so one step back is
-            // enough.
+            // Until a move is committed, we use the member's previous entry. That one is committed,
+            // because a leader never moves a member while its previous move is pending.
             if entry.since > raft.commit
                 && let Some(previous) =
                     self.at(entry.since - 1).and_then(|it| it.replicas.get(replica))
@@ -104,7 +104,7 @@ impl Rosters {
         self.latest().map_or(0, |roster| roster.time_epoch)
     }
 
-    /// At the leader: appends an entry that sets the cluster time back to `to`.
+    /// On the leader, appends an entry that sets the cluster time back to `to`.
     pub(super) fn propose_time_reset(&mut self, raft: &mut NodeRaft, to: u64) {
         let Some(latest) = self.latest() else { return };
         let roster =
@@ -117,7 +117,8 @@ impl Rosters {
         self.scan(raft);
     }
 
-    /// At the leader: appends a roster with this replica, and without those that have left.
+    /// On the leader, appends a roster that sets the entry for `replica`, and drops the replicas
+    /// that are no longer members.
     pub(super) fn propose(&mut self, raft: &mut NodeRaft, replica: ReplicaID, entry: RosterEntry) {
         let Some(latest) = self.latest() else { return };
         let mut roster = Roster { replicas: self.members(raft), ..Roster::clone(latest) };

@@ -1,15 +1,15 @@
 //! The budget for disk space.
 //!
-//! A node stops when its WAL or a checkpoint meets a full disk. Exports, backups and the archive can
-//! all wait or be done again, so they must never be the reason. We therefore keep a *reserve* of
-//! free space that only the WAL and checkpoints may use:
+//! A node stops if it runs out of disk space while writing its WAL or a checkpoint. Exports,
+//! backups and the archive can all wait or be done again, so they must never be what fills the
+//! disk. We therefore keep a *reserve* of free space that only the WAL and checkpoints may use:
 //!
-//! * Whoever writes a file that can wait stops when the free space is down to the reserve.
+//! * We stop writing exports, backups and the archive when the free space is down to the reserve.
 //! * The free space may keep falling, because the state grows or somebody else is using the disk.
 //!   Once even the WAL's part of the reserve is at risk, we delete such files: backups first, and
 //!   then whatever we keep for followers.
-//! * The status says that the disk is short as soon as another copy of the state would not fit. That
-//!   is well before the node is in danger, and it is when replacing a node stops being possible.
+//! * The status warns of low disk space as soon as another copy of the state would not fit. That is
+//!   well before the node is in danger, and it is when replacing a node stops being possible.
 
 use super::Server;
 use super::io::{Action, DiskUsage};
@@ -19,7 +19,8 @@ use crate::time::{Interval, Warning};
 #[derive(Debug, Default)]
 pub(super) struct Space {
     measurements: Interval,
-    /// An [`Action::MeasureDisk`] is in flight. A disk that hangs must not collect more of them.
+    /// An [`Action::MeasureDisk`] is in flight. We only allow one, or they would pile up behind a
+    /// disk that hangs.
     is_measuring: bool,
     alert: Option<String>,
     warnings: Warning,

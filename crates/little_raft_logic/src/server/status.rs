@@ -58,7 +58,8 @@ impl Publisher {
     pub(super) fn publish(
         &mut self, status: NodeStatus, info: ServerInfo, metrics: &Metrics, io: &mut Outbox,
     ) {
-        // Clients get the addresses of new members before the old ones leave.
+        // Push new addresses to the clients right away. Otherwise, once all the members that a
+        // client knows had been replaced, it could no longer find the cluster.
         let has_new_addresses = self.server_info.addresses != info.addresses
             || self.server_info.lineage != info.lineage;
         self.server_info = info;
@@ -87,12 +88,12 @@ impl Publisher {
     }
 }
 
-/// Measures the long work that the status reports.
+/// Measures the progress of long-running work, for the status.
 #[derive(Debug, Default)]
 pub(super) struct Meters {
     /// The export or the backup that this node is writing.
     writing: Option<Meter>,
-    /// At the leader: the followers that are catching up.
+    /// On the leader, the followers that are catching up.
     followers: BTreeMap<ReplicaID, FollowerMeter>,
 }
 
@@ -158,7 +159,7 @@ impl Members<'_> {
         let silence = silence.filter(|silence| silence > raft.election_timeout.end());
         let outage = self.peers.down_since(replica).map(|since| self.now - since);
         if let Some(duration) = outage.max(silence) {
-            // In whole seconds, so that the status does not change all the time.
+            // Round down to whole seconds, so that the status does not change all the time.
             return MemberState::Unreachable { duration: Duration::from_secs(duration.as_secs()) };
         }
         let info =
@@ -237,7 +238,8 @@ impl Server {
         }
         let log_after = |index| self.archive.bytes_after(index, &self.raft);
         if let Some((offer, offset)) = download {
-            // The writes that pile up meanwhile have to go through the same link.
+            // Count the entries after the snapshot as remaining work too, because they have to go
+            // over the same link.
             let rest = offer.data.size().saturating_sub(offset);
             measured.meter.record(now, offset, Some(rest + log_after(offer.last_included_index)));
         } else if needs_snapshot {
@@ -333,9 +335,11 @@ impl Server {
             Some(member) => Some(member.node),
             None => peers.info(leader).map(|peer| peer.identity.node),
         });
-        // Only the leader knows the present members for certain.
+        // A removed node may never receive the entry that removes it, so we go by the leader's
+        // handshake rather than our own log.
         let is_removed = peers.leader().is_some_and(|it| !it.members.contains_key(&raft.id));
-        // A leader introduced itself, and then lost the entry that would have made us a member.
+        // We joined because a leader's roster listed us, but that entry may have been lost before
+        // it was committed. In that case we have no log, and no peer lists us any more.
         let is_forgotten = self.is_member()
             && raft.log.last().index == 0
             && !peers.inbound().any(|peer| peer.members.contains_key(&raft.id));
@@ -389,7 +393,7 @@ impl Server {
             notice,
             is_moving: self.lone_move().is_some(),
             engine: self.upgrade.program.engine.map(String::from),
-            // If the nodes disagree about results, no snapshot counts either.
+            // A stuck divergence check also blocks compaction, so we report it in the same field.
             snapshot_error: compaction.alert().or_else(|| self.divergence.alert()),
             transfer_error: self.transfers.error().or(self.download.error(raft)).cloned(),
             disk_alert: self.space.alert().cloned(),
@@ -406,7 +410,8 @@ impl Server {
         }
     }
 
-    /// If this node has no leader because it is not at its listed address, says what to do about it.
+    /// If this node has no leader because it is not at its listed address, says what to do about
+    /// it.
     fn move_notice(&self) -> Option<String> {
         let own = self.peers.own();
         let address = own.found_elsewhere.get(&self.raft.id)?;

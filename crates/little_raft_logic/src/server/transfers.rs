@@ -9,18 +9,18 @@
 //!           └─ file is corrupt ─┴─ entries are lost ─┘
 //! ```
 //!
-//! If the log's own checkpoint is a sound file, we offer that. Otherwise, because the state keeps
-//! its own store or the file has rotted, we *export* the present state. The core repeats its
-//! request every few seconds, and we keep offering the same file for as long as the log goes on
-//! from it. A follower that had to switch to each newer file might never finish any.
+//! If the log's own checkpoint is an intact file, we offer that. Otherwise, because the state keeps
+//! its own store or the file is corrupt, we *export* the current state. The core repeats its
+//! request every few seconds, and we keep offering the same file for as long as we have the entries
+//! that follow it. A follower that had to switch to each newer file might never finish any.
 //!
 //! An export may hold results that no quorum has confirmed yet, so it waits for the divergence
 //! check. It cannot wait forever, because its receiver may be the one that would complete the
 //! quorum. But we never offer a state whose results another voter has contradicted.
 //!
 //! Until a transfer is done, it keeps its file on the disk, and `archive.rs` keeps the entries that
-//! come after the file. So we never throttle writes for a transfer, and it ends as long as the link
-//! is faster than they are.
+//! come after the file. So we never throttle writes for a transfer, and it will finish as long as
+//! the link can outpace them.
 
 use super::Server;
 use super::archive::Archive;
@@ -37,8 +37,8 @@ use little_raft::{Body, Index, ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// After an export has failed, we pause for this many times as long as it took. The usual cause is a
-/// disk without room for it, which should not be kept busy with further attempts.
+/// After an export has failed, we pause for this many times as long as it took. The usual cause is
+/// a disk without room for it, which should not be kept busy with further attempts.
 const PAUSE: u32 = 10;
 
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ pub(super) struct Transfers {
     export: Export,
     /// Why the latest export failed, while a follower is waiting for one.
     error: Option<String>,
-    /// We begin no export before this time.
+    /// After a failure, we don't start another export until this time.
     paused_until: Duration,
     /// The size of the largest file that we have offered or are writing. It serves as our estimate
     /// of the size of the state, which determines how large the archive may grow.
@@ -59,7 +59,7 @@ enum Export {
     #[default]
     None,
     Writing {
-        /// The state had at least this entry when it was captured.
+        /// The applied index when we asked for the export, which will contain at least that much.
         from: Index,
         began_at: Duration,
     },
@@ -76,7 +76,7 @@ struct Transfer {
     request: Option<RaftMessage>,
     /// What we have offered, until the follower has installed it.
     offer: Option<NodeSnapshot>,
-    /// Its log matched ours up to here when we last heard from it.
+    /// The follower's match index when we last heard from it.
     matched: Index,
     /// True if the follower only lacks entries that we can send, usually because it has installed
     /// the snapshot.
@@ -163,7 +163,8 @@ impl Transfers {
         transfer.connected_at = now;
     }
 
-    /// A follower asks for a chunk. Returns the file, unless it is not the one that we offer.
+    /// Records a follower's request for a chunk, and returns the file to read it from. Returns
+    /// `None` if the request is not for the file that we offered this follower.
     pub(super) fn fetch(&mut self, follower: ReplicaID, fetch: &Fetch<'_>) -> Option<SnapshotFile> {
         let transfer = self.followers.get_mut(&follower)?;
         let file = transfer.file().filter(|file| file.name == fetch.name)?.clone();
@@ -223,7 +224,8 @@ impl Transfers {
         }
     }
 
-    /// Notes the followers' progress, and forgets those that are done or have been gone for long.
+    /// Notes the followers' progress, and forgets those that are done or have been disconnected for
+    /// too long.
     fn update(
         &mut self, now: Duration, raft: &NodeRaft, archive: &Archive, windows: &Windows,
         connections: &Peers, timeouts: &Timeouts,
@@ -257,8 +259,10 @@ impl Transfers {
                 transfer.request = None;
                 transfer.offer = None;
             }
+            // A snapshot is useless once we have dropped the entries that follow it.
             transfer.offer.take_if(|offer| !archive.contains(offer.last(), raft));
-            // The longer a transfer has run, the more it would cost to start over.
+            // The longer a transfer has run, the more it would cost to start over, so the longer we
+            // wait for a disconnected follower to come back.
             let patience = (transfer.connected_at - transfer.began_at).max(timeouts.chunk);
             !is_done && now.saturating_sub(transfer.connected_at) < patience
         });
@@ -273,7 +277,8 @@ impl Transfers {
         }
     }
 
-    /// The export, once it may be offered. Begins one if a follower is waiting for it.
+    /// Returns the export if it is ready to be offered. If there is none and a follower is waiting,
+    /// starts writing one.
     fn export(
         &mut self, now: Duration, state: &Progress, is_disputed: bool, timeouts: &Timeouts,
         io: &mut Outbox,

@@ -15,15 +15,18 @@
 //!               undoes it again            └─► Abort(error), or a new term: nothing changes
 //! ```
 //!
-//! From `Prepare` on, the state runs no call and no timer, so the migration at `Enable` gets the same
-//! data and the same time as the trial, and has the same outcome. Neither `Prepare` nor `Abort` runs
-//! code of the user, so the old release can replay a failed attempt. The price is that writes wait
-//! for the migration twice.
+//! From `Prepare` on, the state runs no calls or timers, so the migration at `Enable` gets the same
+//! data and the same time as the trial, and has the same outcome. Neither `Prepare` nor `Abort`
+//! runs any user code, so the old release can replay a failed attempt. The price is that writes
+//! wait for the migration twice.
 //!
-//! After a failure, only the operator begins another attempt. That includes a change of the leader,
-//! because the trial may be what killed the old one, and it must not kill one node after the other.
+//! After a failure, only the operator can start another attempt. A change of leader counts as a
+//! failure, because the trial may be what killed the old leader, and retrying automatically would
+//! then kill one node after another.
 //!
-//! This file also tracks a new leader's barrier, for which `admin` waits too.
+//! This file also tracks a new leader's *barrier*, a task that it queues for the applier behind the
+//! first entry of its term. Once the applier reaches the barrier, the state contains everything
+//! from earlier terms. Both upgrades and `admin` wait for that.
 //!
 //! Invariant: a call enters the log only if the leader's program can read it.
 
@@ -47,8 +50,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::time::Duration;
 
-/// The reason for a refusal or an abort may quote the data, and goes into the log. It is truncated
-/// after this many characters.
+/// The reason for a refusal or an abort may quote the data, and goes into the log. We truncate it
+/// to this many characters to keep the entry small. The value is arbitrary.
 const MAX_REASON: usize = 500;
 
 impl Program {
@@ -82,7 +85,7 @@ pub(super) struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    /// Fails if a member that answers lacks one of these capabilities.
+    /// Fails if any member that we can reach lacks one of `capabilities`.
     fn all_have(self, capabilities: &BTreeSet<String>) -> Result<(), String> {
         for member in self.raft.log.membership().members() {
             if let Some(peer) = self.peers.info(member)
@@ -110,7 +113,7 @@ pub(super) struct Upgrade {
     barrier_reached: Term,
     /// Rate-limits our proposals, which we repeat until the state shows their effect.
     proposals: Interval,
-    /// At the leader: the nodes whose program lacks something, and what.
+    /// On the leader, the nodes whose program lacks a capability, each with an explanation.
     old_programs: BTreeMap<NodeID, String>,
     warning: Warning,
 }
@@ -179,7 +182,7 @@ impl Upgrade {
         self.state.migration.as_ref()?.error.as_ref()
     }
 
-    /// At the leader: whether the state has applied all earlier terms.
+    /// Whether this leader's state has applied all entries from earlier terms.
     pub(super) fn is_past_barrier(&self, raft: &NodeRaft) -> bool {
         self.barrier_reached == raft.term
     }
@@ -196,7 +199,8 @@ impl Upgrade {
         in_use.find(|it| !peer.capabilities.contains(*it)).map(|missing| lacks(Some(peer), missing))
     }
 
-    /// At the leader: sends the barrier when the first entry of its term is committed.
+    /// On the leader, queues the barrier once the applier has been given the first entry of our
+    /// term.
     pub(super) fn poll(&mut self, raft: &NodeRaft, io: &mut Outbox) {
         let Role::Leader { since, .. } = raft.role else { return };
         if self.barrier_sent < raft.term && raft.applied >= since {
@@ -205,7 +209,7 @@ impl Upgrade {
         }
     }
 
-    /// At the leader: takes the next step towards enabling what all members have.
+    /// On the leader, takes the next step towards enabling the capabilities that all members have.
     pub(super) fn tick(
         &mut self, now: Duration, cluster: Cluster<'_>, timeouts: &Timeouts,
         proposals: &mut Proposals, io: &mut Outbox,
@@ -226,7 +230,8 @@ impl Upgrade {
                 }
                 return;
             };
-            // A trial may take long enough for the operator to roll a node back.
+            // A trial may take long enough for the operator to downgrade a node, so check the
+            // members' capabilities again.
             match verdict.clone().and_then(|()| cluster.all_have(&attempt.capabilities)) {
                 Ok(()) => Command::Enable { capabilities: names(&attempt.capabilities) },
                 Err(reason) => {
@@ -319,8 +324,8 @@ fn names(capabilities: &BTreeSet<String>) -> Vec<&str> {
 /// Explains why a peer lacks a capability. The text completes "node 1 ...". `peer` is `None` if the
 /// peer is not connected.
 fn lacks(peer: Option<&PeerInfo>, capability: &str) -> String {
-    // A peer that has the same version with another checksum is not older, and upgrading it would
-    // not help.
+    // A peer that has the same version with a different checksum is not older, and upgrading it
+    // would not help.
     if let Some(peer) = peer
         && let Some(version) = version_of(capability)
         && peer.capabilities.iter().any(|it| version_of(it) == Some(version))

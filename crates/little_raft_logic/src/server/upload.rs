@@ -39,7 +39,7 @@ impl Upload {
     pub(super) fn handle_chunk(
         &mut self, now: Duration, origin: Origin, chunk: &Chunk<'_>, io: &mut Outbox,
     ) {
-        // The name comes from the network, and becomes the name of a file.
+        // The name comes from the network and ends up in a path, so we have to validate it.
         if SnapshotFile::index_in(&chunk.file.name) != Some(FOUNDING.index) {
             return io.reply(origin, Code::Invalid, "the uploaded backup has an invalid file name");
         }

@@ -1,7 +1,7 @@
 //! Schedules the writes to the WAL. Only one is in flight at a time, and everything that arrives in
 //! the meantime shares the next one (group commit).
 //!
-//! Invariant: no message of `Ready::after_persist` leaves before its update is durable.
+//! Invariant: we never send a message from `Ready::after_persist` before its update is durable.
 
 use super::io::{Action, Outbox};
 use crate::config::Timeouts;
@@ -27,9 +27,9 @@ pub(super) struct Wal {
 #[derive(Debug)]
 struct Write {
     began: Duration,
-    /// The messages that wait for it.
+    /// The messages to send once the update is durable.
     messages: Vec<RaftMessage>,
-    /// The last index of the snapshot with which the WAL begins afterwards.
+    /// The value that `Wal::snapshot` takes once the update is durable.
     snapshot: Index,
 }
 
@@ -50,7 +50,8 @@ impl Wal {
         self.snapshot
     }
 
-    /// Whether new commands are proposed now, instead of waiting for the write in flight.
+    /// Whether to propose new commands now. While a write is in flight, we let them accumulate into
+    /// one entry instead, unless that write is taking longer than `slow_fsync`.
     pub(super) fn admits_entries(&self, now: Duration) -> bool {
         self.in_flight.as_ref().is_none_or(|write| now - write.began > self.timeouts.slow_fsync)
     }
@@ -68,7 +69,7 @@ impl Wal {
         })
     }
 
-    /// Whether the write in flight is taking long, but is still worth waiting for.
+    /// Whether the write in flight is slow, but is still worth waiting for.
     pub(super) fn is_slow(&self, now: Duration) -> bool {
         let slow = self.timeouts.slow_fsync..self.timeouts.stalled_disk;
         self.in_flight.as_ref().is_some_and(|write| slow.contains(&(now - write.began)))
@@ -114,16 +115,16 @@ impl Wal {
         Some(ready.before_persist)
     }
 
-    /// The write in flight is durable. Returns the messages that have waited for it.
+    /// Called when the write in flight is durable. Returns the messages that were waiting for it.
     pub(super) fn persisted(&mut self, now: Duration, raft: &mut NodeRaft) -> Vec<RaftMessage> {
         let Some(write) = self.in_flight.take() else { return Vec::new() };
         self.snapshot = write.snapshot;
         raft.persisted();
         // An election waits for two fsyncs, the candidate's and then the voters', and the timeout
-        // has to be longer than that (§5.6). So we add two to the minimum. We add three times as
-        // much to the maximum, so that the range is wide enough for one election to finish before
-        // the next candidate starts. A leader adds nothing, because it uses the timeout to notice
-        // that it is partitioned.
+        // has to be longer than that (§5.6). So we add twice the duration of this write to the
+        // minimum. We add six times its duration to the maximum, so that the range is wide enough
+        // for one election to finish before the next candidate starts. A leader adds nothing,
+        // because it uses the timeout to notice that it is partitioned.
         let Timeouts { min_election, max_election, max_fsync, .. } = self.timeouts;
         let leads = raft.leader == Some(raft.id);
         let fsync = if leads { Duration::ZERO } else { max_fsync.min(now - write.began) };

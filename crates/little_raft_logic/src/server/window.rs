@@ -1,8 +1,8 @@
 //! Streams the leader's entries to each follower, with a limit in bytes on what is in flight.
 //!
 //! The core can send entries by itself, but it does not know how large they are, so it limits their
-//! number. No number suits everybody: 64 entries of 4 MB are too much for the memory, while 64 small
-//! ones let a follower that is 100 ms away take 640 writes a second, however fast its link is.
+//! number. No number suits everybody: 64 entries of 4 MB take too much memory, while 64 small ones
+//! limit a follower with a 100 ms round trip to 640 writes a second, however fast its link is.
 //!
 //! So we have the core send only heartbeats, and build each Append here, from the log or from the
 //! archive. The core still reads the responses: it decides what is committed, and when a follower
@@ -14,7 +14,7 @@
 //! ```
 //!
 //! A heartbeat names the last entry that we have sent. If anything before it was lost, the follower
-//! rejects the heartbeat, and we go back to the last entry that we know it to have (§5.3).
+//! rejects the heartbeat, and we go back to the last entry that we know it has (§5.3).
 
 use super::archive::Archive;
 use super::proposals::MAX_ENTRY;
@@ -91,7 +91,7 @@ impl Windows {
         self.followers.get(&follower).map_or(0, |window| window.acknowledged)
     }
 
-    /// The compacted entries that we would like to send next.
+    /// The index of the next entry to send, for each follower whose next entry has been compacted.
     pub(super) fn next_in_archive(&self, raft: &NodeRaft) -> BTreeSet<Index> {
         let next = self.followers.values().map(|window| window.next);
         next.filter(|next| *next <= raft.log.base.index).collect()
@@ -112,17 +112,18 @@ impl Windows {
         if success {
             window.acknowledge(shared.unwrap_or(0));
         } else {
-            // Otherwise the follower's log ends in entries that we don't have, so we go back to the
-            // latest point that is sure to match. That is its commit index, or whatever it has
-            // acknowledged to us in this term.
+            // The follower rejected an Append, so we resend from `shared`. If that is `None`, its
+            // log ends in entries that we don't have, so we go back to the latest point that is
+            // sure to match. That is its commit index, or whatever it has acknowledged to us in
+            // this term.
             let committed = commit.min(raft.log.last().index);
             let acknowledged = window.matched.unwrap_or(0).min(last.index);
             window.rewind(shared.unwrap_or(committed.max(acknowledged)));
         }
     }
 
-    /// Replaces the core's heartbeats among `messages` by ours, and adds the entries for which
-    /// there is room.
+    /// Replaces the core's heartbeats among `messages` with our own Appends, which carry as many
+    /// entries as fit into each follower's window.
     pub(super) fn fill(
         &mut self, messages: &mut Vec<RaftMessage>, raft: &NodeRaft, archive: &Archive,
     ) {
@@ -169,7 +170,7 @@ impl Window {
         debug_assert!(self.bytes == 0 || !self.in_flight.is_empty());
     }
 
-    /// Forgets what is in flight, and goes on after the last entry that the follower has.
+    /// Forgets what is in flight, and resumes sending after `matched`.
     fn rewind(&mut self, matched: Index) {
         self.matched = Some(matched);
         self.next = matched + 1;
@@ -177,7 +178,7 @@ impl Window {
         self.bytes = 0;
     }
 
-    /// The indices of the entries for the next Append, which count as in flight from now on.
+    /// Picks the entries for the next Append, marks them as in flight, and returns their indices.
     fn take(&mut self, limit: usize, raft: &NodeRaft, archive: &Archive) -> Range<Index> {
         let first = self.next;
         let mut bytes = 0;
@@ -185,7 +186,8 @@ impl Window {
             && let Some(entry) = archive.entry(self.next, raft)
         {
             let size = wire_size(entry) as usize;
-            // A follower does nothing else while it decodes a message, so none may be too long.
+            // A follower does nothing else while it decodes a message, so we cap the size. The
+            // first entry always goes in, or an oversized one could never be sent.
             if bytes > 0 && bytes + size > MAX_ENTRY {
                 break;
             }

@@ -127,7 +127,8 @@ impl<R> fmt::Debug for Call<R> {
 
 impl<R> Drop for Call<R> {
     fn drop(&mut self) {
-        // Dropping a waker runs the user's code, so we do it here, and not under the session's lock.
+        // Take the waker out of the slot, so that it is never dropped under the session's lock.
+        // Dropping it runs the user's code, which would deadlock if it used this client.
         let progress = take(&mut *self.slot.lock());
         if let Some(call) = &self.in_session
             && !matches!(progress, Progress::Ended(_))

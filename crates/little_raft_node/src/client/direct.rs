@@ -18,7 +18,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// How often a backup logs its progress. A backup that finishes sooner logs nothing.
+/// How often a backup logs its progress. A backup that finishes sooner logs nothing. The value is
+/// arbitrary.
 const REPORT_PERIOD: Duration = Duration::from_secs(2);
 
 /// Sends a request to one node, and waits for the result.
@@ -46,8 +47,8 @@ fn fetch(node: &Arc<Handle>, request: Request) -> io::Result<Vec<u8>> {
 /// What we learn by asking all nodes for their status.
 pub(super) struct Survey {
     pub(super) status: ClusterStatus,
-    /// The address at which we reached each node directly, which may differ from the address that its
-    /// peers use.
+    /// The address at which we reached each node directly, which may differ from the address that
+    /// its peers use.
     pub(super) reached_at: BTreeMap<NodeID, String>,
     /// One address for each cluster that has a leader. There are several if the client was given a
     /// former member on which somebody is now testing a backup, for example.
@@ -88,6 +89,8 @@ impl Cluster {
             in_flight -= 1;
             match status {
                 Ok(status) => {
+                    // An in-process client reaches its own node whichever address it dials, so it
+                    // has to leave the other members to `ask_through`.
                     if self.own_node.is_none() {
                         next.extend(status.members.values().map(|member| member.address.clone()));
                     }

@@ -198,6 +198,8 @@ impl Driver {
         }
         let now = state.began.elapsed();
         match state.receive(now) {
+            // There may be more to read. Events are edge-triggered, so we won't get another one for
+            // that data, and have to wake ourselves.
             Ok(true) => state.wake_thread(),
             Ok(false) => {}
             Err(error) => state.session.disconnected(now, &error.to_string()),

@@ -37,7 +37,7 @@ use std::time::Duration;
 /// for several elections.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The default wait for membership changes, bootstrapping and migrations, which may have to copy or
-/// rewrite the whole state.
+/// rewrite the whole state. The value is arbitrary.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Calls the methods of a replicated state by name. `#[replicated]` generates a wrapper around this
@@ -356,18 +356,18 @@ impl Client {
         self.call(Request::Admin(AdminRequest::Transfer { to: id.into() }), TIMEOUT)
     }
 
-    /// Sets the cluster time back to the clocks of a quorum, if it is
-    /// [far ahead](crate::status::NodeStatus::time_ahead) of them. This is the only thing that ever makes
-    /// [`now`](crate::now) go backwards, so first read
-    /// [what that means](crate::guide::runbook#cluster-time-is-ahead) for your state.
+    /// Sets the cluster time back to the clocks of a quorum, if it is [far
+    /// ahead](crate::status::NodeStatus::time_ahead) of them. This is the only thing that ever
+    /// makes [`now`](crate::now) go backwards, so first read [what that
+    /// means](crate::guide::runbook#cluster-time-is-ahead) for your state.
     pub fn reset_time(&self) -> Call<()> {
         self.call(Request::Admin(AdminRequest::ResetTime), TIMEOUT)
     }
 
-    /// Retries a [failed migration](crate::status::NodeStatus::migration_error). The call completes once
-    /// the cluster has reached the version of its nodes' program. If the migration fails again, you
-    /// get `Invalid` with the error. You don't need this for the first attempt, which is automatic;
-    /// see the [guide](crate::guide::upgrading#migrations).
+    /// Retries a [failed migration](crate::status::NodeStatus::migration_error). The call completes
+    /// once the cluster has reached the version of its nodes' program. If the migration fails
+    /// again, you get `Invalid` with the error. You don't need this for the first attempt, which is
+    /// automatic; see the [guide](crate::guide::upgrading#migrations).
     pub fn migrate(&self) -> Call<()> {
         self.call(Request::Admin(AdminRequest::Migrate { id: rand::random() }), LONG_TIMEOUT)
     }

@@ -12,7 +12,8 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::ToSocketAddrs;
 use std::time::Instant;
 
-/// We read at most this much from one connection before giving the others a turn.
+/// We read at most this much from one connection before giving the others a turn. The value is
+/// arbitrary.
 pub(crate) const READ_AT_ONCE: usize = 1 << 20;
 /// The size of our first read from a socket. The requests or replies that arrive together usually
 /// fit into this, so one system call is enough.
@@ -87,9 +88,9 @@ impl Read for Encrypted<'_> {
 impl Connection {
     pub(crate) fn new(stream: Stream, session: Option<Box<TlsSession>>) -> Connection {
         Connection {
-            // Only connections to peers start out as `Dialing`, and a transport is meant for peers
-            // too. Anybody can open a socket, so that only counts as a node once we have dialed it
-            // or the server has recognized a member.
+            // We only dial peers, and a transport is meant for peers too, so both count as nodes
+            // from the start. A TCP stream could come from anybody. `Network` sets this flag later
+            // if we dialed the stream ourselves, or once the server recognizes a member on it.
             is_node: !matches!(stream, Stream::Tcp(_) | Stream::Pipe(_)),
             is_new: false,
             reported_unsent: 0,
@@ -149,8 +150,9 @@ impl Connection {
             Stream::Dialing | Stream::Transport(_) => return Err(ErrorKind::WouldBlock.into()),
         };
         match &mut self.session {
-            // The shortcut below stops after a short read, so it would miss the end of the stream.
-            // If the other side has already closed, no further event would tell us about that.
+            // `read_what_is_there` stops after a short read, so it would miss the end of the
+            // stream. If the other side has already closed, no further event would tell us about
+            // that.
             None if self.is_closing || !cfg!(target_os = "linux") => {
                 stream.take(limit as u64).read_to_end(&mut self.input)
             }

@@ -47,9 +47,9 @@ const OTHER_FILES: u64 = 64;
 /// peer needs two connections, so this is enough for 24, far more than a typical cluster has.
 const MAX_PEER_CONNECTIONS: usize = 48;
 
-/// How many connections the process's limit of open files allows. The limit belongs to the program,
-/// so we only read it. Where there is none, we stop at 10,000. Some systems allow a billion files,
-/// which would bound nothing, so we never go above 100,000. Both numbers are arbitrary.
+/// How many connections fit within the process's limit on open files. We leave it to the program to
+/// raise that limit. Some systems allow a billion files, so we cap the result at 100,000, and if
+/// there is no limit at all, we use 10,000. Both numbers are arbitrary.
 fn max_connections() -> usize {
     #[cfg(unix)]
     if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
@@ -224,7 +224,8 @@ impl Network {
             Stream::Transport(_) => Allowed { peer: true, client: self.accepts_clients },
             Stream::Tcp(_) => {
                 let is_node = connection.session.as_ref().is_none_or(|tls| tls.is_node());
-                // If peers use a transport, its authentication must not have a way around it.
+                // If peers use a transport, refuse them over TCP. Otherwise, anybody could bypass
+                // the transport's authentication by posing as a peer on the clients' port.
                 Allowed { peer: is_node && self.transport.is_none(), client: self.accepts_clients }
             }
             Stream::Pipe(_) | Stream::Dialing => Allowed::CLIENT,
@@ -419,6 +420,8 @@ impl Network {
         for (id, connection) in &self.connections {
             let is_tcp = matches!(connection.stream, Stream::Tcp(_));
             let is_within_frame = !connection.input.is_empty() || connection.to_skip > 0;
+            // An idle connection is fine. Silence only counts if the other side owes us a
+            // handshake, or the rest of a frame that we are willing to read.
             let is_awaited =
                 !connection.is_known || (is_within_frame && connection.input_limit > 0);
             // If the connection is readable, the rest may have arrived and be waiting for us.
@@ -506,7 +509,8 @@ impl Network {
             // with a hole that is just too small for the next upload.
             input = input.to_vec();
         }
-        // If we had paused the connection, its silence so far was our own doing.
+        // A limit of 0 means that we were not reading. Restart the timeout, or `close_silent` would
+        // blame the other side for that pause.
         if replace(&mut connection.input_limit, limit) == 0 {
             connection.heard_at = Instant::now();
         }

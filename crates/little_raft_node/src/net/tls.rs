@@ -27,8 +27,8 @@ use x509_cert::der::Decode;
 /// cannot pretend to be a node, and a node may change its address.
 const NODE_NAME: &str = "little-raft-node";
 
-/// How often we look for new files. Certificates are renewed long before they expire, so there is
-/// no hurry, but somebody who has just replaced one by hand should not have to wonder.
+/// How often we check whether the files have changed. The value is arbitrary, but short enough that
+/// an operator who replaces a certificate sees the effect right away.
 const RELOAD_PERIOD: Duration = Duration::from_secs(1);
 
 /// The certificate, key and CA that a node or a client uses for TLS.
@@ -246,11 +246,12 @@ impl Files {
         verifier
             .verify_client_cert(&chain[0], &chain[1..], now)
             .map_err(|error| invalid(certificate, &reason(&error)))?;
-        // The chain has just been verified, so a certificate in it that has already expired is one
-        // that nobody needs.
+        // Ignore certificates that have already expired. The chain has just passed verification, so
+        // it does not depend on them, and they would only cause a false warning.
         let dates = chain.iter().filter_map(not_after);
         let mut expires_at = dates.filter(|date| *date >= now).min();
-        // rustls ignores the dates of a CA, but the other programs that use host certificates don't.
+        // rustls does not check whether the CA has expired. But host certificates are also used
+        // with other programs that do, so for those we include the CA in the expiry warning.
         if host_rule.is_some() {
             let latest_ca = authorities.iter().filter_map(not_after).max();
             expires_at = expires_at.into_iter().chain(latest_ca).min();
@@ -371,8 +372,8 @@ fn has_node_name(certificate: &[u8]) -> bool {
     certificate.is_ok_and(|certificate| verify_server_name(&certificate, &node_name()).is_ok())
 }
 
-/// When a certificate expires, or `None` if it cannot be parsed. We only need the date for a warning,
-/// so that is no reason to refuse a certificate that rustls accepts.
+/// When a certificate expires, or `None` if it cannot be parsed. We only need the date for a
+/// warning, so that is no reason to refuse a certificate that rustls accepts.
 fn not_after(certificate: &CertificateDer<'_>) -> Option<UnixTime> {
     let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
     let not_after = certificate.tbs_certificate().validity().not_after;
@@ -407,8 +408,8 @@ fn invalid(path: &Path, error: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, error)
 }
 
-/// A file that we can read but not use is a mistake in the configuration. The usual conversion would
-/// call it corrupt, and send the operator looking for a bad disk.
+/// A file that we can read but not use is a mistake in the configuration. The usual conversion
+/// would call it corrupt, and send the operator looking for a bad disk.
 fn to_node_error(error: io::Error) -> NodeError {
     match error.kind() {
         ErrorKind::InvalidData => NodeError::new(NodeErrorKind::InvalidConfig, error.to_string()),

@@ -162,15 +162,16 @@ impl<S: Service> NodeBuilder<S> {
 
     /// Accepts only other nodes at this node's port, so that only [`Node::client`] can call it. Use
     /// this if your program serves its clients in a protocol of its own and checks their rights
-    /// there, or they could go around those checks. Without [`tls`](Self::tls), a stranger can still
-    /// pose as a node.
+    /// there, or they could go around those checks. Without [`tls`](Self::tls), a stranger can
+    /// still pose as a node.
     pub fn only_own_clients(mut self) -> Self {
         self.setup.accepts_clients = false;
         self
     }
 
     /// Connects this node to the others through `transport` instead of TCP. The node then opens no
-    /// port, so only [`Node::client`] can call it, unless you also tell it to [`listen`](Self::listen).
+    /// port, so only [`Node::client`] can call it, unless you also tell it to
+    /// [`listen`](Self::listen).
     pub fn transport(mut self, transport: impl Transport) -> Self {
         self.setup.transport = Some(Box::new(transport));
         self
@@ -230,8 +231,8 @@ impl<S: Service> NodeBuilder<S> {
     }
 
     /// Starts the node, and waits until it has loaded its latest snapshot. The node already takes
-    /// part in the cluster while it is loading, and its [status](crate::status::MemberState::LoadingState)
-    /// shows the progress.
+    /// part in the cluster while it is loading, and its
+    /// [status](crate::status::MemberState::LoadingState) shows the progress.
     ///
     /// # Errors
     /// If the configuration is invalid, the data directory belongs to another node or is corrupt,
@@ -269,9 +270,10 @@ impl Setup {
         let mut shared = Shared::new(&self.config, self.program.commands);
         let (mut stored, mut wal, snapshots) = self.open_data_dir(&shared)?;
         let mut network = Network::open(socket, self.host.tls.clone()).map_err(cannot_listen)?;
-        // We only remember a limited number of incarnations, so a start that fails must not take
-        // one. An old copy that is restarted again and again while the original has the port would
-        // otherwise forget where the two have forked, and then pass for the original.
+        // Only record a new incarnation once we have the port. Say that an old copy of the data
+        // directory keeps being restarted while the original holds the port. The history of
+        // incarnations is bounded, so if each failed start added one, the copy would soon forget
+        // the point at which the two diverged, and peers could no longer prove that it is stale.
         self.begin_incarnation(&mut stored, &mut wal)?;
         if !self.accepts_clients {
             network.refuse_clients();
@@ -317,7 +319,8 @@ impl Setup {
             match Server::new(config.clone(), program, stored, shared.clone(), rand::random()) {
                 Ok(server) => server,
                 Err(error) => {
-                    // The state must be closed before anybody opens it again.
+                    // Wait for the apply thread to close the state, or a caller that retries could
+                    // open the same store twice.
                     apply.stop();
                     let _ = apply_thread.join();
                     return Err(error);
@@ -396,7 +399,8 @@ impl Setup {
         Ok((stored, wal, snapshots))
     }
 
-    /// Makes the next incarnation durable.
+    /// Records this start of the replica, its *incarnation*, on disk. Peers remember the latest one
+    /// that they have met, which lets them notice if the directory is rolled back.
     fn begin_incarnation(&self, stored: &mut Stored, wal: &mut Wal) -> Result<(), Error> {
         if let Some(first_update) = stored.next_incarnation(&self.config, &mut rand::rng())? {
             wal.persist(first_update)?;

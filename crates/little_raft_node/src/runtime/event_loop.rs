@@ -39,7 +39,8 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, io, thread};
 
 /// After reporting more than this many bytes of replies at once, the apply thread waits for the
-/// loop to take them. See [`Inputs::report`].
+/// loop to take them, so that they cannot pile up in the queue. The value is arbitrary. See
+/// [`Inputs::report`].
 const LARGE_REPLIES: usize = 1 << 20;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -105,13 +105,13 @@ fn inspect_with(program: Program, path: PathBuf) -> Result<Inspection, Error> {
 ///
 /// We apply every entry in the log, including those that may not have been committed, and
 /// regardless of the results that other nodes got for them. If you pass `before`, we leave out that
-/// log index and all later ones. It may only be a committed index if it belongs to the write during
-/// which the node last crashed. In the returned summary, `last_index` is the last entry in the
-/// backup.
+/// log index and all later ones. To protect acknowledged writes, we refuse a `before` that is known
+/// to be committed, unless it is the write during which the node last crashed. In the returned
+/// summary, `last_index` is the last entry in the backup.
 ///
 /// # Errors
-/// If [`inspect`] would fail, if this program cannot apply an entry, or if the file already exists or
-/// cannot be written.
+/// If [`inspect`] would fail, if this program cannot apply an entry, or if the file already exists
+/// or cannot be written.
 pub fn recover<S: Service>(
     data_dir: impl AsRef<Path>, backup: impl AsRef<Path>, before: Option<usize>,
 ) -> Result<DataDirSummary, Error> {
@@ -122,7 +122,8 @@ pub fn recover<S: Service>(
 fn recover_with(
     program: Program, dir: PathBuf, backup: PathBuf, before: Option<usize>,
 ) -> Result<DataDirSummary, Error> {
-    // The file may hold what was recovered from another, more recent directory.
+    // An operator may run this on each node's directory in turn, and must not overwrite the backup
+    // from a more up-to-date one.
     refuse_to_overwrite(&backup)?;
     with_large_stack(move || {
         let (summary, log) = read_data_dir(&dir)?;
@@ -244,7 +245,8 @@ fn pack_with(program: &Program, file: &Path, backup: &Path) -> Result<(), Error>
     written
 }
 
-/// Somebody who swaps the two arguments of `pack` or `unpack` must not lose their data.
+/// Fails if `path` exists. Otherwise, swapping the two arguments of `pack` or `unpack` by mistake
+/// could destroy the input.
 fn refuse_to_overwrite(path: &Path) -> Result<(), Error> {
     if path.exists() {
         let text = format!("{} already exists: choose another file name", path.display());

@@ -26,10 +26,11 @@ pub(crate) type Wal = DiskStorage<Batch, SnapshotHeader>;
 
 /// Opens the WAL, and creates it if it is missing.
 ///
-/// Creating a missing WAL is normally dangerous, but it is safe here, because a node's identity
-/// comes from the file `node`. A new directory gets a new replica ID, and we notice if an existing
-/// one has lost its log. The replica and cluster IDs don't exist yet when we create the WAL, so we
-/// label it with the cluster's name and the node ID instead.
+/// Creating a missing WAL is normally dangerous, because the replica would forget its vote and the
+/// entries that it has acknowledged. It is safe here, because a node's identity comes from the file
+/// `node`. A new directory gets a new replica ID, and we notice if an existing one has lost its
+/// log. The replica and cluster IDs don't exist yet when we create the WAL, so we label it with the
+/// cluster's name and the node ID instead.
 pub(crate) fn open_wal(config: &Config) -> io::Result<Wal> {
     let dir = config.data_dir.join("log");
     let cluster = u64::from(crc32fast::hash(config.cluster.as_bytes())).into();
@@ -88,8 +89,8 @@ pub(crate) fn write_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> 
     write_file(&dir.join("node"), |to| to.write_all(&encode_file(NODE, metadata)))
 }
 
-/// Reads a file that is never fsynced, and that we therefore have to be able to do without. Returns
-/// `None` if it is missing, torn, or of another format version.
+/// Reads a file that is only a hint, because we never fsync it. Returns `None` if it is missing or
+/// torn, or has a different format version.
 fn read_hint<V: DeserializeOwned>(path: &Path, format: FormatLine) -> io::Result<Option<V>> {
     Ok(read_file(path)?.and_then(|bytes| decode_file(format, &bytes).ok()))
 }

@@ -96,7 +96,8 @@ pub(crate) fn check_room(dir: &Path, bytes: u64, reserve: u64) -> io::Result<()>
     Err(io::Error::new(ErrorKind::StorageFull, text))
 }
 
-/// The space that the files in a directory and below it take. What cannot be read counts as empty.
+/// The disk space that a directory takes, including its subdirectories. We skip anything that we
+/// cannot read.
 pub(crate) fn size_of_dir(dir: &Path) -> u64 {
     let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => size_of_dir(&entry.path()),
@@ -106,7 +107,8 @@ pub(crate) fn size_of_dir(dir: &Path) -> u64 {
     fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
 }
 
-/// A store may grow its file in large steps, and leave most of it as a hole that takes no space.
+/// The disk space that a file really takes. Its length could be far more, because a store's file
+/// may be sparse.
 #[cfg(unix)]
 fn allocated(file: &fs::Metadata) -> u64 {
     // The unit is 512 bytes on every file system.

@@ -189,6 +189,7 @@ impl Snapshots {
         };
         let cannot_sync = |error| discard(&format!("cannot fsync {}", path.display()), error);
         if size < file.size {
+            // Fsync every `STEP` bytes, because one large fsync at the end would hold up the WAL's.
             if size / STEP > before / STEP {
                 to.sync_data().map_err(cannot_sync)?;
             }
@@ -197,6 +198,8 @@ impl Snapshots {
         to.sync_all().map_err(cannot_sync)?;
         let verified = describe(&path).and_then(|found| found.expect(file));
         verified.map_err(|error| discard("the file failed verification", error))?;
+        // Check that we can load the file before the log depends on it. That is slow for a durable
+        // state, so there we only check backups, which could come from any program.
         if !self.program.is_durable {
             check_loadable(&self.program, &mut open(&path)?)?;
         } else if is_backup {

@@ -44,6 +44,8 @@ impl StateDirs {
             return Ok(dir);
         }
         create_dir(root)?;
+        // There is a store, but `current` does not name it. If we started with an empty one,
+        // `keep_only` would delete the real one.
         if fs::read_dir(root)?.flatten().any(|entry| entry.path().is_dir()) {
             let file = root.join(CURRENT);
             return Err(invalid(format!(
