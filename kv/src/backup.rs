@@ -191,7 +191,11 @@ impl BackupBuilder {
         let command = own_command(Action::Import(Import { revision: self.revision, ..part }));
         let no_history = Retention { milliseconds: 0, quota_bytes: 0 };
         let call = self.client.apply(vec![command.encode_to_vec().into()], no_history);
-        call.await.map(drop).map_err(io::Error::other)
+        tokio::select! {
+            result = call => result.map(drop).map_err(io::Error::other),
+            // If the disk is full, the node stops, and the call would only time out.
+            Err(error) = self.node.stopped() => Err(error.into()),
+        }
     }
 
     /// Writes the backup file. This blocks the thread while it writes.

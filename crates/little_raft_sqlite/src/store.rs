@@ -12,7 +12,7 @@ use crate::sandbox::Sandbox;
 use crate::schema;
 use little_raft_node::{Export, Records, StoreResult};
 use rusqlite::backup::{Backup, StepResult};
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
 use std::fs::{self, File};
 use std::hash::Hasher;
 use std::io::{self, Read};
@@ -179,9 +179,15 @@ impl Database {
     /// Closes the database, lets `write` create a new file in its place, and opens that.
     fn replace_file(&mut self, write: impl FnOnce(&Path) -> StoreResult<()>) -> StoreResult<()> {
         let dir = self.dir()?.clone();
-        // Closing the only connection also removes SQLite's own log.
         *self = Database::connect(Place::Memory, self.migrations)?;
-        fs::remove_file(dir.join(FILE))?;
+        // SQLite normally deletes its own log when we close the database, but silently keeps it after
+        // a disk error. It would then apply the old database's pages to the new one.
+        for suffix in ["", "-wal", "-shm", "-journal"] {
+            match fs::remove_file(dir.join(format!("{FILE}{suffix}"))) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                result => result?,
+            }
+        }
         write(&dir.join(FILE))?;
         *self = Database::connect(Place::Directory(dir), self.migrations)?;
         Ok(())
@@ -264,12 +270,36 @@ pub fn export(database: &Database) -> StoreResult<Export> {
     let mut copy = Connection::open(file.path())?;
     copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     Ok(Box::new(move |to| {
+        check_pages(&snapshot.connection)?;
         copy_pages(&snapshot.connection, &mut copy)?;
         // SQLite's log cannot start over while a snapshot is open.
         drop((snapshot, copy));
         io::copy(&mut file, to)?;
         Ok(())
     }))
+}
+
+/// Fails if the structure of the database is damaged. An export would carry that damage to followers
+/// and into backups, until a single call could stop a quorum.
+///
+/// After the pages, `quick_check` goes on to the values in the rows. We ignore what it says about
+/// those, because a sound database can fail that part, for example if a migration has added a
+/// generated column that cannot be computed for an old row.
+fn check_pages(connection: &Connection) -> StoreResult<()> {
+    let verdict = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
+    let damage = match verdict {
+        Ok(verdict) => verdict.strip_prefix("*** in database main ***\n").map(String::from),
+        Err(error) => {
+            let is_corrupt = error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt);
+            is_corrupt.then(|| error.to_string())
+        }
+    };
+    let Some(damage) = damage else { return Ok(()) };
+    Err(format!(
+        "this node's database is damaged ({damage}). Make another node the leader, and replace this \
+         one once all others have caught up"
+    )
+    .into())
 }
 
 /// Replaces the database by an export.

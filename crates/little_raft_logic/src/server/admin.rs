@@ -17,7 +17,8 @@
 //! such learners without being asked.
 
 use super::catch_up::CatchUp;
-use super::lone_move::LoneMove;
+use super::lone_move::{LoneMove, reaches_learners};
+use super::moves::is_only_voter;
 use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
@@ -286,6 +287,14 @@ impl Admin<'_> {
         }
         self.check_lone_move()?;
         let member = self.rosters.replica_of(self.raft, node);
+        // Giving the only voter a new address is a move too, even if its own list has not changed.
+        let moves_us = member == Some(self.raft.id)
+            && self.rosters.get(self.raft.id).is_some_and(|entry| entry.address != address);
+        if moves_us && is_only_voter(self.raft) && !reaches_learners(self.raft, self.peers) {
+            let advice = "the only voter cannot change its address while a learner is unreachable: \
+                          restart that learner with the new address in its list, or remove it";
+            return Err(Unavailable(advice.into()));
+        }
         let mut next = Membership::clone(self.raft.log.membership());
         // We normally probe the address to find out which replica is there. There are two
         // exceptions, both for a voter whose address stays the same. The leader does not have to

@@ -66,8 +66,13 @@ impl Stored {
                 replica: random.random::<u32>() as ReplicaID,
                 ..Identity::default()
             };
-            let agreed = BTreeMap::new();
-            self.metadata = Some(Metadata { identity, stale: None, has_joined: false, agreed });
+            self.metadata = Some(Metadata {
+                identity,
+                stale: None,
+                has_joined: false,
+                agreed: BTreeMap::new(),
+                home: config.address().into(),
+            });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
         }
@@ -165,6 +170,18 @@ impl MetadataKeeper {
     /// member before, so that the leader does not add back a node that an operator removed.
     pub(super) fn join_request(&self) -> Join {
         if self.next.has_joined { Join::Returning } else { Join::New }
+    }
+
+    /// See [`Metadata::home`].
+    pub(super) fn home(&self) -> &str {
+        &self.next.home
+    }
+
+    pub(super) fn set_home(&mut self, address: &str) {
+        if self.next.home != address {
+            self.next.home = address.into();
+            self.is_dirty = true;
+        }
     }
 
     pub(super) fn set_joined(&mut self) {

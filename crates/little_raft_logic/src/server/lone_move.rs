@@ -9,6 +9,11 @@
 //! * It accepts no writes, and no membership changes except removals.
 //! * It stops if the old copy is running, or if a learner has seen it run.
 //! * It fails its health check.
+//!
+//! Since so much depends on it, we don't infer such a move from the network. The old address may be
+//! forwarded to the new machine for a while, and behind NAT, a node that has not moved at all may be
+//! unable to dial itself. Instead, the only voter is moving if the operator has changed its address
+//! in its own list.
 
 use super::moves::is_only_voter;
 use super::peers::Peers;
@@ -45,15 +50,11 @@ impl LoneMove {
 
 /// Whether we are the leader, and every learner that the old copy knows of has accepted this
 /// process.
-fn reaches_learners(raft: &NodeRaft, peers: &Peers) -> bool {
+pub(super) fn reaches_learners(raft: &NodeRaft, peers: &Peers) -> bool {
     let Role::Leader { since: elected_at, .. } = raft.role else { return false };
     let own = peers.own();
-    // Skip the learners that were added since our election, which can happen while the old address
-    // still leads to us. The old copy does not know about them.
+    // An old copy would not know the learners that we have added since our election.
     let mut known = own.members.iter().filter(|(id, it)| **id != raft.id && it.since < elected_at);
-    known.all(|(&learner, _)| {
-        // A peer only subscribes to our messages once it has accepted our address.
-        let is_subscribed = peers.connection_to(learner).is_some();
-        is_subscribed && peers.info(learner).is_some_and(|it| it.has_found(&own.identity))
-    })
+    // A peer only subscribes to our messages once it has accepted our address.
+    known.all(|(&learner, _)| peers.connection_to(learner).is_some())
 }

@@ -22,7 +22,7 @@ use crate::codec::values::packed_unit;
 use crate::error::{Error, ErrorKind};
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
 use crate::proto::handshake::PeerInfo;
-use crate::proto::log::NodeUpdate;
+use crate::proto::log::{Incarnation, NodeUpdate};
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk};
 use little_raft::LogId;
 use rand::RngExt;
@@ -41,8 +41,8 @@ impl Server {
             self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
         }
         self.peers.handle_handshake(self.now.monotonic, connection, peer, &mut self.io);
-        if self.is_clone() {
-            return self.stop_as_clone();
+        if let Some(original) = self.find_original() {
+            return self.stop_as_clone(original.identity.incarnation());
         }
         self.update_phase();
         if !self.is_member() {
@@ -50,8 +50,8 @@ impl Server {
         }
     }
 
-    /// Whether another copy of this node answers at our address, and is the one that should stay.
-    fn is_clone(&self) -> bool {
+    /// If this node is a clone, returns the copy that answers at its address and should stay.
+    fn find_original(&self) -> Option<&PeerInfo> {
         let own = self.peers.own();
         let other = own.entry().and_then(|entry| self.peers.at(&entry.address));
         // If we have had a leader since we started, or have been through a roll call, the other
@@ -60,7 +60,7 @@ impl Server {
         let is_only_voter = is_only_voter(&self.raft);
         let is_chosen = !is_only_voter
             && (self.schedule.has_had_leader || self.metadata.has_agreed_addresses());
-        !is_chosen && other.is_some_and(|it| forks::must_give_way_to(it, own, is_only_voter))
+        other.filter(|it| !is_chosen && forks::must_give_way_to(it, own, is_only_voter))
     }
 
     pub(super) fn lone_move(&self) -> Option<LoneMove> {
@@ -82,10 +82,18 @@ impl Server {
         self.stop(Err(error));
     }
 
-    fn stop_as_clone(&mut self) {
+    fn stop_as_clone(&mut self, original: Incarnation) {
+        // If our directory was copied from that very process, it lacks whatever the process has done
+        // since. We have to record that now, because the original may be down at our next start.
+        if self.metadata.identity().history.contains(&original) {
+            let node = self.config.node;
+            return self.stop_as_stale(&format!(
+                "node {node} is running twice, and was not stopped before this copy was made"
+            ));
+        }
         let text = format!(
             "node {} is running twice: another process with a copy of {} is listening at its \
-             registered address. To move the node, stop that process first",
+             registered address. To move the node, stop that process and copy its data again",
             self.config.node,
             self.config.data_dir.display()
         );
@@ -100,6 +108,12 @@ impl Server {
         self.update_phase();
         if self.is_committed_member() {
             self.metadata.set_joined();
+        }
+        // An empty node cannot be moving. Nor can one that has a leader, because the other voters have
+        // then accepted it where it is. The exception is the only voter, for which `is_moving` is set.
+        let is_settled = self.leader().is_some() && !self.publisher.status().is_moving;
+        if is_settled || matches!(self.phase, Phase::Empty(_)) {
+            self.metadata.set_home(self.config.address());
         }
         if !self.leads() {
             return;

@@ -67,6 +67,8 @@ pub(super) struct Peers {
     found_itself_at: Option<String>,
     /// We are dialing `found_itself_at` again, to check that it still leads to us.
     is_rechecking: bool,
+    /// Our own list has the same address for us as when we were last known not to be moving.
+    is_at_home: bool,
     /// Something has changed that may change the routes.
     is_dirty: bool,
     keepalives: Interval,
@@ -177,6 +179,7 @@ impl Peers {
             outages: BTreeMap::new(),
             found_itself_at: None,
             is_rechecking: false,
+            is_at_home: true,
             is_dirty: true,
             keepalives: Interval::default(),
             clones: Warning::default(),
@@ -296,6 +299,10 @@ impl Peers {
     /// for a node that has moved, and `find_witness` would ignore the proof.
     pub(super) fn may_have_moved(&self) -> bool {
         let Some(RosterEntry { address: listed, .. }) = self.own.entry() else { return false };
+        // The only voter goes by its list instead, for the reasons that `lone_move.rs` gives.
+        if self.listing.is_only_voter {
+            return *listed != self.own.address && !self.is_at_home;
+        }
         let own = &self.own.identity;
         let reaches_us_there = |peer: &PeerInfo| {
             let has_found_us =
@@ -329,8 +336,9 @@ impl Peers {
         let mut found = BTreeMap::new();
         for (replica, RosterEntry { address: listed, .. }) in &self.own.members {
             let address = if *replica == self.own.identity.replica {
-                // We have moved if we dialed our listed address and did not reach ourselves.
-                let has_tried = self.links.get(listed).is_some_and(Link::has_been_tried);
+                // Don't report a move before we know who answers at our listed address.
+                let has_tried = self.found_itself_at.as_ref() == Some(listed)
+                    || self.links.get(listed).is_some_and(Link::has_been_tried);
                 (has_tried && self.may_have_moved()).then_some(&self.own.address)
             } else {
                 self.found.get(replica).map(|found| &found.address)
@@ -365,6 +373,10 @@ impl Peers {
 
     fn send_handshake(&self, connection: ConnectionID, io: &mut Outbox) {
         io.write(connection, |to| Handshake::Peer(Box::new(self.own.clone())).write(to));
+    }
+
+    pub(super) fn set_at_home(&mut self, is_at_home: bool) {
+        self.is_at_home = is_at_home;
     }
 
     pub(super) fn set_listing(&mut self, listing: Listing) {
@@ -668,10 +680,9 @@ impl Peers {
         if let Some(own) = self.own.entry()
             && (self.is_rechecking || self.found_itself_at.as_ref() != Some(&own.address))
         {
-            // If we had reached ourselves, `handle_handshake` would have set `found_itself_at` and
-            // cleared `is_rechecking`, and we would not be here. So if the dial has an outcome, it
-            // either failed or reached another process.
-            if self.links.get(&own.address).is_some_and(Link::has_been_tried) {
+            let answer = self.at(&own.address).map(|peer| peer.identity.incarnation());
+            let has_tried = self.links.get(&own.address).is_some_and(Link::has_been_tried);
+            if has_tried && answer != Some(self.own.identity.incarnation()) {
                 self.found_itself_at = None;
             }
             wanted.insert(own.address.clone(), own.node);

@@ -50,7 +50,7 @@ pub(super) struct Survey {
     /// The address at which we reached each node directly, which may differ from the address that
     /// its peers use.
     pub(super) reached_at: BTreeMap<NodeID, String>,
-    /// One address for each cluster that has a leader. There are several if the client was given a
+    /// One address for each cluster that has members up. There are several if the client was given a
     /// former member on which somebody is now testing a backup, for example.
     pub(super) running_clusters: Vec<String>,
 }
@@ -94,7 +94,8 @@ impl Cluster {
                     if self.own_node.is_none() {
                         next.extend(status.members.values().map(|member| member.address.clone()));
                     }
-                    if status.leader.is_some() {
+                    // A node that is empty, removed or superseded has a notice that says so.
+                    if status.notice.is_none() {
                         running.insert(status.lineage.cluster, address.clone());
                     }
                     let id = status.id;

@@ -123,7 +123,7 @@ fn failure_in(state: &mut Sql, sql: &str) -> String {
 }
 
 #[test]
-fn a_damaged_file_stops_the_node_even_if_the_method_ignores_errors() {
+fn a_damaged_file_is_not_exported_and_stops_the_node_even_if_the_method_ignores_errors() {
     let mut replica = Replica::new(&["CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(9000))"]);
     replica.restart(|path| {
         let connection = little_raft_sqlite::rusqlite::Connection::open(path).unwrap();
@@ -138,6 +138,8 @@ fn a_damaged_file_stops_the_node_even_if_the_method_ignores_errors() {
             .write_all_at(&[0xff; 8], offset)
             .unwrap();
     });
+    let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+    assert!(error.to_string().contains("is damaged"), "{error}");
     assert!(failure_in(&mut replica.sql, "SELECT * FROM t").contains("malformed"));
 }
 

@@ -32,6 +32,24 @@ fn an_export_and_a_view_stay_at_their_checkpoint_even_if_the_directory_is_delete
 }
 
 #[test]
+fn an_import_is_not_spoiled_by_the_log_of_the_database_that_it_replaces() {
+    let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
+    replica.sql.run(statements("INSERT INTO t VALUES (1)")).unwrap();
+    let mut copy = Replica::new(&["CREATE TABLE t (a)"]);
+    // Like a disk error, a second connection keeps SQLite from deleting its log.
+    let _view = copy.sql.view().unwrap();
+    copy.sql.import(&mut &replica.export()[..]).unwrap();
+    assert_eq!(copy.sql.query("SELECT * FROM t").unwrap(), "1");
+}
+
+#[test]
+fn a_column_that_cannot_be_computed_is_not_mistaken_for_damage() {
+    let mut replica = Replica::new(&["CREATE TABLE t (a); INSERT INTO t VALUES ('no JSON');
+        ALTER TABLE t ADD COLUMN b TEXT AS (a ->> 'b')"]);
+    assert_eq!(replica.copy().sql.query("SELECT a FROM t").unwrap(), "no JSON");
+}
+
+#[test]
 fn what_is_not_an_export_is_not_imported() {
     for bytes in [&b""[..], b"the state of another program"] {
         let dir = TempDir::new().unwrap();

@@ -323,15 +323,52 @@ fn the_only_voter_gives_way_to_its_old_machine_until_its_move_is_complete() {
 }
 
 #[test]
-fn the_only_voter_is_not_moving_if_a_learner_reaches_it_through_nat() {
-    let mut rig = stopped_voter_with_two_learners();
+fn a_node_behind_nat_does_not_start_to_move_when_it_becomes_the_only_voter() {
+    let mut rig = Rig::cluster(2);
     rig.host(1).config.seeds.insert(NodeID(1), address(9));
     rig.cut(1, 1);
-    rig.start(1);
-    rig.start(2);
+    rig.restart(1);
     until_ready(&mut rig, &[1, 2]);
+    rig.advance(3 * SECOND);
+    assert!(!rig.server(1).peers.may_have_moved());
+    demote(&mut rig, 2);
+    rig.crash(2);
+    rig.restart(1);
+    until_ready(&mut rig, &[1]);
     assert_eq!(rig.write(1, 1), 1);
     assert_eq!(rig.status(1).lineage.moves, 0);
+}
+
+#[test]
+fn the_only_voter_records_its_move_although_its_old_address_is_forwarded() {
+    let mut rig = Rig::cluster(1);
+    rig.crash(1);
+    rig.aliases.insert(1, 11);
+    move_nodes(&mut rig, &[1]);
+    until_ready(&mut rig, &[11]);
+    assert_eq!(rig.status(11).lineage.moves, 1);
+}
+
+#[test]
+fn the_only_voter_gets_no_new_address_while_a_learner_is_down() {
+    let mut rig = stopped_voter_with_two_learners();
+    rig.aliases.insert(11, 1);
+    rig.start(1);
+    assert_eq!(rig.admin(1, &add(1, 11)).code, Code::Unavailable);
+    rig.start(2);
+    rig.start(3);
+    until_ready(&mut rig, &[1, 2, 3]);
+    assert_eq!(rig.admin(1, &add(1, 11)).code, Code::Done);
+}
+
+#[test]
+fn a_copy_of_a_running_node_stays_stopped_when_its_original_is_gone() {
+    let mut rig = Rig::cluster(1);
+    move_nodes(&mut rig, &[1]);
+    rig.until(|rig| !rig.runs(11));
+    rig.crash(1);
+    rig.start(11);
+    assert!(!rig.runs(11));
 }
 
 #[test]
@@ -501,15 +538,17 @@ fn nodes_that_reach_each_other_only_through_their_lists_survive_a_failure() {
 
 #[test]
 fn a_move_is_recorded_once_the_old_address_stops_leading_to_the_node() {
-    let mut rig = Rig::cluster(1);
+    let mut rig = Rig::cluster(2);
     rig.crash(1);
     rig.aliases.insert(1, 11);
     move_nodes(&mut rig, &[1]);
-    until_ready(&mut rig, &[11]);
+    until_ready(&mut rig, &[11, 2]);
     rig.aliases.clear();
-    rig.add_host(2, 2, &[(2, 2)]);
+    rig.crash(2);
+    rig.advance(2 * SECOND);
+    update_list(&mut rig, 2, &[1]);
     rig.start(2);
-    assert_eq!(rig.admin(11, &add(2, 2)).code, Code::Done);
+    rig.until(|rig| rig.status(2).lineage.moves == 1);
 }
 
 #[test]
