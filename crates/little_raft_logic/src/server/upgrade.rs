@@ -224,15 +224,19 @@ impl Upgrade {
         let error: String;
         let command = if let Some(attempt) = self.state.pending_migration() {
             // The state is frozen. Start the trial, wait for it, and log its verdict.
-            let Trial::Over(verdict) = &self.trial else {
+            let Trial::Over(verdict) = &mut self.trial else {
                 if let Trial::NotBegun = replace(&mut self.trial, Trial::Running) {
                     io.push(Action::Apply(Task::TryMigration));
                 }
                 return;
             };
             // A trial may take long enough for the operator to downgrade a node, so check the
-            // members' capabilities again.
-            match verdict.clone().and_then(|()| cluster.all_have(&attempt.capabilities)) {
+            // members' capabilities again. A failure is final. If an `Enable` followed our `Abort`,
+            // it would migrate whatever was written in between, without a trial.
+            if verdict.is_ok() {
+                *verdict = cluster.all_have(&attempt.capabilities);
+            }
+            match verdict {
                 Ok(()) => Command::Enable { capabilities: names(&attempt.capabilities) },
                 Err(reason) => {
                     error = reason.chars().take(MAX_REASON).collect();

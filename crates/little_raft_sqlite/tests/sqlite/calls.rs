@@ -3,8 +3,8 @@
 use crate::ledger::{Ledger, Refusal};
 use crate::replicas::{Replica, Replicas, Sql, statements};
 use little_raft_check::Check;
-use little_raft_node::replicated;
 use little_raft_node::testing::{at, run_timers};
+use little_raft_node::{Durable, replicated};
 use little_raft_sqlite::{Database, ErrorKind, Result, macros, named_params};
 use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};

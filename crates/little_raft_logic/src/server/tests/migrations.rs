@@ -575,3 +575,19 @@ fn a_backup_does_not_carry_a_failed_migration_into_the_new_cluster() {
     assert_eq!(rig.bootstrap(1, &request).code, Code::Done);
     assert_eq!(rig.write(1, 1), 401);
 }
+
+#[test]
+fn a_leader_does_not_change_its_mind_after_it_has_aborted_a_migration() {
+    let mut rig = nearly_upgraded::<Cents>(2);
+    hold_trial::<Cents>(&mut rig);
+    rig.restart_with::<Counter>(3);
+    rig.advance(SECOND);
+    // The leader's applier is slow to reach the `Abort`, and the reason for it goes away meanwhile.
+    rig.host(1).release();
+    rig.settle();
+    rig.host(1).hold(|action| matches!(action, Action::Apply(_)));
+    rig.until(|rig| rig.status(2).migration_error.is_some());
+    rig.crash(3);
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.status(2).version, 1);
+}
