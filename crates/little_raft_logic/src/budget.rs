@@ -16,7 +16,7 @@ pub(crate) const REQUEST_OVERHEAD: usize = 128;
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     /// Large requests that are still being received.
-    pub(crate) uploads: Share,
+    pub(crate) large_requests: Share,
     /// Commands, until they are applied or abandoned, even if their client has disconnected.
     pub(crate) commands: Share,
     /// Queries, until their first run.
@@ -40,7 +40,7 @@ impl Budget {
     pub(crate) fn new(bytes: usize) -> Budget {
         let share = |parts: usize| Share { used: Arc::default(), limit: bytes.div_ceil(parts) };
         Budget {
-            uploads: share(8),
+            large_requests: share(8),
             commands: share(8),
             queries: share(16),
             parked: share(16),
@@ -52,7 +52,7 @@ impl Budget {
     /// All shares, each with the name that it has in metrics.
     pub(crate) fn shares(&self) -> [(&'static str, &Share); 6] {
         [
-            ("uploads", &self.uploads),
+            ("uploads", &self.large_requests),
             ("commands", &self.commands),
             ("queries", &self.queries),
             ("parked", &self.parked),

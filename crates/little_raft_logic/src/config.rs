@@ -171,15 +171,16 @@ pub struct Timeouts {
     /// How often we verify the checksum of the latest snapshot.
     pub scrub: Duration,
     /// We abandon the transfer of a snapshot or a backup if it makes no progress for this long. It
-    /// is also the longest that we wait before retrying a failed export. And a leader that cannot
-    /// write snapshots tries to hand over the leadership at most this often.
-    pub chunk: Duration,
+    /// is also the longest that we wait before retrying a failed export.
+    pub stalled_transfer: Duration,
+    /// A leader that cannot write snapshots tries to hand over the leadership at most this often.
+    pub hand_over_again: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,
     /// How long the leader waits for a quorum to confirm the results in an export before it offers
     /// the file to a follower anyway. If voters have reported conflicting results, it keeps
     /// waiting.
-    pub digests: Duration,
+    pub export_confirmation: Duration,
     /// The leader warns if the nodes' clocks differ by more than this, or if the cluster time is
     /// further than this ahead of them.
     pub max_clock_skew: Duration,
@@ -264,10 +265,12 @@ impl Timeouts {
         measure_disk: Duration::from_secs(1),
         // Long, because each check reads the whole file.
         scrub: Duration::from_secs(600),
-        chunk: Duration::from_secs(30),
+        stalled_transfer: Duration::from_secs(30),
+        // Long enough for each leader to make several attempts at a snapshot.
+        hand_over_again: Duration::from_secs(30),
         compare: Duration::from_secs(1),
         // Five times `compare`, so that several markers get a chance to confirm the results.
-        digests: Duration::from_secs(5),
+        export_confirmation: Duration::from_secs(5),
         max_clock_skew: Duration::from_secs(5),
         query_again: Duration::from_secs(1),
         blocking_query: Duration::from_secs(10),

@@ -92,7 +92,8 @@ pub enum CallError {
     NotDone(String),
     /// The method did not run, and retrying the same call won't help. Either its arguments are too
     /// large or cannot be serialized, or its key is invalid or has already been used with different
-    /// arguments. The text says which.
+    /// arguments. A migration that fails, or a request that the node cannot read, also ends with
+    /// this error. The text says which.
     #[error("the call was not done: {0}")]
     Invalid(String),
     /// The method ran and panicked. Whatever it changed before the panic stays changed, unless the

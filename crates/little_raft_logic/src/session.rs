@@ -148,9 +148,11 @@ pub enum Routing {
     Nearest,
     /// Always the given node, such as the one in the same process.
     Pinned,
-    /// Always the given node, for requests that it answers itself, such as its status. Nothing is
-    /// retried. If the connection fails or the node is silent for [`Timeouts::request`], calls end
-    /// as `NotDone`, except that an administrative request that was already sent ends as `Unknown`.
+    /// Always the given node, for requests that it answers itself, such as its status. We repeat a
+    /// request that the node reports as in progress or blocked, but not one that gets `Retry` or
+    /// `NoLeader`. If the connection fails or the node is silent for [`Timeouts::request`], calls
+    /// end as `NotDone`, except that an administrative request that was already sent ends as
+    /// `Unknown`.
     Direct,
 }
 
@@ -679,7 +681,8 @@ impl<T: Clone> Session<T> {
     fn continue_change(&mut self, now: Duration, tag: u64, code: Code, reason: String) {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         let period = self.timeouts.request;
-        if now.saturating_sub(call.began_at) > period && self.progress_logs.is_due(now, period) {
+        if now.saturating_sub(call.began_at) > period && self.progress_logs.fire_if_due(now, period)
+        {
             info!("still waiting: {reason}");
         }
         let since = match call.obstacle.take() {
@@ -800,7 +803,7 @@ impl<T: Clone> Session<T> {
         let is_overdue = |call: &Pending<T>| {
             matches!(call.request, Request::Admin(_)) && now.saturating_sub(call.began_at) > period
         };
-        if self.calls.values().any(is_overdue) && self.progress_logs.is_due(now, period) {
+        if self.calls.values().any(is_overdue) && self.progress_logs.fire_if_due(now, period) {
             warn!("still waiting: {}", self.describe_outage());
         }
     }
@@ -851,7 +854,7 @@ impl<T: Clone> Session<T> {
         let output = &mut self.output;
         match (&call.request, self.id) {
             (Request::Command { .. }, None) => {
-                if self.opening.is_due(now, self.timeouts.open_session) {
+                if self.opening.fire_if_due(now, self.timeouts.open_session) {
                     write_value(output, Kind::Command, OPEN, &Command::Open);
                 }
                 return;

@@ -30,7 +30,7 @@ pub struct Interval {
 impl Interval {
     /// Returns true on the first call, and then once per `period`. If it does, we assume that the
     /// caller runs the job.
-    pub fn is_due(&mut self, now: Duration, period: Duration) -> bool {
+    pub fn fire_if_due(&mut self, now: Duration, period: Duration) -> bool {
         let is_due = self.done_at.is_none_or(|at| now.saturating_sub(at) >= period);
         if is_due {
             self.done_at = Some(now);
@@ -51,14 +51,14 @@ impl Warning {
 
     /// Warns about an ongoing condition. Call this for as long as the condition holds.
     pub fn remind(&mut self, now: Duration, text: &str) {
-        if self.logs.is_due(now, Warning::PERIOD) {
+        if self.logs.fire_if_due(now, Warning::PERIOD) {
             warn!("{text}");
         }
     }
 
     /// Warns about a single event. The next warning that we log says how many were suppressed.
     pub fn warn(&mut self, now: Duration, text: &str) {
-        if !self.logs.is_due(now, Warning::PERIOD) {
+        if !self.logs.fire_if_due(now, Warning::PERIOD) {
             self.suppressed += 1;
             return;
         }

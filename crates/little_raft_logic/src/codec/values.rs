@@ -159,6 +159,8 @@ pub fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
         Some((&format, error)) if format == Format::Failed as u8 => {
             Err(String::from_utf8_lossy(error).into_owned())
         }
+        // Even `()` has a format byte, so an empty slice is never a value. It is what a session
+        // replies with once it has evicted the result.
         None => Err(FORGOTTEN.to_string()),
         _ => Err("it has an unknown format".to_string()),
     }

@@ -338,7 +338,7 @@ impl Applier {
     /// # Errors
     /// If the host has failed, for example because the disk of a durable state is full.
     pub fn flush(&mut self, now: Duration) -> Result<(), Error> {
-        let is_due = self.reruns.is_due(now, self.timeouts.query_again);
+        let is_due = self.reruns.fire_if_due(now, self.timeouts.query_again);
         if take(&mut self.has_news) || is_due {
             for query in take(&mut self.parked) {
                 if now.saturating_sub(query.since) > self.timeouts.blocking_query {
@@ -368,7 +368,7 @@ impl Applier {
         }
         check_host_failure("Service::next_timer", self.machine.last().index)?;
         // Regular checkpoints limit how much of the log a restart has to replay.
-        if self.checkpoints.is_due(now, self.timeouts.checkpoint) {
+        if self.checkpoints.fire_if_due(now, self.timeouts.checkpoint) {
             self.checkpoint()?;
         }
         self.shared.activity.end();

@@ -30,7 +30,7 @@ pub struct Shared {
     pub activity: Activity,
     pub(crate) limits: Limits,
     /// How far the state has got.
-    pub progress: Progress,
+    pub progress: ApplierProgress,
     /// The counters for the threads that write files.
     pub disk: DiskCounters,
     /// The handles of the node's metrics.
@@ -53,7 +53,7 @@ impl Shared {
         let activity = Activity::default();
         let disk = DiskCounters::default();
         disk.set_reserve(config.disk_reserve);
-        Shared { budget, activity, limits, progress: Progress::default(), disk, metrics }
+        Shared { budget, activity, limits, progress: ApplierProgress::default(), disk, metrics }
     }
 
     /// Whether the state is at least as new as any that this node showed before it restarted.
@@ -96,7 +96,7 @@ impl DiskCounters {
 
 /// How far the state has got. The applier writes this, and the server reads it.
 #[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<Counters>);
+pub struct ApplierProgress(Arc<Counters>);
 
 #[derive(Debug, Default)]
 struct Counters {
@@ -107,7 +107,7 @@ struct Counters {
     is_current: AtomicBool,
 }
 
-impl Progress {
+impl ApplierProgress {
     /// The index up to which the log has been applied.
     pub fn applied(&self) -> Index {
         self.0.applied.load(Ordering::Acquire)
@@ -154,7 +154,7 @@ impl Progress {
 
 struct Counted<'a> {
     from: &'a mut dyn Read,
-    progress: &'a Progress,
+    progress: &'a ApplierProgress,
 }
 
 impl Read for Counted<'_> {

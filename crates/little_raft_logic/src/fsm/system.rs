@@ -108,10 +108,10 @@ impl System {
                     FORMAT.read(&mut value).map_err(|error| {
                         io::Error::new(error.kind(), format!("cannot use the checkpoint: {error}"))
                     })?;
-                    postcard::from_bytes(value).map(|(header, latest, own)| {
+                    postcard::from_bytes(value).map(|(header, latest, results)| {
                         system.header = header;
                         system.sessions.latest = latest;
-                        system.results = own;
+                        system.results = results;
                     })
                 }
                 Some((&SESSION, id)) => system.sessions.insert_record(id, &value),

@@ -204,7 +204,7 @@ impl Metadata {
     /// Whether the owner of `witness` can prove that this metadata belongs to an older copy of a
     /// data directory.
     pub fn is_stale_to(&self, witness: &Metadata) -> bool {
-        self.identity.is_stale_to(&witness.identity, 0)
+        self.identity.is_stale_at_any_address_to(&witness.identity)
     }
 }
 
@@ -234,14 +234,19 @@ impl Identity {
         !is_too_old && !self.history.contains(&incarnation)
     }
 
-    /// Whether `witness` has met another copy of this replica. `since` is the index of the log
-    /// entry that gave the replica its current address. We ignore a sighting that was made without
-    /// knowing of that entry, because it may be a sighting of the old machine.
-    pub(crate) fn is_stale_to(&self, witness: &Identity, since: Index) -> bool {
+    /// Whether `witness` has met another copy of this replica. `address_index` is the index of the
+    /// log entry that gave the replica its current address. We ignore a sighting that was made
+    /// without knowing of that entry, because it may be a sighting of the old machine.
+    pub(crate) fn is_stale_to(&self, witness: &Identity, address_index: Index) -> bool {
         let Some(sighting) = witness.peers.get(&self.replica) else { return false };
         self.cluster == witness.cluster
-            && sighting.since >= since
+            && sighting.since >= address_index
             && self.lacks(sighting.incarnation)
+    }
+
+    /// Like [`Self::is_stale_to`], but a sighting from before the replica moved counts too.
+    pub(crate) fn is_stale_at_any_address_to(&self, witness: &Identity) -> bool {
+        self.is_stale_to(witness, 0)
     }
 }
 

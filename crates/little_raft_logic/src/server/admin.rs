@@ -428,7 +428,9 @@ impl Admin<'_> {
         // entries under the same terms and indices. Raft would not notice that. We pass 0 so that
         // even a sighting from before a move counts.
         let mut members = self.peers.all_found().chain([own]);
-        if member != Some(found.replica) && members.any(|it| it.identity.is_stale_to(found, 0)) {
+        if member != Some(found.replica)
+            && members.any(|it| it.identity.is_stale_at_any_address_to(found))
+        {
             return Err(Refused(format!(
                 "node {node} at {address} has talked to another copy of this cluster: start it with \
                  an empty data directory"
@@ -519,7 +521,7 @@ impl Admin<'_> {
 /// The voter that could take over from this leader with the least delay: it responds, is not stuck
 /// in a call, and has the highest match index. One that is still loading its state is the last
 /// choice.
-pub(super) fn successor(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
+pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
     let rank = |id: &ReplicaID| {
@@ -530,9 +532,9 @@ pub(super) fn successor(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     raft.log.membership().voters.iter().filter_map(rank).max().map(|(_, _, id)| id)
 }
 
-/// Transfers the leadership to the [`successor`]. Returns whether there is one.
+/// Transfers the leadership to the [`next_leader`]. Returns whether there is one.
 pub(super) fn transfer_leadership(raft: &mut NodeRaft, peers: &Peers) -> bool {
-    let Some(next) = successor(raft, peers) else { return false };
+    let Some(next) = next_leader(raft, peers) else { return false };
     // The core rejects this if a transfer is already in progress, which is fine.
     let _ = raft.request(Request::TransferLeadership(next));
     true

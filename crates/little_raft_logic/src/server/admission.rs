@@ -15,12 +15,12 @@ use std::time::Duration;
 /// wait for other clients' replies. The value is arbitrary.
 pub(super) const LARGE_RESULT: usize = 1 << 10;
 
-/// While other clients are waiting to upload, an upload has to average this many bytes per second,
-/// or we close its connection. Otherwise a few stalled clients could hold the whole share. The
-/// value is arbitrary, and lets the largest call take about 40 seconds.
-const MIN_UPLOAD_RATE: f64 = 100_000.0;
-/// We only enforce `MIN_UPLOAD_RATE` after this long, which gives TCP time to speed up.
-const UPLOAD_GRACE: Duration = Duration::from_secs(2);
+/// While other clients are waiting for room, a large request has to average this many bytes per
+/// second, or we close its connection. Otherwise a few stalled clients could hold the whole share.
+/// The value is arbitrary, and lets the largest call take about 40 seconds.
+const MIN_ARRIVAL_RATE: f64 = 100_000.0;
+/// We only enforce `MIN_ARRIVAL_RATE` after this long, which gives TCP time to speed up.
+const ARRIVAL_GRACE: Duration = Duration::from_secs(2);
 
 /// What a client's next frame needs from the memory budget.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub(super) enum Need {
     /// No share of the budget. The client only has to be reading its replies.
     Nothing,
     /// Room to buffer a large frame while it arrives.
-    Upload,
+    LargeRequest,
     Command {
         result_bytes: usize,
     },
@@ -39,10 +39,9 @@ pub(super) enum Need {
 #[derive(Debug)]
 pub(super) struct Paused;
 
-/// A large request of any kind that is still arriving. Not to be confused with `upload.rs`, which
-/// receives a backup.
+/// A large request of any kind that is still arriving.
 #[derive(Debug)]
-struct Upload {
+struct LargeRequest {
     _reservation: Reservation,
     admitted_at: Duration,
     /// How many bytes have arrived.
@@ -54,7 +53,7 @@ pub(super) struct Admission {
     budget: Budget,
     /// The large frames that we have admitted. Each is charged to the budget until we have handled
     /// it.
-    uploads: BTreeMap<ConnectionID, Upload>,
+    large_requests: BTreeMap<ConnectionID, LargeRequest>,
     paused: BTreeMap<ConnectionID, Need>,
     /// The connection that we last admitted after a pause. We resume connections round-robin,
     /// starting after this one.
@@ -65,17 +64,17 @@ impl Admission {
     pub(super) fn new(budget: Budget) -> Admission {
         Admission {
             budget,
-            uploads: BTreeMap::new(),
+            large_requests: BTreeMap::new(),
             paused: BTreeMap::new(),
             latest: ConnectionID(0),
         }
     }
 
     fn has_capacity(&self, connection: ConnectionID, need: Need, io: &Outbox) -> bool {
-        let Budget { uploads, commands, queries, replies, .. } = &self.budget;
+        let Budget { large_requests, commands, queries, replies, .. } = &self.budget;
         let has_share = match need {
             Need::Nothing => true,
-            Need::Upload => uploads.has_capacity(),
+            Need::LargeRequest => large_requests.has_capacity(),
             Need::Command { result_bytes } if result_bytes > LARGE_RESULT => {
                 // Unsent replies only count against a client that has some itself. Otherwise,
                 // clients that never read could fill the share and lock out those that do.
@@ -103,29 +102,30 @@ impl Admission {
     }
 
     /// Admits a large frame of `length` bytes, of which we have received `arrived` so far.
-    pub(super) fn admit_upload(
+    pub(super) fn admit_large_request(
         &mut self, now: Duration, connection: ConnectionID, length: usize, arrived: usize,
         io: &Outbox,
     ) -> Result<(), Paused> {
-        if let Some(upload) = self.uploads.get_mut(&connection) {
-            upload.arrived = arrived;
+        if let Some(request) = self.large_requests.get_mut(&connection) {
+            request.arrived = arrived;
             return Ok(());
         }
-        self.admit(connection, Need::Upload, io)?;
-        let _reservation = self.budget.uploads.reserve(length);
-        self.uploads.insert(connection, Upload { _reservation, admitted_at: now, arrived });
+        self.admit(connection, Need::LargeRequest, io)?;
+        let _reservation = self.budget.large_requests.reserve(length);
+        self.large_requests
+            .insert(connection, LargeRequest { _reservation, admitted_at: now, arrived });
         Ok(())
     }
 
-    /// Closes connections whose uploads trickle while others wait.
+    /// Closes connections whose large requests trickle while others wait.
     pub(super) fn tick(&self, now: Duration, io: &mut Outbox) {
-        let is_awaited = self.paused.values().any(|need| matches!(need, Need::Upload));
-        if !is_awaited || self.budget.uploads.has_capacity() {
+        let is_awaited = self.paused.values().any(|need| matches!(need, Need::LargeRequest));
+        if !is_awaited || self.budget.large_requests.has_capacity() {
             return;
         }
-        for (connection, upload) in &self.uploads {
-            let time = now.saturating_sub(upload.admitted_at + UPLOAD_GRACE);
-            let is_slow = (upload.arrived as f64) < time.as_secs_f64() * MIN_UPLOAD_RATE;
+        for (connection, request) in &self.large_requests {
+            let time = now.saturating_sub(request.admitted_at + ARRIVAL_GRACE);
+            let is_slow = (request.arrived as f64) < time.as_secs_f64() * MIN_ARRIVAL_RATE;
             if is_slow && !self.paused.contains_key(connection) {
                 io.close(*connection);
             }
@@ -133,18 +133,18 @@ impl Admission {
     }
 
     /// Releases the reservation for a large frame, once we have handled it.
-    pub(super) fn end_upload(&mut self, connection: ConnectionID) {
-        self.uploads.remove(&connection);
+    pub(super) fn end_large_request(&mut self, connection: ConnectionID) {
+        self.large_requests.remove(&connection);
     }
 
     /// The clients that are paused, or are in the middle of sending a large frame.
     pub(super) fn waiting(&self) -> impl Iterator<Item = ConnectionID> {
-        self.paused.keys().chain(self.uploads.keys()).copied()
+        self.paused.keys().chain(self.large_requests.keys()).copied()
     }
 
     /// Resumes the paused connections for which there is room now. Returns true if there were any.
     pub(super) fn poll(&mut self, io: &mut Outbox) -> bool {
-        self.uploads.retain(|connection, _| io.is_open(*connection));
+        self.large_requests.retain(|connection, _| io.is_open(*connection));
         self.paused.retain(|connection, _| io.is_open(*connection));
         let mut has_resumed = false;
         let later = self.paused.range((Bound::Excluded(self.latest), Bound::Unbounded));

@@ -71,8 +71,8 @@ impl Bootstrap {
         let began_at = self.attempt.as_ref().map_or(now, |attempt| attempt.began_at);
         self.attempt = Some(Attempt { began_at, asked_at: now });
         let nodes = request.nodes.as_ref().unwrap_or(&config.seeds);
-        let founders = match survey(now, nodes, request.backup.as_ref(), config, peers) {
-            Ok(founders) => founders,
+        let initial_nodes = match survey(now, nodes, request.backup.as_ref(), config, peers) {
+            Ok(initial_nodes) => initial_nodes,
             // Scripts start the nodes and bootstrap them right away, so give them some time.
             Err(Unavailable(reason)) if now - began_at < config.timeouts.peer_silence => {
                 return Err(Blocked(reason));
@@ -82,15 +82,15 @@ impl Bootstrap {
                 return Err(incomplete);
             }
         };
-        if let Some((node, _)) = founders.iter().find(|(_, it)| it.has_just_started) {
+        if let Some((node, _)) = initial_nodes.iter().find(|(_, it)| it.has_just_started) {
             return Err(Blocked(format!(
                 "waiting to see whether an existing cluster is looking for node {node}"
             )));
         }
-        // Steps 1 and 3 at the top of this file. `founders` is sorted by node ID, so the first
+        // Steps 1 and 3 at the top of this file. `initial_nodes` is sorted by node ID, so the first
         // rival has the lowest one. We keep our flag up only if our ID is lower still.
         let mut rivals =
-            founders.iter().filter(|(node, it)| **node != config.node && it.is_bootstrapping);
+            initial_nodes.iter().filter(|(node, it)| **node != config.node && it.is_bootstrapping);
         if let Some((&rival, _)) = rivals.next() {
             self.is_bootstrapping &= config.node < rival;
             return Err(Blocked(format!("node {rival} was also asked to bootstrap")));
@@ -101,7 +101,7 @@ impl Bootstrap {
             peers.redial(nodes.values(), io);
             return Err(Blocked("checking that the other nodes are still empty".into()));
         }
-        Ok(first_roster(request, nodes, &founders))
+        Ok(first_roster(request, nodes, &initial_nodes))
     }
 }
 
@@ -116,7 +116,7 @@ fn survey(
             "node {node} is not in the list of nodes: send the request to one that is"
         )));
     }
-    let mut founders = BTreeMap::new();
+    let mut initial_nodes = BTreeMap::new();
     let mut silent = None;
     for (&node, address) in nodes {
         check_address(address).map_err(Refused)?;
@@ -135,19 +135,20 @@ fn survey(
             }
         };
         check_empty(peer, backup).map_err(Refused)?;
-        if founders.values().any(|it: &PeerInfo| it.identity.replica == peer.identity.replica) {
+        if initial_nodes.values().any(|it: &PeerInfo| it.identity.replica == peer.identity.replica)
+        {
             return Err(Refused(format!(
                 "the data directory of node {node} has the same replica ID as another node's: \
                  start node {node} with a new, empty directory"
             )));
         }
-        founders.insert(node, peer.clone());
+        initial_nodes.insert(node, peer.clone());
     }
     match silent {
         Some(reason) => {
             Err(Unavailable(format!("all nodes of a new cluster must be running, but {reason}")))
         }
-        None => Ok(founders),
+        None => Ok(initial_nodes),
     }
 }
 
@@ -181,21 +182,23 @@ pub(super) fn has_data(node: NodeID) -> String {
 
 fn first_roster(
     request: &BootstrapRequest, nodes: &BTreeMap<NodeID, String>,
-    founders: &BTreeMap<NodeID, PeerInfo>,
+    initial_nodes: &BTreeMap<NodeID, PeerInfo>,
 ) -> Roster {
     let mut roster = Roster { cluster: request.cluster, ..Roster::default() };
-    for (&node, founder) in founders {
+    for (&node, peer) in initial_nodes {
         let entry = RosterEntry {
             node,
             address: nodes[&node].clone(),
             should_vote: true,
             since: FOUNDING.index,
-            incarnation: founder.identity.incarnation(),
+            incarnation: peer.identity.incarnation(),
         };
-        roster.replicas.insert(founder.identity.replica, entry);
-        roster.capabilities.extend(founder.capabilities.iter().cloned());
+        roster.replicas.insert(peer.identity.replica, entry);
+        roster.capabilities.extend(peer.capabilities.iter().cloned());
     }
-    roster.capabilities.retain(|it| founders.values().all(|peer| peer.capabilities.contains(it)));
+    roster
+        .capabilities
+        .retain(|it| initial_nodes.values().all(|peer| peer.capabilities.contains(it)));
     if let Some(backup) = &request.backup {
         roster.predecessors.clone_from(&backup.clusters);
     }
@@ -253,7 +256,7 @@ pub(super) fn listed_by(config: &Config, peers: &Peers) -> Option<ListedBy> {
 
 /// On an empty node, finds a peer that belongs to a cluster with our cluster name, preferring one
 /// that has a leader.
-pub(super) fn nearest_member<'p>(config: &Config, peers: &'p Peers) -> Option<&'p PeerInfo> {
+pub(super) fn find_cluster_member<'p>(config: &Config, peers: &'p Peers) -> Option<&'p PeerInfo> {
     let is_member = |peer: &&PeerInfo| {
         peer.identity.cluster_name == config.cluster && peer.identity.cluster.is_some()
     };
@@ -264,7 +267,7 @@ pub(super) fn nearest_member<'p>(config: &Config, peers: &'p Peers) -> Option<&'
 /// What an empty node is waiting for, and which command ends the wait. Completes "node 1 ...".
 pub(super) fn waiting_for(config: &Config, peers: &Peers) -> String {
     let add = format!("`add {}={}`", config.node, config.address());
-    let Some(member) = nearest_member(config, peers) else {
+    let Some(member) = find_cluster_member(config, peers) else {
         let otherwise = match config.auto_joins {
             true => {
                 "If the cluster already exists, this node will join it as soon as it can reach it"

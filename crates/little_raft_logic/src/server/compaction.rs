@@ -188,7 +188,7 @@ impl Compaction {
 
     fn scrub(&mut self, now: Duration, period: Duration, raft: &NodeRaft, io: &mut Outbox) {
         // Skip the check at startup, when we have just loaded the file anyway.
-        let is_due = self.scrubs.is_due(now, period) && now >= period;
+        let is_due = self.scrubs.fire_if_due(now, period) && now >= period;
         if is_due && let Some(file) = latest_file(raft) {
             io.push(Action::VerifySnapshot(file.clone()));
         }
@@ -211,7 +211,7 @@ impl Compaction {
             if !is_urgent {
                 return Stage::Idle;
             }
-            if must_pause && !self.retries.is_due(now, RETRY_PAUSE) {
+            if must_pause && !self.retries.fire_if_due(now, RETRY_PAUSE) {
                 return Stage::Idle;
             }
         }
@@ -257,12 +257,13 @@ impl Server {
         let position = self.oldest_position();
         let Server { compaction, raft, archive, config, shared, io, .. } = self;
         compaction.scrub(now, config.timeouts.scrub, raft, io);
-        let latest = raft.log.snapshot_last();
+        // The checkpoint that the log has now, which `next` is going to replace.
+        let previous = raft.log.snapshot_last();
         compaction.stage = match take(&mut compaction.stage) {
             Stage::Idle => compaction.begin(now, raft, io),
             // A snapshot from the leader has made this checkpoint obsolete.
             Stage::Unconfirmed(next) | Stage::Confirmed(next)
-                if next.last().index <= latest.index =>
+                if next.last().index <= previous.index =>
             {
                 Stage::Idle
             }
@@ -278,8 +279,8 @@ impl Server {
                 let is_offered = self.transfers.files().any(|it| Some(it) == latest_file(raft));
                 let freed = if is_offered { 0 } else { compaction.snapshot_size(raft) };
                 // `compact(next)` only drops the entries up to the checkpoint before `next`, which
-                // is `latest`, so those are the ones to archive.
-                archive.add(position, latest.index, freed, raft, io);
+                // is `previous`, so those are the ones to archive.
+                archive.add(position, previous.index, freed, raft, io);
                 for name in archive.files() {
                     self.files.add(name);
                 }
@@ -300,7 +301,9 @@ impl Server {
         shared.metrics.log_bytes.set(compaction.bytes as f64);
         // Only a newer checkpoint can replace a corrupt file, so on an idle cluster we have to
         // append an entry first.
-        if self.leads() && self.compaction.is_corrupt(&self.raft) && self.raft.log.last() == latest
+        if self.leads()
+            && self.compaction.is_corrupt(&self.raft)
+            && self.raft.log.last() == previous
         {
             self.proposals.force();
         }

@@ -1,6 +1,6 @@
 //! Drives the Raft core: feeds it messages and proposals, and passes on what comes out of it.
 
-use super::admin::{successor, transfer_leadership};
+use super::admin::{next_leader, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
 use super::lone_move::LoneMove;
@@ -131,7 +131,7 @@ impl Server {
     pub(super) fn tick_slow_disk(&mut self) {
         let now = self.now.monotonic;
         let period = self.config.timeouts.heartbeat;
-        if !self.wal.is_slow(now) || !self.schedule.persisting.is_due(now, period) {
+        if !self.wal.is_slow(now) || !self.schedule.persisting.fire_if_due(now, period) {
             return;
         }
         if let Some(leader) = self.leader() {
@@ -164,7 +164,7 @@ impl Server {
         let leadership = (self.leader(), self.raft.term);
         let through = self.leader().and_then(|leader| self.peers.connection_to(leader));
         let is_new = self.schedule.leadership != leadership;
-        if is_new || self.forwarder.leader() != through {
+        if is_new || self.forwarder.leader_connection() != through {
             self.forwarder.set_leader(through, &mut self.io);
             self.reads.abandon(&mut self.io);
         }
@@ -202,7 +202,7 @@ impl Server {
         // and then share one entry and one round of heartbeats. If commands are still pouring in,
         // we leave the entry open and ask to be polled again at once.
         if self.wal.admits_entries(now) {
-            self.schedule.is_busy = self.proposals.is_growing();
+            self.schedule.is_busy = self.proposals.poll_growth();
             if !self.schedule.is_busy {
                 self.propose();
             }
@@ -255,7 +255,7 @@ impl Server {
             self.schedule.membership = self.raft.log.membership().clone();
             self.publish();
         }
-        if let Some(leader) = self.forwarder.leader() {
+        if let Some(leader) = self.forwarder.leader_connection() {
             self.reads.ask(leader, &mut self.io);
         }
         // While the state is loading, reads stay with us rather than in the applier's queue, where
@@ -310,7 +310,7 @@ impl Server {
         // continues from the latest one that it has seen.
         let time = self.clock.advance(self.now, raft, rosters);
         if self.schedule.timer.is_some_and(|timer| timer <= time)
-            && self.schedule.timer_entries.is_due(now, timeouts.propose_again)
+            && self.schedule.timer_entries.fire_if_due(now, timeouts.propose_again)
         {
             proposals.force();
         }
@@ -318,13 +318,13 @@ impl Server {
         // hands over to a node that can.
         let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
         // It also hands over if its log is full and its snapshots fail or stall. The next leader's
-        // snapshots may fail too, so we hand over at most once per `timeouts.chunk`, which gives
-        // each leader time for several attempts.
+        // snapshots may fail too, so we hand over at most once per `timeouts.hand_over_again`,
+        // which gives each leader time for several attempts.
         let cannot_compact = self.compaction.is_full()
             && self.compaction.alert().is_some()
-            && self.schedule.handovers.is_due(now, timeouts.chunk);
+            && self.schedule.handovers.fire_if_due(now, timeouts.hand_over_again);
         if (is_loading || cannot_compact || self.watchdog.stuck_in().is_some())
-            && let Some(next) = successor(raft, peers).and_then(|next| peers.info(next))
+            && let Some(next) = next_leader(raft, peers).and_then(|next| peers.info(next))
             && next.loading.is_none()
         {
             transfer_leadership(raft, peers);

@@ -25,7 +25,7 @@
 use super::Server;
 use super::proposals::Proposals;
 use crate::config::Config;
-use crate::fsm::shared::Progress;
+use crate::fsm::shared::ApplierProgress;
 use crate::proto::log::{Command, Digest, ENTRY_OVERHEAD, NodeRaft};
 use crate::proto::message::PeerMessage;
 use crate::time::{Interval, Warning};
@@ -42,7 +42,7 @@ const MIN_LIMIT: u64 = 64 * ENTRY_OVERHEAD;
 
 #[derive(Debug)]
 pub(super) struct Divergence {
-    progress: Progress,
+    progress: ApplierProgress,
     /// How many bytes of entries may have unconfirmed results before the leader stops accepting
     /// commands.
     limit: u64,
@@ -59,7 +59,7 @@ pub(super) struct Divergence {
 }
 
 impl Divergence {
-    pub(super) fn new(config: &Config, progress: Progress) -> Divergence {
+    pub(super) fn new(config: &Config, progress: ApplierProgress) -> Divergence {
         Divergence {
             progress,
             // A follower stops accepting entries once a quarter of the budget is queued for its
@@ -165,7 +165,7 @@ impl Divergence {
         // Several markers must fit within `limit`. Otherwise a burst of writes would reach the
         // limit, and stall until the timer triggered the next marker.
         let is_early = self.unmarked_bytes > MARKER_BYTES.min(self.limit / 4);
-        if self.markers.is_due(now, period) || is_early {
+        if self.markers.fire_if_due(now, period) || is_early {
             self.unmarked_bytes = 0;
             log.add_own(&Command::Compare);
             if let Some(alert) = self.alert() {

@@ -36,7 +36,7 @@ struct Forwarded {
 }
 
 impl Forwarder {
-    pub(super) fn leader(&self) -> Option<ConnectionID> {
+    pub(super) fn leader_connection(&self) -> Option<ConnectionID> {
         self.through
     }
 

@@ -105,10 +105,9 @@ impl Server {
                 self.handle_frame(connection, frame)?;
             }
             *used += frame.length();
-            // Release the memory that we reserved while this frame was arriving. `admission` calls
-            // any large request an upload, whatever its `Kind`.
+            // Release the memory that we reserved while this frame was arriving.
             if frame.length() > self.config.large_request {
-                self.admission.end_upload(connection);
+                self.admission.end_large_request(connection);
             }
         }
         Ok(())
@@ -129,7 +128,7 @@ impl Server {
                 self.io.reply(Origin { connection, tag }, Code::Invalid, error);
                 *used += length;
             } else if length > self.config.large_request {
-                self.admission.admit_upload(
+                self.admission.admit_large_request(
                     now,
                     connection,
                     length,
@@ -150,7 +149,7 @@ impl Server {
         if kind == Some(Kind::Raft)
             && tag == self.raft.term as u64
             && let Some(leader) = self.peers.sender(connection)
-            && self.schedule.receiving.is_due(now, self.config.timeouts.heartbeat)
+            && self.schedule.receiving.fire_if_due(now, self.config.timeouts.heartbeat)
         {
             self.raft.hint(now, Hint::Streaming(leader));
             self.peers.send(leader, &PeerMessage::Busy, &mut self.io);

@@ -189,17 +189,21 @@ impl MetadataKeeper {
         self.next.has_joined = true;
     }
 
-    /// Remembers a peer's current incarnation. Returns true once that is durable. `since` is from
-    /// the peer's roster entry, and `own` is our own handshake.
-    pub(super) fn remember(&mut self, peer: &PeerInfo, since: Index, own: &PeerInfo) -> bool {
+    /// Remembers a peer's current incarnation. Returns true once that is durable. `address_index`
+    /// is the index of the log entry that gave the peer its address, and `own` is our own
+    /// handshake.
+    pub(super) fn remember(
+        &mut self, peer: &PeerInfo, address_index: Index, own: &PeerInfo,
+    ) -> bool {
         let replica = peer.identity.replica;
         let incarnation = peer.identity.incarnation();
         let peers = &mut self.next.identity.peers;
-        // Never lower `since`. After a restart, we may not know yet that the peer's move is
+        // Never lower the index. After a restart, we may not know yet that the peer's move is
         // committed, and so be given the index of its previous address. A sighting with that index
         // would no longer count as proof of a rollback.
-        let since = peers.get(&replica).map_or(since, |earlier| earlier.since.max(since));
-        let sighting = Sighting { incarnation, since };
+        let address_index =
+            peers.get(&replica).map_or(address_index, |earlier| earlier.since.max(address_index));
+        let sighting = Sighting { incarnation, since: address_index };
         if peers.get(&replica) != Some(&sighting) {
             if peers.len() >= MAX_PEERS {
                 // Either we or the peer may have an outdated roster, so keep anybody who is in
@@ -213,8 +217,8 @@ impl MetadataKeeper {
     }
 
     /// Whether we have met another copy of this peer. See [`Identity::is_stale_to`].
-    pub(super) fn finds_stale(&self, peer: &Identity, since: Index) -> bool {
-        peer.is_stale_to(&self.next.identity, since)
+    pub(super) fn finds_stale(&self, peer: &Identity, address_index: Index) -> bool {
+        peer.is_stale_to(&self.next.identity, address_index)
     }
 
     /// The address at which a roll call has found a peer, until the log has a newer one.

@@ -340,6 +340,11 @@ impl Outbox {
         }
     }
 
+    fn exceeds_twice_the_reply_share(&self) -> bool {
+        // Halving the left side cannot overflow, unlike doubling the right.
+        self.unsent_to_clients / 2 > self.budget.replies.limit
+    }
+
     /// Queues replies for sending, or replaces them with `Retry` and returns false if there is no
     /// room.
     ///
@@ -350,7 +355,7 @@ impl Outbox {
     pub(super) fn deliver(&mut self, connection: ConnectionID, frames: Vec<u8>) -> bool {
         let is_overrun = match self.party(connection) {
             Party::Peer => self.is_congested(connection),
-            _ => self.unsent_to_clients / 2 > self.budget.replies.limit,
+            _ => self.exceeds_twice_the_reply_share(),
         };
         if !is_overrun || self.unsent(connection) + frames.len() <= FREE_OUTPUT {
             self.write(connection, |to| append(to, frames));

@@ -103,7 +103,7 @@ impl Server {
     pub(super) fn tick_membership(&mut self) {
         let now = self.now.monotonic;
         self.bootstrap.tick(now, self.config.timeouts.request);
-        self.upload.tick(now, self.config.timeouts.chunk);
+        self.upload.tick(now, self.config.timeouts.stalled_transfer);
         self.catch_up.tick(now, &self.raft);
         self.update_phase();
         if self.is_committed_member() {
@@ -182,7 +182,7 @@ impl Server {
             let request = BootstrapRequest::new(self.random.random());
             match self.found_cluster(&request) {
                 Ok(()) => return,
-                Err(_) if bootstrap::nearest_member(&self.config, &self.peers).is_some() => {}
+                Err(_) if bootstrap::find_cluster_member(&self.config, &self.peers).is_some() => {}
                 Err(obstacle) => {
                     notice = format!("is empty, and is trying to bootstrap: {}", obstacle.reason());
                 }

@@ -8,10 +8,11 @@
 //!    report their outcome as an event.
 //! 3. Sleep until something arrives, or until the [`deadline`](Server::deadline).
 //!
-//! This file only dispatches frames and events. Five files wire the components together, and are
-//! the best ones to read next: `frames`, `requests`, `consensus`, `membership` and `lifecycle`. The
-//! rules are in the components, each of which has a file of its own and owns its fields. `tests`
-//! has scripted tests for them.
+//! This file builds the server, dispatches frames and events, and sets the order of the work in
+//! each poll and tick. Five files wire the components together, and are the best ones to read next:
+//! `frames`, `requests`, `consensus`, `membership` and `lifecycle`. The rules are in the
+//! components, each of which has a file of its own and owns its fields. `tests` has scripted tests
+//! for them.
 
 mod admin;
 mod admission;
@@ -206,8 +207,9 @@ struct Schedule {
 
 impl Server {
     /// Creates a server from the contents of a data directory, whose [next
-    /// incarnation](Stored::next_incarnation) must already be durable. The monotonic clock must
-    /// start at zero with this call.
+    /// incarnation](Stored::next_incarnation) must already be durable. The server's timers count
+    /// from zero on the monotonic clock, which should be when the node began to start. Any time
+    /// that has passed before this call counts towards them.
     ///
     /// # Errors
     /// If the log contradicts itself or the commit position.
@@ -465,16 +467,24 @@ impl Server {
     }
 
     /// The periodic work. It also runs immediately when the leader changes.
+    ///
+    /// The order matters in these places:
+    ///
+    /// - `tick_transfers` follows `tick_compaction`, so that it offers the newest snapshot.
+    /// - `tick_files` deletes whatever is no longer in use, so it follows the steps that take up or
+    ///   release files: backups, the archive, compaction and transfers.
+    /// - `publish` follows the steps whose results go into the status, such as `tick_progress`.
+    /// - `tick_shutdown` comes last, because it may stop the server.
     fn tick(&mut self) {
         let now = self.now.monotonic;
         if let Phase::Failed(error) = &self.phase {
             return self.tick_failure(error.clone());
         }
         self.peers.tick(now, &self.metadata, &mut self.io);
-        self.download.tick(now, self.config.timeouts.chunk);
+        self.download.tick(now, self.config.timeouts.stalled_transfer);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
         self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
-        self.backups.tick(now, self.config.timeouts.chunk, &self.io);
+        self.backups.tick(now, self.config.timeouts.stalled_transfer, &self.io);
         self.admission.tick(now, &mut self.io);
         self.forwarder.tick(&mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);

@@ -60,12 +60,12 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// Whether the log has moved or removed a replica after the entry at index `since`.
-    pub(super) fn has_replaced(&self, replica: ReplicaID, since: Index) -> bool {
+    /// Whether the log has moved or removed a replica after the entry at `address_index`.
+    pub(super) fn has_replaced(&self, replica: ReplicaID, address_index: Index) -> bool {
         match self.entries.get(&replica) {
-            Some(entry) => entry.since > since,
+            Some(entry) => entry.since > address_index,
             // Unless we are past that index, we may simply not have heard of the replica yet.
-            None => self.commit > since,
+            None => self.commit > address_index,
         }
     }
 
@@ -75,10 +75,11 @@ impl Listing {
     ///
     /// We can normally take its word for it, because it only got that entry from a leader that had
     /// accepted it. But somebody may have copied all the data directories to rehearse a move, and
-    /// `peer` may belong to that second cluster. Two checks guard against that:
+    /// `peer` may belong to that second cluster. Three checks guard against that:
     ///
     /// - If it claims to have moved, the entry must come after our commit index. Had our own
     ///   cluster moved it any earlier, we would have the entry ourselves.
+    /// - If our roster does not have it at all, it must know of at least as many moves as we do.
     /// - Its roster must list us with an incarnation from our own history. A rehearsal that has
     ///   moved our copy lists an incarnation of that copy instead.
     pub(super) fn newer_entry<'p>(

@@ -22,6 +22,14 @@
 //!
 //! We subscribe only to an incarnation whose history includes the last one that we met, and only
 //! after our metadata has recorded it durably. `forks` explains why.
+//!
+//! Five words have a fixed meaning here:
+//!
+//! * A replica is *found* while it answers at an address that we dial, and is not an old copy.
+//! * We have *met* an incarnation once our metadata has recorded it.
+//! * An address is *listed* if our roster, or the replica's own newer one, has it for the replica.
+//! * An address is *agreed* if a roll call has put the replica there. Our metadata records it.
+//! * A replica is *accepted* if we found it at a listed or agreed address, so we take its messages.
 
 use super::forks;
 use super::identity::MetadataKeeper;
@@ -133,7 +141,7 @@ struct Outage {
 struct Found {
     address: String,
     /// The newest [`RosterEntry::since`] that we know for the replica.
-    since: Index,
+    address_index: Index,
     standing: Standing,
 }
 
@@ -532,7 +540,7 @@ impl Peers {
 
     /// Sends keepalives, closes silent connections, and warns about problems that persist.
     pub(super) fn tick(&mut self, now: Duration, metadata: &MetadataKeeper, io: &mut Outbox) {
-        if !self.keepalives.is_due(now, self.timeouts.keepalive) {
+        if !self.keepalives.fire_if_due(now, self.timeouts.keepalive) {
             return;
         }
         self.broadcast(&PeerMessage::Keepalive, io);
@@ -738,12 +746,12 @@ impl Peers {
         let listed = self.listing.entries.get(&replica);
         let newer = self.listing.newer_entry(peer, &self.own);
         let best = newer.or(listed).or_else(|| self.roll_call().roll().get(&replica))?;
-        let since = best.since;
+        let address_index = best.since;
         // There are two ways to recognize an old copy. It may lack the incarnation that the log
         // recorded when it added or moved the replica, or one that we have met ourselves. For the
         // first, we go by our own roster if we can, so that a copy cannot vouch for itself.
         let has_stayed_behind = identity.lacks(listed.unwrap_or(best).incarnation);
-        if has_stayed_behind || metadata.finds_stale(identity, since) {
+        if has_stayed_behind || metadata.finds_stale(identity, address_index) {
             return None;
         }
         let is_listed = newer.into_iter().chain(listed).any(|entry| entry.address == address);
@@ -753,25 +761,28 @@ impl Peers {
             Some(_) => Standing::Moved,
             None => Standing::Hearsay,
         };
-        Some(Found { address: address.into(), since, standing })
+        Some(Found { address: address.into(), address_index, standing })
     }
 
     /// Takes the next step for each replica that we have found at an address that we don't accept.
     fn advance_roll_call(&mut self, metadata: &mut MetadataKeeper) {
         let roll_call = self.roll_call();
         let mut accepted = Vec::new();
-        for (replica, Found { address, since, standing }) in &self.found {
+        for (replica, Found { address, address_index, standing }) in &self.found {
             let Some(peer) = self.found(*replica) else { continue };
             if *standing == Standing::Accepted {
                 continue;
             }
             if roll_call.may_remember(peer) {
-                metadata.remember(peer, *since, &self.own);
+                metadata.remember(peer, *address_index, &self.own);
             }
-            let has_moved =
-                *standing == Standing::Moved && !self.listing.has_replaced(*replica, *since);
+            let has_moved = *standing == Standing::Moved
+                && !self.listing.has_replaced(*replica, *address_index);
             if has_moved && roll_call.may_accept(peer) {
-                metadata.agree(*replica, AgreedAddress { address: address.clone(), since: *since });
+                metadata.agree(
+                    *replica,
+                    AgreedAddress { address: address.clone(), since: *address_index },
+                );
                 accepted.push(*replica);
             }
         }
@@ -806,7 +817,7 @@ impl Peers {
             let (Some(receive), Some(peer)) = (link.connection, &link.peer) else { continue };
             // Only subscribe once this incarnation is durable in our metadata. Otherwise we could
             // count its votes, forget it in a crash, and then accept an older copy of the replica.
-            if !metadata.remember(peer, found.since, &self.own) {
+            if !metadata.remember(peer, found.address_index, &self.own) {
                 continue;
             }
             let incarnation = peer.identity.incarnation();

@@ -106,7 +106,7 @@ impl Proposals {
 
     /// Whether the next entry should stay open for one more poll, because commands keep arriving.
     /// Each entry costs every node an fsync, however small it is.
-    pub(super) fn is_growing(&mut self) -> bool {
+    pub(super) fn poll_growth(&mut self) -> bool {
         let commands = self.next.origins.len();
         let earlier = replace(&mut self.earlier_commands, commands);
         // It takes two new commands to count as growth. A single one may come from a lone client,

@@ -11,7 +11,7 @@ use super::io::{Action, Outbox};
 use super::replication::bytes_at;
 use super::{Server, identity};
 use crate::error::{Error, ErrorKind};
-use crate::fsm::shared::Progress;
+use crate::fsm::shared::ApplierProgress;
 use crate::fsm::snapshot::Import;
 use crate::fsm::tasks::Task;
 use crate::meter::Meter;
@@ -22,38 +22,38 @@ use std::time::Duration;
 
 #[derive(Debug)]
 pub(super) struct Recovery {
-    progress: Progress,
+    progress: ApplierProgress,
     /// The last index of the log at startup. The state is current once it has got that far. If the
     /// log was empty, this is `None` rather than 0, because a new node would otherwise count as
     /// current right away, and show its empty state.
-    found: Option<Index>,
+    last_at_startup: Option<Index>,
     /// The term of the latest leader, and the commit index in its first Append.
     leader_term: Term,
     leader_commit: Index,
     is_marked_current: bool,
     /// The last index of the log when we started, or when we last began to import a snapshot. The
     /// state counts as loading until it has applied all committed entries up to here.
-    last: Index,
+    load_up_to: Index,
     /// The bytes of the snapshot, and of the entries after it.
     size: u64,
     /// The value of `progress.bytes()` when the loading began.
-    earlier: u64,
+    bytes_before_load: u64,
     meter: Meter,
 }
 
 impl Recovery {
-    pub(super) fn new(raft: &NodeRaft, progress: Progress) -> Recovery {
-        let found = Some(raft.log.last().index).filter(|last| *last > 0);
+    pub(super) fn new(raft: &NodeRaft, progress: ApplierProgress) -> Recovery {
+        let last_at_startup = Some(raft.log.last().index).filter(|last| *last > 0);
 
         let mut recovery = Recovery {
             progress,
-            found,
+            last_at_startup,
             leader_term: 0,
             leader_commit: 0,
             is_marked_current: false,
-            last: 0,
+            load_up_to: 0,
             size: 0,
-            earlier: 0,
+            bytes_before_load: 0,
             meter: Meter::default(),
         };
         recovery.begin_loading(raft);
@@ -64,17 +64,17 @@ impl Recovery {
     /// after it.
     fn begin_loading(&mut self, raft: &NodeRaft) {
         let log = &raft.log;
-        self.last = log.last().index;
+        self.load_up_to = log.last().index;
         self.meter = Meter::default();
-        self.earlier = self.progress.bytes();
+        self.bytes_before_load = self.progress.bytes();
         self.size = log.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.size());
-        for index in log.snapshot_last().index + 1..=self.last {
+        for index in log.snapshot_last().index + 1..=self.load_up_to {
             self.size += bytes_at(raft, index) as u64;
         }
     }
 
     pub(super) fn is_loading(&self, raft: &NodeRaft) -> bool {
-        self.progress.applied() < self.last.min(raft.commit)
+        self.progress.applied() < self.load_up_to.min(raft.commit)
     }
 
     /// The progress of loading the state, or `None` if it is loaded.
@@ -84,7 +84,7 @@ impl Recovery {
 
     pub(super) fn measure(&mut self, now: Duration, raft: &NodeRaft) {
         if self.is_loading(raft) {
-            let done = self.progress.bytes() - self.earlier;
+            let done = self.progress.bytes() - self.bytes_before_load;
             self.meter.record(now, done, Some(self.size.saturating_sub(done)));
         }
     }
@@ -116,7 +116,7 @@ impl Recovery {
         let has_commit = raft.leader == Some(raft.id)
             || (self.leader_term == raft.term && raft.applied >= self.leader_commit);
         let has_caught_up = raft.leader.is_some() && has_term && has_commit;
-        if has_caught_up || self.found.is_some_and(|found| raft.applied >= found) {
+        if has_caught_up || self.last_at_startup.is_some_and(|last| raft.applied >= last) {
             self.is_marked_current = true;
             io.push(Action::Apply(Task::MarkCurrent));
         }

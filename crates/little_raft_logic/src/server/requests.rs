@@ -184,7 +184,7 @@ impl Server {
     pub(super) fn tick_clients(&mut self) {
         // A client gives up on a silent node, so tell the clients that we are throttling that we
         // are still alive.
-        if self.schedule.pings.is_due(self.now.monotonic, self.config.timeouts.throttled) {
+        if self.schedule.pings.fire_if_due(self.now.monotonic, self.config.timeouts.throttled) {
             for client in self.admission.waiting() {
                 self.publisher.send_handshake(client, &mut self.io);
             }

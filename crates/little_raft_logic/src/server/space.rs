@@ -2,9 +2,11 @@
 //!
 //! A node stops if it runs out of disk space while writing its WAL or a checkpoint. Exports,
 //! backups and the archive can all wait or be done again, so they must never be what fills the
-//! disk. We therefore keep a *reserve* of free space that only the WAL and checkpoints may use:
+//! disk. We therefore keep a *reserve* of free space for the WAL and checkpoints:
 //!
 //! * We stop writing exports, backups and the archive when the free space is down to the reserve.
+//! * A snapshot from the leader, or a backup to bootstrap from, may use all but 16 MB of the
+//!   reserve, because the node cannot go on without it.
 //! * The free space may keep falling, because the state grows or somebody else is using the disk.
 //!   Once even the WAL's part of the reserve is at risk, we delete such files: backups first, and
 //!   then whatever we keep for followers.
@@ -35,7 +37,9 @@ impl Space {
 impl Server {
     pub(super) fn tick_space(&mut self) {
         let period = self.config.timeouts.measure_disk;
-        if !self.space.is_measuring && self.space.measurements.is_due(self.now.monotonic, period) {
+        if !self.space.is_measuring
+            && self.space.measurements.fire_if_due(self.now.monotonic, period)
+        {
             self.space.is_measuring = true;
             self.io.push(Action::MeasureDisk);
         }

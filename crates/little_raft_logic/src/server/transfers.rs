@@ -29,7 +29,7 @@ use super::io::{Action, Outbox, Purpose};
 use super::peers::Peers;
 use super::window::Windows;
 use crate::config::Timeouts;
-use crate::fsm::shared::Progress;
+use crate::fsm::shared::ApplierProgress;
 use crate::proto::log::{NodeRaft, NodeSnapshot, RaftMessage, SnapshotFile};
 use crate::proto::message::Fetch;
 use crate::proto::status::in_bytes;
@@ -189,7 +189,8 @@ impl Transfers {
                 self.export = Export::None;
                 // Wait at least as long as for any other retry, but no longer than a stalled
                 // transfer would.
-                let pause = (PAUSE * duration).clamp(timeouts.propose_again, timeouts.chunk);
+                let pause =
+                    (PAUSE * duration).clamp(timeouts.propose_again, timeouts.stalled_transfer);
                 self.fail(&error, now + pause);
             }
         }
@@ -208,7 +209,7 @@ impl Transfers {
     pub(super) fn abandon_export(&mut self, now: Duration, timeouts: &Timeouts) {
         if let Some(file) = self.exported_file().cloned() {
             self.withdraw(&file.name);
-            self.fail("the disk is running low on space", now + timeouts.chunk);
+            self.fail("the disk is running low on space", now + timeouts.stalled_transfer);
         }
     }
 
@@ -263,7 +264,8 @@ impl Transfers {
             transfer.offer.take_if(|offer| !archive.contains(offer.last(), raft));
             // The longer a transfer has run, the more it would cost to start over, so the longer we
             // wait for a disconnected follower to come back.
-            let patience = (transfer.connected_at - transfer.began_at).max(timeouts.chunk);
+            let patience =
+                (transfer.connected_at - transfer.began_at).max(timeouts.stalled_transfer);
             !is_done && now.saturating_sub(transfer.connected_at) < patience
         });
         if self.followers.values().all(|transfer| transfer.is_past_snapshot) {
@@ -280,7 +282,7 @@ impl Transfers {
     /// Returns the export if it is ready to be offered. If there is none and a follower is waiting,
     /// starts writing one.
     fn export(
-        &mut self, now: Duration, state: &Progress, is_disputed: bool, timeouts: &Timeouts,
+        &mut self, now: Duration, state: &ApplierProgress, is_disputed: bool, timeouts: &Timeouts,
         io: &mut Outbox,
     ) -> Option<NodeSnapshot> {
         let is_needed = self.followers.values().any(Transfer::is_waiting);
@@ -293,7 +295,7 @@ impl Transfers {
             }
             Export::None | Export::Writing { .. } => None,
             Export::Written { snapshot, at } => {
-                let has_waited = now - *at > timeouts.digests && !is_disputed;
+                let has_waited = now - *at > timeouts.export_confirmation && !is_disputed;
                 let is_confirmed = snapshot.last_included_index <= state.agreed();
                 (is_confirmed || has_waited).then(|| snapshot.clone())
             }

@@ -54,6 +54,7 @@ use std::time::Duration;
 /// to this many characters to keep the entry small. The value is arbitrary.
 const MAX_REASON: usize = 500;
 
+// This is not in `fsm/program.rs` because it needs `fsm::machine`, which imports that module.
 impl Program {
     /// If this program cannot decode `call`, returns the encoded `Refuse` command that the leader
     /// logs in its place. The call itself must not get into the log, because every node would have
@@ -257,7 +258,7 @@ impl Upgrade {
             // The last attempt failed, and only the operator may start the next one.
             return;
         };
-        if self.proposals.is_due(now, timeouts.propose_again) {
+        if self.proposals.fire_if_due(now, timeouts.propose_again) {
             proposals.add_own(&command);
         }
     }

@@ -137,7 +137,7 @@ impl Wal {
     pub(super) fn record_commit(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) {
         if raft.applied > self.recorded
             && let Some(position) = raft.log.id(raft.applied)
-            && self.records.is_due(now, self.timeouts.record_commit)
+            && self.records.fire_if_due(now, self.timeouts.record_commit)
         {
             debug_assert!(position.index <= raft.commit);
             self.recorded = position.index;

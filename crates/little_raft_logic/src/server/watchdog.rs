@@ -12,6 +12,10 @@ use crate::time::Warning;
 use std::mem::replace;
 use std::time::Duration;
 
+/// The most that one gap between ticks adds to a call's running time. It is far more than a tick
+/// and, by default, far less than [`Timeouts::stuck`].
+const MAX_TICK_GAP: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     /// The serial number of the call that was running at the last tick.
@@ -48,9 +52,8 @@ impl Watchdog {
     ) {
         self.crashed_in.take_if(|call| shared.progress.applied() > call.index);
         // A long gap between two ticks means that the whole process was paused, which is not the
-        // call's fault. So one gap counts for at most a keepalive interval, which is far more than
-        // a tick and, by default, far less than `stuck`.
-        let passed = (now - replace(&mut self.ticked_at, now)).min(timeouts.keepalive);
+        // call's fault. So one gap counts for at most `MAX_TICK_GAP`.
+        let passed = (now - replace(&mut self.ticked_at, now)).min(MAX_TICK_GAP);
         let running = shared.activity.running();
         let serial = running.as_ref().map_or(0, |running| running.serial);
         if replace(&mut self.serial, serial) != serial {

@@ -74,7 +74,7 @@ impl Windows {
     /// checks before a membership change. A healthy follower always lacks whatever is in flight, so
     /// we allow as many as were committed in the last `period`.
     pub(super) fn tick(&mut self, now: Duration, period: Duration, raft: &mut NodeRaft) {
-        if self.measurements.is_due(now, period) {
+        if self.measurements.fire_if_due(now, period) {
             let recent = raft.commit.saturating_sub(self.earlier_commit);
             self.earlier_commit = raft.commit;
             raft.set_limits(0, recent.max(MIN_LAG));

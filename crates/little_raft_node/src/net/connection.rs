@@ -43,8 +43,9 @@ pub(crate) struct Connection {
     pub(crate) is_new: bool,
     /// The other side has sent its handshake.
     pub(crate) is_known: bool,
-    /// The other side is a node of the cluster.
-    pub(crate) is_node: bool,
+    /// We treat the other side as a peer, because we dialed it, it came through a custom transport,
+    /// or its handshake is from a member. Having the certificate of a node is not enough.
+    pub(crate) is_peer: bool,
     /// The poller has reported that the other side closed its end.
     pub(crate) is_closing: bool,
     /// When bytes last arrived. Until the handshake is complete, this stays at the time of
@@ -91,7 +92,7 @@ impl Connection {
             // We only dial peers, and a transport is meant for peers too, so both count as nodes
             // from the start. A TCP stream could come from anybody. `Network` sets this flag later
             // if we dialed the stream ourselves, or once the server recognizes a member on it.
-            is_node: !matches!(stream, Stream::Tcp(_) | Stream::Pipe(_)),
+            is_peer: !matches!(stream, Stream::Tcp(_) | Stream::Pipe(_)),
             is_new: false,
             reported_unsent: 0,
             stream,
@@ -173,7 +174,7 @@ impl Connection {
     /// now.
     pub(crate) fn free_memory(&mut self) {
         for buffer in [&mut self.input, &mut self.output] {
-            if buffer.is_empty() && buffer.capacity() > FIRST_READ && !self.is_node {
+            if buffer.is_empty() && buffer.capacity() > FIRST_READ && !self.is_peer {
                 *buffer = Vec::new();
             }
         }
@@ -226,7 +227,7 @@ impl Connection {
         }
         if self.unsent() > 0 {
             self.stalled_at.get_or_insert_with(Instant::now);
-        } else if !self.is_node && self.output.capacity() > READ_AT_ONCE {
+        } else if !self.is_peer && self.output.capacity() > READ_AT_ONCE {
             self.output = Vec::new();
         }
         Ok(())

@@ -63,9 +63,13 @@ fn probe_when_idle(_stream: &TcpStream) {
     #[cfg(target_os = "linux")]
     {
         use rustix::net::sockopt;
+        /// Arbitrary, but Linux's default would let a dead client keep its slot for two hours.
+        const IDLE_BEFORE_PROBES: Duration = Duration::from_secs(10);
+        /// The shortest that Linux allows. It only repeats a probe that went unanswered.
+        const PROBE_INTERVAL: Duration = Duration::from_secs(1);
         let _ = sockopt::set_socket_keepalive(_stream, true);
-        let _ = sockopt::set_tcp_keepidle(_stream, Timeouts::DEFAULT.frame);
-        let _ = sockopt::set_tcp_keepintvl(_stream, Timeouts::DEFAULT.keepalive);
+        let _ = sockopt::set_tcp_keepidle(_stream, IDLE_BEFORE_PROBES);
+        let _ = sockopt::set_tcp_keepintvl(_stream, PROBE_INTERVAL);
     }
 }
 
@@ -175,7 +179,7 @@ impl Network {
     pub(crate) fn dialed(&mut self, id: ConnectionID, dialed: io::Result<Dialed>) {
         let Some(Connection { output, .. }) = self.connections.remove(&id) else { return };
         let result = dialed.and_then(|Dialed { stream, session }| {
-            self.register(id, stream, session)?.is_node = true;
+            self.register(id, stream, session)?.is_peer = true;
             Ok(())
         });
         match result {
@@ -246,7 +250,7 @@ impl Network {
     /// members.
     pub(crate) fn set_known(&mut self, id: ConnectionID, is_member: bool) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        connection.is_node |= is_member;
+        connection.is_peer |= is_member;
         if !replace(&mut connection.is_known, true) {
             connection.heard_at = Instant::now();
         }
@@ -395,7 +399,7 @@ impl Network {
     /// Evicts the longest-idle client to make room for a new connection. We never evict nodes, and
     /// pipes don't use a file descriptor.
     fn close_idlest(&mut self) {
-        let is_client = |it: &Connection| !it.is_node && matches!(it.stream, Stream::Tcp(_));
+        let is_client = |it: &Connection| !it.is_peer && matches!(it.stream, Stream::Tcp(_));
         let clients = self.connections.iter().filter(|(_, connection)| is_client(connection));
         let idlest = clients.min_by_key(|(_, connection)| connection.heard_at);
         if let Some(id) = idlest.map(|(id, _)| *id) {
@@ -502,11 +506,13 @@ impl Network {
         // For a client, a limit above `FREE_INPUT` is the size of a large request that the server
         // has charged to the budget. Allocate exactly that, since a growing `Vec` could take twice
         // as much, and give the memory back afterwards. Nodes are few, and keep their buffers.
-        if !connection.is_node && limit > FREE_INPUT {
+        if !connection.is_peer && limit > FREE_INPUT {
             input.reserve_exact(limit.saturating_sub(input.len()));
-        } else if !connection.is_node && input.capacity() > 2 * FREE_INPUT {
-            // Copy the rest to a new buffer. Shrinking this one in place would leave the allocator
-            // with a hole that is just too small for the next upload.
+        } else if !connection.is_peer && input.capacity() > 2 * FREE_INPUT {
+            // A `Vec` grows by doubling, so small requests alone can take it to `2 * FREE_INPUT`.
+            // Anything larger is left over from a large request, so copy the rest to a new buffer.
+            // Shrinking this one in place would leave the allocator with a hole that is just too
+            // small for the next large request.
             input = input.to_vec();
         }
         // A limit of 0 means that we were not reading. Restart the timeout, or `close_silent` would
@@ -524,7 +530,7 @@ impl Network {
     pub(crate) fn flush(&mut self) {
         let mut ids: Vec<ConnectionID> = self.to_flush.drain().collect();
         // Write to nodes first, so that they can fsync while we reply to hundreds of clients.
-        ids.sort_by_cached_key(|id| self.connections.get(id).is_none_or(|other| !other.is_node));
+        ids.sort_by_cached_key(|id| self.connections.get(id).is_none_or(|other| !other.is_peer));
         for id in ids {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             if let Err(error) = connection.send() {

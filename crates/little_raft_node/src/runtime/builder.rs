@@ -37,6 +37,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
+/// How often a starting node checks whether its snapshot is loaded. The value is arbitrary, but
+/// short enough not to delay the start noticeably.
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
 /// Configures a node before it starts. You get one from [`Node::open`].
 ///
 /// ```no_run
@@ -121,7 +125,8 @@ impl<S: Service> NodeBuilder<S> {
     /// Makes an empty node join by itself. When it finds a cluster with the right
     /// [name](Self::cluster), it asks the leader to make it a voter. If a member already has its ID
     /// and its address, the node replaces that member, whose disk must have been lost. A node that
-    /// an operator has removed does not ask again.
+    /// an operator has removed says that it was a member before, so the leader does not add it
+    /// back.
     pub fn auto_join(mut self) -> Self {
         self.setup.config.auto_joins = true;
         self
@@ -361,7 +366,7 @@ impl Setup {
             if shared.progress.applied() >= snapshot_index {
                 return Ok(node.inner);
             }
-            thread::sleep(timeouts.min_backoff);
+            thread::sleep(LOAD_POLL_INTERVAL);
         }
         node.stop()?;
         Err(Error::new(ErrorKind::Stopped, "the node stopped before its state was loaded"))

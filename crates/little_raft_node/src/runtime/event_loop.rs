@@ -4,7 +4,8 @@
 //! everything that has arrived, and then executes the actions that it returns. Sending happens
 //! right here. Anything that could block goes to another thread: disk work to one of the [`Disk`]
 //! workers, and the user's code to the apply thread. Those threads report back by sending an
-//! [`Input`] and waking the loop.
+//! [`Input`] and waking the loop. The exception is `Service::check`, which the leader runs right
+//! here before it logs a call, so a slow `Deserialize` for an argument holds up the loop.
 
 use super::apply_thread::{ApplyQueue, Job};
 use super::observed::Observed;
@@ -127,8 +128,9 @@ pub(super) struct Disk {
     files: Worker<Snapshots>,
     /// Writes and checks snapshots and backups.
     captures: Worker<Snapshots>,
-    /// Stores and checks snapshots from peers, writes and reads the archive, and deletes files.
-    downloads: Worker<Snapshots>,
+    /// Stores and checks snapshots from peers, writes and reads the archive, and deletes files. Its
+    /// thread is named `downloads`.
+    bulk_io: Worker<Snapshots>,
 }
 
 impl Disk {
@@ -137,7 +139,7 @@ impl Disk {
             wal: Worker::start("wal", PLAIN_STACK, wal)?,
             files: Worker::start("files", PLAIN_STACK, snapshots.clone())?,
             captures: Worker::start("captures", STATE_STACK, snapshots.clone())?,
-            downloads: Worker::start("downloads", STATE_STACK, snapshots.clone())?,
+            bulk_io: Worker::start("downloads", STATE_STACK, snapshots.clone())?,
         })
     }
 }
@@ -306,7 +308,7 @@ impl EventLoop {
     }
 
     fn use_disk(&self, action: Action) {
-        let Disk { wal, files, captures, downloads } = &self.disk;
+        let Disk { wal, files, captures, bulk_io } = &self.disk;
         let inputs = self.inputs.clone();
         let apply = self.apply.clone();
         let dir = self.config.data_dir.clone();
@@ -333,22 +335,22 @@ impl EventLoop {
                 let chunk = snapshots.read_chunk(&name, offset);
                 inputs.event(Event::ChunkRead { origin, name, chunk });
             }),
-            Action::StoreChunk { file, chunk, is_backup } => downloads.run(move |snapshots| {
+            Action::StoreChunk { file, chunk, is_backup } => bulk_io.run(move |snapshots| {
                 let result = snapshots.store_chunk(&file, &chunk, is_backup);
                 inputs.event(Event::ChunkStored(result.map_err(|error| error.to_string())));
             }),
-            Action::WriteEntries { name, entries, freed } => downloads.run(move |snapshots| {
+            Action::WriteEntries { name, entries, freed } => bulk_io.run(move |snapshots| {
                 let result = snapshots.write_entries(&name, &entries, freed);
                 inputs.event(Event::EntriesWritten(result.map_err(|error| error.to_string())));
             }),
-            Action::ReadEntries(name) => downloads.run(move |snapshots| {
+            Action::ReadEntries(name) => bulk_io.run(move |snapshots| {
                 let result = snapshots.read_entries(&name).map_err(|error| error.to_string());
                 inputs.event(Event::EntriesRead { name, result });
             }),
             Action::MeasureDisk => {
                 files.run(move |_| inputs.event(Event::DiskMeasured(disk_usage(&dir))))
             }
-            Action::DeleteFile(name) => downloads.run(move |snapshots| snapshots.delete(&name)),
+            Action::DeleteFile(name) => bulk_io.run(move |snapshots| snapshots.delete(&name)),
             _ => {}
         }
     }
@@ -407,7 +409,7 @@ impl Certificate {
     }
 
     fn check(&mut self, now: Duration) {
-        if !self.checks.is_due(now, Duration::from_secs(5)) {
+        if !self.checks.fire_if_due(now, Duration::from_secs(5)) {
             return;
         }
         let Some(expires_at) = self.tls.expires_at() else { return };
@@ -417,7 +419,7 @@ impl Certificate {
             let text = "this node's certificate has expired, so it cannot open or accept \
                         connections: replace the file. No restart is needed";
             self.has_expired.remind(now, text);
-        } else if left < 30 * DAY && self.expires_soon.is_due(now, DAY) {
+        } else if left < 30 * DAY && self.expires_soon.fire_if_due(now, DAY) {
             let days = match left.as_secs() / DAY.as_secs() {
                 0 => "a day".to_string(),
                 full => format!("{} days", full + 1),

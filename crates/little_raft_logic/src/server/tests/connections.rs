@@ -21,8 +21,8 @@ const CARL: ConnectionID = ConnectionID(6);
 const LEADER: ConnectionID = ConnectionID(1);
 const FOLLOWER: ConnectionID = ConnectionID(3);
 
-/// Three clients and two peers. The shares for uploads, commands and replies have 1 MB each, and
-/// the one for replication 2 MB.
+/// Three clients and two peers. The shares for large requests, commands and replies have 1 MB each,
+/// and the one for replication 2 MB.
 fn connections() -> (Outbox, Budget) {
     let budget = Budget::new(8 * MB);
     let mut io = Outbox::new(budget.clone());
@@ -150,9 +150,9 @@ mod admission {
     fn a_request_waits_only_for_its_own_share() {
         let (io, budget) = connections();
         let mut admission = Admission::new(budget.clone());
-        let needs = [Need::Nothing, Need::Upload, SMALL_COMMAND, LARGE_COMMAND, Need::Query];
+        let needs = [Need::Nothing, Need::LargeRequest, SMALL_COMMAND, LARGE_COMMAND, Need::Query];
         for (share, admitted) in [
-            (&budget.uploads, [true, false, true, true, true]),
+            (&budget.large_requests, [true, false, true, true, true]),
             (&budget.commands, [true, true, false, false, true]),
             (&budget.replies, [true, true, true, false, true]),
             (&budget.queries, [true, true, true, true, false]),
@@ -195,33 +195,33 @@ mod admission {
     }
 
     #[test]
-    fn an_upload_holds_its_share_until_it_is_handled_or_its_client_leaves() {
+    fn a_large_request_holds_its_share_until_it_is_handled_or_its_client_leaves() {
         let (mut io, budget) = connections();
         let mut admission = Admission::new(budget.clone());
         for arrived in [0, 100] {
-            admission.admit_upload(SECOND, ANN, MB, arrived, &io).unwrap();
+            admission.admit_large_request(SECOND, ANN, MB, arrived, &io).unwrap();
         }
-        admission.admit_upload(SECOND, BOB, MB, 0, &io).unwrap_err();
+        admission.admit_large_request(SECOND, BOB, MB, 0, &io).unwrap_err();
         assert_eq!(admission.waiting().collect::<Vec<_>>(), [BOB, ANN]);
-        admission.end_upload(ANN);
-        admission.admit_upload(SECOND, BOB, MB, 0, &io).unwrap();
+        admission.end_large_request(ANN);
+        admission.admit_large_request(SECOND, BOB, MB, 0, &io).unwrap();
         io.forget(BOB);
         admission.poll(&mut io);
-        assert_eq!(budget.uploads.used(), 0);
+        assert_eq!(budget.large_requests.used(), 0);
     }
 
     #[test]
-    fn an_upload_is_evicted_only_if_it_trickles_while_another_one_waits() {
+    fn a_large_request_is_evicted_only_if_it_trickles_while_another_one_waits() {
         let (mut io, budget) = connections();
         let mut admission = Admission::new(budget);
-        admission.admit_upload(Duration::ZERO, ANN, MB, 0, &io).unwrap();
+        admission.admit_large_request(Duration::ZERO, ANN, MB, 0, &io).unwrap();
         admission.tick(60 * SECOND, &mut io);
         assert_eq!(done(&mut io), [], "nobody waits");
 
-        admission.admit_upload(Duration::ZERO, BOB, MB, 0, &io).unwrap_err();
+        admission.admit_large_request(Duration::ZERO, BOB, MB, 0, &io).unwrap_err();
         admission.tick(2 * SECOND, &mut io);
         assert_eq!(done(&mut io), [], "this is its grace time");
-        admission.admit_upload(3 * SECOND, ANN, MB, 100 * KB, &io).unwrap();
+        admission.admit_large_request(3 * SECOND, ANN, MB, 100 * KB, &io).unwrap();
         admission.tick(3 * SECOND, &mut io);
         assert_eq!(done(&mut io), [], "it is fast enough");
         admission.tick(4 * SECOND, &mut io);
@@ -229,11 +229,11 @@ mod admission {
     }
 
     #[test]
-    fn an_upload_is_not_evicted_for_a_delay_that_is_ours() {
+    fn a_large_request_is_not_evicted_for_a_delay_that_is_ours() {
         let (mut io, budget) = connections();
         let mut admission = Admission::new(budget.clone());
-        admission.admit_upload(Duration::ZERO, ANN, MB, 0, &io).unwrap();
-        admission.admit_upload(Duration::ZERO, BOB, MB, 0, &io).unwrap_err();
+        admission.admit_large_request(Duration::ZERO, ANN, MB, 0, &io).unwrap();
+        admission.admit_large_request(Duration::ZERO, BOB, MB, 0, &io).unwrap_err();
         let _all = budget.commands.reserve(MB);
         admission.admit(ANN, SMALL_COMMAND, &io).unwrap_err();
         admission.tick(60 * SECOND, &mut io);
