@@ -229,6 +229,16 @@ pub(crate) fn bytes_on_disk(file: &std::fs::Metadata) -> u64 {
     file.blocks() * 512
 }
 
+/// Reads a table that has at most one row, and may not exist yet.
+fn only_row<V: redb::Value>(
+    transaction: &redb::ReadTransaction, table: TableDefinition<(), V>,
+) -> Result<Option<redb::OwnedAccessGuard<V>>, DiskError> {
+    match transaction.open_table(table) {
+        Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
+        table => Ok(table?.get_owned(())?),
+    }
+}
+
 impl Disk {
     /// Opens the store's file in `dir`, creating it if necessary.
     pub(super) fn open(dir: &Path) -> Result<Disk, DiskError> {
@@ -286,12 +296,16 @@ impl Disk {
     /// The summary of the last checkpoint, or `None` if there has not been one.
     pub(super) fn summary(&self) -> Result<Option<Vec<u8>>, DiskError> {
         self.fuse.guard(|| {
-            let table = match self.database.begin_read()?.open_table(SUMMARY) {
-                Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
-                table => table?,
-            };
-            let Some(row) = table.get(())? else { return Ok(None) };
-            Ok(Some(verify_checksum(&[], row.value())?.to_vec()))
+            let transaction = self.database.begin_read()?;
+            match only_row(&transaction, SUMMARY)? {
+                Some(row) => Ok(Some(verify_checksum(&[], row.value())?.to_vec())),
+                // Every checkpoint writes both rows. If we took a damaged file for a new one,
+                // `roll_back` would delete all of its values.
+                None if only_row(&transaction, RECORDS_DIGEST)?.is_some() => {
+                    Err(corrupt("the summary of its last checkpoint is missing"))
+                }
+                None => Ok(None),
+            }
         })
     }
 

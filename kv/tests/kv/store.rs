@@ -639,6 +639,23 @@ fn a_file_whose_creation_was_interrupted_does_not_count() {
 }
 
 #[test]
+fn a_store_that_has_lost_its_summary_is_not_taken_for_an_empty_one() {
+    let mut store = Replica::new();
+    put(&mut store, "a", "1");
+    store.checkpoint();
+    let file = store.file();
+    let Replica { durable, dir } = store;
+    drop(durable);
+    let database = redb::Database::open(file).unwrap();
+    let transaction = database.begin_write().unwrap();
+    assert!(transaction.delete_table(redb::TableDefinition::<(), &[u8]>::new("summary")).unwrap());
+    transaction.commit().unwrap();
+    drop(database);
+    let error = DurableStore::open(dir.path()).map(drop).unwrap_err();
+    assert!(error.to_string().contains("summary"), "{error}");
+}
+
+#[test]
 fn a_corrupt_value_is_never_served_and_stops_the_node() {
     let mut store = Replica::new();
     put(&mut store, "a", "The quick brown fox.");

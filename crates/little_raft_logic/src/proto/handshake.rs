@@ -195,9 +195,6 @@ pub struct Metadata {
     /// The addresses that were agreed in a roll call but are not in the log yet. If we forgot them
     /// in a restart, we would need another roll call, for which every member has to be up.
     pub(crate) agreed: BTreeMap<ReplicaID, AgreedAddress>,
-    /// The node's address in its own list, as of the last time that it was known not to be moving.
-    /// Behind NAT, this can differ from its address in the roster. See `server/lone_move.rs`.
-    pub(crate) home: String,
 }
 
 impl Metadata {

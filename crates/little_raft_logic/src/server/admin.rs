@@ -17,7 +17,7 @@
 //! such learners without being asked.
 
 use super::catch_up::CatchUp;
-use super::lone_move::{LoneMove, reaches_learners};
+use super::lone_move::LoneMove;
 use super::moves::is_only_voter;
 use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
@@ -209,6 +209,20 @@ impl Admin<'_> {
         }
     }
 
+    /// Checks that we may be the only voter with `address` in the roster. If our own list had a
+    /// different one, we would take that for a move.
+    fn check_lone_address(&self, address: &str) -> Result<(), Incomplete> {
+        let own = self.config.address();
+        if address == own {
+            return Ok(());
+        }
+        Err(Unavailable(format!(
+            "node {} cannot be the only voter at {address} while its own list says {own}: restart \
+             it with the right address in its list, or `add` it at the right one",
+            self.config.node
+        )))
+    }
+
     /// Fails while we are the only voter, and our move is not complete.
     fn check_lone_move(&self) -> Result<(), Incomplete> {
         match LoneMove::of(self.raft, self.peers) {
@@ -287,13 +301,8 @@ impl Admin<'_> {
         }
         self.check_lone_move()?;
         let member = self.rosters.replica_of(self.raft, node);
-        // Giving the only voter a new address is a move too, even if its own list has not changed.
-        let moves_us = member == Some(self.raft.id)
-            && self.rosters.get(self.raft.id).is_some_and(|entry| entry.address != address);
-        if moves_us && is_only_voter(self.raft) && !reaches_learners(self.raft, self.peers) {
-            let advice = "the only voter cannot change its address while a learner is unreachable: \
-                          restart that learner with the new address in its list, or remove it";
-            return Err(Unavailable(advice.into()));
+        if member == Some(self.raft.id) && is_only_voter(self.raft) {
+            self.check_lone_address(address)?;
         }
         let mut next = Membership::clone(self.raft.log.membership());
         // We normally probe the address to find out which replica is there. There are two
@@ -472,6 +481,12 @@ impl Admin<'_> {
             }
             // The membership is unchanged, so the client may still report `NotDone`.
             return Err(Blocked("the leadership is being transferred".into()));
+        }
+        if voters.len() == 1
+            && !is_only_voter(self.raft)
+            && let Some(own) = self.rosters.get(self.raft.id)
+        {
+            self.check_lone_address(&own.address)?;
         }
         match self.raft.request(Request::ChangeMembers { voters: voters.clone(), learners }) {
             Ok(()) => Err(InProgress("the membership is not committed yet".into())),

@@ -66,13 +66,8 @@ impl Stored {
                 replica: random.random::<u32>() as ReplicaID,
                 ..Identity::default()
             };
-            self.metadata = Some(Metadata {
-                identity,
-                stale: None,
-                has_joined: false,
-                agreed: BTreeMap::new(),
-                home: config.address().into(),
-            });
+            let agreed = BTreeMap::new();
+            self.metadata = Some(Metadata { identity, stale: None, has_joined: false, agreed });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
         }
@@ -170,18 +165,6 @@ impl MetadataKeeper {
     /// member before, so that the leader does not add back a node that an operator removed.
     pub(super) fn join_request(&self) -> Join {
         if self.next.has_joined { Join::Returning } else { Join::New }
-    }
-
-    /// See [`Metadata::home`].
-    pub(super) fn home(&self) -> &str {
-        &self.next.home
-    }
-
-    pub(super) fn set_home(&mut self, address: &str) {
-        if self.next.home != address {
-            self.next.home = address.into();
-            self.is_dirty = true;
-        }
     }
 
     pub(super) fn set_joined(&mut self) {

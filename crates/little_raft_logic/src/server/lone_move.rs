@@ -12,13 +12,13 @@
 //!
 //! Since so much depends on it, we don't infer such a move from the network. The old address may be
 //! forwarded to the new machine for a while, and behind NAT, a node that has not moved at all may be
-//! unable to dial itself. Instead, the only voter is moving if the operator has changed its address
-//! in its own list.
+//! unable to dial itself. Instead, **the only voter is moving whenever its own list and the roster
+//! have different addresses for it.** `admin` refuses any change that would lead to that, so it only
+//! happens when the operator restarts the node with a new list.
 
 use super::moves::is_only_voter;
 use super::peers::Peers;
 use crate::proto::log::NodeRaft;
-use little_raft::Role;
 
 /// The steps of the move, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,21 +40,11 @@ impl LoneMove {
             None
         } else if is_unrecorded && !peers.has_tried_all() {
             Some(LoneMove::SeekingOriginal)
-        } else if is_unrecorded && !reaches_learners(raft, peers) {
+        } else if is_unrecorded && !peers.reaches_all() {
+            // A learner only subscribes to our messages once it has accepted this process.
             Some(LoneMove::AwaitingLearners)
         } else {
             Some(LoneMove::Recording)
         }
     }
-}
-
-/// Whether we are the leader, and every learner that the old copy knows of has accepted this
-/// process.
-pub(super) fn reaches_learners(raft: &NodeRaft, peers: &Peers) -> bool {
-    let Role::Leader { since: elected_at, .. } = raft.role else { return false };
-    let own = peers.own();
-    // An old copy would not know the learners that we have added since our election.
-    let mut known = own.members.iter().filter(|(id, it)| **id != raft.id && it.since < elected_at);
-    // A peer only subscribes to our messages once it has accepted our address.
-    known.all(|(&learner, _)| peers.connection_to(learner).is_some())
 }

@@ -83,12 +83,13 @@ impl Server {
     }
 
     fn stop_as_clone(&mut self, original: Incarnation) {
-        // If our directory was copied from that very process, it lacks whatever the process has done
-        // since. We have to record that now, because the original may be down at our next start.
-        if self.metadata.identity().history.contains(&original) {
+        // In two cases we know that the original has carried on without us: our directory was copied
+        // from that very process, or we are the only voter and have not accepted a write here. We
+        // record that, because the original may be down at our next start.
+        if self.metadata.identity().history.contains(&original) || self.lone_move().is_some() {
             let node = self.config.node;
             return self.stop_as_stale(&format!(
-                "node {node} is running twice, and was not stopped before this copy was made"
+                "node {node} is running twice, and the other process is the original"
             ));
         }
         let text = format!(
@@ -108,12 +109,6 @@ impl Server {
         self.update_phase();
         if self.is_committed_member() {
             self.metadata.set_joined();
-        }
-        // An empty node cannot be moving. Nor can one that has a leader, because the other voters have
-        // then accepted it where it is. The exception is the only voter, for which `is_moving` is set.
-        let is_settled = self.leader().is_some() && !self.publisher.status().is_moving;
-        if is_settled || matches!(self.phase, Phase::Empty(_)) {
-            self.metadata.set_home(self.config.address());
         }
         if !self.leads() {
             return;

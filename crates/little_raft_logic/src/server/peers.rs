@@ -75,8 +75,6 @@ pub(super) struct Peers {
     found_itself_at: Option<String>,
     /// We are dialing `found_itself_at` again, to check that it still leads to us.
     is_rechecking: bool,
-    /// Our own list has the same address for us as when we were last known not to be moving.
-    is_at_home: bool,
     /// Something has changed that may change the routes.
     is_dirty: bool,
     keepalives: Interval,
@@ -187,7 +185,6 @@ impl Peers {
             outages: BTreeMap::new(),
             found_itself_at: None,
             is_rechecking: false,
-            is_at_home: true,
             is_dirty: true,
             keepalives: Interval::default(),
             clones: Warning::default(),
@@ -309,7 +306,7 @@ impl Peers {
         let Some(RosterEntry { address: listed, .. }) = self.own.entry() else { return false };
         // The only voter goes by its list instead, for the reasons that `lone_move.rs` gives.
         if self.listing.is_only_voter {
-            return *listed != self.own.address && !self.is_at_home;
+            return *listed != self.own.address;
         }
         let own = &self.own.identity;
         let reaches_us_there = |peer: &PeerInfo| {
@@ -381,10 +378,6 @@ impl Peers {
 
     fn send_handshake(&self, connection: ConnectionID, io: &mut Outbox) {
         io.write(connection, |to| Handshake::Peer(Box::new(self.own.clone())).write(to));
-    }
-
-    pub(super) fn set_at_home(&mut self, is_at_home: bool) {
-        self.is_at_home = is_at_home;
     }
 
     pub(super) fn set_listing(&mut self, listing: Listing) {

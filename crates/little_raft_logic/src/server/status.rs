@@ -316,7 +316,6 @@ impl Server {
             committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
         };
         self.peers.set_listing(self.rosters.listing(&self.raft));
-        self.peers.set_at_home(self.metadata.home() == self.config.address());
         self.peers.announce(own, &mut self.io);
         let status = self.current_status();
         let info = ServerInfo {

@@ -330,7 +330,6 @@ fn files(samples: &mut Samples) {
         identity: identity(),
         stale: Some("proof".into()),
         has_joined: true,
-        home: "home:1".into(),
         agreed: [(33, AgreedAddress { address: "host:3".into(), since: 87 })].into(),
     };
     samples.values("Metadata", [metadata]);

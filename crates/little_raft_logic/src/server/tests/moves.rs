@@ -320,10 +320,13 @@ fn the_only_voter_gives_way_to_its_old_machine_until_its_move_is_complete() {
     rig.advance(3 * SECOND);
     rig.start(1);
     rig.until(|rig| error_kind(rig, 11) == Some(ErrorKind::StaleData));
+    rig.crash(1);
+    rig.start(11);
+    assert!(!rig.runs(11));
 }
 
 #[test]
-fn a_node_behind_nat_does_not_start_to_move_when_it_becomes_the_only_voter() {
+fn a_node_behind_nat_only_becomes_the_only_voter_with_its_public_address_in_its_list() {
     let mut rig = Rig::cluster(2);
     rig.host(1).config.seeds.insert(NodeID(1), address(9));
     rig.cut(1, 1);
@@ -331,6 +334,11 @@ fn a_node_behind_nat_does_not_start_to_move_when_it_becomes_the_only_voter() {
     until_ready(&mut rig, &[1, 2]);
     rig.advance(3 * SECOND);
     assert!(!rig.server(1).peers.may_have_moved());
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Unavailable);
+
+    rig.host(1).config.seeds.insert(NodeID(1), address(1));
+    rig.restart(1);
+    until_ready(&mut rig, &[1, 2]);
     demote(&mut rig, 2);
     rig.crash(2);
     rig.restart(1);
@@ -350,20 +358,15 @@ fn the_only_voter_records_its_move_although_its_old_address_is_forwarded() {
 }
 
 #[test]
-fn the_only_voter_gets_no_new_address_while_a_learner_is_down() {
-    let mut rig = stopped_voter_with_two_learners();
+fn the_only_voter_gets_no_address_that_is_not_in_its_list() {
+    let mut rig = Rig::cluster(1);
     rig.aliases.insert(11, 1);
-    rig.start(1);
     assert_eq!(rig.admin(1, &add(1, 11)).code, Code::Unavailable);
-    rig.start(2);
-    rig.start(3);
-    until_ready(&mut rig, &[1, 2, 3]);
-    assert_eq!(rig.admin(1, &add(1, 11)).code, Code::Done);
 }
 
 #[test]
 fn a_copy_of_a_running_node_stays_stopped_when_its_original_is_gone() {
-    let mut rig = Rig::cluster(1);
+    let mut rig = Rig::cluster(3);
     move_nodes(&mut rig, &[1]);
     rig.until(|rig| !rig.runs(11));
     rig.crash(1);
