@@ -5,6 +5,7 @@
 //! another order, which changes the order in which they fire, and it would lose the rowids.
 
 use crate::database::{Database, Place};
+use crate::error::is_of_machine;
 use crate::functions::Inputs;
 use crate::redo::{self, Step};
 use crate::rules::Author;
@@ -12,7 +13,7 @@ use crate::sandbox::Sandbox;
 use crate::schema;
 use little_raft_node::{Export, Records, StoreResult};
 use rusqlite::backup::{Backup, StepResult};
-use rusqlite::{Connection, ErrorCode, OpenFlags};
+use rusqlite::{Connection, OpenFlags};
 use std::fs::{self, File};
 use std::hash::Hasher;
 use std::io::{self, Read};
@@ -270,7 +271,7 @@ pub fn export(database: &Database) -> StoreResult<Export> {
     let mut copy = Connection::open(file.path())?;
     copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     Ok(Box::new(move |to| {
-        check_pages(&snapshot.connection)?;
+        check_structure(&snapshot.connection)?;
         copy_pages(&snapshot.connection, &mut copy)?;
         // SQLite's log cannot start over while a snapshot is open.
         drop((snapshot, copy));
@@ -279,25 +280,27 @@ pub fn export(database: &Database) -> StoreResult<Export> {
     }))
 }
 
-/// Fails if the structure of the database is damaged. An export would carry that damage to followers
-/// and into backups, until a single call could stop a quorum.
-///
-/// After the pages, `quick_check` goes on to the values in the rows. We ignore what it says about
-/// those, because a sound database can fail that part, for example if a migration has added a
-/// generated column that cannot be computed for an old row.
-fn check_pages(connection: &Connection) -> StoreResult<()> {
-    let verdict = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
-    let damage = match verdict {
-        Ok(verdict) => verdict.strip_prefix("*** in database main ***\n").map(String::from),
-        Err(error) => {
-            let is_corrupt = error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt);
-            is_corrupt.then(|| error.to_string())
+/// Fails if a page is damaged, or if an index does not match its table. An export would carry that
+/// damage to followers and into backups, until a single call could stop a quorum.
+fn check_structure(connection: &Connection) -> StoreResult<()> {
+    /// `integrity_check` also complains about values that violate a constraint. Those are the same on
+    /// all nodes and stop none of them, so we only look for these messages.
+    const DAMAGE: [&str; 3] = ["*** in database", " in index ", " from index "];
+    let mut damage = None;
+    let result = connection.pragma_query(None, "integrity_check", |row| {
+        let message: String = row.get(0)?;
+        if DAMAGE.iter().any(|text| message.contains(text)) {
+            damage.get_or_insert(message.lines().take(2).collect::<Vec<_>>().join(" "));
         }
-    };
-    let Some(damage) = damage else { return Ok(()) };
+        Ok(())
+    });
+    // The check can fail on a sound database too, for example if a migration has added a generated
+    // column that cannot be computed for an old row.
+    let failure = result.err().filter(is_of_machine).map(|error| error.to_string());
+    let Some(reason) = damage.or(failure) else { return Ok(()) };
     Err(format!(
-        "this node's database is damaged ({damage}). Make another node the leader, and replace this \
-         one once all others have caught up"
+        "this node's database is damaged or unreadable ({reason}): see \"A damaged database\" in the \
+         documentation of little_raft_sqlite"
     )
     .into())
 }

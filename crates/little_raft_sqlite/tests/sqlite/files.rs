@@ -43,6 +43,20 @@ fn an_import_is_not_spoiled_by_the_log_of_the_database_that_it_replaces() {
 }
 
 #[test]
+fn an_index_that_does_not_match_its_table_is_not_exported() {
+    let mut replica =
+        Replica::new(&["CREATE TABLE t (a UNIQUE); INSERT INTO t VALUES ('app' || 'le')"]);
+    replica.restart(|path| {
+        let mut bytes = std::fs::read(path).unwrap();
+        let offset = bytes.windows(5).position(|text| text == b"apple").unwrap();
+        bytes[offset] = b'A';
+        std::fs::write(path, bytes).unwrap();
+    });
+    let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+    assert!(error.to_string().contains("missing from index"), "{error}");
+}
+
+#[test]
 fn a_column_that_cannot_be_computed_is_not_mistaken_for_damage() {
     let mut replica = Replica::new(&["CREATE TABLE t (a); INSERT INTO t VALUES ('no JSON');
         ALTER TABLE t ADD COLUMN b TEXT AS (a ->> 'b')"]);
