@@ -311,7 +311,8 @@ impl Default for Config {
             idempotency_cache: 64 << 20,
             snapshot_growth: 16 << 20,
             is_log_bounded: false,
-            // Enough for a log of the default size (48 MB) plus three WAL segments of 64 MB each.
+            // The log usually holds up to three times `snapshot_growth`. The rest is a margin of three
+            // WAL segments of 64 MB, because the WAL only frees space a whole segment at a time.
             disk_reserve: 256 << 20,
             timeouts: Timeouts::DEFAULT,
         }

@@ -273,8 +273,8 @@ impl Delivery {
         matches!(self, Delivery::Unsent | Delivery::Lost)
     }
 
-    /// Records that we will never learn what happened to the latest attempt.
-    fn lose(&mut self) {
+    /// Makes the next poll send the call again. If it was sent before, that may have had an effect.
+    fn schedule_resend(&mut self) {
         if *self != Delivery::Unsent {
             *self = Delivery::Lost;
         }
@@ -284,7 +284,7 @@ impl Delivery {
     fn reject(&mut self) {
         match self {
             Delivery::Sent { .. } => *self = Delivery::Unsent,
-            _ => self.lose(),
+            _ => self.schedule_resend(),
         }
     }
 }
@@ -608,7 +608,7 @@ impl<T: Clone> Session<T> {
         self.link = Link::Up;
         self.opening = Interval::default();
         for call in self.calls.values_mut() {
-            call.delivery.lose();
+            call.delivery.schedule_resend();
         }
         self.write_calls(now);
     }
@@ -661,7 +661,7 @@ impl<T: Clone> Session<T> {
                 CallError::NotDone("it is busy, or has just lost the leadership: try again".into()),
             ),
             Code::Retry | Code::NoLeader => {
-                call.delivery.lose();
+                call.delivery.schedule_resend();
                 self.commands_wait |= call.is_command();
                 return;
             }
@@ -689,11 +689,8 @@ impl<T: Clone> Session<T> {
             Some(earlier) if earlier.code == code && code != Code::InProgress => earlier.since,
             _ => now,
         };
-        // Nothing was really lost, but `lose` makes the next poll resend the request. If no attempt
-        // has had an effect, `handle_reply` has set the call back to `Unsent`. It stays that way
-        // here, so it can still end as `NotDone`.
         call.obstacle = Some(Obstacle { code, since, reason });
-        call.delivery.lose();
+        call.delivery.schedule_resend();
         let Timeouts { blocked, unavailable, .. } = self.timeouts;
         if now - since > if code == Code::Unavailable { unavailable } else { blocked } {
             self.end_wait(tag);

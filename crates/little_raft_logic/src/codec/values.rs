@@ -348,10 +348,13 @@ fn lost_fields<S: Serialize>(state: &S, written: &Footer) -> Result<Vec<String>,
             // The loaded state has `field` in the struct `name`, so cross that off the list. The
             // struct may have been renamed, though. If the writer had no struct called `name`, we
             // also cross off the same field of any struct whose name has disappeared since.
-            let is_new = written.fields.iter().all(|(old, _)| old != name);
-            let has_gone = |old: &str| fields.iter().all(|(present, _)| *present != old);
-            let is_same = |old: &str| old == *name || (is_new && has_gone(old));
-            lost.retain(|(old, old_field)| !(old_field == field && is_same(old)));
+            let is_new_name = written.fields.iter().all(|(old, _)| old != name);
+            lost.retain(|(old_name, old_field)| {
+                let old_name_is_gone = || fields.iter().all(|(loaded, _)| loaded != old_name);
+                let is_same_struct = || old_name == name || (is_new_name && old_name_is_gone());
+                let is_found = old_field == field && is_same_struct();
+                !is_found
+            });
         }
         if lost.is_empty() {
             break;

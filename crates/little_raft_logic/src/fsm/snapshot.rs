@@ -137,6 +137,7 @@ impl Captured {
         // MessagePack, because the state may have changed so that only MessagePack works now. The
         // exception is a state that is nested too deeply. Cloning it would overflow the stack
         // sooner or later, and only a capture as RON checks the depth first, so it stays with RON.
+        // The encoder reports too much nesting as `InvalidInput`.
         let is_too_deep = error.kind() == ErrorKind::InvalidInput;
         needs_ron.store(!is_ron || is_too_deep, Ordering::Relaxed);
         if is_ron { Err(error) } else { Ok(None) }

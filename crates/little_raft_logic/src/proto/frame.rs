@@ -99,7 +99,7 @@ pub enum Code {
     Invalid = 8,
     /// A membership change cannot take its next step yet. Ask again.
     Blocked = 9,
-    /// This node does not know of a leader, and has done nothing. Ask again.
+    /// This node cannot pass the request on to a leader, and has done nothing. Ask again.
     NoLeader = 10,
     /// A membership change needs nodes that are down, although they may just be starting.
     Unavailable = 11,

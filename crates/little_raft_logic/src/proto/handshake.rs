@@ -76,10 +76,9 @@ pub(crate) struct PeerInfo {
     /// messages yet. Members compare these in a *roll call*, which lets them accept new addresses
     /// without a leader once they have all met the same processes. See `server/moves.rs`.
     pub(crate) found: BTreeMap<ReplicaID, Incarnation>,
-    /// The processes that answer at a member's address, but that the node does not accept as that
-    /// member, because they run from an old copy of its data directory. A process that
-    /// sees itself here learns that it is still reachable at its address in the roster, and so has
-    /// not moved. See `Peers::may_have_moved`.
+    /// Old copies of members, which answer at the member's address but which the node refuses to talk
+    /// to. Such a copy should stop, but behind NAT it may believe that it is merely being moved, and
+    /// keep waiting. Seeing itself in this list tells it that it is still at its old address.
     pub(crate) refused: Vec<Incarnation>,
     /// The members that the node reaches at a different address than the roster's, with that
     /// address.
@@ -117,9 +116,16 @@ impl PeerInfo {
         self.leader == Some(self.identity.replica)
     }
 
-    /// Whether the node has found this replica, in the same incarnation as `process`.
-    pub(crate) fn has_found(&self, process: &Identity) -> bool {
-        self.found.get(&process.replica) == Some(&process.incarnation())
+    /// Whether the node has dialed `address`, which its roster has for `process`, and got an answer from
+    /// that very process. It makes no difference whether it then refused it as an old copy.
+    pub(crate) fn reaches(&self, process: &Identity, address: &str) -> bool {
+        let replica = &process.replica;
+        if self.members.get(replica).is_none_or(|entry| entry.address != address) {
+            return false;
+        }
+        let has_found = self.found.get(replica) == Some(&process.incarnation());
+        let has_found_there = has_found && !self.found_elsewhere.contains_key(replica);
+        has_found_there || self.refused.contains(&process.incarnation())
     }
 
     /// The node's entry in its own roster, if it is a member there.
@@ -170,7 +176,8 @@ pub(crate) struct Sighting {
     /// The log index that gave the peer its address, as far as we knew when we met it (see
     /// [`RosterEntry::since`]). If a later entry moves the peer, we may have met the machine that
     /// it left behind, so this sighting stops counting as proof of a rollback.
-    pub(crate) since: Index,
+    #[serde(rename = "since")]
+    pub(crate) address_index: Index,
 }
 
 /// An address that no roster has, but at which we accept a peer because of a roll call.
@@ -179,7 +186,7 @@ pub(crate) struct AgreedAddress {
     pub(crate) address: String,
     /// The log index that gave the peer its address in the roster, as far as we knew during the
     /// roll call. Once a later entry moves or removes the peer, we forget this address.
-    pub(crate) since: Index,
+    pub(crate) address_index: Index,
 }
 
 /// What a data directory stores apart from the log and the snapshots.
@@ -237,7 +244,7 @@ impl Identity {
     pub(crate) fn is_stale_to(&self, witness: &Identity, address_index: Index) -> bool {
         let Some(sighting) = witness.peers.get(&self.replica) else { return false };
         self.cluster == witness.cluster
-            && sighting.since >= address_index
+            && sighting.address_index >= address_index
             && self.lacks(sighting.incarnation)
     }
 

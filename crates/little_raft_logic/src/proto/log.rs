@@ -73,7 +73,7 @@ pub(crate) struct Roster {
     /// How many times any member has changed its address. If a machine that was left behind in a
     /// move boots again, its lower count shows that it is out of date.
     pub(crate) moves: u64,
-    /// What the programs of all the founders supported. The first leader can enable these
+    /// What the programs of all initial nodes supported. The first leader can enable these
     /// capabilities even if some founders are down.
     pub(crate) capabilities: BTreeSet<String>,
     /// How many times the cluster time has been reset.

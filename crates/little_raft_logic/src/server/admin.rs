@@ -26,7 +26,7 @@ use crate::config::{Config, NodeID};
 use crate::fsm::service::version_of;
 use crate::proto::frame::Code;
 use crate::proto::handshake::{Identity, Join, PeerInfo};
-use crate::proto::log::{Incarnation, NodeRaft, RosterEntry, check_address};
+use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
 use crate::proto::status::MOVING;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
@@ -202,8 +202,7 @@ impl Admin<'_> {
                 && entry.since <= self.raft.commit
                 && self.raft.log.membership().reached_by_quorum(agrees)
             {
-                let moved =
-                    self.place(entry.node, address, identity.incarnation(), entry.should_vote);
+                let moved = self.entry_for(identity, address, entry.should_vote);
                 self.rosters.propose(self.raft, replica, moved);
             }
         }
@@ -232,15 +231,6 @@ impl Admin<'_> {
             }
             Some(_) => Err(Blocked("the only voter is still completing its move".into())),
         }
-    }
-
-    /// Builds a roster entry that puts a replica at `address`. It must be proposed as the very next
-    /// log entry, because `since` is set to that index.
-    fn place(
-        &self, node: NodeID, address: &str, incarnation: Incarnation, should_vote: bool,
-    ) -> RosterEntry {
-        let since = self.raft.log.last().index + 1;
-        RosterEntry { node, address: address.into(), should_vote, since, incarnation }
     }
 
     /// The handshake of a member that we can reach, which may be this node.
@@ -304,11 +294,11 @@ impl Admin<'_> {
         if member == Some(self.raft.id) && is_only_voter(self.raft) {
             self.check_lone_address(address)?;
         }
-        let mut next = Membership::clone(self.raft.log.membership());
+        let membership = self.raft.log.membership().clone();
         // We normally probe the address to find out which replica is there. There are two
         // exceptions, both for a voter whose address stays the same. The leader does not have to
         // probe itself, and demoting a voter has to work even while it is down.
-        let voter = member.filter(|id| next.voters.contains(id));
+        let voter = member.filter(|id| membership.voters.contains(id));
         let (replica, entry) = if let Some(voter) = voter
             && let Some(listed) = self.rosters.get(voter).filter(|it| it.address == address)
             && (!should_vote || voter == self.raft.id)
@@ -318,40 +308,64 @@ impl Admin<'_> {
             let found = self.identify(node, address, should_vote, member)?;
             (found.replica, self.entry_for(&found, address, should_vote))
         };
-        let is_listed = self.rosters.get(replica) == Some(&entry);
-        if !should_vote && next.voters.contains(&replica) {
-            next.voters.remove(&replica);
-            next.learners.insert(replica);
-            // Only update the roster if the core accepts the change. After a refusal, it would
-            // otherwise say that this voter should not vote, and auto-join would act on that later.
-            let result = self.change(next);
-            if matches!(result, Err(InProgress(_))) && !is_listed {
-                self.rosters.propose(self.raft, replica, entry);
-            }
-            return result;
+        if !membership.members().contains(&replica) {
+            self.admit(replica, entry, member)
+        } else if !should_vote && membership.voters.contains(&replica) {
+            self.demote(replica, entry)
+        } else if self.update_roster(replica, entry.clone()) {
+            Err(InProgress("the roster is not committed yet".into()))
+        } else {
+            self.finish_adding(replica, &entry)
         }
-        if !is_listed {
+    }
+
+    /// Appends a roster with `entry`, unless the latest one has it. Returns true if it did.
+    fn update_roster(&mut self, replica: ReplicaID, entry: RosterEntry) -> bool {
+        let is_new = self.rosters.get(replica) != Some(&entry);
+        if is_new {
             self.rosters.propose(self.raft, replica, entry);
         }
-        let is_learner = next.learners.contains(&replica);
+        is_new
+    }
+
+    /// Makes a new replica a learner. If its node ID belongs to a `lost` replica, the same joint change
+    /// removes that one.
+    fn admit(
+        &mut self, replica: ReplicaID, entry: RosterEntry, lost: Option<ReplicaID>,
+    ) -> Result<(), Incomplete> {
+        self.update_roster(replica, entry);
+        // Append the membership right after the roster, so that the change completes even if the
+        // client disappears now.
+        let mut next = Membership::clone(self.raft.log.membership());
+        next.voters.retain(|id| Some(*id) != lost);
+        next.learners.retain(|id| Some(*id) != lost);
+        next.learners.insert(replica);
+        self.change(next)
+    }
+
+    fn demote(&mut self, replica: ReplicaID, entry: RosterEntry) -> Result<(), Incomplete> {
+        let mut next = Membership::clone(self.raft.log.membership());
+        next.voters.remove(&replica);
+        next.learners.insert(replica);
+        // Only update the roster if the core accepts the change. After a refusal, it would otherwise
+        // say that this voter should not vote, and auto-join would act on that later.
+        let result = self.change(next);
+        if matches!(result, Err(InProgress(_))) {
+            self.update_roster(replica, entry);
+        }
+        result
+    }
+
+    /// Waits until a member has caught up, and then promotes it if it should vote and does not yet.
+    fn finish_adding(&mut self, replica: ReplicaID, entry: &RosterEntry) -> Result<(), Incomplete> {
+        let RosterEntry { node, address, should_vote, .. } = entry;
+        let mut next = Membership::clone(self.raft.log.membership());
         let keeps_vote = next.voters.contains(&replica);
-        if !is_learner && !keeps_vote {
-            // Append the membership right after the roster, so that the change completes even if
-            // the client disappears now. If the node ID belongs to a lost replica, the same joint
-            // change removes that one.
-            next.voters.retain(|id| Some(*id) != member);
-            next.learners.retain(|id| Some(*id) != member);
-            next.learners.insert(replica);
-            return self.change(next);
-        }
-        if !is_listed {
-            return Err(InProgress("the roster is not committed yet".into()));
-        }
         // Having the log is not enough, because the node may be unable to apply it, or may have
         // just gone down. We also wait until its own roster has this address. A member that has
         // missed a move learns the new address from the moved node's handshake.
         let is_current = self.info(replica).is_some_and(|peer| {
-            peer.is_current && peer.entry().is_some_and(|it| it.address == address)
+            peer.is_current && peer.entry().is_some_and(|it| it.address == *address)
         });
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
             // `InProgress` tells the client that its request may have had an effect, which is true
@@ -376,7 +390,14 @@ impl Admin<'_> {
             Some(listed) if listed.address == address => {
                 RosterEntry { should_vote, ..listed.clone() }
             }
-            _ => self.place(found.node, address, found.incarnation(), should_vote),
+            _ => RosterEntry {
+                node: found.node,
+                address: address.into(),
+                should_vote,
+                // `Rosters::propose` fills this in.
+                since: 0,
+                incarnation: found.incarnation(),
+            },
         }
     }
 
@@ -434,8 +455,7 @@ impl Admin<'_> {
         }
         // Now check the other direction. If a node that is not a member has met another copy of one
         // of our members, it may have got its log from a copy of this cluster, with different
-        // entries under the same terms and indices. Raft would not notice that. We pass 0 so that
-        // even a sighting from before a move counts.
+        // entries under the same terms and indices. Raft would not notice that.
         let mut members = self.peers.all_found().chain([own]);
         if member != Some(found.replica)
             && members.any(|it| it.identity.is_stale_at_any_address_to(found))

@@ -1,7 +1,7 @@
 //! A snapshot that this node fetches from the leader, chunk by chunk (§7).
 //!
 //! The leader's `InstallSnapshot` only names a file. We hold the message back, fetch the file, and
-//! give the message to the core once all of the file is durable and can be loaded. So the log never
+//! give the message to the core once all of the file is durable and verified. So the log never
 //! begins with a snapshot that we do not have.
 //!
 //! The disk knows how much of the file we have, so a download resumes where an earlier one ended,

@@ -31,19 +31,6 @@ pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo) -> bool {
     own.identity.is_stale_to(&witness.identity, own.entry().map_or(0, |entry| entry.since))
 }
 
-/// Whether this node is a clone that must give way to `peer`, which answers at its address.
-///
-/// Finding another copy there is not enough, because we may be the one that has moved, and the old
-/// machine has booted again. If it knows of fewer moves than we do, we never give way. Otherwise we
-/// wait until it has a leader, which shows that a quorum has accepted it. Waiting is harmless
-/// because nobody listens to us, unless we are the only voter. In that case we could elect
-/// ourselves, so we give way at once.
-pub(super) fn must_give_way_to(peer: &PeerInfo, own: &PeerInfo, is_only_voter: bool) -> bool {
-    peer.identity.is_clone_of(&own.identity)
-        && peer.moves >= own.moves
-        && (peer.leader.is_some() || is_only_voter)
-}
-
 /// Whether `peer` belongs to a cluster that was restored from a backup of ours.
 pub(super) fn is_successor(peer: &PeerInfo, own: &PeerInfo) -> bool {
     own.identity.cluster.is_some_and(|cluster| peer.predecessors.contains(&cluster))

@@ -184,9 +184,10 @@ impl MetadataKeeper {
         // Never lower the index. After a restart, we may not know yet that the peer's move is
         // committed, and so be given the index of its previous address. A sighting with that index
         // would no longer count as proof of a rollback.
-        let address_index =
-            peers.get(&replica).map_or(address_index, |earlier| earlier.since.max(address_index));
-        let sighting = Sighting { incarnation, since: address_index };
+        let address_index = peers
+            .get(&replica)
+            .map_or(address_index, |earlier| earlier.address_index.max(address_index));
+        let sighting = Sighting { incarnation, address_index };
         if peers.get(&replica) != Some(&sighting) {
             if peers.len() >= MAX_PEERS {
                 // Either we or the peer may have an outdated roster, so keep anybody who is in
@@ -222,7 +223,7 @@ impl MetadataKeeper {
     /// Forgets the agreed addresses of peers that the log has since moved or removed.
     pub(super) fn expire_agreed_addresses(&mut self, listing: &Listing) {
         let count = self.next.agreed.len();
-        self.next.agreed.retain(|peer, agreed| !listing.has_replaced(*peer, agreed.since));
+        self.next.agreed.retain(|peer, agreed| !listing.has_replaced(*peer, agreed.address_index));
         self.is_dirty |= self.next.agreed.len() < count;
     }
 

@@ -51,16 +51,24 @@ impl Server {
     }
 
     /// If this node is a clone, returns the copy that answers at its address and should stay.
+    ///
+    /// Finding another copy there is not enough, because we may be the one that has moved, and the old
+    /// machine has booted again.
     fn find_original(&self) -> Option<&PeerInfo> {
         let own = self.peers.own();
-        let other = own.entry().and_then(|entry| self.peers.at(&entry.address));
-        // If we have had a leader since we started, or have been through a roll call, the other
-        // voters have chosen us over that copy. That does not apply if we are the only voter,
-        // because then we elected ourselves.
-        let is_only_voter = is_only_voter(&self.raft);
-        let is_chosen = !is_only_voter
-            && (self.schedule.has_had_leader || self.metadata.has_agreed_addresses());
-        other.filter(|it| !is_chosen && forks::must_give_way_to(it, own, is_only_voter))
+        let other = self.peers.at(&own.entry()?.address)?;
+        let has_missed_a_move = other.moves < own.moves;
+        if !other.identity.is_clone_of(&own.identity) || has_missed_a_move {
+            return None;
+        }
+        // Both copies of the only voter can elect themselves, so we give way at once.
+        if is_only_voter(&self.raft) {
+            return Some(other);
+        }
+        // Otherwise the other voters choose, by giving one copy a leader or by accepting it in a roll
+        // call. Nobody listens to us until then, so it does no harm to wait.
+        let is_chosen = self.schedule.has_had_leader || self.metadata.has_agreed_addresses();
+        (other.leader.is_some() && !is_chosen).then_some(other)
     }
 
     pub(super) fn lone_move(&self) -> Option<LoneMove> {

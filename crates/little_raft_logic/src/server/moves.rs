@@ -30,7 +30,8 @@
 //! 3. Once all members remember them, each node accepts the new addresses.
 //!
 //! A node that is behind, or has no log yet, does not know who "all members" are. So everybody goes
-//! by the roster of the node with the most up-to-date log (§5.4.1), which we call the *roll*.
+//! by the roster of the node with the most up-to-date log (§5.4.1), which we call the *roll*. Only
+//! a node that has just been added skips the roll call, because no move can have begun since.
 //!
 //! After the roll call, the nodes elect a leader, which records the addresses in the log. Learners
 //! take part too, because old copies could otherwise feed them a log of their own. The only voter

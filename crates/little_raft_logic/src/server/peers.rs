@@ -73,7 +73,8 @@ pub(super) struct Peers {
     outages: BTreeMap<ReplicaID, Outage>,
     /// The address at which we last dialed ourselves, if we reached this very process there.
     found_itself_at: Option<String>,
-    /// We are dialing `found_itself_at` again, to check that it still leads to us.
+    /// We are dialing `found_itself_at` again, to check that it still leads to us. `tick` starts such
+    /// a check, and `handle_handshake` ends it if we answer. If we don't, `poll` forgets the address.
     is_rechecking: bool,
     /// Something has changed that may change the routes.
     is_dirty: bool,
@@ -296,28 +297,19 @@ impl Peers {
     }
 
     /// Whether this node seems to have moved away from its address in the roster.
-    ///
-    /// Being started with a different address does not prove that, because both addresses may lead
-    /// here, through NAT or a second DNS name. So we only assume a move as long as nobody has
-    /// reached this process at the roster's address, neither we nor a peer. A peer counts even if
-    /// it then refused us as an old copy. Otherwise a copy that was rolled back could take itself
-    /// for a node that has moved, and `find_witness` would ignore the proof.
     pub(super) fn may_have_moved(&self) -> bool {
         let Some(RosterEntry { address: listed, .. }) = self.own.entry() else { return false };
-        // The only voter goes by its list instead, for the reasons that `lone_move.rs` gives.
-        if self.listing.is_only_voter {
-            return *listed != self.own.address;
+        if *listed == self.own.address {
+            return false;
         }
-        let own = &self.own.identity;
-        let reaches_us_there = |peer: &PeerInfo| {
-            let has_found_us =
-                peer.has_found(own) && !peer.found_elsewhere.contains_key(&own.replica);
-            peer.members.get(&own.replica).is_some_and(|entry| entry.address == *listed)
-                && (has_found_us || peer.refused.contains(&own.incarnation()))
-        };
-        *listed != self.own.address
-            && self.found_itself_at.as_ref() != Some(listed)
-            && !self.all_found().any(reaches_us_there)
+        // The only voter has nobody to confirm its address, so it always goes by its own list.
+        if self.listing.is_only_voter {
+            return true;
+        }
+        // Both addresses may lead here, through NAT or a second DNS name.
+        let is_still_there = self.found_itself_at.as_ref() == Some(listed)
+            || self.all_found().any(|peer| peer.reaches(&self.own.identity, listed));
+        !is_still_there
     }
 
     /// Whether we know who answers, if anybody, at every address that we are dialing.
@@ -774,7 +766,7 @@ impl Peers {
             if has_moved && roll_call.may_accept(peer) {
                 metadata.agree(
                     *replica,
-                    AgreedAddress { address: address.clone(), since: *address_index },
+                    AgreedAddress { address: address.clone(), address_index: *address_index },
                 );
                 accepted.push(*replica);
             }

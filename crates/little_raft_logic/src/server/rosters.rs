@@ -119,8 +119,13 @@ impl Rosters {
 
     /// On the leader, appends a roster that sets the entry for `replica`, and drops the replicas
     /// that are no longer members.
-    pub(super) fn propose(&mut self, raft: &mut NodeRaft, replica: ReplicaID, entry: RosterEntry) {
+    pub(super) fn propose(
+        &mut self, raft: &mut NodeRaft, replica: ReplicaID, mut entry: RosterEntry,
+    ) {
         let Some(latest) = self.latest() else { return };
+        if latest.replicas.get(&replica).is_none_or(|old| old.address != entry.address) {
+            entry.since = raft.log.last().index + 1;
+        }
         let mut roster = Roster { replicas: self.members(raft), ..Roster::clone(latest) };
         if roster.replicas.get(&replica).is_some_and(|old| old.address != entry.address) {
             info!("node {} has moved to {}", entry.node, entry.address);

@@ -23,7 +23,8 @@ use std::time::Duration;
 ///
 /// **Dropping a call cancels it.** The client stops resending it, but cannot take back what it has
 /// already sent, so the call may or may not be applied. If it is, that happens before any later
-/// call from the same client. A cancelled membership change takes no further steps.
+/// call from the same client. A cancelled membership change takes no further steps, except that the
+/// leader still promotes a node that it has begun to add.
 ///
 /// The exceptions are `bootstrap`, `backup`, `status` and `status_of`, which run on a thread of
 /// their own and carry on if you drop the call.

@@ -428,7 +428,7 @@ impl Client {
             if !best.members.contains_key(&best.id) {
                 return Err(CallError::NotDone(format!("node {} has no data yet", best.id)));
             }
-            if status.leader().is_none() {
+            if status.leader().is_none() || best.leader.is_none() {
                 warn!("there is no leader, so the backup may be missing the latest changes");
             }
             cluster

@@ -111,7 +111,7 @@ fn identity() -> Identity {
         node: NodeID(2),
         replica: 30,
         history: vec![Incarnation { counter: 31, token: 32 }],
-        peers: [(33, Sighting { incarnation: INCARNATION, since: 86 })].into(),
+        peers: [(33, Sighting { incarnation: INCARNATION, address_index: 86 })].into(),
     }
 }
 
@@ -330,7 +330,7 @@ fn files(samples: &mut Samples) {
         identity: identity(),
         stale: Some("proof".into()),
         has_joined: true,
-        agreed: [(33, AgreedAddress { address: "host:3".into(), since: 87 })].into(),
+        agreed: [(33, AgreedAddress { address: "host:3".into(), address_index: 87 })].into(),
     };
     samples.values("Metadata", [metadata]);
     samples.values("CallSite", [call_site()]);

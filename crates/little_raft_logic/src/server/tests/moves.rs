@@ -170,6 +170,17 @@ fn neither_copy_of_a_node_helps_to_commit_its_move() {
 }
 
 #[test]
+fn a_move_that_comes_with_a_demotion_takes_effect_with_its_own_log_entry() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    let request = AdminRequest::Add { node: NodeID(3), address: address(13), votes: false };
+    assert_eq!(rig.admin(1, &request).code, Code::Done);
+    let rosters = &rig.server(1).rosters;
+    assert_eq!(rosters.get(rig.server(13).raft().id).unwrap().since, rosters.latest_index());
+}
+
+#[test]
 fn a_node_can_go_back_if_its_move_was_lost_with_the_leader() {
     let mut rig = Rig::cluster(3);
     rig.crash(3);
