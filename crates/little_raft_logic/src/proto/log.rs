@@ -55,7 +55,8 @@ pub(crate) enum Layout {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Batch {
     pub(crate) layout: Layout,
-    /// The cluster time at which the entry was proposed, in microseconds since 1970.
+    /// The cluster time at which the entry was proposed, in microseconds since 1970. It is 0 in a
+    /// no-op, and in an entry that only carries a roster.
     pub(crate) time: u64,
     /// The encoded [`Command`]s, each prefixed with its length.
     pub(crate) commands: Bytes,

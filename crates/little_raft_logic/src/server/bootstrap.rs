@@ -116,6 +116,13 @@ fn survey(
             "node {node} is not in the list of nodes: send the request to one that is"
         )));
     }
+    // The only voter would move straight back to the address in its own list.
+    if nodes.len() == 1 && nodes.values().any(|address| address != config.address()) {
+        return Err(Refused(format!(
+            "a single node can only be bootstrapped at the address in its own list, which is {}",
+            config.address()
+        )));
+    }
     let mut initial_nodes = BTreeMap::new();
     let mut silent = None;
     for (&node, address) in nodes {

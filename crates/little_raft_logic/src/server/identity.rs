@@ -110,7 +110,10 @@ pub fn check_usable(metadata: &Metadata, config: &Config) -> Result<(), Error> {
 /// Tells the operator how to replace a data directory that is unusable.
 pub(super) fn replacement_advice(config: &Config) -> String {
     let node = config.node;
-    format!("To replace it, start node {node} with an empty data directory, and `add` it again")
+    format!(
+        "To replace it, start node {node} with an empty data directory, and `add` it again. That needs \
+         a quorum of other voters, so keep this directory until it has worked"
+    )
 }
 
 pub(super) fn empty_update() -> NodeUpdate {

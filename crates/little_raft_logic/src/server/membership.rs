@@ -91,18 +91,18 @@ impl Server {
     }
 
     fn stop_as_clone(&mut self, original: Incarnation) {
-        // In two cases we know that the original has carried on without us: our directory was copied
-        // from that very process, or we are the only voter and have not accepted a write here. We
-        // record that, because the original may be down at our next start.
-        if self.metadata.identity().history.contains(&original) || self.lone_move().is_some() {
+        // If our directory was copied from that very process, it lacks whatever the process has done
+        // since. We record that, because the original may be down at our next start. In any other
+        // case, we may be the copy that the operator wants to keep.
+        if self.metadata.identity().history.contains(&original) {
             let node = self.config.node;
             return self.stop_as_stale(&format!(
-                "node {node} is running twice, and the other process is the original"
+                "node {node} is running twice, and was not stopped before this copy was made"
             ));
         }
         let text = format!(
             "node {} is running twice: another process with a copy of {} is listening at its \
-             registered address. To move the node, stop that process and copy its data again",
+             registered address. Keep whichever of the two has the latest data, and stop the other",
             self.config.node,
             self.config.data_dir.display()
         );

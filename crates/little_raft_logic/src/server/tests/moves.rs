@@ -7,7 +7,7 @@ use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::log::Command;
-use crate::proto::message::{AdminRequest, Consistency};
+use crate::proto::message::{AdminRequest, BootstrapRequest, Consistency};
 use crate::proto::status::{ClusterStatus, MemberState};
 use crate::server::io::Action;
 
@@ -333,7 +333,7 @@ fn the_only_voter_gives_way_to_its_old_machine_until_its_move_is_complete() {
     rig.until(|rig| error_kind(rig, 11) == Some(ErrorKind::StaleData));
     rig.crash(1);
     rig.start(11);
-    assert!(!rig.runs(11));
+    assert!(rig.runs(11), "the operator may still decide to keep this copy");
 }
 
 #[test]
@@ -370,8 +370,12 @@ fn the_only_voter_records_its_move_although_its_old_address_is_forwarded() {
 
 #[test]
 fn the_only_voter_gets_no_address_that_is_not_in_its_list() {
-    let mut rig = Rig::cluster(1);
+    let mut rig = Rig::empty(1);
     rig.aliases.insert(11, 1);
+    let nodes = Some([(NodeID(1), address(11))].into());
+    let elsewhere = BootstrapRequest { nodes, ..BootstrapRequest::new(1) };
+    assert_eq!(rig.bootstrap(1, &elsewhere).code, Code::Refused);
+    assert_eq!(rig.bootstrap(1, &BootstrapRequest::new(1)).code, Code::Done);
     assert_eq!(rig.admin(1, &add(1, 11)).code, Code::Unavailable);
 }
 
