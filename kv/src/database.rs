@@ -522,7 +522,10 @@ impl Database {
 
 /// Translates our configuration into a builder for the node.
 fn node_builder(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuilder<DurableStore> {
-    let nodes = config.nodes.iter().filter(|node| node.id == own.id || !node.joining);
+    // The node needs all addresses to find its peers after a move. But if it bootstraps by itself, it
+    // does so with everybody in its list, so then we have to leave out those that join later.
+    let bootstraps = config.bootstraps && !own.joining;
+    let nodes = config.nodes.iter().filter(|node| !(bootstraps && node.joining));
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
     let builder = Node::open(config.data_directory.join(&own.name))
         .member(own.id, nodes)
@@ -533,7 +536,7 @@ fn node_builder(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuil
         .memory_budget(Budget::replication_share(config.limits.memory_bytes));
     let builder = if let Some(tls) = tls { builder.tls(tls) } else { builder };
     let builder = if config.replicas.is_some() { builder.auto_join() } else { builder };
-    if config.bootstraps && !own.joining { builder.bootstrap() } else { builder }
+    if bootstraps { builder.bootstrap() } else { builder }
 }
 
 /// A command that the node issues on its own behalf, with root's permissions.
