@@ -490,6 +490,20 @@ async fn a_node_can_move_to_another_address() {
     processes.wait_until_writable(2).await;
 }
 
+#[tokio::test]
+async fn all_nodes_can_move_at_once_even_if_some_have_joined_later() {
+    let mut processes = Processes::start(2, SETTINGS).await;
+    for index in 0..2 {
+        processes.kill(index);
+        processes.raft[index] = free_address();
+    }
+    for index in 0..2 {
+        processes.write_config(index, 1);
+        processes.spawn(index);
+    }
+    processes.wait_until_writable(1).await;
+}
+
 /// Runs `kv members` at the first node.
 async fn change_members(processes: &Processes, arguments: &[&str]) {
     processes.wait_until_writable(0).await;
