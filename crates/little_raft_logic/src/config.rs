@@ -112,8 +112,8 @@ pub struct Config {
     pub timeouts: Timeouts,
 }
 
-/// The timeouts and intervals of servers and client sessions. Safety does not depend on any of
-/// them.
+/// The timeouts and intervals of servers and client sessions. Raft's safety does not depend on any
+/// of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// The interval between the leader's heartbeats.

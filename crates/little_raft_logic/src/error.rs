@@ -86,8 +86,7 @@ impl From<Error> for io::Error {
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// The method did not run, and this call will never make it run. The text says why. A new call
-    /// may succeed later.
+    /// The call has had no effect, and never will. The text says why. A new call may succeed later.
     #[error("the call was not done: {0}")]
     NotDone(String),
     /// The method did not run, and retrying the same call won't help. Either its arguments are too

@@ -117,7 +117,7 @@ impl PeerInfo {
     }
 
     /// Whether the node has dialed `address`, which its roster has for `process`, and got an answer from
-    /// that very process. It makes no difference whether it then refused it as an old copy.
+    /// that very process. That includes a process which turned out to be an old copy.
     pub(crate) fn reaches(&self, process: &Identity, address: &str) -> bool {
         let replica = &process.replica;
         if self.members.get(replica).is_none_or(|entry| entry.address != address) {

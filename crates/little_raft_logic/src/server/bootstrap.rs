@@ -39,7 +39,8 @@ use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(super) struct Bootstrap {
-    /// When we were first and last asked. `None` if nobody has asked for a while.
+    /// When we began to wait for the other nodes, and when we were last asked to bootstrap. `None`
+    /// if nobody has asked for a while.
     attempt: Option<Attempt>,
     /// The flag that keeps other nodes from founding a cluster.
     is_bootstrapping: bool,
@@ -99,6 +100,9 @@ impl Bootstrap {
         if !self.is_bootstrapping && nodes.len() > 1 {
             self.is_bootstrapping = true;
             peers.redial(nodes.values(), io);
+            // The nodes need time to answer again. If we had used up our patience by waiting for them
+            // to start, we would lower the flag at once, and go round in circles.
+            self.attempt = Some(Attempt { began_at: now, asked_at: now });
             return Err(Blocked("checking that the other nodes are still empty".into()));
         }
         Ok(first_roster(request, nodes, &initial_nodes))

@@ -394,7 +394,7 @@ impl Server {
             Kind::Peer => self.handle_peer_message(connection, frame.decode()?),
             // We only send requests to members, so we ignore replies from anybody else. Three
             // components send requests, and the top two bits of the tag say whose reply this is.
-            Kind::Reply | Kind::Result if !self.peers.leads_to_member(connection) => {}
+            Kind::Reply | Kind::Result if !self.peers.is_member_connection(connection) => {}
             Kind::Reply if frame.tag & FETCH_TAG != 0 => {
                 self.download.handle_reply(now, frame, &mut self.io);
             }
@@ -404,7 +404,7 @@ impl Server {
             Kind::Reply | Kind::Result => self.forwarder.handle_reply(frame, &mut self.io),
             Kind::Command => self.handle_command(origin, party, frame)?,
             Kind::Query => self.handle_query(origin, party, frame)?,
-            Kind::ReadIndex if self.leads() && self.peers.leads_to_member(connection) => {
+            Kind::ReadIndex if self.leads() && self.peers.is_member_connection(connection) => {
                 self.reads.add_linearizable(now, Read::Follower(origin));
             }
             Kind::ReadIndex => self.io.reply(origin, Code::NoLeader, ""),

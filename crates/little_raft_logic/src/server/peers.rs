@@ -230,7 +230,7 @@ impl Peers {
     }
 
     /// Whether a connection leads to a replica of this cluster.
-    pub(super) fn leads_to_member(&self, connection: ConnectionID) -> bool {
+    pub(super) fn is_member_connection(&self, connection: ConnectionID) -> bool {
         self.routes.values().any(|route| route.uses(connection))
     }
 

@@ -154,7 +154,7 @@ impl Connect for Client {
 
 impl Client {
     /// Creates a client for the cluster that these nodes belong to. One address is enough, but with
-    /// more, the client works as long as any of them responds. It connects in the background.
+    /// more, the client works as long as any of them responds. It connects at the first call.
     pub fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Client {
         Client::connect_to(None, None, addresses)
     }

@@ -5,7 +5,8 @@
 //! right here. Anything that could block goes to another thread: disk work to one of the [`Disk`]
 //! workers, and the user's code to the apply thread. Those threads report back by sending an
 //! [`Input`] and waking the loop. The exception is `Service::check`, which the leader runs right
-//! here before it logs a call, so a slow `Deserialize` for an argument holds up the loop.
+//! here before it logs a call, so a slow `Deserialize` for an argument holds up the loop. A custom
+//! transport and the `on_status` callback run here too, and must not block either.
 
 use super::apply_thread::{ApplyQueue, Job};
 use super::observed::Observed;

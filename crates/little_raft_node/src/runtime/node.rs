@@ -33,7 +33,8 @@ use std::sync::Arc;
 /// Dropping the last handle [stops](Self::stop) the node, and blocks until its data directory and
 /// its port are free again. In async code, await [`shutdown`](Self::shutdown) first. The drop does
 /// not wait in situations where it might never finish: on one of a node's own threads (such as in a
-/// watcher), while the node is [stuck](NodeStatus::stuck_in), or during a panic.
+/// watcher), while the node is [stuck](NodeStatus::stuck_in), or during a panic. It does wait for a
+/// method that is still running and has not been reported as stuck yet, however long that takes.
 ///
 /// ```
 /// use little_raft_node::{Consistency, Node, replicated};

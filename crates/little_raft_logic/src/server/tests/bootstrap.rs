@@ -279,3 +279,16 @@ fn a_second_bootstrap_is_not_told_that_the_cluster_exists_before_that_is_durable
     rig.host(1).release();
     assert_eq!(rig.admin(1, &second).code, Code::Refused);
 }
+
+#[test]
+fn a_node_that_bootstraps_by_itself_waits_for_nodes_that_start_much_later() {
+    let mut rig = Rig::empty(3);
+    rig.crash(2);
+    rig.crash(3);
+    rig.host(1).config.bootstraps = true;
+    rig.restart(1);
+    rig.advance(10 * SECOND);
+    rig.start(2);
+    rig.start(3);
+    rig.until(|rig| (1..=3).all(|host| rig.is_ready(host)));
+}
