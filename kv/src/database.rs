@@ -699,7 +699,6 @@ async fn stop_if_damaged(database: Arc<Database>) {
 async fn announce(database: Arc<Database>) {
     let own = &database.own;
     let id = own.id;
-    let record = NodeRecord { id, name: own.name.clone(), http: own.http.clone(), unstarted: None };
     loop {
         tokio::time::sleep(TICK).await;
         let Some(status) = database.node_status() else { return };
@@ -709,13 +708,20 @@ async fn announce(database: Arc<Database>) {
         };
         // An operator may have added or moved this node before it was running. Our record then
         // holds that plan in `unstarted`, for `add_unstarted_members` to carry out. Announcing
-        // overwrites the record, so we wait until our address and our vote match the plan.
+        // ends the plan, so we wait until our address and our vote match the plan.
         let unstarted = known.as_ref().and_then(|known| known.unstarted.as_ref());
         let is_added = unstarted.is_none_or(|planned| {
             planned.raft == member.address && (planned.is_learner || member.is_voter)
         });
+        let record = NodeRecord {
+            id,
+            name: own.name.clone(),
+            http: own.http.clone(),
+            raft: member.address.clone(),
+            unstarted: None,
+        };
         if status.leader.is_some() && is_added && known.as_ref() != Some(&record) {
-            database.make_own_call(Action::Announce(record.clone())).await;
+            database.make_own_call(Action::Announce(record)).await;
         }
     }
 }

@@ -18,8 +18,7 @@ use crate::api::{
     Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
 };
 use crate::budget::SMALL;
-use crate::database::Failure;
-use crate::database::own_command;
+use crate::database::{Failure, own_command};
 use crate::dispatcher::Subscription;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::permission::Type;

@@ -329,7 +329,13 @@ impl Store {
             Action::Compact(request) => self.compact(request.revision)?,
             // Overwrites a node's record. A running node sends this to publish its name and client
             // address. `MemberUpdate` sends it too, with a plan to move the member in `unstarted`.
-            Action::Announce(node) => drop(self.nodes.insert(node.id, node)),
+            Action::Announce(mut node) => {
+                // The node may not have seen the latest plan when it sent this, so a plan only ends
+                // once the node announces itself from the planned address.
+                let plan = self.nodes.remove(&node.id).and_then(|known| known.unstarted);
+                node.unstarted = node.unstarted.or(plan.filter(|plan| plan.raft != node.raft));
+                self.nodes.insert(node.id, node);
+            }
             // This only records a plan to add a node that is not running yet, which the leader
             // carries out later (see `api/cluster.rs`). Two concurrent requests may have picked the
             // same ID, so we refuse to overwrite another plan.

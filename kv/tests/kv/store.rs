@@ -14,7 +14,9 @@ use kv::proto::etcdserverpb::{
 use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as CommandResult;
-use kv::proto::kv::{Caller, Command, Outcome, SpaceReport, Token, UserRecord};
+use kv::proto::kv::{
+    Caller, Command, NodeRecord, Outcome, SpaceReport, Token, UnstartedMember, UserRecord,
+};
 use kv::store::{Change, DurableStore, Entry, Retention, Store, check_transaction};
 use little_raft_check::Check;
 use little_raft_node::testing::{at, at_term, run_timers};
@@ -636,6 +638,20 @@ fn a_file_whose_creation_was_interrupted_does_not_count() {
     std::fs::write(dir.path().join("store.new"), [0; 4096]).unwrap();
     DurableStore::open(dir.path()).unwrap();
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
+}
+
+#[test]
+fn a_late_announcement_from_the_old_address_does_not_cancel_a_planned_move() {
+    let mut store = Replica::new();
+    let mut announce = |raft: &str, unstarted| {
+        let record = NodeRecord { id: 3, raft: raft.into(), unstarted, ..NodeRecord::default() };
+        apply(&mut store, Command { action: Some(Action::Announce(record)), ..Command::default() });
+        store.nodes()[&3].unstarted.clone()
+    };
+    let plan = Some(UnstartedMember { raft: "new:1".into(), is_learner: false });
+    assert_eq!(announce("", plan.clone()), plan);
+    assert_eq!(announce("old:1", None), plan);
+    assert_eq!(announce("new:1", None), None);
 }
 
 #[test]
