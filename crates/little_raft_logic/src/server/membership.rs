@@ -7,7 +7,8 @@
 //!                    a member's roster lists our replica ID
 //! ```
 //!
-//! `bootstrap`, `admin`, `moves` and `forks` have the rules. This file applies them to the server.
+//! `bootstrap`, `admin`, `moves`, `lone_move` and `forks` have the rules. This file applies them to
+//! the server.
 
 use super::admin::Admin;
 use super::admin::Incomplete::{self, Blocked, Failed, InProgress, Refused};

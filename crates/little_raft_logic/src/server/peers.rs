@@ -246,6 +246,11 @@ impl Peers {
         self.routes.get(&replica).map(|route| &route.address)
     }
 
+    /// A member's address in our roster, leaving out a move that is not committed yet.
+    pub(super) fn listed_address(&self, replica: ReplicaID) -> Option<&String> {
+        self.listing.entries.get(&replica).map(|entry| &entry.address)
+    }
+
     /// When a member became unreachable, or `None` if we can reach it.
     pub(super) fn down_since(&self, replica: ReplicaID) -> Option<Duration> {
         self.outages.get(&replica).map(|outage| outage.since)

@@ -129,7 +129,10 @@ impl Members<'_> {
             membership.outgoing.iter().chain(&membership.voters).chain(&membership.learners)
         {
             let Some(entry) = self.rosters.get(replica) else { continue };
-            let address = self.peers.address(replica).unwrap_or(&entry.address).clone();
+            // We only show a new address once it is in force. An operator who saw it any sooner might
+            // stop a node that is still needed to commit it.
+            let address = self.peers.address(replica).or(self.peers.listed_address(replica));
+            let address = address.unwrap_or(&entry.address).clone();
             let is_voter = membership.voters.contains(&replica);
             let durable_index = match &self.raft.role {
                 Role::Leader { .. } if replica == self.raft.id => Some(self.raft.log.durable),

@@ -164,6 +164,7 @@ fn neither_copy_of_a_node_helps_to_commit_its_move() {
         }
         rig.advance(5 * SECOND);
         assert_eq!(rig.status(1).lineage.moves, 0);
+        assert_eq!(rig.status(1).members[&NodeID(3)].address, address(3));
         rig.host(2).release();
         rig.until(|rig| rig.status(1).lineage.moves == 1);
     }
