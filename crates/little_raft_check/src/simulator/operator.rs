@@ -294,15 +294,16 @@ impl Cluster<'_> {
         !leader.is_moving && hosts.iter().filter(is_member).all(has_leader)
     }
 
-    /// If the removal of a node was already under way when we copied it, the cluster may have moved
-    /// without it. Its new machine is then no more than a clone of the old one.
-    fn disown_removed_copy(&mut self, hosts: &[usize], change: &Change) {
+    /// If a node's removal went through before the cluster was stopped, the cluster moves without it.
+    /// Like any node that was removed before a move, it is then one of the old machines.
+    fn leave_removed_node_behind(&mut self, change: &Change) {
         if let Change::Request(AdminRequest::Remove { node }) = change
             && let Some(leader) = self.leader().and_then(|host| self.status(host))
             && !leader.members.contains_key(node)
-            && let Some(&copy) = hosts.iter().find(|it| self.hosts[**it].config.node == *node)
+            && let Some(host) =
+                self.members().into_iter().find(|it| self.hosts[*it].config.node == *node)
         {
-            self.operator.roles[copy] = Role::Clone;
+            self.operator.roles[host] = Role::Old;
         }
     }
 
@@ -561,7 +562,7 @@ impl Cluster<'_> {
                 }
             }
             Some(Change::Move { hosts, then }) if self.has_moved(&hosts) => {
-                self.disown_removed_copy(&hosts, &then);
+                self.leave_removed_node_behind(&then);
                 self.blackout();
                 // As in `admit`, a node with auto-join could join the old machines instead.
                 if !(self.scenario.auto_joins && matches!(*then, Change::Wait(Some(_)))) {
