@@ -212,7 +212,7 @@ impl Server {
     /// that has passed before this call counts towards them.
     ///
     /// # Errors
-    /// If the log contradicts itself or the commit position.
+    /// If the log contradicts itself, the metadata or the commit position.
     pub fn new(
         config: Config, program: Program, stored: Stored, shared: Shared, seed: u64,
     ) -> Result<Server, Error> {
@@ -227,6 +227,14 @@ impl Server {
         let rosters = Rosters::of(&raft);
         // A founder writes its first entry before its metadata, and may have crashed in between.
         if let Some(roster) = rosters.latest() {
+            if metadata.cluster().is_some_and(|cluster| cluster != roster.cluster) {
+                let text = format!(
+                    "the log and the file `node` in {} belong to different clusters. {}",
+                    config.data_dir.display(),
+                    identity::replacement_advice(&config)
+                );
+                return Err(Error::new(ErrorKind::Corrupt, text));
+            }
             metadata.join(roster.cluster);
         }
         let mut server = Server {

@@ -223,3 +223,11 @@ fn a_backup_that_is_tested_on_a_former_member_does_not_supersede_the_cluster() {
     }
     until_ready(&mut rig, &[2, 3]);
 }
+
+#[test]
+fn a_node_does_not_start_with_the_log_of_another_cluster() {
+    let mut rig = stopped_cluster();
+    rig.host(1).disk.stored.metadata.as_mut().unwrap().identity.cluster = Some(99);
+    rig.start(1);
+    assert_eq!(error_kind(&mut rig, 1), Some(ErrorKind::Corrupt));
+}
