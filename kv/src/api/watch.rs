@@ -504,6 +504,12 @@ impl Filter {
         }
         let end = pending.end;
         let Some(changes) = store.history().slice(pending.clone()) else {
+            // A client may resume at a node that is behind, which then catches up from a snapshot.
+            // If the changes that we never saw all precede the watch's start, it has missed nothing.
+            let first_wanted = store.history().sequence_of(self.start)?;
+            if self.start >= store.compacted() && first_wanted > pending.start {
+                return Ok(Part { response, rest: first_wanted..end });
+            }
             // These changes are gone. Tell the client the earliest revision that it can restart
             // from.
             response.compact_revision = store.compacted();
@@ -545,5 +551,60 @@ impl Filter {
             response.events.push(self.event(store, change)?);
         }
         Ok(Part { response, rest })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::database::own_command;
+    use crate::proto::etcdserverpb::request_op::Request as Op;
+    use crate::proto::etcdserverpb::{CompactRequest, PutRequest, RequestOp, TxnRequest};
+    use crate::proto::kv::Command;
+    use crate::proto::kv::command::Action;
+    use crate::store::{DurableStore, Retention};
+    use little_raft_node::Durable;
+    use tempfile::TempDir;
+
+    #[test]
+    fn a_snapshot_only_cancels_a_watch_that_needs_compacted_revisions() {
+        let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
+        let mut leader = DurableStore::open(dirs[0].path()).unwrap();
+        let put = Op::RequestPut(PutRequest { key: "a".into(), ..PutRequest::default() });
+        let success = vec![RequestOp { request: Some(put) }];
+        let mut actions = vec![Action::Txn(TxnRequest { success, ..TxnRequest::default() }); 5];
+        actions.push(Action::Compact(CompactRequest { revision: 5, physical: false }));
+        for action in actions {
+            let command = Command { response_limit: 1000, ..own_command(action) };
+            let retention = Retention { milliseconds: Retention::ANY_AGE, quota_bytes: 1 << 20 };
+            leader.apply(vec![command.encode_to_vec().into()], retention);
+        }
+        let mut snapshot = Vec::new();
+        leader.export().unwrap()(&mut snapshot).unwrap();
+        let mut follower = DurableStore::open(dirs[1].path()).unwrap();
+        let seen = follower.store().history().end();
+        follower.import(&mut &snapshot[..]).unwrap();
+        let store = follower.store();
+
+        let revisions_from = |start| {
+            let request = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
+            let filter = Filter { request, start, compacted: 0 };
+            let mut pending = seen..store.history().end();
+            let mut revisions = Vec::new();
+            while !pending.is_empty() {
+                let allowance = &mut Allowance::new(MAX_EVENTS, MAX_EVENTS);
+                let Part { response, rest } =
+                    filter.next_part(store, &Caller::default(), pending, 0, allowance).unwrap();
+                if response.canceled {
+                    return Err(response.compact_revision);
+                }
+                revisions.extend(response.events.into_iter().map(|it| it.kv.unwrap().mod_revision));
+                pending = rest;
+            }
+            Ok(revisions)
+        };
+        assert_eq!(revisions_from(4), Err(5));
+        assert_eq!(revisions_from(5), Ok(vec![5, 6]));
+        assert_eq!(revisions_from(7), Ok(vec![]));
     }
 }
