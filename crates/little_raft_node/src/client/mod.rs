@@ -13,6 +13,7 @@ mod slot;
 
 use crate::net::pipe::PipeDialer;
 use crate::net::tls::Tls;
+use crate::storage::files::replace_shared_file;
 pub use bootstrap::Bootstrap;
 pub use call::Call;
 use direct::Survey;
@@ -431,8 +432,7 @@ impl Client {
             if status.leader().is_none() || best.leader.is_none() {
                 warn!("there is no leader, so the backup may be missing the latest changes");
             }
-            cluster
-                .fetch_backup(&reached_at[&best.id], &path)
+            replace_shared_file(&path, |own| cluster.fetch_backup(&reached_at[&best.id], own))
                 .map_err(|error| CallError::NotDone(error.to_string()))
         })
     }

@@ -7,7 +7,7 @@ use super::offline::with_large_stack;
 use super::pending::{Pending, pending, stopped};
 use crate::client::{Bootstrap, Call, Client, Connect};
 use crate::net::pipe::PipeDialer;
-use crate::storage::files::is_node_thread;
+use crate::storage::files::{is_node_thread, replace_shared_file};
 use crate::storage::snapshots::write_copy;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
@@ -85,8 +85,9 @@ impl Inner {
         let counters = self.disk.clone();
         info!("writing a backup");
         // The file may well be on the same disk as the data directory, so respect the reserve.
-        let written =
-            with_large_stack(move || Ok(write_copy(&path, &counters, || apply.capture())?))?;
+        let written = with_large_stack(move || {
+            Ok(replace_shared_file(&path, |own| write_copy(own, &counters, || apply.capture()))?)
+        })?;
         info!("wrote a backup of {}", in_bytes(written.size));
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Helpers for writing files atomically and checking for disk space, and for starting a node's
 //! threads.
 
-use little_raft_disk::write_atomically;
+use little_raft_disk::{sync_dir, write_atomically};
 use little_raft_logic::logging::{label, with_label};
 use little_raft_logic::proto::status::in_bytes;
 use std::cell::Cell;
@@ -21,6 +21,24 @@ pub(crate) fn write_file<R>(
     path: &Path, write: impl FnOnce(&mut NewFile<'_>) -> io::Result<R>,
 ) -> io::Result<R> {
     write_file_in_steps(path, &|| Ok(()), write)
+}
+
+/// Has `write` create a durable file under a name of its own, and then renames that to `path`.
+///
+/// [`write_file`] always uses the same temporary name, which is only safe in a directory that we
+/// have locked. If two backups to one path overlapped, the first to finish would put the other's
+/// unfinished file in place.
+pub(crate) fn replace_shared_file<R>(
+    path: &Path, write: impl FnOnce(&Path) -> io::Result<R>,
+) -> io::Result<R> {
+    let own = path.with_added_extension(format!("{:08x}", rand::random::<u32>()));
+    let result = write(&own)?;
+    if let Err(error) = fs::rename(&own, path) {
+        let _ = fs::remove_file(&own);
+        return Err(explained(&error, format!("cannot write {}", path.display())));
+    }
+    sync_dir(path.parent().unwrap_or(path))?;
+    Ok(result)
 }
 
 /// Called before each [`STEP`] of a file is written. If it fails, we abandon the file.
@@ -165,4 +183,23 @@ pub(crate) fn invalid(error: String) -> io::Error {
 /// Prefixes an error with a description of what failed.
 pub(crate) fn explained(error: &io::Error, what: String) -> io::Error {
     io::Error::new(error.kind(), format!("{what}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_writers_each_put_a_whole_file_in_place() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let path = dir.path().join("backup");
+        let slow = |to: &mut NewFile<'_>| {
+            replace_shared_file(&path, |own| write_file(own, |to| to.write_all(b"quick")))?;
+            assert_eq!(fs::read(&path)?, b"quick");
+            to.write_all(b"slow")
+        };
+        replace_shared_file(&path, |own| write_file(own, slow)).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"slow");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+    }
 }
