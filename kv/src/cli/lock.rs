@@ -168,8 +168,14 @@ async fn take(
         let mut client = client.clone();
         client.timeout = MAX_WAIT;
         let campaign = campaign.clone();
-        let taken =
-            client.call(Repeat::Yes, campaign, ElectionClient::new, ElectionClient::campaign).await;
+        let wait = async |node: &mut ElectionClient<Channel>,
+                          mut request: Request<CampaignRequest>| {
+            // A node that is cut off would never tell us that it is our turn, and everyone behind
+            // us in the queue would wait too. So we ask it to end the call instead.
+            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+            node.campaign(request).await
+        };
+        let taken = client.call(Repeat::Yes, campaign, ElectionClient::new, wait).await;
         match taken {
             Ok(response) => {
                 let leader = response.leader.unwrap_or_default();

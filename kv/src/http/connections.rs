@@ -21,6 +21,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use rustix::process::{Resource, getrlimit};
+use socket2::{SockRef, TcpKeepalive};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
@@ -42,7 +43,7 @@ const MAX_CONNECTIONS: u64 = 20_000;
 /// We close an HTTP/1 connection that has been idle for this long, which is a common default. gRPC
 /// clients keep their connections open on purpose, so for HTTP/2 we use pings instead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often we ping a silent HTTP/2 connection, to find out whether its client has vanished.
+/// How often we probe a silent connection, to find out whether its client has vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// When shutting down, we wait for the request timeout plus this long, so that even a request that
 /// times out gets its response.
@@ -164,6 +165,10 @@ async fn accept(
             }
         };
         let _ = stream.set_nodelay(true);
+        // HTTP/1 has no pings. Without these probes, a client whose machine has died would keep its
+        // watches and its locks forever.
+        let probes = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE / 4);
+        let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
         if !connections.ensure_capacity() {
             log::debug!("refused a connection: all others are busy");
             continue;
