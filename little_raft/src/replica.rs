@@ -372,8 +372,9 @@ fn take_notifications(channel: &mut Receiver<()>) -> bool {
         *channel = never();
     }
     // We only take those that are there now, or a busy sender could keep us here forever.
-    channel.try_iter().take(channel.len()).for_each(drop);
-    first.is_ok()
+    let others = channel.try_iter().take(channel.len()).count();
+    // Even if the channel was empty at first, we may have taken one that arrived just afterwards.
+    first.is_ok() || others > 0
 }
 
 /// Locks one of the user's mutexes. A poisoned mutex is an error, because the thread that panicked

@@ -3,6 +3,9 @@
 use crate::support::*;
 use crossbeam_channel::unbounded;
 use little_raft::Message;
+use std::hint::spin_loop;
+use std::thread::yield_now;
+use std::time::Instant;
 
 #[test]
 fn one_notification_is_enough_for_any_number_of_transitions() {
@@ -78,6 +81,25 @@ fn a_notification_during_a_call_is_not_lost() {
     replica.user().event = Some(("receive_messages", event));
     replica.receive(2, 1, append(1, 0, &[7], 1));
     replica.wait_until("both numbers", |user| user.written == [7, 8]);
+}
+
+/// A notification may also arrive in the few nanoseconds in which the replica checks its channel. We
+/// cannot aim for that moment, so we keep the replica busy through its other channel, and try often.
+#[test]
+fn a_notification_that_arrives_while_the_channel_is_checked_is_not_lost() {
+    let replica = Running::leader();
+    for sent in 1..=5_000 {
+        replica.notify_message.send(()).unwrap();
+        for _ in 0..sent % 200 {
+            spin_loop();
+        }
+        replica.notify_transition.send(()).unwrap();
+        let began = Instant::now();
+        while replica.user.lock().unwrap().count("get_pending_transitions") < sent {
+            assert!(began.elapsed() < DEADLINE, "notification {sent} was lost");
+            yield_now();
+        }
+    }
 }
 
 #[test]
