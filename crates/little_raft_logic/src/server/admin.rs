@@ -18,7 +18,7 @@
 
 use super::catch_up::CatchUp;
 use super::lone_move::LoneMove;
-use super::moves::is_only_voter;
+use super::moves::{is_only_voter, may_have_forked};
 use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
@@ -429,7 +429,7 @@ impl Admin<'_> {
                  start it with an empty one"
             )));
         }
-        self.check_not_forked(&peer.identity, address, member)?;
+        self.check_not_forked(peer, address, member)?;
         if should_vote && !self.upgrade.is_past_barrier(self.raft) {
             return Err(Blocked("the leader is still loading its state".into()));
         }
@@ -441,8 +441,9 @@ impl Admin<'_> {
 
     /// Refuses a data directory that is an old copy, or whose log may have come from old copies.
     fn check_not_forked(
-        &self, found: &Identity, address: &str, member: Option<ReplicaID>,
+        &self, peer: &PeerInfo, address: &str, member: Option<ReplicaID>,
     ) -> Result<(), Incomplete> {
+        let found = &peer.identity;
         let node = found.node;
         let own = self.peers.own();
         if let Some(listed) = self.rosters.get(found.replica)
@@ -453,16 +454,23 @@ impl Admin<'_> {
                  give it the latest one, or an empty one"
             )));
         }
+        if member == Some(found.replica) {
+            return Ok(());
+        }
         // Now check the other direction. If a node that is not a member has met another copy of one
         // of our members, it may have got its log from a copy of this cluster, with different
         // entries under the same terms and indices. Raft would not notice that.
         let mut members = self.peers.all_found().chain([own]);
-        if member != Some(found.replica)
-            && members.any(|it| it.identity.is_stale_at_any_address_to(found))
-        {
+        if members.any(|it| it.identity.is_stale_at_any_address_to(found)) {
             return Err(Refused(format!(
                 "node {node} at {address} has talked to another copy of this cluster: start it with \
                  an empty data directory"
+            )));
+        }
+        if may_have_forked(peer, own) {
+            return Err(Refused(format!(
+                "node {node} at {address} has not followed this cluster's changes of address, so its \
+                 log may come from another copy of the cluster: start it with an empty data directory"
             )));
         }
         Ok(())

@@ -104,6 +104,22 @@ pub(super) fn is_only_voter(raft: &NodeRaft) -> bool {
     raft.log.membership().reached_by_quorum(|voter| voter == raft.id)
 }
 
+/// Whether a move may have separated the log of `peer`, which is not a member, from our own.
+///
+/// A move leaves two copies of the cluster, and both can go on to write different entries under the
+/// same terms and indices. Raft would not notice that, and the nodes that could prove it may all have
+/// been replaced. So once either side has moved, we only trust a log that has as many moves as ours,
+/// and that lists one of our members at its present address.
+pub(super) fn may_have_forked(peer: &PeerInfo, own: &PeerInfo) -> bool {
+    let has_log = !peer.members.is_empty();
+    let has_either_moved = peer.moves > 0 || own.moves > 0;
+    let shares_a_member = own.members.iter().any(|(replica, ours)| {
+        peer.members.get(replica).is_some_and(|theirs| theirs.address == ours.address)
+    });
+    let has_our_moves = peer.moves == own.moves && shares_a_member;
+    has_log && has_either_moved && !has_our_moves
+}
+
 /// Whether we must not send `message` to `peer`, because it asks for a vote or an acknowledgement,
 /// and `latest`, the peer's entry in our latest roster, names another copy of it.
 ///

@@ -523,6 +523,43 @@ fn two_copies_of_a_cluster_cannot_add_each_others_nodes() {
 }
 
 #[test]
+fn a_node_of_another_copy_is_refused_when_nobody_is_left_who_has_met_it() {
+    for have_both_moved in [false, true] {
+        let mut rig = two_copies_of_a_cluster();
+        assert_eq!(rig.write(1, 100), 101);
+        (1..=3).for_each(|host| rig.crash(host));
+        let stranger = if have_both_moved { 23 } else { 3 };
+        if have_both_moved {
+            for node in 1..=3 {
+                let disk = rig.host(node).disk.clone();
+                rig.add_host(20 + node, node, &[(1, 21), (2, 22), (3, 23)]).disk = disk;
+                rig.start(20 + node);
+            }
+            rig.until(|rig| rig.status(23).lineage.moves == 3);
+            (21..=23).for_each(|host| rig.crash(host));
+        }
+        for (node, leader) in [(3, 11), (2, 11), (1, 12)] {
+            make_leader(&mut rig, leader);
+            rig.wipe(10 + node);
+            assert_eq!(rig.admin(leader, &add(node, 10 + node)).code, Code::Done);
+        }
+        rig.crash(13);
+        rig.start(stranger);
+        assert_eq!(rig.admin(12, &add(3, stranger)).code, Code::Refused);
+        rig.wipe(stranger);
+        assert_eq!(rig.admin(12, &add(3, stranger)).code, Code::Done);
+    }
+}
+
+#[test]
+fn a_node_that_was_removed_after_a_move_can_return_with_its_data() {
+    let mut rig = two_copies_of_a_cluster();
+    make_leader(&mut rig, 11);
+    assert_eq!(rig.admin(11, &AdminRequest::Remove { node: NodeID(3) }).code, Code::Done);
+    assert_eq!(rig.admin(11, &add(3, 13)).code, Code::Done);
+}
+
+#[test]
 fn a_member_that_old_machines_have_added_cannot_lead_a_node_that_stayed() {
     let mut rig = stopped_cluster();
     update_list(&mut rig, 3, &[1, 2]);
