@@ -1,24 +1,39 @@
 //! The web front end: a page for people, and a JSON API for programs.
 
 use super::{Booking, BookingsClient, Event, Refusal};
-use axum::extract::{Path, State};
+use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post, put};
+use axum::serve::Listener;
 use axum::{Json, Router};
 use chrono::{DateTime, Utc};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::graceful::GracefulShutdown;
+use hyper_util::service::TowerToHyperService;
 use little_raft_cli::shutdown_signal;
 use little_raft_node::{CallError, Connect};
 use rust_decimal::Decimal;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 /// How long we remember an idempotency key, which is how long a browser may keep retrying.
 const HOUR: Duration = Duration::from_secs(60 * 60);
+/// If browsers could use up our file descriptors, the node could not open its next log file. This
+/// many leave it enough even if the process is only allowed 1,024.
+const MAX_CONNECTIONS: usize = 400;
+/// We close an idle connection after this long, so that it does not keep others waiting.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A browser that vanishes in the middle of a request would otherwise keep its connection forever.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves HTTP on this address until the process is told to stop.
 ///
@@ -32,12 +47,41 @@ pub async fn serve(bookings: BookingsClient, address: &str) -> io::Result<()> {
         .route("/events/{event}/bookings", get(seats))
         .route("/events/{event}/{row}/{number}/hold", post(hold))
         .route("/events/{event}/{row}/{number}/pay", post(pay))
+        .layer(middleware::from_fn(with_timeout))
         .with_state(bookings);
     let listener = TcpListener::bind(address).await.map_err(|error| {
         io::Error::new(error.kind(), format!("cannot listen at {address}: {error}"))
     })?;
+    let connections = GracefulShutdown::new();
+    tokio::select! {
+        () = accept(listener, pages, &connections) => {}
+        () = shutdown_signal() => {}
+    }
     // On shutdown, we still answer the requests that have already arrived.
-    axum::serve(listener, pages).with_graceful_shutdown(shutdown_signal()).await
+    connections.shutdown().await;
+    Ok(())
+}
+
+/// Accepts connections forever. We don't use `axum::serve`, because it cannot limit their number.
+async fn accept(mut listener: TcpListener, pages: Router, connections: &GracefulShutdown) {
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(slot) = slots.clone().acquire_owned().await {
+        // Unlike the listener's own method, this one retries after an error.
+        let (stream, _) = Listener::accept(&mut listener).await;
+        let service = TowerToHyperService::new(pages.clone());
+        let connection = connections.watch(http.serve_connection(TokioIo::new(stream), service));
+        tokio::spawn(async move {
+            let _ = connection.await;
+            drop(slot);
+        });
+    }
+}
+
+async fn with_timeout(request: Request, next: Next) -> Result<Response, StatusCode> {
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
+    response.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
 }
 
 type Bookings = State<BookingsClient>;

@@ -39,21 +39,19 @@ fn token_of(ConnectionID(number): ConnectionID) -> Token {
     Token(number as usize)
 }
 
-/// How many file descriptors we leave for files on disk. This is a generous guess.
-const OTHER_FILES: u64 = 64;
-
 /// The connection limit if the port is only for other nodes. The program probably has a port of its
 /// own for clients, and strangers at ours must not be able to use up its file descriptors. Each
 /// peer needs two connections, so this is enough for 24, far more than a typical cluster has.
 const MAX_PEER_CONNECTIONS: usize = 48;
 
-/// How many connections fit within the process's limit on open files. We leave it to the program to
-/// raise that limit. Some systems allow a billion files, so we cap the result at 100,000, and if
-/// there is no limit at all, we use 10,000. Both numbers are arbitrary.
+/// Our connections may use half of the process's limit on open files. The rest is for files on disk
+/// and for the program, which may have a port of its own. We leave it to the program to raise that
+/// limit. Some systems allow a billion files, so we cap the result at 100,000, and if there is no
+/// limit at all, we use 10,000. Both numbers are arbitrary.
 fn max_connections() -> usize {
     #[cfg(unix)]
     if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
-        return files.saturating_sub(OTHER_FILES).min(100_000) as usize;
+        return (files / 2).min(100_000) as usize;
     }
     10_000
 }
