@@ -168,12 +168,8 @@ async fn take(
         let mut client = client.clone();
         client.timeout = MAX_WAIT;
         let campaign = campaign.clone();
-        let wait = async |node: &mut ElectionClient<Channel>,
-                          mut request: Request<CampaignRequest>| {
-            // A node that is cut off would never tell us that it is our turn, and everyone behind
-            // us in the queue would wait too. So we ask it to end the call instead.
-            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-            node.campaign(request).await
+        let wait = async |node: &mut ElectionClient<Channel>, request: Request<CampaignRequest>| {
+            node.campaign(require_leader(request)).await
         };
         let taken = client.call(Repeat::Yes, campaign, ElectionClient::new, wait).await;
         match taken {
@@ -193,6 +189,13 @@ async fn take(
             Err(failure) => return Err(failure),
         }
     }
+}
+
+/// Asks the node to end this call if it gets cut off from its leader. Such a node would never tell
+/// us that it is our turn, or that our key was deleted.
+fn require_leader<T>(mut request: Request<T>) -> Request<T> {
+    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    request
 }
 
 /// Resolves once `key` no longer exists with the create revision `created`.
@@ -216,9 +219,8 @@ async fn is_deleted(client: &Client, key: &str, created: i64) -> Result<bool, Fa
         filters: vec![FilterType::Noput as i32],
         ..WatchCreateRequest::default()
     });
-    let watch = async |node: &mut WatchClient<Channel>, mut request: Request<WatchRequest>| {
-        // Ask a node that is cut off to end the watch, or we would never hear of a deletion.
-        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    let watch = async |node: &mut WatchClient<Channel>, request: Request<WatchRequest>| {
+        let request = require_leader(request);
         node.watch(request.map(|first| stream::iter([first]).chain(stream::pending()))).await
     };
     let request = WatchRequest { request_union: Some(create) };

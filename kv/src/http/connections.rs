@@ -166,7 +166,7 @@ async fn accept(
         };
         let _ = stream.set_nodelay(true);
         // HTTP/1 has no pings. Without these probes, a client whose machine has died would keep its
-        // watches and its locks forever.
+        // watches and its locks forever. Linux gives up after nine, so it takes us 65 s to notice.
         let probes = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE / 4);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
         if !connections.ensure_capacity() {

@@ -1,8 +1,8 @@
 //! Checks that a program started by `kv lock` never outlives the lock.
 
 use crate::cli::{program, run};
-use crate::common::eventually;
 use crate::common::processes::Processes;
+use crate::common::{eventually, send};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -107,4 +107,25 @@ async fn a_short_lock_is_held_although_the_first_node_hangs() {
     let nodes = format!("{},{}", hanging.local_addr().unwrap(), cluster.addresses());
     let ran = run(&nodes, &["lock", "deploy", "--ttl", "3", "--", "sleep", "3"]);
     assert_eq!(ran.code, 0, "{ran:?}");
+}
+
+#[tokio::test]
+async fn a_waiter_leaves_a_node_that_is_cut_off() {
+    let cluster = Processes::start_with_proxies(3, "").await;
+    let holder = Holder::start(&cluster, "deploy", "86400").await;
+    // The waiter starts at the first node of its list.
+    let mut waiter = tokio::process::Command::from(program(&cluster.addresses()));
+    waiter.args(["lock", "deploy", "--ttl", "86400", "--", "true"]).kill_on_drop(true);
+    let mut waiter = waiter.spawn().unwrap();
+    let is_queued = async || {
+        let all_keys = r#"{"key": "AA==", "range_end": "AA=="}"#;
+        send(&cluster.http[0], "POST", "/v3/kv/range", &[], all_keys).await.json()["count"] == "2"
+    };
+    eventually("both are in the queue", is_queued).await;
+
+    cluster.cut(&[0], true);
+    cluster.wait_until_writable(1).await;
+    send(&cluster.http[1], "DELETE", &format!("/kv/{}", holder.key), &[], "").await;
+    eventually("the waiter gets its turn", async || waiter.try_wait().unwrap().is_some()).await;
+    assert!(waiter.wait().await.unwrap().success());
 }
