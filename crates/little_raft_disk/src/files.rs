@@ -61,7 +61,8 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 ///
 /// `write` receives an empty temporary file that is open for reading and writing, along with its
 /// path, which is `path` with `.new` appended. Afterwards, we fsync the file and rename it to
-/// `path`.
+/// `path`. The fixed name keeps crashes from piling up temporary files, but it means that calls for
+/// the same path must not overlap.
 ///
 /// # Errors
 /// If `write` fails, in which case the old file is left as it was, or if the disk fails.

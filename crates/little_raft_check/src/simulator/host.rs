@@ -325,7 +325,7 @@ impl Host {
             self.config.timeouts,
             report,
         )?;
-        let stored = Stored { checkpoint: fsm.last(), files, ..stored.clone() };
+        let stored = Stored { checkpoint: fsm.position(), files, ..stored.clone() };
         let server = Server::new(config, program, stored, shared.clone(), random.random())?;
         let shown = Rc::<Cell<Option<u64>>>::default();
         let watched = shown.clone();

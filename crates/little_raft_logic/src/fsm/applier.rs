@@ -13,7 +13,7 @@ use crate::budget::REQUEST_OVERHEAD;
 use crate::codec::values::within_limit;
 use crate::config::Timeouts;
 use crate::error::Error;
-use crate::fsm::machine::{Machine, check_host_failure};
+use crate::fsm::machine::{Machine, Position, check_host_failure};
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
 use crate::fsm::snapshot::{Captured, Import};
@@ -444,6 +444,11 @@ impl Applier {
     /// The last entry that the state contains.
     pub fn last(&self) -> LogId {
         self.machine.last()
+    }
+
+    /// Like [`last`](Self::last), along with the cluster that the entry belongs to.
+    pub fn position(&self) -> Position {
+        self.machine.position()
     }
 
     /// The user's state.

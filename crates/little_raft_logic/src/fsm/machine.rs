@@ -33,7 +33,7 @@ use crate::fsm::snapshot::{self, Captured, Description, Import};
 use crate::fsm::system::{StateHeader, System};
 use crate::fsm::timers::{call_due, stays_due};
 use crate::proto::frame::Code;
-use crate::proto::log::{Batch, Command, Digest, IdempotencyKey, SessionCall};
+use crate::proto::log::{Batch, ClusterID, Command, Digest, IdempotencyKey, SessionCall};
 use crate::proto::message::Query;
 use crate::time::{Warning, microseconds, system_time};
 use bytes::Bytes;
@@ -50,6 +50,21 @@ use std::time::Duration;
 
 /// The name under which a migration appears in the status if a process crashes during it.
 const MIGRATION: &str = "Service::MIGRATE";
+
+/// How far a state has got, and in which cluster's log.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Position {
+    cluster: ClusterID,
+    pub(crate) last: LogId,
+}
+
+impl Position {
+    /// Whether the state comes from the log of a different cluster. Comparing `last` with the log is
+    /// not enough, because two clusters often have entries with the same term and index.
+    pub(crate) fn is_foreign_to(self, cluster: ClusterID) -> bool {
+        self.last.index > 0 && self.cluster != cluster
+    }
+}
 
 /// The replicated state of a cluster.
 pub struct Machine {
@@ -360,6 +375,10 @@ impl Machine {
     /// The last entry that the state contains.
     pub fn last(&self) -> LogId {
         self.system.header.last
+    }
+
+    pub(super) fn position(&self) -> Position {
+        Position { cluster: self.system.header.cluster, last: self.last() }
     }
 
     /// The cluster time of the latest entry, in microseconds since 1970.

@@ -4,7 +4,7 @@ use crate::error::{Error, ErrorKind};
 use crate::fsm::machine::Machine;
 use crate::fsm::program::Program;
 use crate::fsm::snapshot::Import;
-use crate::proto::log::NodeUpdate;
+use crate::proto::log::{ClusterID, NodeUpdate};
 use little_raft::{Index, LogId};
 use std::io::Read;
 use std::path::Path;
@@ -19,6 +19,11 @@ pub fn replay(
     snapshot: &mut dyn Read,
 ) -> Result<Machine, Error> {
     let mut machine = Machine::open(program, dir)?;
+    if cluster_of(log).is_some_and(|cluster| machine.position().is_foreign_to(cluster)) {
+        let text = "the log and the directory `state` belong to different clusters: use another \
+                    node's data directory";
+        return Err(Error::new(ErrorKind::Corrupt, text));
+    }
     if let Some(newer) = log.snapshot.as_ref().filter(|it| it.last().index > machine.last().index) {
         let lost = || Error::new(ErrorKind::Corrupt, "the state is missing, or older than the log");
         machine =
@@ -40,4 +45,13 @@ pub fn replay(
     }
     machine.checkpoint()?;
     Ok(machine)
+}
+
+/// The cluster that wrote a log, or `None` if the log is empty.
+fn cluster_of(log: &NodeUpdate) -> Option<ClusterID> {
+    let roster = match &log.snapshot {
+        Some(snapshot) => &snapshot.data.roster,
+        None => log.entries.iter().find_map(|entry| entry.transitions.first()?.roster.as_ref())?,
+    };
+    Some(roster.cluster)
 }

@@ -7,6 +7,7 @@ use super::io::{Action, Outbox};
 use super::moves::Listing;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
+use crate::fsm::machine::Position;
 use crate::proto::handshake::{AgreedAddress, Identity, Join, Metadata, PeerInfo, Sighting};
 use crate::proto::log::{ClusterID, Incarnation, NodeUpdate};
 use crate::proto::status::CallSite;
@@ -33,8 +34,8 @@ pub struct Stored {
     pub log: Option<NodeUpdate>,
     /// The latest [`Action::RecordCommit`] that has survived.
     pub commit: LogId,
-    /// The last entry that a durable state contains.
-    pub checkpoint: LogId,
+    /// Where the latest checkpoint of a durable state ends.
+    pub checkpoint: Position,
     /// The names of the snapshots on the disk, including partially stored ones.
     pub files: BTreeSet<String>,
     /// The call that was running when the previous process died, if any.

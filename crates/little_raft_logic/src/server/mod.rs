@@ -212,7 +212,7 @@ impl Server {
     /// that has passed before this call counts towards them.
     ///
     /// # Errors
-    /// If the log contradicts itself, the metadata or the commit position.
+    /// If the log contradicts itself, the metadata, the state or the commit position.
     pub fn new(
         config: Config, program: Program, stored: Stored, shared: Shared, seed: u64,
     ) -> Result<Server, Error> {
@@ -222,18 +222,24 @@ impl Server {
         let replica = metadata.identity().replica;
         // The recorded commit position is not fsynced, so a durable state's checkpoint may be ahead
         // of it. Both only ever name committed entries, so we take the later one.
-        let commit = max_by_key(stored.commit, stored.checkpoint, |id| id.index);
+        let commit = max_by_key(stored.commit, stored.checkpoint.last, |id| id.index);
         let raft = load_raft(&config, replica, stored.log, commit, random.random())?;
         let rosters = Rosters::of(&raft);
         // A founder writes its first entry before its metadata, and may have crashed in between.
         if let Some(roster) = rosters.latest() {
-            if metadata.cluster().is_some_and(|cluster| cluster != roster.cluster) {
+            let mismatch = |part| {
                 let text = format!(
-                    "the log and the file `node` in {} belong to different clusters. {}",
+                    "the log and {part} in {} belong to different clusters. {}",
                     config.data_dir.display(),
                     identity::replacement_advice(&config)
                 );
-                return Err(Error::new(ErrorKind::Corrupt, text));
+                Error::new(ErrorKind::Corrupt, text)
+            };
+            if metadata.cluster().is_some_and(|cluster| cluster != roster.cluster) {
+                return Err(mismatch("the file `node`"));
+            }
+            if stored.checkpoint.is_foreign_to(roster.cluster) {
+                return Err(mismatch("the directory `state`"));
             }
             metadata.join(roster.cluster);
         }
@@ -281,7 +287,7 @@ impl Server {
             shared,
             config,
         };
-        server.replay(stored.checkpoint.index)?;
+        server.replay(stored.checkpoint.last.index)?;
         server.publish();
         Ok(server)
     }

@@ -10,10 +10,10 @@ use crate::storage::files::{STATE_STACK, spawn};
 use crate::storage::snapshots::{self, Snapshots};
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use little_raft::LogId;
 use little_raft_logic::config::Timeouts;
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::applier::Applier;
+use little_raft_logic::fsm::machine::Position;
 use little_raft_logic::fsm::machine::check_host_failure;
 use little_raft_logic::fsm::snapshot::{Captured, Import};
 use little_raft_logic::fsm::tasks::Task;
@@ -50,7 +50,7 @@ impl ApplyQueue {
         open: impl FnOnce(&Path) -> Result<Applier, Error> + Send + 'static, dirs: StateDirs,
         snapshots: Snapshots, began: Instant, timeouts: Timeouts,
         fail: impl FnOnce(Error) + Send + 'static,
-    ) -> Result<(ApplyQueue, JoinHandle<()>, LogId), Error> {
+    ) -> Result<(ApplyQueue, JoinHandle<()>, Position), Error> {
         let (sender, jobs) = unbounded();
         let is_stopping = Arc::new(AtomicBool::new(false));
         let queue = ApplyQueue { jobs: Arc::new(sender), is_stopping: is_stopping.clone() };
@@ -68,7 +68,7 @@ impl ApplyQueue {
         let thread =
             spawn("apply", STATE_STACK, move || match without_panic(|| thread.open(open)) {
                 Ok(mut fsm) => {
-                    let _ = opened_sender.send(Ok(fsm.last()));
+                    let _ = opened_sender.send(Ok(fsm.position()));
                     without_panic(|| thread.run(&mut fsm)).unwrap_or_else(fail);
                     // Dropping the applier tells the queries on views to stop.
                     drop(fsm);
@@ -78,8 +78,8 @@ impl ApplyQueue {
                 }
                 Err(error) => drop(opened_sender.send(Err(error))),
             })?;
-        let last = opened.recv().map_err(io::Error::other)??;
-        Ok((queue, thread, last))
+        let position = opened.recv().map_err(io::Error::other)??;
+        Ok((queue, thread, position))
     }
 
     pub(super) fn send(&self, job: Job) {

@@ -15,6 +15,7 @@ use little_raft_logic::fsm::applier::Applier;
 use little_raft_logic::fsm::service::Service;
 use little_raft_logic::fsm::shared::Shared;
 use little_raft_logic::logging::with_label;
+use little_raft_logic::proto::status::CallSite;
 
 use crate::storage::data_dir::{
     Wal, call_recorder, open_wal, read_call, read_commit, read_metadata, write_metadata,
@@ -297,7 +298,8 @@ impl Setup {
 
         // Start the apply thread before the server, which has to know where a durable state ends in
         // order to replay the rest of the log.
-        shared.activity.journal = Some(Arc::new(call_recorder(&config.data_dir)?));
+        let record_call = Arc::new(call_recorder(&config.data_dir)?);
+        shared.activity.journal = Some(record_call.clone());
         let snapshot = stored.log.as_ref().and_then(|log| log.snapshot.as_ref());
         let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.last_included_index);
         let began = Instant::now();
@@ -331,6 +333,8 @@ impl Setup {
                     return Err(error);
                 }
             };
+        // Only forget the previous crash now. If the start had failed, `recover` would still need it.
+        record_call(&CallSite::default());
 
         let published = Arc::new(Observed::default());
         published.update(|it: &mut Published| it.status = server.status().clone());

@@ -6,7 +6,7 @@
 //! directory.
 
 use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
-use crate::storage::files::{STATE_STACK, explained, spawn};
+use crate::storage::files::{STATE_STACK, explained, replace_shared_file, spawn};
 use crate::storage::snapshots::{self, describe, write_state};
 use crate::storage::state_dir::{StateDirs, copy_dir};
 use little_raft::LogId;
@@ -166,7 +166,7 @@ fn write_recovered(
     let mut snapshot = open_snapshot(dir, log)?.unwrap_or_else(|| Box::new(io::empty()));
     let before = before.unwrap_or(usize::MAX);
     let machine = replay(program, log, before, &copy, &dirs.create()?, &mut snapshot)?;
-    write_state(backup, &|| Ok(()), || Ok(machine.capture()))?;
+    write_backup(&machine, backup)?;
     Ok(machine.last())
 }
 
@@ -211,6 +211,13 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> R
 
 fn unpack_with(program: &Program, backup: &Path, file: &Path) -> Result<(), Error> {
     refuse_to_overwrite(file)?;
+    // If an earlier database of this name has left its journal behind, SQLite would apply that to
+    // the new one.
+    for suffix in ["-wal", "-journal"] {
+        let mut journal = file.to_path_buf();
+        journal.as_mut_os_string().push(suffix);
+        refuse_to_overwrite(&journal)?;
+    }
     // We only know at the end whether the backup is intact, so the file gets its real name last.
     let scratch = scratch_beside(file);
     let unpacked = snapshot::unpack(program, &mut snapshots::open(backup)?, &scratch)
@@ -237,12 +244,17 @@ fn pack_with(program: &Program, file: &Path, backup: &Path) -> Result<(), Error>
     let write = || {
         let dir = StateDirs::new(&scratch, program.is_durable).create()?;
         let machine = Machine::adopt(program, &dir, file)?;
-        write_state(backup, &|| Ok(()), || Ok(machine.capture()))?;
+        write_backup(&machine, backup)?;
         Ok(())
     };
     let written = write();
     let _ = fs::remove_dir_all(&scratch);
     written
+}
+
+fn write_backup(machine: &Machine, backup: &Path) -> io::Result<()> {
+    let write = |own: &Path| write_state(own, &|| Ok(()), || Ok(machine.capture()));
+    replace_shared_file(backup, write).map(drop)
 }
 
 /// Fails if `path` exists. Otherwise, swapping the two arguments of `pack` or `unpack` by mistake

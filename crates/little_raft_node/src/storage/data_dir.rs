@@ -114,7 +114,6 @@ pub(crate) fn read_call(dir: &Path) -> io::Result<Option<CallSite>> {
 /// can happen is that we cannot name the call after a crash.
 pub(crate) fn call_recorder(dir: &Path) -> io::Result<impl Fn(&CallSite) + use<>> {
     let file = open_in_place(&dir.join("call"))?;
-    overwrite(&file, CALL, &CallSite::default())?;
     Ok(move |call: &CallSite| drop(overwrite(&file, CALL, call)))
 }
 

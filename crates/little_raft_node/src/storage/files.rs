@@ -31,6 +31,12 @@ pub(crate) fn write_file<R>(
 pub(crate) fn replace_shared_file<R>(
     path: &Path, write: impl FnOnce(&Path) -> io::Result<R>,
 ) -> io::Result<R> {
+    // Renaming would replace a symbolic link or a device, instead of writing to it.
+    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
+    if path.exists() && !path.is_file() {
+        let text = format!("cannot write {}: it is not a regular file", path.display());
+        return Err(io::Error::new(ErrorKind::InvalidInput, text));
+    }
     let own = path.with_added_extension(format!("{:08x}", rand::random::<u32>()));
     let result = write(&own)?;
     if let Err(error) = fs::rename(&own, path) {
@@ -201,5 +207,19 @@ mod tests {
         replace_shared_file(&path, |own| write_file(own, slow)).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"slow");
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn a_link_is_followed_and_a_special_file_is_left_alone() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let [file, link, socket] = ["file", "link", "socket"].map(|name| dir.path().join(name));
+        fs::write(&file, "old").unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        replace_shared_file(&link, |own| fs::write(own, "new")).unwrap();
+        assert_eq!(fs::read(file).unwrap(), b"new");
+
+        std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        assert!(replace_shared_file(&socket, |own| fs::write(own, "new")).is_err());
     }
 }

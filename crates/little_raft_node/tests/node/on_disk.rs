@@ -152,6 +152,30 @@ fn a_state_in_redb_survives_crashes_and_is_exported_only_for_others() {
 }
 
 #[test]
+fn the_store_of_another_cluster_is_refused() {
+    // Our log is longer, so it has the term and the index at which the other store ends.
+    let [ours, other] = [50, 1].map(|count| {
+        let cluster = Cluster::prepare(1, None);
+        let node = open::<Notes>(&cluster, 1).max_log(1 << 30).start().unwrap();
+        let notes = client(&cluster);
+        (1..=count).for_each(|number| add(&notes, number));
+        // A backup forces a checkpoint.
+        node.backup(cluster.directory.path().join("backup")).unwrap();
+        node.halt().unwrap();
+        cluster
+    });
+    let state = ours.directory(1).join("state");
+    fs::remove_dir_all(&state).unwrap();
+    fs::rename(other.directory(1).join("state"), state).unwrap();
+
+    let started = open::<Notes>(&ours, 1).start().map(drop);
+    let recovered = recover::<Notes>(ours.directory(1), ours.directory.path().join("new"), None);
+    for error in [started.unwrap_err(), recovered.unwrap_err()] {
+        assert!(error.to_string().contains("belong to different clusters"), "{error}");
+    }
+}
+
+#[test]
 fn full_disks_under_the_store_stop_their_nodes_and_lose_nothing() {
     for full in [1..=1, 1..=2, 1..=3] {
         let cluster = Cluster::prepare(3, None);

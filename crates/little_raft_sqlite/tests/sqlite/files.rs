@@ -119,6 +119,9 @@ fn an_existing_database_becomes_a_cluster_whose_backup_becomes_a_database() {
     assert!(error.to_string().contains("its user_version is 2"), "{error}");
 
     assert!(unpack::<v2::Notes>(path("second.backup"), path("old.sqlite")).is_err());
+    fs::write(path("deleted.sqlite-wal"), "left behind").unwrap();
+    assert!(unpack::<v2::Notes>(path("second.backup"), path("deleted.sqlite")).is_err());
+    fs::remove_file(path("deleted.sqlite-wal")).unwrap();
     let mut damaged = fs::read(path("second.backup")).unwrap();
     *damaged.last_mut().unwrap() ^= 1;
     fs::write(path("second.backup"), damaged).unwrap();
