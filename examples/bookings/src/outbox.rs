@@ -3,7 +3,7 @@
 //! Replicated methods cannot do I/O, so `pay` only puts the seat into an outbox in the state. A
 //! thread on the leader then sends the confirmation, and removes it from the outbox afterwards. If
 //! the leader crashes in between, its successor sends it again, so each confirmation arrives at
-//! least once.
+//! least once. We never give up on one, so if the webhook keeps rejecting it, later ones wait.
 
 use crate::{Bookings, BookingsClient};
 use little_raft_node::{Error, Node};

@@ -1,9 +1,8 @@
 //! The web front end: a page for people, and a JSON API for programs.
 
 use super::{Booking, BookingsClient, Event, Refusal};
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::serve::Listener;
@@ -16,7 +15,7 @@ use hyper_util::service::TowerToHyperService;
 use little_raft_cli::shutdown_signal;
 use little_raft_node::{CallError, Connect};
 use rust_decimal::Decimal;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -32,7 +31,7 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 const MAX_CONNECTIONS: usize = 400;
 /// We close an idle connection after this long, so that it does not keep others waiting.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A browser that vanishes in the middle of a request would otherwise keep its connection forever.
+/// While connections are scarce, this is how long a slow browser may keep one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves HTTP on this address until the process is told to stop.
@@ -47,7 +46,6 @@ pub async fn serve(bookings: BookingsClient, address: &str) -> io::Result<()> {
         .route("/events/{event}/bookings", get(seats))
         .route("/events/{event}/{row}/{number}/hold", post(hold))
         .route("/events/{event}/{row}/{number}/pay", post(pay))
-        .layer(middleware::from_fn(with_timeout))
         .with_state(bookings);
     let listener = TcpListener::bind(address).await.map_err(|error| {
         io::Error::new(error.kind(), format!("cannot listen at {address}: {error}"))
@@ -70,18 +68,18 @@ async fn accept(mut listener: TcpListener, pages: Router, connections: &Graceful
     while let Ok(slot) = slots.clone().acquire_owned().await {
         // Unlike the listener's own method, this one retries after an error.
         let (stream, _) = Listener::accept(&mut listener).await;
+        // The page polls, so with keep-alive an open tab never gives up its slot. We only allow that
+        // for half of the slots, and keep the others moving.
+        let may_stay = slots.available_permits() > MAX_CONNECTIONS / 2;
+        let time_limit = if may_stay { Duration::MAX } else { REQUEST_TIMEOUT };
+        http.keep_alive(may_stay);
         let service = TowerToHyperService::new(pages.clone());
         let connection = connections.watch(http.serve_connection(TokioIo::new(stream), service));
         tokio::spawn(async move {
-            let _ = connection.await;
+            let _ = tokio::time::timeout(time_limit, connection).await;
             drop(slot);
         });
     }
-}
-
-async fn with_timeout(request: Request, next: Next) -> Result<Response, StatusCode> {
-    let response = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
-    response.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
 }
 
 type Bookings = State<BookingsClient>;
@@ -90,10 +88,31 @@ async fn events(State(bookings): Bookings) -> Result<Json<BTreeMap<Uuid, Event>>
     Ok(Json(bookings.events().await?))
 }
 
+/// Parses an amount of money, such as "12.50". It comes from a stranger, so we check it first.
+fn amount<'de, D: Deserializer<'de>>(from: D) -> Result<Decimal, D::Error> {
+    let text = String::deserialize(from)?;
+    // A `Decimal` has at most 29 digits, a sign and a point.
+    if text.len() > 31 {
+        return Err(de::Error::custom("the amount is too long"));
+    }
+    text.parse().map_err(de::Error::custom)
+}
+
+#[derive(Deserialize)]
+struct NewEvent {
+    name: String,
+    begins: DateTime<Utc>,
+    #[serde(deserialize_with = "amount")]
+    price: Decimal,
+    rows: u16,
+    seats: u16,
+}
+
 async fn set_event(
-    State(bookings): Bookings, Path(id): Path<Uuid>, Json(event): Json<Event>,
+    State(bookings): Bookings, Path(id): Path<Uuid>, Json(event): Json<NewEvent>,
 ) -> Result<(), ApiError> {
-    Ok(bookings.set_event(id, event).await?)
+    let NewEvent { name, begins, price, rows, seats } = event;
+    Ok(bookings.set_event(id, Event { name, begins, price, rows, seats }).await?)
 }
 
 async fn seats(
@@ -117,6 +136,7 @@ async fn hold(
 #[derive(Deserialize)]
 struct Payment {
     customer: String,
+    #[serde(deserialize_with = "amount")]
     amount: Decimal,
 }
 

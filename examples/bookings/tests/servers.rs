@@ -410,3 +410,28 @@ fn each_paid_seat_is_confirmed_and_a_deposed_leader_is_fenced_off() {
     webhook.serve_until(|webhook| webhook.confirmed == (1..11).collect());
     assert!(webhook.senders.len() >= 3, "{:?}", webhook.senders);
 }
+
+#[test]
+fn idle_connections_are_limited_and_make_way_for_customers() {
+    let mut servers = Servers::new(1);
+    servers.start(0, 2);
+    servers.add_concert();
+    let idle: Vec<_> = (0..450).map(|_| TcpStream::connect(&servers.http[0]).unwrap()).collect();
+    // The server is at its limit, so it can only take this request once it has closed one of them.
+    servers.add_concert();
+    let is_closed = |connection: &TcpStream| {
+        connection.set_nonblocking(true).unwrap();
+        connection.peek(&mut [0]).is_ok()
+    };
+    assert!(idle.iter().any(is_closed));
+}
+
+#[test]
+fn an_amount_with_too_many_digits_is_refused() {
+    let mut servers = Servers::new(1);
+    servers.start(0, 2);
+    let url = format!("http://{}/events/{}/1/1/pay", servers.http[0], servers.add_concert());
+    let result =
+        ureq::post(url).send_json(json!({ "customer": "Ann", "amount": format!("{:.30}", 12.5) }));
+    assert!(matches!(result, Err(ureq::Error::StatusCode(422))), "{result:?}");
+}
