@@ -106,6 +106,8 @@ struct Role {
     /// all, not even for its status. The only outsider whose store stays valid is a node that was
     /// current when it was removed: its data is merely getting old.
     is_store_invalid: bool,
+    /// The node applies nothing, for example because its disk hangs.
+    is_stuck: bool,
 }
 
 /// Keeps the [`Role`] up to date. The node drops it when it stops.
@@ -120,13 +122,22 @@ impl RolePublisher {
         // A notice is the library's explanation of why the node is not part of a cluster.
         let is_outsider = status.notice.is_some();
         let is_store_invalid = is_outsider && !status.is_current;
+        let is_stuck = status.stuck_in.is_some();
         let mut has_new_leader = false;
         self.role.send_if_modified(|role| {
             has_new_leader = role.leader != status.leader;
-            let is_news = has_new_leader || role.is_outsider != is_outsider;
+            let is_news =
+                has_new_leader || role.is_outsider != is_outsider || role.is_stuck != is_stuck;
             let since = if has_new_leader { Instant::now() } else { role.since };
             let term = status.term as u64;
-            *role = Role { leader: status.leader, term, since, is_store_invalid, is_outsider };
+            *role = Role {
+                leader: status.leader,
+                term,
+                since,
+                is_store_invalid,
+                is_outsider,
+                is_stuck,
+            };
             is_news
         });
         if has_new_leader && status.leader.is_some() {
@@ -212,6 +223,7 @@ impl Database {
             since: Instant::now(),
             is_store_invalid: false,
             is_outsider: false,
+            is_stuck: false,
         };
         let (publish_role, role) = watch::channel(unknown);
         let leader_changes = metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
@@ -456,10 +468,14 @@ impl Database {
         self.role.borrow().term
     }
 
-    /// Resolves once this node has been without a leader for longer than an election takes.
+    /// Resolves once this node has been without a leader for longer than an election takes, or is
+    /// stuck. Either way, its clients would no longer hear of any changes.
     pub(crate) async fn lost_leader(&self) {
         let mut role = self.role.clone();
-        while role.wait_for(|role| role.leader.is_none()).await.is_ok() {
+        while role.wait_for(|role| role.leader.is_none() || role.is_stuck).await.is_ok() {
+            if self.is_stuck() {
+                return;
+            }
             match self.wait_for_leader().await {
                 Ok(()) => {}
                 Err(Failure::NoLeader) => return,
@@ -468,6 +484,10 @@ impl Database {
         }
         // The node has stopped, which callers find out in other ways.
         std::future::pending().await
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.role.borrow().is_stuck
     }
 
     /// Whether this node is outside the cluster: it is empty, was removed, or was superseded by a

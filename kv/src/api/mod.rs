@@ -227,6 +227,9 @@ impl Server {
         if !client.requires_leader {
             return answer.await;
         }
+        if self.database.is_stuck() {
+            return Err(Failure::NoLeader.into());
+        }
         self.database.wait_for_leader().await?;
         tokio::select! {
             biased;

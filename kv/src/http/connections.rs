@@ -166,9 +166,12 @@ async fn accept(
         };
         let _ = stream.set_nodelay(true);
         // HTTP/1 has no pings. Without these probes, a client whose machine has died would keep its
-        // watches and its locks forever. Linux gives up after nine, so it takes us 65 s to notice.
-        let probes = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE / 4);
+        // watches and its locks forever.
+        let probes = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
+        // No probes are sent while a response is unacknowledged. This timeout covers both cases.
+        #[cfg(target_os = "linux")]
+        let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(3 * KEEP_ALIVE));
         if !connections.ensure_capacity() {
             log::debug!("refused a connection: all others are busy");
             continue;
