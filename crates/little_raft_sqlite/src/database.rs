@@ -35,6 +35,7 @@ use std::{fmt, thread};
 /// statement does not return, and the node stops.
 pub struct Database {
     pub(crate) sandbox: Sandbox,
+    /// This must come after `sandbox`, so that it is dropped when the connection is already closed.
     pub(crate) place: Place,
     pub(crate) migrations: &'static [&'static str],
     /// How many random numbers all successful calls have drawn. It is a part of the state.

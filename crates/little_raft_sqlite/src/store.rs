@@ -204,6 +204,25 @@ impl Database {
     }
 }
 
+/// SQLite deletes its log when it closes a database, and we put an empty one back. An operator may
+/// copy this directory over an earlier copy. If that one's log survived, SQLite would apply its old
+/// pages to the newer database.
+impl Drop for Place {
+    fn drop(&mut self) {
+        if let Place::Directory(dir) = self {
+            let _ = create_private(&dir.join(format!("{FILE}-wal")));
+        }
+    }
+}
+
+/// Creates a file that only its owner can read. Fails if it exists.
+fn create_private(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options.write(true).create_new(true).open(path)
+}
+
 fn open_read_only(file: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     Connection::open_with_flags(file, flags)
@@ -319,7 +338,7 @@ pub fn import(database: &mut Database, from: &mut dyn Read) -> StoreResult<()> {
 }
 
 fn write_durably(path: &Path, from: &mut dyn Read) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    let mut file = create_private(path)?;
     io::copy(from, &mut file)?;
     file.sync_all()
 }

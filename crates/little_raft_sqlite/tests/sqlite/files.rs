@@ -43,6 +43,23 @@ fn an_import_is_not_spoiled_by_the_log_of_the_database_that_it_replaces() {
 }
 
 #[test]
+fn a_closed_database_can_be_copied_over_an_earlier_copy() {
+    const MIGRATIONS: &[&str] = &["CREATE TABLE t (a)"];
+    let target = TempDir::new().unwrap();
+    let copy = |dir: &Path| {
+        for file in fs::read_dir(dir).unwrap().flatten() {
+            fs::copy(file.path(), target.path().join(file.file_name())).unwrap();
+        }
+    };
+    let mut replica = Replica::new(MIGRATIONS);
+    copy(replica.dir.path());
+    replica.sql.run(statements("INSERT INTO t VALUES (1)")).unwrap();
+    replica.restart(|file| copy(file.parent().unwrap()));
+    let copied = Sql { db: macros::open(target.path(), MIGRATIONS).unwrap() };
+    assert_eq!(copied.query("SELECT * FROM t").unwrap(), "1");
+}
+
+#[test]
 fn an_index_that_does_not_match_its_table_is_not_exported() {
     let mut replica =
         Replica::new(&["CREATE TABLE t (a UNIQUE); INSERT INTO t VALUES ('app' || 'le')"]);
