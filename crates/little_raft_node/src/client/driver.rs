@@ -175,7 +175,7 @@ impl Driver {
             let ended = take(&mut state.session.ended);
             // If there was only one call, its caller can send the next one itself.
             state.thread_will_send = state.session.calls() + ended.len() > 1;
-            let must_send = state.thread_will_send || state.unsent() > 0;
+            let must_send = state.thread_will_send || state.may_have_output();
             let deadline = state.session.deadline().map(|due| state.began + due);
             drop(state);
 
@@ -272,8 +272,9 @@ impl State {
         }
     }
 
-    fn unsent(&self) -> usize {
-        self.session.output.len() + self.connection.as_ref().map_or(0, Connection::unsent)
+    fn may_have_output(&self) -> bool {
+        !self.session.output.is_empty()
+            || self.connection.as_ref().is_some_and(Connection::may_have_output)
     }
 
     /// Passes whatever has arrived to the session. Returns true if there may be more to read.

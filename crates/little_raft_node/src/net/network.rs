@@ -338,9 +338,7 @@ impl Network {
                 }
                 let Some(connection) = self.connections.get_mut(&id) else { return };
                 connection.is_closing |= event.is_read_closed();
-                // TLS may have buffered output even if we have none.
-                let has_output = connection.unsent() > 0 || connection.session.is_some();
-                if event.is_writable() && has_output {
+                if event.is_writable() && connection.may_have_output() {
                     self.to_flush.insert(id);
                 }
             }

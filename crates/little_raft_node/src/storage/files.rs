@@ -33,7 +33,7 @@ pub(crate) fn replace_shared_file<R>(
 ) -> io::Result<R> {
     // Renaming would replace a symbolic link or a device, instead of writing to it.
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
-    if path.exists() && !path.is_file() {
+    if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         let text = format!("cannot write {}: it is not a regular file", path.display());
         return Err(io::Error::new(ErrorKind::InvalidInput, text));
     }
