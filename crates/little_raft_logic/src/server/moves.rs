@@ -109,14 +109,18 @@ pub(super) fn is_only_voter(raft: &NodeRaft) -> bool {
 /// A move leaves two copies of the cluster, and both can go on to write different entries under the
 /// same terms and indices. Raft would not notice that, and the nodes that could prove it may all have
 /// been replaced. So once either side has moved, we only trust a log that has as many moves as ours,
-/// and that lists one of our members at its present address.
+/// and that agrees with ours about the members that both list. We compare their incarnations, because
+/// a rehearsal may well have moved them to the same addresses.
 pub(super) fn may_have_forked(peer: &PeerInfo, own: &PeerInfo) -> bool {
     let has_log = !peer.members.is_empty();
     let has_either_moved = peer.moves > 0 || own.moves > 0;
-    let shares_a_member = own.members.iter().any(|(replica, ours)| {
-        peer.members.get(replica).is_some_and(|theirs| theirs.address == ours.address)
-    });
-    let has_our_moves = peer.moves == own.moves && shares_a_member;
+    let agreements: Vec<bool> = own
+        .members
+        .iter()
+        .filter_map(|(id, ours)| Some(peer.members.get(id)?.incarnation == ours.incarnation))
+        .collect();
+    let rosters_agree = !agreements.is_empty() && !agreements.contains(&false);
+    let has_our_moves = peer.moves == own.moves && rosters_agree;
     has_log && has_either_moved && !has_our_moves
 }
 

@@ -552,6 +552,41 @@ fn a_node_of_another_copy_is_refused_when_nobody_is_left_who_has_met_it() {
 }
 
 #[test]
+fn a_node_from_a_rehearsal_at_the_same_address_is_refused() {
+    let mut rig = Rig::cluster(1);
+    rig.crash(1);
+    for added in [&[2][..], &[3, 4]] {
+        move_nodes(&mut rig, &[1]);
+        until_ready(&mut rig, &[11]);
+        for &node in added {
+            rig.add_host(node, node, &[(node, node)]);
+            rig.start(node);
+            assert_eq!(rig.admin(11, &add(node, node)).code, Code::Done);
+        }
+        rig.advance(SECOND);
+        rig.crash(11);
+        rig.crash(2);
+    }
+    rig.until(|rig| rig.leads(3) || rig.leads(4));
+    rig.start(2);
+    let leader = if rig.leads(3) { 3 } else { 4 };
+    assert_eq!(rig.admin(leader, &add(2, 2)).code, Code::Refused);
+}
+
+#[test]
+fn an_empty_node_does_not_join_old_machines_that_dial_it() {
+    let mut rig = stopped_cluster();
+    update_list(&mut rig, 3, &[1, 2]);
+    rig.host(3).config.auto_joins = true;
+    rig.wipe(3);
+    rig.start(1);
+    rig.start(2);
+    until_ready(&mut rig, &[1, 2]);
+    rig.advance(10 * SECOND);
+    assert_eq!(rig.status(3).leader, None);
+}
+
+#[test]
 fn a_node_that_was_removed_after_a_move_can_return_with_its_data() {
     let mut rig = two_copies_of_a_cluster();
     make_leader(&mut rig, 11);
