@@ -151,8 +151,8 @@ async fn pay(
 /// response retries, perhaps on another server. If it sends the same key, it gets the response to
 /// its first request, and nothing is done twice.
 fn once(bookings: &BookingsClient, headers: &HeaderMap) -> BookingsClient {
-    match headers.get("Idempotency-Key").and_then(|key| key.to_str().ok()) {
-        Some(key) => bookings.with_key(key, HOUR),
+    match headers.get("Idempotency-Key").map(|key| key.as_bytes().escape_ascii()) {
+        Some(key) => bookings.with_key(key.to_string(), HOUR),
         None => bookings.clone(),
     }
 }

@@ -344,11 +344,10 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     };
     // Download to a temporary file, so that a partial backup never has the final name. Renaming
     // that would replace a symbolic link or a device, instead of writing to it.
-    let path = backup.file.canonicalize().unwrap_or_else(|_| backup.file.clone());
-    if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(failed(std::io::Error::other("it is not a regular file")));
+    if backup.file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(failed(std::io::Error::other("it is not a regular file; choose another name")));
     }
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = backup.file.parent().filter(|dir| !dir.as_os_str().is_empty());
     let dir = dir.unwrap_or(Path::new("."));
     let mut file = NamedTempFile::new_in(dir).map_err(failed)?;
     let progress = spinner("{spinner} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
@@ -366,7 +365,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
         return Err(cut("its checksum is missing"));
     }
     file.as_file().sync_all().map_err(failed)?;
-    file.persist(&path).map_err(|error| failed(error.error))?;
+    file.persist(&backup.file).map_err(|error| failed(error.error))?;
     // Without this, a power failure could undo the rename after we have reported success.
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
     progress.finish_and_clear();

@@ -166,10 +166,11 @@ async fn accept(
         };
         let _ = stream.set_nodelay(true);
         // HTTP/1 has no pings. Without these probes, a client whose machine has died would keep its
-        // watches and its locks forever.
-        let probes = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE);
+        // watches and its locks forever. We repeat them often, so that a few may get lost.
+        let probes = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE / 4);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
-        // No probes are sent while a response is unacknowledged. This timeout covers both cases.
+        // No probes are sent while a response is unacknowledged. This timeout covers both cases,
+        // but also drops a client whose receive buffer stays full for that long.
         #[cfg(target_os = "linux")]
         let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(3 * KEEP_ALIVE));
         if !connections.ensure_capacity() {

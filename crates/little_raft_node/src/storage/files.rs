@@ -32,9 +32,8 @@ pub(crate) fn replace_shared_file<R>(
     path: &Path, write: impl FnOnce(&Path) -> io::Result<R>,
 ) -> io::Result<R> {
     // Renaming would replace a symbolic link or a device, instead of writing to it.
-    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
-        let text = format!("cannot write {}: it is not a regular file", path.display());
+        let text = format!("{} is not a regular file: choose another name", path.display());
         return Err(io::Error::new(ErrorKind::InvalidInput, text));
     }
     let own = path.with_added_extension(format!("{:08x}", rand::random::<u32>()));
@@ -211,13 +210,12 @@ mod tests {
 
     #[test]
     #[cfg(unix)]
-    fn a_link_is_followed_and_a_special_file_is_left_alone() {
+    fn links_and_special_files_are_left_alone() {
         let dir = tempfile::TempDir::new().unwrap();
         let [file, link, socket] = ["file", "link", "socket"].map(|name| dir.path().join(name));
         fs::write(&file, "old").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        replace_shared_file(&link, |own| fs::write(own, "new")).unwrap();
-        assert_eq!(fs::read(file).unwrap(), b"new");
+        assert!(replace_shared_file(&link, |own| fs::write(own, "new")).is_err());
 
         std::os::unix::net::UnixListener::bind(&socket).unwrap();
         assert!(replace_shared_file(&socket, |own| fs::write(own, "new")).is_err());
