@@ -645,12 +645,7 @@ impl Peers {
                 let is_same_cluster = own.cluster.is_none() || peer.identity.cluster == own.cluster;
                 peer.identity.cluster_name == own.cluster_name && is_same_cluster
             };
-            // Machines that were left behind in a move may still be dialing us. We can tell them
-            // from the real nodes, because our list has different addresses for those.
-            let fits_our_list = |peer: &&PeerInfo| {
-                config.seeds.get(&peer.identity.node).is_none_or(|listed| *listed == peer.address)
-            };
-            let peers = self.dialed().chain(self.inbound().filter(fits_our_list)).filter(is_ours);
+            let peers = self.dialed().chain(self.inbound()).filter(is_ours);
             for entry in peers.flat_map(|peer| peer.members.values()) {
                 if addresses.len() < MAX_REPORTED_MEMBERS {
                     addresses.insert(entry.address.clone(), entry.node);

@@ -574,19 +574,6 @@ fn a_node_from_a_rehearsal_at_the_same_address_is_refused() {
 }
 
 #[test]
-fn an_empty_node_does_not_join_old_machines_that_dial_it() {
-    let mut rig = stopped_cluster();
-    update_list(&mut rig, 3, &[1, 2]);
-    rig.host(3).config.auto_joins = true;
-    rig.wipe(3);
-    rig.start(1);
-    rig.start(2);
-    until_ready(&mut rig, &[1, 2]);
-    rig.advance(10 * SECOND);
-    assert_eq!(rig.status(3).leader, None);
-}
-
-#[test]
 fn a_node_that_was_removed_after_a_move_can_return_with_its_data() {
     let mut rig = two_copies_of_a_cluster();
     make_leader(&mut rig, 11);
