@@ -18,6 +18,7 @@ use crate::proto::kv::caller::Credential;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, NodeRecord, Outcome, UnstartedMember};
+use crate::stall::StallDetector;
 use crate::store::{DurableStore, DurableStoreClient, Retention, Store};
 use crate::tls;
 use bytes::Bytes;
@@ -78,6 +79,7 @@ pub struct Database {
     /// A log index that `store` is known to include.
     applied: AtomicUsize,
     role: watch::Receiver<Role>,
+    has_stalled: watch::Sender<bool>,
     writes: mpsc::UnboundedSender<Write>,
     /// Lease renewals have their own queue and client, so that they do not wait behind other
     /// writes.
@@ -106,8 +108,6 @@ struct Role {
     /// all, not even for its status. The only outsider whose store stays valid is a node that was
     /// current when it was removed: its data is merely getting old.
     is_store_invalid: bool,
-    /// The node applies nothing, for example because its disk hangs.
-    is_stuck: bool,
 }
 
 /// Keeps the [`Role`] up to date. The node drops it when it stops.
@@ -122,22 +122,13 @@ impl RolePublisher {
         // A notice is the library's explanation of why the node is not part of a cluster.
         let is_outsider = status.notice.is_some();
         let is_store_invalid = is_outsider && !status.is_current;
-        let is_stuck = status.stuck_in.is_some();
         let mut has_new_leader = false;
         self.role.send_if_modified(|role| {
             has_new_leader = role.leader != status.leader;
-            let is_news =
-                has_new_leader || role.is_outsider != is_outsider || role.is_stuck != is_stuck;
+            let is_news = has_new_leader || role.is_outsider != is_outsider;
             let since = if has_new_leader { Instant::now() } else { role.since };
             let term = status.term as u64;
-            *role = Role {
-                leader: status.leader,
-                term,
-                since,
-                is_store_invalid,
-                is_outsider,
-                is_stuck,
-            };
+            *role = Role { leader: status.leader, term, since, is_store_invalid, is_outsider };
             is_news
         });
         if has_new_leader && status.leader.is_some() {
@@ -223,7 +214,6 @@ impl Database {
             since: Instant::now(),
             is_store_invalid: false,
             is_outsider: false,
-            is_stuck: false,
         };
         let (publish_role, role) = watch::channel(unknown);
         let leader_changes = metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
@@ -264,6 +254,7 @@ impl Database {
             answered,
             applied: AtomicUsize::new(0),
             role,
+            has_stalled: watch::Sender::new(false),
             writes,
             renewals,
             reads,
@@ -272,6 +263,7 @@ impl Database {
         tokio::spawn(complete_reads(database.clone(), Batches::new(new_reads)));
         tokio::spawn(announce(database.clone()));
         tokio::spawn(stop_if_damaged(database.clone()));
+        tokio::spawn(detect_stalls(database.clone()));
         tokio::spawn(expire_leases(database.clone()));
         tokio::spawn(forget_former_members(database.clone()));
         tokio::spawn(add_unstarted_members(database.clone()));
@@ -468,14 +460,24 @@ impl Database {
         self.role.borrow().term
     }
 
-    /// Resolves once this node has been without a leader for longer than an election takes, or is
-    /// stuck. Either way, its clients would no longer hear of any changes.
-    pub(crate) async fn lost_leader(&self) {
+    /// Whether this node has stopped applying the log. See [`crate::stall`].
+    pub(crate) fn has_stalled(&self) -> bool {
+        *self.has_stalled.borrow()
+    }
+
+    /// Resolves once this node's clients would no longer hear of any changes.
+    pub(crate) async fn cut_off(&self) {
+        let mut has_stalled = self.has_stalled.subscribe();
+        tokio::select! {
+            () = self.lost_leader() => {}
+            _ = has_stalled.wait_for(|has_stalled| *has_stalled) => {}
+        }
+    }
+
+    /// Resolves once this node has been without a leader for longer than an election takes.
+    async fn lost_leader(&self) {
         let mut role = self.role.clone();
-        while role.wait_for(|role| role.leader.is_none() || role.is_stuck).await.is_ok() {
-            if self.is_stuck() {
-                return;
-            }
+        while role.wait_for(|role| role.leader.is_none()).await.is_ok() {
             match self.wait_for_leader().await {
                 Ok(()) => {}
                 Err(Failure::NoLeader) => return,
@@ -484,10 +486,6 @@ impl Database {
         }
         // The node has stopped, which callers find out in other ways.
         std::future::pending().await
-    }
-
-    pub(crate) fn is_stuck(&self) -> bool {
-        self.role.borrow().is_stuck
     }
 
     /// Whether this node is outside the cluster: it is empty, was removed, or was superseded by a
@@ -761,6 +759,26 @@ impl ClockReading {
     fn follows(&self, earlier: &ClockReading) -> bool {
         let passed = Duration::from_millis(self.time.saturating_sub(earlier.time));
         self.term == earlier.term && passed <= earlier.asked_at.elapsed() + MAX_CLOCK_GAIN
+    }
+}
+
+/// Keeps [`Database::has_stalled`] up to date.
+async fn detect_stalls(database: Arc<Database>) {
+    let mut detector = StallDetector::default();
+    while let Some(status) = database.node_status() {
+        let lacks_entries = status.applied < status.committed || !status.is_caught_up;
+        let is_behind = status.leader.is_some() && lacks_entries;
+        let has_stalled = detector.check(TICK, status.applied, is_behind);
+        if has_stalled != database.has_stalled() {
+            if has_stalled {
+                log::warn!(
+                    "this node is behind and is applying nothing, so clients that require a leader \
+                     have to use another one; unless it is loading a snapshot, check its disk"
+                );
+            }
+            database.has_stalled.send_replace(has_stalled);
+        }
+        tokio::time::sleep(TICK).await;
     }
 }
 

@@ -24,6 +24,7 @@ pub mod http;
 mod metrics;
 pub mod proto;
 mod space;
+mod stall;
 mod status;
 pub mod store;
 mod tls;

@@ -206,7 +206,7 @@ impl Server {
             tokio::select! {
                 () = server.stopping() => Failure::Stopped.into(),
                 () = server.database.until_outsider(true) => server.cannot_serve(),
-                () = server.database.lost_leader(), if requires_leader => Failure::NoLeader.into(),
+                () = server.database.cut_off(), if requires_leader => Failure::NoLeader.into(),
             }
         }
     }
@@ -227,7 +227,7 @@ impl Server {
         if !client.requires_leader {
             return answer.await;
         }
-        if self.database.is_stuck() {
+        if self.database.has_stalled() {
             return Err(Failure::NoLeader.into());
         }
         self.database.wait_for_leader().await?;
@@ -235,7 +235,7 @@ impl Server {
             biased;
             answer = answer => answer,
             // We cannot say "no leader" here, because that promises that nothing was done.
-            () = self.database.lost_leader() => Err(Failure::OutcomeUnknown.into()),
+            () = self.database.cut_off() => Err(Failure::OutcomeUnknown.into()),
         }
     }
 
