@@ -7,7 +7,7 @@
 //! name, because an export may still have the old directory's files open.
 
 use crate::storage::files::{invalid, read_file, write_file};
-use little_raft_disk::{create_dir, sync_dir};
+use little_raft_disk::{create_dir, private_file, sync_dir};
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -102,7 +102,9 @@ pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
             fs::create_dir(&copy)?;
             copy_dir(&entry.path(), &copy)?;
         } else {
-            fs::copy(entry.path(), copy)?;
+            // `fs::copy` would keep the permissions, and an operator may have made `from` read-only.
+            let mut file = private_file().write(true).create(true).truncate(true).open(copy)?;
+            io::copy(&mut fs::File::open(entry.path())?, &mut file)?;
         }
     }
     Ok(())
