@@ -92,6 +92,7 @@ impl Database {
         };
         let sandbox = Sandbox::new(connection)?;
         sandbox.connection.execute_batch(SETTINGS)?;
+        empty_log(&sandbox.connection)?;
         sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
         Ok(Database::new(sandbox, place, migrations, 0))
     }
@@ -204,6 +205,17 @@ impl Database {
     }
 }
 
+/// Moves everything from SQLite's log into the database. If the previous process ended with a failed
+/// fsync, the end of that log may exist only in the page cache. SQLite would append to it anyway, and
+/// after a reboot, it would discard every commit from the gap onwards.
+fn empty_log(connection: &Connection) -> StoreResult<()> {
+    let is_busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))?;
+    if is_busy {
+        return Err("another program has a transaction open on the database: end that first".into());
+    }
+    Ok(())
+}
+
 /// SQLite deletes its log when it closes a database, and we put an empty one back. An operator may
 /// copy this directory over an earlier copy. If that one's log survived, SQLite would apply its old
 /// pages to the newer database.
@@ -228,12 +240,32 @@ fn open_read_only(file: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(file, flags)
 }
 
-fn copy_pages(from: &Connection, to: &mut Connection) -> StoreResult<()> {
-    const ALL_PAGES: i32 = -1;
-    match Backup::new(from, to)?.step(ALL_PAGES)? {
-        StepResult::Done => Ok(()),
-        _ => Err("another program has locked the database".into()),
+/// Copies a database to the file at `path`, which `to` has open. Fails rather than fill the disk, which
+/// would stop the node. `from` must be in a transaction, or each write to it would restart the copy.
+fn copy_pages(from: &Connection, to: &mut Connection, path: &Path) -> StoreResult<()> {
+    /// That is 1 MB with SQLite's default page size, and 16 MB with its largest.
+    const PAGES_PER_STEP: i32 = 256;
+    let backup = Backup::new(from, to)?;
+    loop {
+        check_room(path)?;
+        match backup.step(PAGES_PER_STEP)? {
+            StepResult::Done => return Ok(()),
+            StepResult::More => {}
+            _ => return Err("another program has locked the database".into()),
+        }
     }
+}
+
+/// Fails if the disk is down to the space that the node reserves for its log and its checkpoints.
+fn check_room(path: &Path) -> io::Result<()> {
+    const RESERVE: u64 = 256 << 20;
+    // The node may have deleted the directory. In that case we find out when we write.
+    let Ok(disk) = fs4::statvfs(path) else { return Ok(()) };
+    if disk.available_space() < RESERVE.min(disk.total_space() / 2) {
+        let text = "there is no room for a temporary copy of the database. Enlarge the disk";
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+    }
+    Ok(())
 }
 
 /// Opens the database in this directory, or creates it with the first migration.
@@ -291,7 +323,7 @@ pub fn export(database: &Database) -> StoreResult<Export> {
     copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     Ok(Box::new(move |to| {
         check_structure(&snapshot.connection)?;
-        copy_pages(&snapshot.connection, &mut copy)?;
+        copy_pages(&snapshot.connection, &mut copy, file.path())?;
         // SQLite's log cannot start over while a snapshot is open.
         drop((snapshot, copy));
         io::copy(&mut file, to)?;
@@ -417,6 +449,7 @@ pub fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
 /// Replaces the database by a copy of a plain one, and returns the version of that.
 pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
     let source = open_read_only(file)?;
+    source.execute_batch("BEGIN")?;
     let user_version: i64 = source.pragma_query_value(None, "user_version", |row| row.get(0))?;
     let version = u32::try_from(user_version.max(1))?;
     let Some(applied) = database.migrations.get(..version as usize) else {
@@ -426,7 +459,7 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
         )
         .into());
     };
-    database.replace_file(|path| copy_pages(&source, &mut Connection::open(path)?))?;
+    database.replace_file(|path| copy_pages(&source, &mut Connection::open(path)?, path))?;
     let expected = Database::in_memory(applied)?;
     let sandbox = &database.sandbox;
     let connection = &sandbox.connection;

@@ -59,6 +59,22 @@ fn a_closed_database_can_be_copied_over_an_earlier_copy() {
     assert_eq!(copied.query("SELECT * FROM t").unwrap(), "1");
 }
 
+/// After a failed fsync, that log may not be on the disk.
+#[test]
+fn an_opened_database_no_longer_depends_on_the_log_of_the_previous_process() {
+    const MIGRATIONS: &[&str] = &["CREATE TABLE t (a); INSERT INTO t VALUES (1)"];
+    let replica = Replica::new(MIGRATIONS);
+    let crashed = TempDir::new().unwrap();
+    for name in ["db.sqlite", "db.sqlite-wal"] {
+        fs::copy(replica.dir.path().join(name), crashed.path().join(name)).unwrap();
+    }
+    let _restarted = macros::open(crashed.path(), MIGRATIONS).unwrap();
+    let without_log = crashed.path().join("copy");
+    fs::copy(crashed.path().join("db.sqlite"), &without_log).unwrap();
+    let copy = Connection::open(without_log).unwrap();
+    assert_eq!(copy.query_row("SELECT a FROM t", [], |row| row.get(0)), Ok(1));
+}
+
 #[test]
 fn an_index_that_does_not_match_its_table_is_not_exported() {
     let mut replica =
