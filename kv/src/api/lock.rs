@@ -287,10 +287,16 @@ impl Server {
             if !is_connected || !self.database.is_running() {
                 return;
             }
+            let is_needed = match self.database.read().await {
+                Ok(store) => {
+                    let Some(lease) = store.lease(id) else { return };
+                    !lease.keys.is_empty()
+                }
+                // A follower whose disk hangs cannot read, but it can still forward a renewal.
+                Err(_) => true,
+            };
             // We renew at a quarter of the TTL, so a failure leaves time for two more attempts.
-            let Ok(store) = self.database.read().await else { continue };
-            let Some(lease) = store.lease(id) else { return };
-            if !lease.keys.is_empty() {
+            if is_needed {
                 // We renew in our own name, because the caller's token may stop being valid, and we
                 // would have no way to tell it that it has lost the lock.
                 let renewal = own_command(Action::KeepAlive(LeaseId { id }));
