@@ -53,7 +53,8 @@ pub struct Applier {
     machine: Machine,
     /// The last entry of the latest checkpoint.
     checkpointed: LogId,
-    checkpoints: Interval,
+    /// When the next regular checkpoint is due, or `None` if one has only just ended.
+    checkpoint_at: Option<Duration>,
     watches: Vec<Watch>,
     views: Views,
     /// Queries that cannot run or finish yet: blocking queries, queries that are waiting for a
@@ -109,7 +110,7 @@ impl Applier {
         let mut applier = Applier {
             machine: Machine::open(program, dir)?,
             checkpointed: LogId::default(),
-            checkpoints: Interval::default(),
+            checkpoint_at: Some(Duration::ZERO),
             watches: Vec::new(),
             views: Views::default(),
             parked: Vec::new(),
@@ -367,8 +368,12 @@ impl Applier {
             (self.replies.report)(Report::Timer(timer));
         }
         check_host_failure("Service::next_timer", self.machine.last().index)?;
-        // Regular checkpoints limit how much of the log a restart has to replay.
-        if self.checkpoints.fire_if_due(now, self.timeouts.checkpoint) {
+        // Regular checkpoints limit how much of the log a restart has to replay. We count the pause
+        // from the first flush after a checkpoint. If we counted from its start, a slow disk would go
+        // from one checkpoint straight to the next, and leave no time to apply anything.
+        let is_due = now >= *self.checkpoint_at.get_or_insert(now + self.timeouts.checkpoint);
+        if is_due && self.checkpointed != self.last() {
+            self.checkpoint_at = None;
             self.checkpoint()?;
         }
         self.shared.activity.end();

@@ -1,14 +1,20 @@
 //! Queries that are slow, or that stop their node.
 
 use super::rig::{Counter, Rig, SECOND};
-use crate::config::NodeID;
+use crate::config::{NodeID, Timeouts};
 use crate::error::ErrorKind;
+use crate::fsm::applier::Applier;
 use crate::fsm::context::{OrStop, should_yield, yield_to_writes};
+use crate::fsm::program::Program;
 use crate::fsm::service::{NoResult, Service};
+use crate::fsm::shared::Shared;
 use crate::fsm::state::{Durable, Export, Kind, Records, Storable, StoreResult};
+use crate::fsm::tasks::Task;
 use crate::fsm::views::ViewQuery;
 use crate::proto::frame::Code;
+use crate::proto::log::Batch;
 use crate::proto::message::{AdminRequest, Consistency};
+use little_raft::LogId;
 use std::io::Read;
 use std::path::Path;
 
@@ -18,6 +24,7 @@ use std::path::Path;
 struct Reports {
     counter: Counter,
     committed: u64,
+    checkpoints: usize,
 }
 
 impl Durable for Reports {
@@ -31,6 +38,7 @@ impl Durable for Reports {
 
     fn checkpoint(&mut self, _: &Records, _: &[Vec<u8>]) -> StoreResult<()> {
         self.committed = self.counter.sum;
+        self.checkpoints += 1;
         Ok(())
     }
 
@@ -46,7 +54,7 @@ impl Durable for Reports {
         if self.committed == 13 {
             return Err("too many open files".into());
         }
-        Ok(Reports { counter: Counter { sum: self.committed }, committed: self.committed })
+        Ok(Reports { counter: Counter { sum: self.committed }, ..*self })
     }
 }
 
@@ -236,4 +244,21 @@ fn views_that_always_overlap_get_a_break_after_a_minute() {
     rig.advance(2 * SECOND);
     rig.begin_query(1, "slow", Consistency::Leader);
     only_view_query(&mut rig);
+}
+
+#[test]
+fn a_slow_checkpoint_is_followed_by_time_for_writes() {
+    let shared = Shared::new(&Rig::cluster(1).host(1).config, Reports::COMMANDS);
+    let program = Program::of::<Reports>();
+    let mut applier =
+        Applier::open(&program, Path::new(""), shared, Timeouts::DEFAULT, Box::new(drop)).unwrap();
+    // The first checkpoint takes three seconds.
+    for (index, now, checkpoints) in [(1, 0, 1), (2, 3, 1), (3, 4, 2)] {
+        let id = LogId { term: 1, index };
+        let task =
+            Task::Apply { id, batch: Batch::default(), origins: vec![], reservations: vec![] };
+        applier.perform(now * SECOND, task).unwrap();
+        applier.flush(now * SECOND).unwrap();
+        assert_eq!(applier.state().downcast_ref::<Reports>().unwrap().checkpoints, checkpoints);
+    }
 }
