@@ -31,7 +31,9 @@ pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo) -> bool {
     own.identity.is_stale_to(&witness.identity, own.entry().map_or(0, |entry| entry.since))
 }
 
-/// Whether `peer` belongs to a cluster that was restored from a backup of ours.
+/// Whether `peer` belongs to a cluster that was restored from a backup of ours, to take its place.
+/// One that was given another name is only a copy, for example for staging.
 pub(super) fn is_successor(peer: &PeerInfo, own: &PeerInfo) -> bool {
-    own.identity.cluster.is_some_and(|cluster| peer.predecessors.contains(&cluster))
+    peer.identity.cluster_name == own.identity.cluster_name
+        && own.identity.cluster.is_some_and(|cluster| peer.predecessors.contains(&cluster))
 }

@@ -13,6 +13,7 @@ use little_raft_logic::proto::status::{ClusterStatus, MemberState, NodeStatus};
 use little_raft_logic::session::{BackupDownload, Outcome, Request, Routing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
+use std::mem::take;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,6 +45,10 @@ fn fetch(node: &Arc<Handle>, request: Request) -> io::Result<Vec<u8>> {
     ask(node, request, Duration::MAX).map(|response| response.result).map_err(into_io)
 }
 
+fn fetch_status(node: &Arc<Handle>) -> io::Result<NodeStatus> {
+    read_status(&fetch(node, Request::Status)?)
+}
+
 /// What we learn by asking all nodes for their status.
 pub(super) struct Survey {
     pub(super) status: ClusterStatus,
@@ -69,30 +74,33 @@ impl Cluster {
         let mut asked = BTreeSet::new();
         let mut in_flight = 0;
         let (sender, answers) = crossbeam_channel::unbounded();
-        let mut next = self.addresses.clone();
+        let mut next = self.clone();
         loop {
-            for address in next.drain(..) {
+            for address in take(&mut next.addresses) {
                 if asked.insert(address.clone()) {
                     in_flight += 1;
                     let sender = sender.clone();
-                    let cluster = self.clone();
+                    let node = next.connect(&address);
                     thread::spawn(move || {
-                        let status = cluster.node_status(&address);
-                        let _ = sender.send((address, status));
+                        let status = fetch_status(&node);
+                        let _ = sender.send((address, node.driver.cluster().name, status));
                     });
                 }
             }
             if in_flight == 0 {
                 break;
             }
-            let Ok((address, status)) = answers.recv() else { break };
+            let Ok((address, name, status)) = answers.recv() else { break };
             in_flight -= 1;
             match status {
                 Ok(status) => {
                     // An in-process client reaches its own node whichever address it dials, so it
                     // has to leave the other members to `ask_through`.
                     if self.own_node.is_none() {
-                        next.extend(status.members.values().map(|member| member.address.clone()));
+                        // A member's address may lead to some other cluster by now, so we insist
+                        // on the name of the one that lists it.
+                        next.name = name;
+                        next.addresses.extend(status.members.values().map(|it| it.address.clone()));
                     }
                     // A node that is empty, removed or superseded has a notice that says so.
                     if status.notice.is_none() {
@@ -146,7 +154,7 @@ impl Cluster {
     }
 
     pub(super) fn node_status(&self, address: &str) -> io::Result<NodeStatus> {
-        read_status(&fetch(&self.connect(address), Request::Status)?)
+        fetch_status(&self.connect(address))
     }
 
     /// Waits a few seconds for a node to respond, in case it has only just been started.

@@ -1432,6 +1432,21 @@ fn a_client_that_reaches_only_a_follower_gets_the_status_of_all_and_a_complete_b
     assert!(inspect::<Tickets>(&backup).is_ok());
 }
 
+#[test]
+fn the_status_ignores_another_cluster_at_the_address_of_a_member() {
+    let mut cluster = Cluster::new(3, None);
+    cluster.leader();
+    cluster.halt(3);
+    let address = &cluster.addresses[&3];
+    let stranger = Node::<Tickets>::open(cluster.directory(7)).member(7, [(7, address.clone())]);
+    let _stranger = stranger.cluster("staging").bootstrap().start().unwrap();
+    let status = wait_for("node 1 to know the members", || {
+        let status = Client::connect([&cluster.addresses[&1]]).status().wait().ok()?;
+        (status.nodes.len() > 1).then_some(status)
+    });
+    assert_eq!(status.nodes.len(), 2, "{status}");
+}
+
 /// A slow connection: after the first chunk of a snapshot, the next one only trickles.
 struct SlowConnection<T> {
     transport: T,

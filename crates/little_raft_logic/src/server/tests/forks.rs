@@ -225,6 +225,19 @@ fn a_backup_that_is_tested_on_a_former_member_does_not_supersede_the_cluster() {
 }
 
 #[test]
+fn a_backup_that_is_restored_under_another_name_does_not_supersede_the_cluster() {
+    let mut rig = Rig::cluster(3);
+    let backup = rig.backup(1);
+    rig.crash(2);
+    rig.crash(3);
+    rig.host(1).config.cluster = "staging".into();
+    restore_on_first(&mut rig, &backup);
+    rig.start(2);
+    rig.start(3);
+    until_ready(&mut rig, &[2, 3]);
+}
+
+#[test]
 fn a_node_does_not_start_with_the_log_of_another_cluster() {
     let mut rig = stopped_cluster();
     rig.host(1).disk.stored.metadata.as_mut().unwrap().identity.cluster = Some(99);
