@@ -419,6 +419,11 @@ impl<T: Clone> Session<T> {
         &self.addresses.all
     }
 
+    /// Records the name of the cluster, unless we already know it. From then on, we refuse others.
+    pub fn learn_name(&mut self, name: String) {
+        self.cluster_name.get_or_insert(name);
+    }
+
     /// Records the addresses of the members. If the list comes from a leader, this also forgets
     /// members that were removed.
     pub fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {

@@ -361,7 +361,12 @@ impl ClusterStatus {
     /// Adds a node's status. Returns false if we already have one from a newer copy of that node.
     #[doc(hidden)]
     pub fn insert(&mut self, status: NodeStatus) -> bool {
-        if self.nodes.get(&status.id).is_some_and(|it| it.lineage.supersedes(&status.lineage)) {
+        // A machine that was replaced has the same lineage as its replacement, but an older log.
+        let is_newer = |known: &NodeStatus| {
+            known.lineage.supersedes(&status.lineage)
+                || (known.lineage == status.lineage && known.committed > status.committed)
+        };
+        if self.nodes.get(&status.id).is_some_and(is_newer) {
             return false;
         }
         self.nodes.insert(status.id, status);

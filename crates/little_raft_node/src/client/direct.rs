@@ -52,6 +52,8 @@ fn fetch_status(node: &Arc<Handle>) -> io::Result<NodeStatus> {
 /// What we learn by asking all nodes for their status.
 pub(super) struct Survey {
     pub(super) status: ClusterStatus,
+    /// The name of the cluster that `status` is about, if any node answered.
+    pub(super) name: Option<String>,
     /// The address at which we reached each node directly, which may differ from the address that
     /// its peers use.
     pub(super) reached_at: BTreeMap<NodeID, String>,
@@ -70,6 +72,7 @@ impl Cluster {
     pub(super) fn survey(&self) -> Survey {
         let mut running = BTreeMap::new();
         let mut reached_at = BTreeMap::new();
+        let mut names = BTreeMap::new();
         let mut result = ClusterStatus::default();
         let mut asked = BTreeSet::new();
         let mut in_flight = 0;
@@ -99,7 +102,7 @@ impl Cluster {
                     if self.own_node.is_none() {
                         // A member's address may lead to some other cluster by now, so we insist
                         // on the name of the one that lists it.
-                        next.name = name;
+                        next.name.clone_from(&name);
                         next.addresses.extend(status.members.values().map(|it| it.address.clone()));
                     }
                     // A node that is empty, removed or superseded has a notice that says so.
@@ -109,6 +112,7 @@ impl Cluster {
                     let id = status.id;
                     if result.insert(status) {
                         reached_at.insert(id, address);
+                        names.insert(id, name);
                     }
                 }
                 Err(error) => {
@@ -116,10 +120,16 @@ impl Cluster {
                 }
             }
         }
+        let name = result.best().and_then(|best| names.remove(&best.id)?);
         if let Some(relay) = result.best().map(|status| status.id) {
             self.ask_through(relay, &reached_at[&relay], &mut result);
         }
-        Survey { status: result, reached_at, running_clusters: running.into_values().collect() }
+        Survey {
+            status: result,
+            name,
+            reached_at,
+            running_clusters: running.into_values().collect(),
+        }
     }
 
     /// Asks the node `relay` at `address` for the status of the members that it can reach but we

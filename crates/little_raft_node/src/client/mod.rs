@@ -377,11 +377,13 @@ impl Client {
     pub fn status(&self) -> Call<ClusterStatus> {
         let driver = self.handle.driver.clone();
         Client::work(move || {
-            let status = driver.cluster().survey().status;
+            let Survey { status, name, .. } = driver.cluster().survey();
             // Remember the members, because the nodes that we know of may be gone next time.
-            if let Some(best) = status.best() {
+            if let Some((best, name)) = status.best().zip(name) {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
-                driver.lock().session.learn(members.collect(), best.leader == Some(best.id));
+                let session = &mut driver.lock().session;
+                session.learn_name(name);
+                session.learn(members.collect(), best.leader == Some(best.id));
             }
             Ok(status)
         })
@@ -414,7 +416,7 @@ impl Client {
         let path = path.into();
         let cluster = self.handle.driver.cluster();
         Client::work(move || {
-            let Survey { status, reached_at, running_clusters } = cluster.survey();
+            let Survey { status, reached_at, running_clusters, .. } = cluster.survey();
             if let [one, other, ..] = &running_clusters[..] {
                 return Err(CallError::NotDone(format!(
                     "the nodes at {one} and {other} belong to different clusters, which are both \

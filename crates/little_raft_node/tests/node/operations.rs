@@ -1440,10 +1440,10 @@ fn the_status_ignores_another_cluster_at_the_address_of_a_member() {
     let address = &cluster.addresses[&3];
     let stranger = Node::<Tickets>::open(cluster.directory(7)).member(7, [(7, address.clone())]);
     let _stranger = stranger.cluster("staging").bootstrap().start().unwrap();
-    let status = wait_for("node 1 to know the members", || {
-        let status = Client::connect([&cluster.addresses[&1]]).status().wait().ok()?;
-        (status.nodes.len() > 1).then_some(status)
-    });
+    let client = Client::connect([&cluster.addresses[&1]]);
+    wait_for("the members", || client.status().wait().ok().filter(|it| it.nodes.len() > 1));
+    // By now, the client has that address in its own list.
+    let status = client.status().wait().unwrap();
     assert_eq!(status.nodes.len(), 2, "{status}");
 }
 
