@@ -17,6 +17,7 @@ mod rules;
 mod sandbox;
 mod schema;
 mod store;
+mod wal;
 
 pub use database::Database;
 pub use error::{Error, ErrorKind, Result};

@@ -10,7 +10,7 @@ use crate::functions::Inputs;
 use crate::redo::{self, Step};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use crate::schema;
+use crate::{schema, wal};
 use little_raft_node::{Export, Records, StoreResult};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 const FILE: &str = "db.sqlite";
+const LOG_FILE: &str = "db.sqlite-wal";
 /// How the names of the temporary files of exports begin.
 const EXPORT_PREFIX: &str = "export-";
 
@@ -30,10 +31,11 @@ const OLDEST_SQLITE: i32 = 3_055_000;
 
 /// `FULL` makes a commit durable before it returns. A cache of 32 MB holds what a busy second
 /// changes, so that no page is written twice, and a log that a large migration has blown up shrinks
-/// back to twice that.
+/// back to twice that. `wal.rs` explains why we turn off the automatic checkpoint.
 const SETTINGS: &str = "
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = FULL;
+    PRAGMA wal_autocheckpoint = 0;
     PRAGMA cache_size = -32768;
     PRAGMA journal_size_limit = 67108864;";
 
@@ -92,7 +94,6 @@ impl Database {
         };
         let sandbox = Sandbox::new(connection)?;
         sandbox.connection.execute_batch(SETTINGS)?;
-        empty_log(&sandbox.connection)?;
         sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
         Ok(Database::new(sandbox, place, migrations, 0))
     }
@@ -205,24 +206,13 @@ impl Database {
     }
 }
 
-/// Moves everything from SQLite's log into the database. If the previous process ended with a failed
-/// fsync, the end of that log may exist only in the page cache. SQLite would append to it anyway, and
-/// after a reboot, it would discard every commit from the gap onwards.
-fn empty_log(connection: &Connection) -> StoreResult<()> {
-    let is_busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))?;
-    if is_busy {
-        return Err("another program has a transaction open on the database: end that first".into());
-    }
-    Ok(())
-}
-
 /// SQLite deletes its log when it closes a database, and we put an empty one back. An operator may
 /// copy this directory over an earlier copy. If that one's log survived, SQLite would apply its old
 /// pages to the newer database.
 impl Drop for Place {
     fn drop(&mut self) {
         if let Place::Directory(dir) = self {
-            let _ = create_private(&dir.join(format!("{FILE}-wal")));
+            let _ = create_private(&dir.join(LOG_FILE));
         }
     }
 }
@@ -247,10 +237,9 @@ fn copy_pages(from: &Connection, to: &mut Connection, path: &Path) -> StoreResul
     const PAGES_PER_STEP: i32 = 256;
     let backup = Backup::new(from, to)?;
     loop {
-        check_room(path)?;
         match backup.step(PAGES_PER_STEP)? {
             StepResult::Done => return Ok(()),
-            StepResult::More => {}
+            StepResult::More => check_room(path)?,
             _ => return Err("another program has locked the database".into()),
         }
     }
@@ -277,6 +266,7 @@ pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
             fs::remove_file(entry.path())?;
         }
     }
+    wal::rewrite(&dir.join(LOG_FILE))?;
     let mut database = Database::connect(Place::Directory(dir.into()), migrations)?;
     match database.has_own_tables()? {
         true => database.resume()?,
@@ -308,8 +298,10 @@ pub fn checkpoint(
     }
     let update = "UPDATE little_raft_state SET engine = ?, draws = ?";
     sandbox.execute_own(update, (engine(), database.draws))?;
-    sandbox.connection.execute_batch("COMMIT; BEGIN IMMEDIATE")?;
+    sandbox.connection.execute_batch("COMMIT")?;
     database.steps.get_mut().clear();
+    wal::backfill_if_due(&sandbox.connection)?;
+    sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use little_raft_sqlite::rusqlite::Connection;
 use little_raft_sqlite::{ErrorKind, macros};
 use std::fs;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 use tempfile::TempDir;
 
 #[test]
@@ -59,20 +60,31 @@ fn a_closed_database_can_be_copied_over_an_earlier_copy() {
     assert_eq!(copied.query("SELECT * FROM t").unwrap(), "1");
 }
 
-/// After a failed fsync, that log may not be on the disk.
 #[test]
-fn an_opened_database_no_longer_depends_on_the_log_of_the_previous_process() {
-    const MIGRATIONS: &[&str] = &["CREATE TABLE t (a); INSERT INTO t VALUES (1)"];
-    let replica = Replica::new(MIGRATIONS);
-    let crashed = TempDir::new().unwrap();
-    for name in ["db.sqlite", "db.sqlite-wal"] {
-        fs::copy(replica.dir.path().join(name), crashed.path().join(name)).unwrap();
+fn the_log_starts_over_once_it_is_long() {
+    let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
+    for _ in 0..12 {
+        replica.sql.run(statements("INSERT INTO t VALUES (zeroblob(1000000))")).unwrap();
+        replica.checkpoint();
     }
-    let _restarted = macros::open(crashed.path(), MIGRATIONS).unwrap();
-    let without_log = crashed.path().join("copy");
-    fs::copy(crashed.path().join("db.sqlite"), &without_log).unwrap();
-    let copy = Connection::open(without_log).unwrap();
-    assert_eq!(copy.query_row("SELECT a FROM t", [], |row| row.get(0)), Ok(1));
+    let log = fs::metadata(replica.dir.path().join("db.sqlite-wal")).unwrap();
+    assert!(log.len() < 6_000_000, "{}", log.len());
+}
+
+/// After a failed fsync, that log may only exist in the page cache.
+#[test]
+fn the_log_of_the_previous_process_is_written_again_before_it_is_used() {
+    let replica = Replica::new(&["CREATE TABLE t (a)"]);
+    let crashed = TempDir::new().unwrap();
+    let log = crashed.path().join("db.sqlite-wal");
+    fs::copy(replica.dir.path().join("db.sqlite-wal"), &log).unwrap();
+    let content = fs::read(&log).unwrap();
+    fs::File::options().write(true).open(&log).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    // SQLite cannot open a directory, so it never gets to touch the log itself.
+    fs::create_dir(crashed.path().join("db.sqlite")).unwrap();
+    assert!(macros::open(crashed.path(), &[""]).is_err());
+    assert!(fs::metadata(&log).unwrap().modified().unwrap() > UNIX_EPOCH);
+    assert!(fs::read(&log).unwrap() == content);
 }
 
 #[test]

@@ -1,0 +1,52 @@
+//! Keeps SQLite's write-ahead log safe on a disk whose fsyncs sometimes fail.
+//!
+//! When Linux cannot write a page back, it reports that to one fsync and then treats the page as
+//! clean. Reads still see the new content, even in a restarted process, but it will never reach the
+//! disk unless somebody writes it again. SQLite does not expect that, so we step in twice: before it
+//! recovers its log, and whenever it moves pages from the log into the database. (SQLite calls the
+//! latter a checkpoint. We call it a *backfill*, because to the node, a checkpoint is a commit.)
+
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::path::Path;
+
+/// We backfill once the log has this many pages, as SQLite would.
+const MAX_PAGES: i64 = 1000;
+
+/// Writes the log again as it is, in case its end exists only in the page cache. SQLite would append
+/// to it anyway, and after a reboot, it would discard every commit from the gap onwards.
+pub(crate) fn rewrite(path: &Path) -> io::Result<()> {
+    let mut file = match File::options().read(true).write(true).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
+    };
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        let length = file.read(&mut buffer)?;
+        if length == 0 {
+            return file.sync_data();
+        }
+        file.seek_relative(-(length as i64))?;
+        file.write_all(&buffer[..length])?;
+    }
+}
+
+/// Backfills if the log has grown long enough. No transaction may be open.
+///
+/// SQLite's automatic backfill ignores errors, and its next attempt may skip pages that the failed
+/// fsync has lost. We return the error instead, which stops the node. A restarted one goes through
+/// the whole log again.
+pub(crate) fn backfill_if_due(connection: &Connection) -> rusqlite::Result<()> {
+    let pages: i64 = connection.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1))?;
+    if pages < MAX_PAGES {
+        return Ok(());
+    }
+    let result = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
+    if result.is_err() {
+        // Closing the connection would otherwise make that next attempt, and then delete the log.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+    }
+    result
+}
