@@ -20,6 +20,7 @@ use crate::proto::kv::outcome::Result as CommandResult;
 use bytes::Bytes;
 use futures_util::stream::TryStreamExt;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -61,11 +62,13 @@ impl Server {
         Ok(response)
     }
 
-    /// Renews a lease, but gives up after one election timeout if the client requires a leader.
+    /// Renews a lease, but gives up early if the client requires a leader.
     ///
     /// A leader that is cut off takes three election timeouts to step down. By then the others have
     /// elected a new one, and a five-second lease would run out while its client was waiting here.
-    /// The error sends the client to another node, and renewing twice does no harm.
+    /// The error sends the client to another node, and renewing twice does no harm. We wait for one
+    /// election timeout, or for a fifth of the TTL if that is longer. Otherwise, disks that are merely
+    /// slow would make every renewal fail, however much time the lease has.
     async fn keep_alive_promptly(
         &self, client: &Client, lease: LeaseId,
     ) -> Result<LeaseKeepAliveResponse, Status> {
@@ -74,7 +77,9 @@ impl Server {
             return renewal.await;
         }
         let (_, longest_election) = self.database.config().election_timeout;
-        timeout(longest_election, renewal).await.map_err(|_| Failure::OutcomeUnknown)?
+        let ttl = self.database.store().ok().and_then(|store| Some(store.lease(lease.id)?.ttl));
+        let patience = longest_election.max(Duration::from_secs(ttl.unwrap_or(0) as u64) / 5);
+        timeout(patience, renewal).await.map_err(|_| Failure::OutcomeUnknown)?
     }
 }
 

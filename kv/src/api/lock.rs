@@ -44,7 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 /// The TTL, in seconds, of the lease that we create when the caller does not bring one. It is the
@@ -281,19 +281,20 @@ impl Server {
     /// Renews a lease while it has a key. Returns once the lease is gone, the caller's connection
     /// has closed, or the node has stopped.
     async fn renew_while_connected(&self, client: &Client, id: i64) {
+        let period = Duration::from_secs(OWN_TTL as u64 / 4);
         loop {
-            sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
+            sleep(period).await;
             let is_connected = (client.keep_open)();
             if !is_connected || !self.database.is_running() {
                 return;
             }
-            let is_needed = match self.database.read().await {
-                Ok(store) => {
+            let is_needed = match timeout(period / 4, self.database.read()).await {
+                Ok(Ok(store)) => {
                     let Some(lease) = store.lease(id) else { return };
                     !lease.keys.is_empty()
                 }
                 // A follower whose disk hangs cannot read, but it can still forward a renewal.
-                Err(_) => true,
+                Ok(Err(_)) | Err(_) => true,
             };
             // We renew at a quarter of the TTL, so a failure leaves time for two more attempts.
             if is_needed {
