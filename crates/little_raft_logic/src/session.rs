@@ -225,6 +225,8 @@ struct Addresses {
     /// The addresses that nodes have reported, plus those in `given`, which came from the user.
     all: Vec<String>,
     given: Vec<String>,
+    /// What `given` was at first.
+    original: Vec<String>,
     /// The members, as last reported by a leader.
     members: BTreeMap<NodeID, String>,
     /// The position in `all` of the address to dial next.
@@ -362,7 +364,8 @@ impl<T: Clone> Session<T> {
             ended: Vec::new(),
             addresses: Addresses {
                 all: addresses.clone(),
-                given: addresses,
+                given: addresses.clone(),
+                original: addresses,
                 ..Addresses::default()
             },
             routing,
@@ -419,9 +422,12 @@ impl<T: Clone> Session<T> {
         &self.addresses.all
     }
 
-    /// Records the name of the cluster, unless we already know it. From then on, we refuse others.
-    pub fn learn_name(&mut self, name: String) {
+    /// Records which cluster is ours, as a handshake would, unless we already know that.
+    pub fn learn_cluster(&mut self, name: String, lineage: &Lineage) {
         self.cluster_name.get_or_insert(name);
+        if self.lineage.cluster.is_none() {
+            self.lineage.clone_from(lineage);
+        }
     }
 
     /// Records the addresses of the members. If the list comes from a leader, this also forgets
@@ -580,6 +586,13 @@ impl<T: Clone> Session<T> {
         }
         if self.lineage.supersedes(&info.lineage) {
             return self.disconnected(now, "its data is from before a restore or a move");
+        }
+        // The machine of a member that is down may have gone to another cluster with the same name.
+        // At an address that the user gave us, we assume that our cluster was founded anew.
+        if self.lineage.is_unrelated_to(&info.lineage)
+            && !self.addresses.original.contains(&self.addresses.current)
+        {
+            return self.disconnected(now, "it belongs to another cluster with the same name");
         }
         if let Some(found) = info.lineage.cluster {
             // The log of a restored cluster starts again at index 1. If we kept `seen`, our stale

@@ -101,6 +101,13 @@ impl Lineage {
         let is_predecessor = other.cluster.is_some_and(|it| self.predecessors.contains(&it));
         is_predecessor || (other.cluster == self.cluster && other.moves < self.moves)
     }
+
+    /// Whether these are two clusters that were founded independently, with no backup in common.
+    pub fn is_unrelated_to(&self, other: &Lineage) -> bool {
+        let Some((ours, theirs)) = self.cluster.zip(other.cluster) else { return false };
+        let is_theirs = |id: &ClusterID| *id == theirs || other.predecessors.contains(id);
+        !is_theirs(&ours) && !self.predecessors.iter().any(is_theirs)
+    }
 }
 
 /// Identifies a call of a method on one node.

@@ -9,7 +9,7 @@ use little_raft_logic::config::{NodeID, Timeouts};
 use little_raft_logic::error::CallError;
 use little_raft_logic::fsm::snapshot::describe;
 use little_raft_logic::meter::Meter;
-use little_raft_logic::proto::status::{ClusterStatus, MemberState, NodeStatus};
+use little_raft_logic::proto::status::{ClusterStatus, Lineage, MemberState, NodeStatus};
 use little_raft_logic::session::{BackupDownload, Outcome, Request, Routing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
@@ -57,9 +57,32 @@ pub(super) struct Survey {
     /// The address at which we reached each node directly, which may differ from the address that
     /// its peers use.
     pub(super) reached_at: BTreeMap<NodeID, String>,
-    /// One address for each cluster that has members up. There are several if the client was given a
+    /// The clusters that have members up. There are several if the client was given a
     /// former member on which somebody is now testing a backup, for example.
-    pub(super) running_clusters: Vec<String>,
+    pub(super) running_clusters: Vec<RunningCluster>,
+}
+
+pub(super) struct RunningCluster {
+    /// The address of one of its nodes.
+    address: String,
+    name: Option<String>,
+    lineage: Lineage,
+}
+
+impl RunningCluster {
+    /// Whether `other` is more than an earlier or a later restore of this cluster.
+    pub(super) fn is_foreign_to(&self, other: &RunningCluster) -> bool {
+        self.name != other.name || self.lineage.is_unrelated_to(&other.lineage)
+    }
+
+    /// The error for a request that could be meant for either of the two.
+    pub(super) fn conflict_with(&self, other: &RunningCluster) -> CallError {
+        CallError::NotDone(format!(
+            "the nodes at {} and {} belong to different clusters, which are both running: only list \
+             nodes of the one that you mean, and remove any member whose address the other has taken",
+            self.address, other.address
+        ))
+    }
 }
 
 impl Cluster {
@@ -107,7 +130,12 @@ impl Cluster {
                     }
                     // A node that is empty, removed or superseded has a notice that says so.
                     if status.notice.is_none() {
-                        running.insert(status.lineage.cluster, address.clone());
+                        let cluster = RunningCluster {
+                            address: address.clone(),
+                            name: name.clone(),
+                            lineage: status.lineage.clone(),
+                        };
+                        running.insert(status.lineage.cluster, cluster);
                     }
                     let id = status.id;
                     if result.insert(status) {

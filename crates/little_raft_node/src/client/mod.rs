@@ -168,8 +168,14 @@ impl Client {
         Client::connect_to(None, Some(tls), addresses)
     }
 
-    /// Creates a client that only talks to the cluster with this name. Used by `little_raft_cli`.
-    #[doc(hidden)]
+    /// Like [`connect`](Self::connect), but only talks to the `cluster` with this name, if you give
+    /// one. Other clients stay with the first name that they see. For a typed client, pass the result
+    /// to [`Connect::with`].
+    ///
+    /// ```
+    /// # use little_raft_node::Client;
+    /// let client = Client::connect_to(Some("production".into()), None, ["10.0.0.1:7000"]);
+    /// ```
     pub fn connect_to(
         cluster: Option<String>, tls: Option<Tls>,
         addresses: impl IntoIterator<Item = impl Into<String>>,
@@ -373,16 +379,22 @@ impl Client {
         self.call(Request::Admin(AdminRequest::Migrate { id: rand::random() }), LONG_TIMEOUT)
     }
 
-    /// Asks every reachable node for its view of the cluster. This works even without a leader.
+    /// Asks every reachable node for its view of the cluster. This works even without a leader,
+    /// but fails if nodes of two unrelated clusters answer.
     pub fn status(&self) -> Call<ClusterStatus> {
         let driver = self.handle.driver.clone();
         Client::work(move || {
-            let Survey { status, name, .. } = driver.cluster().survey();
+            let Survey { status, name, running_clusters, .. } = driver.cluster().survey();
+            if let [one, others @ ..] = &running_clusters[..]
+                && let Some(other) = others.iter().find(|other| one.is_foreign_to(other))
+            {
+                return Err(one.conflict_with(other));
+            }
             // Remember the members, because the nodes that we know of may be gone next time.
             if let Some((best, name)) = status.best().zip(name) {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
                 let session = &mut driver.lock().session;
-                session.learn_name(name);
+                session.learn_cluster(name, &best.lineage);
                 session.learn(members.collect(), best.leader == Some(best.id));
             }
             Ok(status)
@@ -418,10 +430,7 @@ impl Client {
         Client::work(move || {
             let Survey { status, reached_at, running_clusters, .. } = cluster.survey();
             if let [one, other, ..] = &running_clusters[..] {
-                return Err(CallError::NotDone(format!(
-                    "the nodes at {one} and {other} belong to different clusters, which are both \
-                     running: only list nodes of the one that you want to back up"
-                )));
+                return Err(one.conflict_with(other));
             }
             let mut reached = status.clone();
             reached.nodes.retain(|id, _| reached_at.contains_key(id));

@@ -1447,6 +1447,23 @@ fn the_status_ignores_another_cluster_at_the_address_of_a_member() {
     assert_eq!(status.nodes.len(), 2, "{status}");
 }
 
+#[test]
+fn a_client_does_not_follow_a_members_address_into_a_cluster_with_the_same_name() {
+    let mut cluster = Cluster::new(2, None);
+    let tickets = TicketsClient::connect([&cluster.addresses[&1]]);
+    assert_eq!(tickets.draw("ours").wait(), Ok(1));
+    cluster.halt(2);
+    let address = &cluster.addresses[&2];
+    let stranger = Node::<Tickets>::open(cluster.directory(7)).member(7, [(7, address.clone())]);
+    let stranger = stranger.bootstrap().start().unwrap();
+    wait_for("the other cluster", || stranger.status().health().ok());
+
+    let error = tickets.client().status().wait().unwrap_err();
+    assert!(error.to_string().contains("different clusters"), "{error}");
+    cluster.halt(1);
+    assert!(tickets.with_timeout(Duration::from_secs(2)).count().wait().is_err());
+}
+
 /// A slow connection: after the first chunk of a snapshot, the next one only trickles.
 struct SlowConnection<T> {
     transport: T,
