@@ -44,6 +44,8 @@ pub(crate) struct Sandbox {
     functions: Functions,
     /// See [`schema::indexed_functions`].
     indexed_functions: RefCell<BTreeSet<&'static str>>,
+    /// All our connections to one database share this, so its reference count says how many are open.
+    pub(crate) open_connections: Arc<()>,
 }
 
 impl Sandbox {
@@ -68,7 +70,13 @@ impl Sandbox {
         }))?;
         let shared = hooks.clone();
         connection.progress_handler(INSTRUCTIONS_PER_TICK, Some(move || lock(&shared).tick()))?;
-        Ok(Sandbox { connection, hooks, functions, indexed_functions: RefCell::default() })
+        Ok(Sandbox {
+            connection,
+            hooks,
+            functions,
+            indexed_functions: RefCell::default(),
+            open_connections: Arc::default(),
+        })
     }
 
     pub(crate) fn inputs(&self) -> Inputs {

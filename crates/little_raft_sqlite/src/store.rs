@@ -198,7 +198,8 @@ impl Database {
 
     /// A second connection that keeps seeing the last checkpoint, whatever this one does next.
     fn snapshot(&self) -> StoreResult<Sandbox> {
-        let sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
+        let mut sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
+        sandbox.open_connections = self.sandbox.open_connections.clone();
         sandbox.connection.execute_batch("BEGIN")?;
         // A transaction takes its snapshot at its first read, not at `BEGIN`.
         sandbox.connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))?;
@@ -300,7 +301,7 @@ pub fn checkpoint(
     sandbox.execute_own(update, (engine(), database.draws))?;
     sandbox.connection.execute_batch("COMMIT")?;
     database.steps.get_mut().clear();
-    wal::backfill_if_due(&sandbox.connection)?;
+    wal::backfill_if_due(sandbox)?;
     sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
     Ok(())
 }

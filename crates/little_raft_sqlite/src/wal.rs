@@ -6,11 +6,12 @@
 //! recovers its log, and whenever it moves pages from the log into the database. (SQLite calls the
 //! latter a checkpoint. We call it a *backfill*, because to the node, a checkpoint is a commit.)
 
-use rusqlite::Connection;
+use crate::sandbox::Sandbox;
 use rusqlite::config::DbConfig;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
+use std::sync::Arc;
 
 /// We backfill once the log has this many pages, as SQLite would.
 const MAX_PAGES: i64 = 1000;
@@ -35,17 +36,20 @@ pub(crate) fn rewrite(path: &Path) -> io::Result<()> {
 
 /// Backfills if the log has grown long enough. No transaction may be open.
 ///
-/// SQLite's automatic backfill ignores errors, and its next attempt may skip pages that the failed
-/// fsync has lost. We return the error instead, which stops the node. A restarted one goes through
-/// the whole log again.
-pub(crate) fn backfill_if_due(connection: &Connection) -> rusqlite::Result<()> {
+/// SQLite's automatic backfill has two problems. It ignores errors, whereas we have to stop the node.
+/// And if a reader keeps it from finishing, it counts the pages that it has moved as done, without an
+/// fsync. It would never notice if they got lost, so we wait until our views and exports have ended.
+pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> rusqlite::Result<()> {
+    let connection = &sandbox.connection;
+    let has_readers = Arc::strong_count(&sandbox.open_connections) > 1;
     let pages: i64 = connection.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1))?;
-    if pages < MAX_PAGES {
+    if pages < MAX_PAGES || has_readers {
         return Ok(());
     }
     let result = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
     if result.is_err() {
-        // Closing the connection would otherwise make that next attempt, and then delete the log.
+        // Closing the connection would otherwise try again and delete the log. We still need all of
+        // it if a reader in another program has cut an earlier backfill short.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
     }
     result

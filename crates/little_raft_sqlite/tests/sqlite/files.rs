@@ -71,6 +71,22 @@ fn the_log_starts_over_once_it_is_long() {
     assert!(log.len() < 6_000_000, "{}", log.len());
 }
 
+#[test]
+fn the_database_file_is_left_alone_while_a_view_is_open() {
+    let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
+    let file = replica.dir.path().join("db.sqlite");
+    let before = fs::metadata(&file).unwrap().len();
+    let view = replica.sql.view().unwrap();
+    for _ in 0..5 {
+        replica.sql.run(statements("INSERT INTO t VALUES (zeroblob(1000000))")).unwrap();
+    }
+    replica.checkpoint();
+    assert_eq!(fs::metadata(&file).unwrap().len(), before);
+    drop(view);
+    replica.checkpoint();
+    assert!(fs::metadata(&file).unwrap().len() > 5_000_000);
+}
+
 /// After a failed fsync, that log may only exist in the page cache.
 #[test]
 fn the_log_of_the_previous_process_is_written_again_before_it_is_used() {
