@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::stream::TryStreamExt;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -62,24 +63,20 @@ impl Server {
         Ok(response)
     }
 
-    /// Renews a lease, but gives up early if the client requires a leader.
+    /// How long a renewal may take. We give up early if the client requires a leader.
     ///
     /// A leader that is cut off takes three election timeouts to step down. By then the others have
     /// elected a new one, and a five-second lease would run out while its client was waiting here.
     /// The error sends the client to another node, and renewing twice does no harm. We wait for one
     /// election timeout, or for a fifth of the TTL if that is longer. Otherwise, disks that are merely
     /// slow would make every renewal fail, however much time the lease has.
-    async fn keep_alive_promptly(
-        &self, client: &Client, lease: LeaseId,
-    ) -> Result<LeaseKeepAliveResponse, Status> {
-        let renewal = self.keep_alive(client, lease);
+    fn patience(&self, client: &Client, lease: LeaseId) -> Duration {
         if !client.requires_leader {
-            return renewal.await;
+            return Duration::MAX;
         }
         let (_, longest_election) = self.database.config().election_timeout;
         let ttl = self.database.store().ok().and_then(|store| Some(store.lease(lease.id)?.ttl));
-        let patience = longest_election.max(Duration::from_secs(ttl.unwrap_or(0) as u64) / 5);
-        timeout(patience, renewal).await.map_err(|_| Failure::OutcomeUnknown)?
+        longest_election.max(Duration::from_secs(ttl.unwrap_or(0) as u64) / 5)
     }
 }
 
@@ -107,12 +104,28 @@ impl Lease for Arc<Server> {
             // Other requests wait for an election to finish, but a short lease cannot afford to.
             return Err(Failure::NoLeader.into());
         }
+        // Responses leave in order, but a renewal that times out must not wait for its turn. The one
+        // ahead of it may be for a longer lease, and have more patience.
+        let (report_timeout, mut timeouts) = mpsc::channel(1);
         let interrupted = self.interrupted(&client);
+        let interrupted = async move {
+            tokio::select! {
+                status = interrupted => status,
+                Some(()) = timeouts.recv() => Failure::OutcomeUnknown.into(),
+            }
+        };
         let server = self.clone();
         let renew = move |lease| {
             let server = server.clone();
             let client = client.clone();
-            async move { server.keep_alive_promptly(&client, lease).await }
+            let report_timeout = report_timeout.clone();
+            async move {
+                let patience = server.patience(&client, lease);
+                timeout(patience, server.keep_alive(&client, lease)).await.map_err(|_| {
+                    let _ = report_timeout.try_send(());
+                    Failure::OutcomeUnknown
+                })?
+            }
         };
         let renewals = request.into_inner().map_ok(renew).try_buffered(RENEWALS_AT_ONCE);
         Ok(Response::new(until(interrupted, renewals)))

@@ -39,6 +39,7 @@ use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use crate::store::{Change, DiskError, Entry, Key, NO_LEASE, Sequence, Span, Store};
 use bytes::Bytes;
 use futures_util::stream;
+use std::mem::replace;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -282,8 +283,9 @@ impl Server {
     /// has closed, or the node has stopped.
     async fn renew_while_connected(&self, client: &Client, id: i64) {
         let period = Duration::from_secs(OWN_TTL as u64 / 4);
+        let mut pause = period;
         loop {
-            sleep(period).await;
+            sleep(replace(&mut pause, period)).await;
             let is_connected = (client.keep_open)();
             if !is_connected || !self.database.is_running() {
                 return;
@@ -296,12 +298,14 @@ impl Server {
                 // A follower whose disk hangs cannot read, but it can still forward a renewal.
                 Ok(Err(_)) | Err(_) => true,
             };
-            // We renew at a quarter of the TTL, so a failure leaves time for two more attempts.
             if is_needed {
                 // We renew in our own name, because the caller's token may stop being valid, and we
                 // would have no way to tell it that it has lost the lock.
                 let renewal = own_command(Action::KeepAlive(LeaseId { id }));
-                let _ = self.propose(client, &renewal).await;
+                if self.propose(client, &renewal).await.is_err() {
+                    // The lease is running out, so don't wait for the next regular renewal.
+                    pause = Duration::from_secs(1);
+                }
             }
         }
     }
