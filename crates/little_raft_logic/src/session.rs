@@ -172,6 +172,8 @@ pub struct Session<T> {
     cluster_name: Option<String>,
     /// The lineage of the newest node that we have talked to. We refuse nodes with an older one.
     lineage: Lineage,
+    /// The lineage of the first cluster that we talked to.
+    first_lineage: Lineage,
     /// The highest log index in any reply so far. Stale reads ask for at least this index, so they
     /// never go backwards.
     seen: Index,
@@ -371,6 +373,7 @@ impl<T: Clone> Session<T> {
             routing,
             cluster_name,
             lineage: Lineage::default(),
+            first_lineage: Lineage::default(),
             seen: 0,
             dialed_at: Duration::ZERO,
             round_trip: Duration::ZERO,
@@ -588,8 +591,13 @@ impl<T: Clone> Session<T> {
             return self.disconnected(now, "its data is from before a restore or a move");
         }
         // The machine of a member that is down may have gone to another cluster with the same name.
-        // At an address that the user gave us, we assume that our cluster was founded anew.
+        // At an address that the user gave us, we assume that our cluster was founded anew. That may be
+        // wrong, so the way back to the first cluster stays open.
+        if self.first_lineage.cluster.is_none() {
+            self.first_lineage.clone_from(&self.lineage);
+        }
         if self.lineage.is_unrelated_to(&info.lineage)
+            && self.first_lineage.is_unrelated_to(&info.lineage)
             && !self.addresses.original.contains(&self.addresses.current)
         {
             return self.disconnected(now, "it belongs to another cluster with the same name");
@@ -1220,7 +1228,12 @@ mod tests {
             ..ServerInfo::default()
         };
         client.handle_handshake(ZERO, &leader_of(1, &["one:1", "two:1", "three:1"]));
-        client.handle_handshake(ZERO, &leader_of(2, &["one:1"]));
+        // Only an address from the user may lead to a new cluster, but any may lead back.
+        for (address, found, chosen) in [("three:1", 2, 1), ("one:1", 2, 2), ("three:1", 1, 1)] {
+            client.addresses.current = address.into();
+            client.handle_handshake(ZERO, &leader_of(found, &["one:1"]));
+            assert_eq!(client.lineage.cluster, Some(chosen));
+        }
         assert_eq!(client.addresses(), ["one:1", "two:1", "three:1"]);
     }
 

@@ -57,31 +57,43 @@ pub(super) struct Survey {
     /// The address at which we reached each node directly, which may differ from the address that
     /// its peers use.
     pub(super) reached_at: BTreeMap<NodeID, String>,
-    /// The clusters that have members up. There are several if the client was given a
-    /// former member on which somebody is now testing a backup, for example.
-    pub(super) running_clusters: Vec<RunningCluster>,
+    /// One for each cluster that has answered. There are several if the client was given a former
+    /// member on which somebody is now testing a backup, for example.
+    clusters: Vec<FoundCluster>,
 }
 
-pub(super) struct RunningCluster {
+pub(super) struct FoundCluster {
     /// The address of one of its nodes.
     address: String,
     name: Option<String>,
     lineage: Lineage,
+    /// False if all its nodes have a notice, which says that they are removed or superseded, say.
+    pub(super) is_serving: bool,
 }
 
-impl RunningCluster {
+impl FoundCluster {
     /// Whether `other` is more than an earlier or a later restore of this cluster.
-    pub(super) fn is_foreign_to(&self, other: &RunningCluster) -> bool {
+    pub(super) fn is_foreign_to(&self, other: &FoundCluster) -> bool {
         self.name != other.name || self.lineage.is_unrelated_to(&other.lineage)
     }
+}
 
-    /// The error for a request that could be meant for either of the two.
-    pub(super) fn conflict_with(&self, other: &RunningCluster) -> CallError {
-        CallError::NotDone(format!(
-            "the nodes at {} and {} belong to different clusters, which are both running: only list \
-             nodes of the one that you mean, and remove any member whose address the other has taken",
-            self.address, other.address
-        ))
+impl Survey {
+    /// Fails if we have found two clusters that `conflict`, because the user could mean either.
+    pub(super) fn check_unambiguous(
+        &self, conflict: impl Fn(&FoundCluster, &FoundCluster) -> bool,
+    ) -> Result<(), CallError> {
+        for (index, one) in self.clusters.iter().enumerate() {
+            if let Some(other) = self.clusters[..index].iter().find(|other| conflict(one, other)) {
+                return Err(CallError::NotDone(format!(
+                    "the nodes at {} and {} belong to different clusters, which are both running: \
+                     only list nodes of the one that you mean, and remove any member whose address \
+                     the other has taken",
+                    one.address, other.address
+                )));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -93,7 +105,7 @@ impl Cluster {
     /// Asks all nodes for their status, in parallel, including any that we only learn about from
     /// the answers.
     pub(super) fn survey(&self) -> Survey {
-        let mut running = BTreeMap::new();
+        let mut clusters = BTreeMap::new();
         let mut reached_at = BTreeMap::new();
         let mut names = BTreeMap::new();
         let mut result = ClusterStatus::default();
@@ -128,14 +140,16 @@ impl Cluster {
                         next.name.clone_from(&name);
                         next.addresses.extend(status.members.values().map(|it| it.address.clone()));
                     }
-                    // A node that is empty, removed or superseded has a notice that says so.
-                    if status.notice.is_none() {
-                        let cluster = RunningCluster {
-                            address: address.clone(),
-                            name: name.clone(),
-                            lineage: status.lineage.clone(),
-                        };
-                        running.insert(status.lineage.cluster, cluster);
+                    // A node without a roster does not know its cluster's lineage yet.
+                    if !status.members.is_empty() {
+                        let cluster =
+                            clusters.entry(status.lineage.cluster).or_insert(FoundCluster {
+                                address: address.clone(),
+                                name: name.clone(),
+                                lineage: status.lineage.clone(),
+                                is_serving: false,
+                            });
+                        cluster.is_serving |= status.notice.is_none();
                     }
                     let id = status.id;
                     if result.insert(status) {
@@ -152,12 +166,7 @@ impl Cluster {
         if let Some(relay) = result.best().map(|status| status.id) {
             self.ask_through(relay, &reached_at[&relay], &mut result);
         }
-        Survey {
-            status: result,
-            name,
-            reached_at,
-            running_clusters: running.into_values().collect(),
-        }
+        Survey { status: result, name, reached_at, clusters: clusters.into_values().collect() }
     }
 
     /// Asks the node `relay` at `address` for the status of the members that it can reach but we

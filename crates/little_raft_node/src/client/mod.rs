@@ -16,7 +16,7 @@ use crate::net::tls::Tls;
 use crate::storage::files::replace_shared_file;
 pub use bootstrap::Bootstrap;
 pub use call::Call;
-use direct::Survey;
+use direct::{FoundCluster, Survey};
 use driver::{Cluster, Handle};
 use little_raft_logic::codec::values::{pack, pack_untyped, value_digest};
 use little_raft_logic::config::NodeID;
@@ -384,12 +384,9 @@ impl Client {
     pub fn status(&self) -> Call<ClusterStatus> {
         let driver = self.handle.driver.clone();
         Client::work(move || {
-            let Survey { status, name, running_clusters, .. } = driver.cluster().survey();
-            if let [one, others @ ..] = &running_clusters[..]
-                && let Some(other) = others.iter().find(|other| one.is_foreign_to(other))
-            {
-                return Err(one.conflict_with(other));
-            }
+            let survey = driver.cluster().survey();
+            survey.check_unambiguous(FoundCluster::is_foreign_to)?;
+            let Survey { status, name, .. } = survey;
             // Remember the members, because the nodes that we know of may be gone next time.
             if let Some((best, name)) = status.best().zip(name) {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
@@ -428,10 +425,11 @@ impl Client {
         let path = path.into();
         let cluster = self.handle.driver.cluster();
         Client::work(move || {
-            let Survey { status, reached_at, running_clusters, .. } = cluster.survey();
-            if let [one, other, ..] = &running_clusters[..] {
-                return Err(one.conflict_with(other));
-            }
+            let survey = cluster.survey();
+            survey.check_unambiguous(|one, other| {
+                one.is_foreign_to(other) || (one.is_serving && other.is_serving)
+            })?;
+            let Survey { status, reached_at, .. } = survey;
             let mut reached = status.clone();
             reached.nodes.retain(|id, _| reached_at.contains_key(id));
             let Some(best) = reached.best() else {
