@@ -312,7 +312,8 @@ async fn renew_until_lost(
             Err(_) => return Loss::Expiring("no node could be reached in time".into()),
             Ok(Ok(true)) => {
                 deadline.send_replace(deadline_after(started, ttl));
-                pause = ttl / 4;
+                // Like the deadline, the pause counts from when we sent the renewal.
+                pause = (started + ttl / 4).saturating_sub(machine_time());
             }
             Ok(Ok(false)) => return Loss::Ended("its lease is gone"),
             Ok(Err(failure)) if failure.kind == Kind::Unavailable => {
