@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// This is well above a slow fsync. Sending clients away is costly, because Kubernetes reacts by
 /// listing everything again.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct StallDetector {
@@ -24,7 +24,7 @@ impl StallDetector {
         } else {
             *self = StallDetector { applied, waited: Duration::ZERO };
         }
-        self.waited >= PATIENCE
+        self.waited >= STALL_TIMEOUT
     }
 }
 
@@ -35,7 +35,7 @@ mod tests {
     #[test]
     fn only_a_node_that_is_behind_and_applies_nothing_has_stalled() {
         let mut detector = StallDetector::default();
-        let mut check = |applied, is_behind| detector.check(PATIENCE / 2, applied, is_behind);
+        let mut check = |applied, is_behind| detector.check(STALL_TIMEOUT / 2, applied, is_behind);
         assert_eq!([1, 1, 1].map(|applied| check(applied, false)), [false; 3], "it is idle");
         assert_eq!([2, 3, 4].map(|applied| check(applied, true)), [false; 3], "it is busy");
         assert_eq!([4, 4, 5].map(|applied| check(applied, true)), [false, true, false]);

@@ -591,8 +591,8 @@ impl<T: Clone> Session<T> {
             return self.disconnected(now, "its data is from before a restore or a move");
         }
         // The machine of a member that is down may have gone to another cluster with the same name.
-        // At an address that the user gave us, we assume that our cluster was founded anew. That may be
-        // wrong, so the way back to the first cluster stays open.
+        // So we only switch clusters at an address that the user gave us, where an operator has
+        // probably recreated ours. In case that guess is wrong, we still accept the first cluster.
         if self.first_lineage.cluster.is_none() {
             self.first_lineage.clone_from(&self.lineage);
         }

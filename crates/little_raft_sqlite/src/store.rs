@@ -220,10 +220,7 @@ impl Drop for Place {
 
 /// Creates a file that only its owner can read. Fails if it exists.
 fn create_private(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    options.write(true).create_new(true).open(path)
+    little_raft_disk::private_file().write(true).create_new(true).open(path)
 }
 
 fn open_read_only(file: &Path) -> rusqlite::Result<Connection> {

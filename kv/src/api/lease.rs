@@ -70,13 +70,13 @@ impl Server {
     /// The error sends the client to another node, and renewing twice does no harm. We wait for one
     /// election timeout, or for a fifth of the TTL if that is longer. Otherwise, disks that are merely
     /// slow would make every renewal fail, however much time the lease has.
-    fn patience(&self, client: &Client, lease: LeaseId) -> Duration {
+    fn renewal_timeout(&self, client: &Client, lease: LeaseId) -> Duration {
         if !client.requires_leader {
             return Duration::MAX;
         }
-        let (_, longest_election) = self.database.config().election_timeout;
+        let (_, max_election_timeout) = self.database.config().election_timeout;
         let ttl = self.database.store().ok().and_then(|store| Some(store.lease(lease.id)?.ttl));
-        longest_election.max(Duration::from_secs(ttl.unwrap_or(0) as u64) / 5)
+        max_election_timeout.max(Duration::from_secs(ttl.unwrap_or(0) as u64) / 5)
     }
 }
 
@@ -105,7 +105,7 @@ impl Lease for Arc<Server> {
             return Err(Failure::NoLeader.into());
         }
         // Responses leave in order, but a renewal that times out must not wait for its turn. The one
-        // ahead of it may be for a longer lease, and have more patience.
+        // ahead of it may be for a longer lease, and so have a longer timeout.
         let (report_timeout, mut timeouts) = mpsc::channel(1);
         let interrupted = self.interrupted(&client);
         let interrupted = async move {
@@ -120,8 +120,8 @@ impl Lease for Arc<Server> {
             let client = client.clone();
             let report_timeout = report_timeout.clone();
             async move {
-                let patience = server.patience(&client, lease);
-                timeout(patience, server.keep_alive(&client, lease)).await.map_err(|_| {
+                let renewal_timeout = server.renewal_timeout(&client, lease);
+                timeout(renewal_timeout, server.keep_alive(&client, lease)).await.map_err(|_| {
                     let _ = report_timeout.try_send(());
                     Failure::OutcomeUnknown
                 })?

@@ -67,12 +67,12 @@ pub(super) struct FoundCluster {
     address: String,
     name: Option<String>,
     lineage: Lineage,
-    /// False if all its nodes have a notice, which says that they are removed or superseded, say.
+    /// False if all its nodes have a notice, for example because they were removed or superseded.
     pub(super) is_serving: bool,
 }
 
 impl FoundCluster {
-    /// Whether `other` is more than an earlier or a later restore of this cluster.
+    /// Whether `other` has a different name, or shares no history with this cluster.
     pub(super) fn is_foreign_to(&self, other: &FoundCluster) -> bool {
         self.name != other.name || self.lineage.is_unrelated_to(&other.lineage)
     }
