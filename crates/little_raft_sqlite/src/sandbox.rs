@@ -12,6 +12,7 @@ use rusqlite::limits::Limit;
 use rusqlite::{Batch, CachedStatement, Connection, Params, Statement};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::mem::{replace, take};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -44,8 +45,9 @@ pub(crate) struct Sandbox {
     functions: Functions,
     /// See [`schema::indexed_functions`].
     indexed_functions: RefCell<BTreeSet<&'static str>>,
-    /// All our connections to one database share this, so its reference count says how many are open.
-    pub(crate) open_connections: Arc<()>,
+    /// The database file, if there is one, so that we can fsync it. Closing it would release SQLite's
+    /// POSIX locks too. So all our connections share it, and it must come after `connection`.
+    pub(crate) file: Option<Arc<File>>,
 }
 
 impl Sandbox {
@@ -75,7 +77,7 @@ impl Sandbox {
             hooks,
             functions,
             indexed_functions: RefCell::default(),
-            open_connections: Arc::default(),
+            file: None,
         })
     }
 

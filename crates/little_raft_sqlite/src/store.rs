@@ -18,10 +18,11 @@ use std::fs::{self, File};
 use std::hash::Hasher;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 const FILE: &str = "db.sqlite";
 const LOG_FILE: &str = "db.sqlite-wal";
+const INDEX_FILE: &str = "db.sqlite-shm";
 /// How the names of the temporary files of exports begin.
 const EXPORT_PREFIX: &str = "export-";
 
@@ -92,7 +93,10 @@ impl Database {
             Place::Directory(dir) => Connection::open(dir.join(FILE))?,
             Place::Memory | Place::View => Connection::open_in_memory()?,
         };
-        let sandbox = Sandbox::new(connection)?;
+        let mut sandbox = Sandbox::new(connection)?;
+        if let Place::Directory(dir) = &place {
+            sandbox.file = Some(Arc::new(File::options().write(true).open(dir.join(FILE))?));
+        }
         sandbox.connection.execute_batch(SETTINGS)?;
         sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
         Ok(Database::new(sandbox, place, migrations, 0))
@@ -199,7 +203,7 @@ impl Database {
     /// A second connection that keeps seeing the last checkpoint, whatever this one does next.
     fn snapshot(&self) -> StoreResult<Sandbox> {
         let mut sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
-        sandbox.open_connections = self.sandbox.open_connections.clone();
+        sandbox.file.clone_from(&self.sandbox.file);
         sandbox.connection.execute_batch("BEGIN")?;
         // A transaction takes its snapshot at its first read, not at `BEGIN`.
         sandbox.connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))?;
@@ -265,6 +269,7 @@ pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
         }
     }
     wal::rewrite(&dir.join(LOG_FILE))?;
+    wal::invalidate_index(&dir.join(INDEX_FILE))?;
     let mut database = Database::connect(Place::Directory(dir.into()), migrations)?;
     match database.has_own_tables()? {
         true => database.resume()?,

@@ -7,11 +7,11 @@
 //! latter a checkpoint. We call it a *backfill*, because to the node, a checkpoint is a commit.)
 
 use crate::sandbox::Sandbox;
+use little_raft_node::StoreResult;
 use rusqlite::config::DbConfig;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
-use std::sync::Arc;
 
 /// We backfill once the log has this many pages, as SQLite would.
 const MAX_PAGES: i64 = 1000;
@@ -19,10 +19,7 @@ const MAX_PAGES: i64 = 1000;
 /// Writes the log again as it is, in case its end exists only in the page cache. SQLite would append
 /// to it anyway, and after a reboot, it would discard every commit from the gap onwards.
 pub(crate) fn rewrite(path: &Path) -> io::Result<()> {
-    let mut file = match File::options().read(true).write(true).open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened?,
-    };
+    let Some(mut file) = open_if_present(path)? else { return Ok(()) };
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = file.read(&mut buffer)?;
@@ -34,23 +31,42 @@ pub(crate) fn rewrite(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Makes SQLite rebuild the index of its log, so that the next backfill starts from the beginning.
+///
+/// The index records which pages were backfilled, including any that the disk has lost. SQLite
+/// normally discards it after a restart, but not if another program has kept the database open.
+pub(crate) fn invalidate_index(path: &Path) -> io::Result<()> {
+    /// The two copies of the header. See <https://sqlite.org/walformat.html>, section 2.1.
+    const HEADER_BYTES: usize = 96;
+    let Some(mut file) = open_if_present(path)? else { return Ok(()) };
+    file.write_all(&[0; HEADER_BYTES])
+}
+
+fn open_if_present(path: &Path) -> io::Result<Option<File>> {
+    match File::options().read(true).write(true).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
 /// Backfills if the log has grown long enough. No transaction may be open.
 ///
-/// SQLite's automatic backfill has two problems. It ignores errors, whereas we have to stop the node.
-/// And if a reader keeps it from finishing, it counts the pages that it has moved as done, without an
-/// fsync. It would never notice if they got lost, so we wait until our views and exports have ended.
-pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> rusqlite::Result<()> {
+/// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have to
+/// stop the node.
+pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
+    let Some(file) = &sandbox.file else { return Ok(()) };
     let connection = &sandbox.connection;
-    let has_readers = Arc::strong_count(&sandbox.open_connections) > 1;
     let pages: i64 = connection.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1))?;
-    if pages < MAX_PAGES || has_readers {
+    if pages < MAX_PAGES {
         return Ok(());
     }
-    let result = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
-    if result.is_err() {
-        // Closing the connection would otherwise try again and delete the log. We still need all of
-        // it if a reader in another program has cut an earlier backfill short.
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-    }
-    result
+    // If one of the next steps fails, the log has the only good copy of some pages, so SQLite must not
+    // delete it when we close the connection.
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+    connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()))?;
+    // If a reader keeps SQLite from finishing, it skips its own fsync. It still counts the pages that
+    // it has moved as done, and reads them from the database from now on.
+    file.sync_data()?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
+    Ok(())
 }

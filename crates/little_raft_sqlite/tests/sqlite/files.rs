@@ -72,19 +72,26 @@ fn the_log_starts_over_once_it_is_long() {
 }
 
 #[test]
-fn the_database_file_is_left_alone_while_a_view_is_open() {
+fn pages_that_the_disk_lost_are_recovered_from_the_log_although_a_reader_stays_connected() {
     let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
     let file = replica.dir.path().join("db.sqlite");
-    let before = fs::metadata(&file).unwrap().len();
-    let view = replica.sql.view().unwrap();
-    for _ in 0..5 {
-        replica.sql.run(statements("INSERT INTO t VALUES (zeroblob(1000000))")).unwrap();
-    }
+    replica.sql.run(statements("INSERT INTO t VALUES ('app' || 'le')")).unwrap();
     replica.checkpoint();
-    assert_eq!(fs::metadata(&file).unwrap().len(), before);
-    drop(view);
-    replica.checkpoint();
-    assert!(fs::metadata(&file).unwrap().len() > 5_000_000);
+    let reader = Connection::open(&file).unwrap();
+    reader.execute_batch("BEGIN").unwrap();
+    reader.query_row("SELECT a FROM t", [], |_| Ok(())).unwrap();
+    // This makes the log long enough for a backfill, which stops at the reader's snapshot.
+    let records = (0..5).map(|key| (vec![key], vec![0; 1_000_000])).collect();
+    replica.sql.checkpoint(&records, &[]).unwrap();
+    reader.execute_batch("COMMIT").unwrap();
+
+    replica.restart(|file| {
+        let mut bytes = fs::read(file).unwrap();
+        let offset = bytes.windows(5).position(|text| text == b"apple").unwrap();
+        bytes[offset] = b'A';
+        fs::write(file, bytes).unwrap();
+    });
+    assert_eq!(replica.sql.query("SELECT a FROM t").unwrap(), "apple");
 }
 
 /// After a failed fsync, that log may only exist in the page cache.
