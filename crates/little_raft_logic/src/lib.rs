@@ -24,6 +24,7 @@ pub mod codec;
 pub mod config;
 pub mod error;
 pub mod fsm;
+pub mod known_cluster;
 pub mod meter;
 pub mod metrics;
 pub mod proto;

@@ -27,6 +27,7 @@
 
 use crate::config::{NodeID, Timeouts};
 use crate::error::CallError;
+use crate::known_cluster::KnownCluster;
 use crate::proto::frame::{Code, Frame, Kind, LOST_WHILE_RUNNING, Malformed, write_value};
 use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::{Command, IdempotencyKey, SessionCall, SnapshotFile};
@@ -36,6 +37,7 @@ use crate::time::{Interval, Now};
 use little_raft::Index;
 use std::collections::BTreeMap;
 use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// We cap timeouts at this, which is about 30 years, so that adding one to a time cannot overflow.
@@ -168,12 +170,9 @@ pub struct Session<T> {
     pub ended: Vec<(T, Outcome)>,
     routing: Routing,
     addresses: Addresses,
-    /// The name of the cluster, once it is known.
-    cluster_name: Option<String>,
-    /// The lineage of the newest node that we have talked to. We refuse nodes with an older one.
+    known: Arc<KnownCluster>,
+    /// The lineage of the last node that we talked to, not counting empty ones.
     lineage: Lineage,
-    /// The lineage of the first cluster that we talked to.
-    first_lineage: Lineage,
     /// The highest log index in any reply so far. Stale reads ask for at least this index, so they
     /// never go backwards.
     seen: Index,
@@ -227,8 +226,6 @@ struct Addresses {
     /// The addresses that nodes have reported, plus those in `given`, which came from the user.
     all: Vec<String>,
     given: Vec<String>,
-    /// What `given` was at first.
-    original: Vec<String>,
     /// The members, as last reported by a leader.
     members: BTreeMap<NodeID, String>,
     /// The position in `all` of the address to dial next.
@@ -356,6 +353,15 @@ impl<T: Clone> Session<T> {
     pub fn new(
         routing: Routing, addresses: Vec<String>, cluster_name: Option<String>,
     ) -> Session<T> {
+        Session::with_known(routing, Arc::new(KnownCluster::new(addresses, cluster_name)))
+    }
+
+    /// Creates another session for the same client. The two share what they learn about the cluster.
+    pub fn sibling(&self, routing: Routing) -> Session<T> {
+        Session::with_known(routing, self.known.clone())
+    }
+
+    fn with_known(routing: Routing, known: Arc<KnownCluster>) -> Session<T> {
         let mut timeouts = Timeouts::DEFAULT;
         if routing == Routing::Direct {
             // `check_health` gives up after `3 * unhelpful`, which we want to equal `request`.
@@ -365,15 +371,13 @@ impl<T: Clone> Session<T> {
             output: Vec::new(),
             ended: Vec::new(),
             addresses: Addresses {
-                all: addresses.clone(),
-                given: addresses.clone(),
-                original: addresses,
+                all: known.given.clone(),
+                given: known.given.clone(),
                 ..Addresses::default()
             },
             routing,
-            cluster_name,
+            known,
             lineage: Lineage::default(),
-            first_lineage: Lineage::default(),
             seen: 0,
             dialed_at: Duration::ZERO,
             round_trip: Duration::ZERO,
@@ -415,9 +419,9 @@ impl<T: Clone> Session<T> {
         self.calls.len()
     }
 
-    /// The name of the cluster, once it is known.
-    pub fn cluster_name(&self) -> Option<&String> {
-        self.cluster_name.as_ref()
+    /// What the client has learned about its cluster.
+    pub fn known(&self) -> &Arc<KnownCluster> {
+        &self.known
     }
 
     /// The addresses at which we may find a node.
@@ -425,9 +429,9 @@ impl<T: Clone> Session<T> {
         &self.addresses.all
     }
 
-    /// Records which cluster is ours, as a handshake would, unless we already know that.
-    pub fn learn_cluster(&mut self, name: String, lineage: &Lineage) {
-        self.cluster_name.get_or_insert(name);
+    /// Records which cluster is ours, as a handshake would.
+    pub fn learn_cluster(&mut self, name: &str, lineage: &Lineage) {
+        self.known.record(name, lineage);
         if self.lineage.cluster.is_none() {
             self.lineage.clone_from(lineage);
         }
@@ -437,6 +441,9 @@ impl<T: Clone> Session<T> {
     /// members that were removed.
     pub fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
         if matches!(self.routing, Routing::Leader | Routing::Nearest) {
+            if is_from_leader {
+                self.known.set_members(members.clone());
+            }
             self.addresses.learn(members, is_from_leader);
         }
     }
@@ -468,6 +475,12 @@ impl<T: Clone> Session<T> {
             self.due = Some(now);
             // The node had nothing to say while we were idle, so its silence only counts from now.
             self.heard_at = now;
+        }
+        // Another connection of this client may have seen a move or a restore since our handshake.
+        if self.link == Link::Up
+            && let Err(reason) = self.known.check_lineage(&self.addresses.current, &self.lineage)
+        {
+            self.leave(now, reason);
         }
         self.write_call(now, self.latest_tag);
         self.latest_tag
@@ -582,26 +595,13 @@ impl<T: Clone> Session<T> {
     }
 
     fn handle_handshake(&mut self, now: Duration, info: &ServerInfo) {
-        let name = self.cluster_name.get_or_insert_with(|| info.cluster_name.clone());
-        if *name != info.cluster_name {
-            let reason = format!("it belongs to the cluster {:?}, not {name:?}", info.cluster_name);
+        if let Err(reason) = self.known.check_name(&info.cluster_name) {
             return self.disconnected(now, &reason);
         }
-        if self.lineage.supersedes(&info.lineage) {
-            return self.disconnected(now, "its data is from before a restore or a move");
+        if let Err(reason) = self.known.check_lineage(&self.addresses.current, &info.lineage) {
+            return self.disconnected(now, reason);
         }
-        // The machine of a member that is down may have gone to another cluster with the same name.
-        // So we only switch clusters at an address that the user gave us, where an operator has
-        // probably recreated ours. In case that guess is wrong, we still accept the first cluster.
-        if self.first_lineage.cluster.is_none() {
-            self.first_lineage.clone_from(&self.lineage);
-        }
-        if self.lineage.is_unrelated_to(&info.lineage)
-            && self.first_lineage.is_unrelated_to(&info.lineage)
-            && !self.addresses.original.contains(&self.addresses.current)
-        {
-            return self.disconnected(now, "it belongs to another cluster with the same name");
-        }
+        self.known.record(&info.cluster_name, &info.lineage);
         if let Some(found) = info.lineage.cluster {
             // The log of a restored cluster starts again at index 1. If we kept `seen`, our stale
             // reads would wait for an index that it may not reach for a long time.
@@ -609,14 +609,7 @@ impl<T: Clone> Session<T> {
                 self.seen = 0;
                 self.addresses.keep_all();
             }
-            // A new member learns its cluster's ID before it gets the roster, so it may report no
-            // predecessors yet. If we adopted that lineage, we would go back to accepting nodes
-            // from before the restore.
-            let knows_less = self.lineage.cluster == Some(found)
-                && info.lineage.predecessors.len() < self.lineage.predecessors.len();
-            if !knows_less {
-                self.lineage.clone_from(&info.lineage);
-            }
+            self.lineage.clone_from(&info.lineage);
         }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
         self.failing_since = None;
@@ -774,6 +767,8 @@ impl<T: Clone> Session<T> {
         if self.link != Link::Down {
             return None;
         }
+        // A sibling session may know of members that we have never heard of.
+        self.learn(self.known.members(), false);
         let Some(position) = self.addresses.next.checked_rem(self.addresses.all.len()) else {
             self.error = Some("the client was given no addresses".into());
             return None;
@@ -1235,6 +1230,33 @@ mod tests {
             assert_eq!(client.lineage.cluster, Some(chosen));
         }
         assert_eq!(client.addresses(), ["one:1", "two:1", "three:1"]);
+    }
+
+    #[test]
+    fn a_session_follows_its_sibling_to_the_new_machines() {
+        let leader_at = |address: &str, moves| ServerInfo {
+            lineage: Lineage { cluster: Some(1), moves, ..Lineage::default() },
+            node: NodeID(1),
+            leader: Some(NodeID(1)),
+            addresses: [(NodeID(1), address.to_string())].into(),
+            ..ServerInfo::default()
+        };
+        let mut writer = client();
+        let mut reader = writer.sibling(Routing::Nearest);
+        reader.handle_handshake(ZERO, &leader_at("one:1", 0));
+        assert!(reader.is_up());
+        writer.handle_handshake(ZERO, &leader_at("moved:1", 1));
+
+        let consistency = Consistency::Local;
+        let query = Request::Query { method: "get".into(), arguments: Vec::new(), consistency };
+        let tag = reader.begin(Now { monotonic: ZERO, wall: 0 }, (), query);
+        assert!(sent(&mut reader).is_empty());
+        reader.poll(ZERO);
+        assert!(reader.addresses().contains(&"moved:1".into()));
+        reader.handle_handshake(ZERO, &leader_at("one:1", 0));
+        assert!(sent(&mut reader).is_empty());
+        reader.handle_handshake(ZERO, &leader_at("moved:1", 1));
+        assert_eq!(sent(&mut reader), [tag]);
     }
 
     #[test]

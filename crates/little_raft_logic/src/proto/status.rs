@@ -368,10 +368,14 @@ impl ClusterStatus {
     /// Adds a node's status. Returns false if we already have one from a newer copy of that node.
     #[doc(hidden)]
     pub fn insert(&mut self, status: NodeStatus) -> bool {
-        // A machine that was replaced has the same lineage as its replacement, but an older log.
+        // A machine that was replaced has the same lineage as its replacement, but an older log. If it
+        // has been wiped since, it has no lineage at all.
         let is_newer = |known: &NodeStatus| {
             known.lineage.supersedes(&status.lineage)
                 || (known.lineage == status.lineage && known.committed > status.committed)
+                || (known.lineage.cluster.is_some()
+                    && known.notice.is_none()
+                    && status.lineage.cluster.is_none())
         };
         if self.nodes.get(&status.id).is_some_and(is_newer) {
             return false;

@@ -8,6 +8,7 @@ use little_raft_logic::codec::encoding::decode_with_names;
 use little_raft_logic::config::{NodeID, Timeouts};
 use little_raft_logic::error::CallError;
 use little_raft_logic::fsm::snapshot::describe;
+use little_raft_logic::known_cluster::KnownCluster;
 use little_raft_logic::meter::Meter;
 use little_raft_logic::proto::status::{ClusterStatus, Lineage, MemberState, NodeStatus};
 use little_raft_logic::session::{BackupDownload, Outcome, Request, Routing};
@@ -52,8 +53,9 @@ fn fetch_status(node: &Arc<Handle>) -> io::Result<NodeStatus> {
 /// What we learn by asking all nodes for their status.
 pub(super) struct Survey {
     pub(super) status: ClusterStatus,
-    /// The name of the cluster that `status` is about, if any node answered.
-    pub(super) name: Option<String>,
+    /// The cluster name and the lineage of the best node that we reached directly, if any. The other
+    /// nodes may know of a later move, but that must not make us refuse the only ones we can talk to.
+    pub(super) identity: Option<(String, Lineage)>,
     /// The address at which we reached each node directly, which may differ from the address that
     /// its peers use.
     pub(super) reached_at: BTreeMap<NodeID, String>,
@@ -103,8 +105,8 @@ impl Cluster {
     }
 
     /// Asks all nodes for their status, in parallel, including any that we only learn about from
-    /// the answers.
-    pub(super) fn survey(&self) -> Survey {
+    /// the answers. A node that does not belong to the `known` cluster counts as failed.
+    pub(super) fn survey(&self, known: &KnownCluster) -> Survey {
         let mut clusters = BTreeMap::new();
         let mut reached_at = BTreeMap::new();
         let mut names = BTreeMap::new();
@@ -130,6 +132,10 @@ impl Cluster {
             }
             let Ok((address, name, status)) = answers.recv() else { break };
             in_flight -= 1;
+            let status = status.and_then(|status| {
+                known.check_lineage(&address, &status.lineage).map_err(io::Error::other)?;
+                Ok(status)
+            });
             match status {
                 Ok(status) => {
                     // An in-process client reaches its own node whichever address it dials, so it
@@ -154,7 +160,7 @@ impl Cluster {
                     let id = status.id;
                     if result.insert(status) {
                         reached_at.insert(id, address);
-                        names.insert(id, name);
+                        names.extend(name.map(|name| (id, name)));
                     }
                 }
                 Err(error) => {
@@ -162,11 +168,12 @@ impl Cluster {
                 }
             }
         }
-        let name = result.best().and_then(|best| names.remove(&best.id)?);
+        let identity =
+            result.best().and_then(|best| Some((names.remove(&best.id)?, best.lineage.clone())));
         if let Some(relay) = result.best().map(|status| status.id) {
             self.ask_through(relay, &reached_at[&relay], &mut result);
         }
-        Survey { status: result, name, reached_at, clusters: clusters.into_values().collect() }
+        Survey { status: result, identity, reached_at, clusters: clusters.into_values().collect() }
     }
 
     /// Asks the node `relay` at `address` for the status of the members that it can reach but we

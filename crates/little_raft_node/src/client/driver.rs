@@ -54,8 +54,19 @@ pub(super) struct Handle {
 
 impl Handle {
     pub(super) fn new(cluster: Cluster, routing: Routing) -> Arc<Handle> {
+        let session = Session::new(routing, cluster.addresses.clone(), cluster.name.clone());
+        Handle::with_session(cluster, session)
+    }
+
+    /// Creates a second connection for the same client. See [`Session::sibling`].
+    pub(super) fn sibling(&self, routing: Routing) -> Arc<Handle> {
+        let session = self.driver.lock().session.sibling(routing);
+        Handle::with_session(self.driver.cluster.clone(), session)
+    }
+
+    fn with_session(cluster: Cluster, session: Session<Arc<Slot>>) -> Arc<Handle> {
         let state = State {
-            session: Session::new(routing, cluster.addresses.clone(), cluster.name.clone()),
+            session,
             began: Instant::now(),
             waker: None,
             dial: None,
@@ -109,7 +120,7 @@ impl Driver {
     /// learned.
     pub(super) fn cluster(&self) -> Cluster {
         let session = &self.lock().session;
-        let name = session.cluster_name().cloned();
+        let name = session.known().name();
         let addresses = session.addresses().to_vec();
         Cluster { name, addresses, ..self.cluster.clone() }
     }

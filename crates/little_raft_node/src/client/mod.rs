@@ -193,9 +193,10 @@ impl Client {
     }
 
     fn new(cluster: Cluster, usual: Routing, nearby: Routing) -> Client {
+        let handle = Handle::new(cluster, usual);
         Client {
-            handle: Handle::new(cluster.clone(), usual),
-            nearby: Handle::new(cluster, nearby),
+            nearby: handle.sibling(nearby),
+            handle,
             consistency: Consistency::default(),
             timeout: None,
             key: None,
@@ -384,14 +385,15 @@ impl Client {
     pub fn status(&self) -> Call<ClusterStatus> {
         let driver = self.handle.driver.clone();
         Client::work(move || {
-            let survey = driver.cluster().survey();
+            let known = driver.lock().session.known().clone();
+            let survey = driver.cluster().survey(&known);
             survey.check_unambiguous(FoundCluster::is_foreign_to)?;
-            let Survey { status, name, .. } = survey;
+            let Survey { status, identity, .. } = survey;
             // Remember the members, because the nodes that we know of may be gone next time.
-            if let Some((best, name)) = status.best().zip(name) {
+            if let Some((best, (name, lineage))) = status.best().zip(identity) {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
                 let session = &mut driver.lock().session;
-                session.learn_cluster(name, &best.lineage);
+                session.learn_cluster(&name, &lineage);
                 session.learn(members.collect(), best.leader == Some(best.id));
             }
             Ok(status)
@@ -424,8 +426,9 @@ impl Client {
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
         let cluster = self.handle.driver.cluster();
+        let known = self.handle.driver.lock().session.known().clone();
         Client::work(move || {
-            let survey = cluster.survey();
+            let survey = cluster.survey(&known);
             survey.check_unambiguous(|one, other| {
                 one.is_foreign_to(other) || (one.is_serving && other.is_serving)
             })?;
