@@ -1458,9 +1458,15 @@ fn a_client_does_not_follow_a_members_address_into_a_cluster_with_the_same_name(
     let stranger = stranger.bootstrap().start().unwrap();
     wait_for("the other cluster", || stranger.status().health().ok());
 
-    let error = tickets.client().status().wait().unwrap_err();
+    let status = tickets.client().status().wait().unwrap();
+    assert!(status.failed[address].contains("another cluster"), "{status}");
+    // A new client cannot tell which of the two is meant.
+    let error = Client::connect([&cluster.addresses[&1]]).status().wait().unwrap_err();
     assert!(error.to_string().contains("different clusters"), "{error}");
     cluster.halt(1);
+    assert!(tickets.client().backup(cluster.directory(8)).wait().is_err());
+    let stale = tickets.with_consistency(Consistency::Stale);
+    assert!(stale.with_timeout(Duration::from_secs(1)).count().wait().is_err());
     assert!(tickets.with_timeout(Duration::from_secs(2)).count().wait().is_err());
 }
 
