@@ -76,7 +76,10 @@ impl Server {
         }
         let (_, max_election_timeout) = self.database.config().election_timeout;
         let ttl = self.database.store().ok().and_then(|store| Some(store.lease(lease.id)?.ttl));
-        max_election_timeout.max(Duration::from_secs(ttl.unwrap_or(0) as u64) / 5)
+        // There is no hurry for a lease that is gone, and giving up would end the stream for the others.
+        ttl.map_or(Duration::MAX, |ttl| {
+            max_election_timeout.max(Duration::from_secs(ttl as u64) / 5)
+        })
     }
 }
 

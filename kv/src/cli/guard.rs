@@ -144,8 +144,10 @@ impl Guarded {
 pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     adopt_orphans()?;
     // systemd signals all processes of a service at once. The guard has to survive that, or the
-    // program would die with it and lose its grace period.
-    for signal in [SIGTERM, SIGINT, SIGHUP] {
+    // program would die with it and lose its grace period. Under `nohup` we leave SIGHUP ignored, so
+    // that the program inherits that.
+    let hangup = (!super::serve::ignores_hangup()).then_some(SIGHUP);
+    for signal in [SIGTERM, SIGINT].into_iter().chain(hangup) {
         signal_hook::flag::register(signal, Arc::default())?;
     }
     let grace = Duration::from_millis(guard.grace);

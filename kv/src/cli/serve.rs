@@ -130,7 +130,7 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static,
 }
 
 /// Whether we were started with `nohup`. Installing a handler for SIGHUP would undo that.
-fn ignores_hangup() -> bool {
+pub(super) fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let signals = ignored.and_then(|signals| u64::from_str_radix(signals.trim(), 16).ok());
