@@ -232,16 +232,19 @@ fn open_read_only(file: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(file, flags)
 }
 
-/// Copies a database to the file at `path`, which `to` has open. Fails rather than fill the disk, which
-/// would stop the node. `from` must be in a transaction, or each write to it would restart the copy.
-fn copy_pages(from: &Connection, to: &mut Connection, path: &Path) -> StoreResult<()> {
-    /// That is 1 MB with SQLite's default page size, and 16 MB with its largest.
-    const PAGES_PER_STEP: i32 = 256;
+/// Copies a database in steps, and calls `between_steps` after all but the last. `from` must be in a
+/// transaction, or each write to it would restart the copy.
+fn copy_pages(
+    from: &Connection, to: &mut Connection, between_steps: impl Fn() -> io::Result<()>,
+) -> StoreResult<()> {
+    /// Small enough that an fsync of one step does not hold up those of the node's log.
+    const STEP_BYTES: i32 = 4 << 20;
+    let page_size: i32 = from.pragma_query_value(None, "page_size", |row| row.get(0))?;
     let backup = Backup::new(from, to)?;
     loop {
-        match backup.step(PAGES_PER_STEP)? {
+        match backup.step(STEP_BYTES / page_size)? {
             StepResult::Done => return Ok(()),
-            StepResult::More => check_room(path)?,
+            StepResult::More => between_steps()?,
             _ => return Err("another program has locked the database".into()),
         }
     }
@@ -318,9 +321,15 @@ pub fn export(database: &Database) -> StoreResult<Export> {
     copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     Ok(Box::new(move |to| {
         check_structure(&snapshot.connection)?;
-        copy_pages(&snapshot.connection, &mut copy, file.path())?;
+        copy_pages(&snapshot.connection, &mut copy, || {
+            file.as_file().sync_data()?;
+            check_room(file.path())
+        })?;
         // SQLite's log cannot start over while a snapshot is open.
         drop((snapshot, copy));
+        // The copy need not be durable, but only an fsync reports pages that the disk has lost. We
+        // would otherwise read back garbage, and the node would give it a valid checksum.
+        file.as_file().sync_data()?;
         io::copy(&mut file, to)?;
         Ok(())
     }))
@@ -454,7 +463,9 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
         )
         .into());
     };
-    database.replace_file(|path| copy_pages(&source, &mut Connection::open(path)?, path))?;
+    database.replace_file(|path| {
+        copy_pages(&source, &mut Connection::open(path)?, || check_room(path))
+    })?;
     let expected = Database::in_memory(applied)?;
     let sandbox = &database.sandbox;
     let connection = &sandbox.connection;

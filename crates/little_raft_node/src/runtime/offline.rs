@@ -10,6 +10,7 @@ use crate::storage::files::{STATE_STACK, explained, replace_shared_file, spawn};
 use crate::storage::snapshots::{self, describe, write_state};
 use crate::storage::state_dir::{StateDirs, copy_dir};
 use little_raft::LogId;
+use little_raft_disk::sync_dir;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::machine::Machine;
@@ -221,7 +222,8 @@ fn unpack_with(program: &Program, backup: &Path, file: &Path) -> Result<(), Erro
     // We only know at the end whether the backup is intact, so the file gets its real name last.
     let scratch = scratch_beside(file);
     let unpacked = snapshot::unpack(program, &mut snapshots::open(backup)?, &scratch)
-        .and_then(|()| fs::rename(&scratch, file));
+        .and_then(|()| fs::rename(&scratch, file))
+        .and_then(|()| sync_dir(file.parent().unwrap_or(file)));
     let _ = fs::remove_file(scratch);
     Ok(unpacked
         .map_err(|error| explained(&error, format!("cannot unpack {}", backup.display())))?)
