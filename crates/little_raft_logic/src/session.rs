@@ -323,7 +323,7 @@ impl Addresses {
         }
     }
 
-    /// Called when we find ourselves talking to a different cluster. It may have been founded by
+    /// Called when we find ourselves talking to a different cluster. It may have been restored by
     /// mistake, so we must not let its leader remove the addresses of the previous one.
     fn keep_all(&mut self) {
         self.given.clone_from(&self.all);
@@ -353,15 +353,17 @@ impl<T: Clone> Session<T> {
     pub fn new(
         routing: Routing, addresses: Vec<String>, cluster_name: Option<String>,
     ) -> Session<T> {
-        Session::with_known(routing, Arc::new(KnownCluster::new(addresses, cluster_name)))
+        Session::with_known(routing, addresses, Arc::new(KnownCluster::new(cluster_name)))
     }
 
     /// Creates another session for the same client. The two share what they learn about the cluster.
     pub fn sibling(&self, routing: Routing) -> Session<T> {
-        Session::with_known(routing, self.known.clone())
+        Session::with_known(routing, self.addresses.given.clone(), self.known.clone())
     }
 
-    fn with_known(routing: Routing, known: Arc<KnownCluster>) -> Session<T> {
+    fn with_known(
+        routing: Routing, addresses: Vec<String>, known: Arc<KnownCluster>,
+    ) -> Session<T> {
         let mut timeouts = Timeouts::DEFAULT;
         if routing == Routing::Direct {
             // `check_health` gives up after `3 * unhelpful`, which we want to equal `request`.
@@ -371,8 +373,8 @@ impl<T: Clone> Session<T> {
             output: Vec::new(),
             ended: Vec::new(),
             addresses: Addresses {
-                all: known.given.clone(),
-                given: known.given.clone(),
+                all: addresses.clone(),
+                given: addresses,
                 ..Addresses::default()
             },
             routing,
@@ -429,21 +431,11 @@ impl<T: Clone> Session<T> {
         &self.addresses.all
     }
 
-    /// Records which cluster is ours, as a handshake would.
-    pub fn learn_cluster(&mut self, name: &str, lineage: &Lineage) {
-        self.known.record(name, lineage);
-        if self.lineage.cluster.is_none() {
-            self.lineage.clone_from(lineage);
-        }
-    }
-
     /// Records the addresses of the members. If the list comes from a leader, this also forgets
     /// members that were removed.
     pub fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
         if matches!(self.routing, Routing::Leader | Routing::Nearest) {
-            if is_from_leader {
-                self.known.set_members(members.clone());
-            }
+            self.known.learn(members.clone(), is_from_leader);
             self.addresses.learn(members, is_from_leader);
         }
     }
@@ -478,7 +470,7 @@ impl<T: Clone> Session<T> {
         }
         // Another connection of this client may have seen a move or a restore since our handshake.
         if self.link == Link::Up
-            && let Err(reason) = self.known.check_lineage(&self.addresses.current, &self.lineage)
+            && let Err(reason) = self.known.check_lineage(&self.lineage)
         {
             self.leave(now, reason);
         }
@@ -595,13 +587,9 @@ impl<T: Clone> Session<T> {
     }
 
     fn handle_handshake(&mut self, now: Duration, info: &ServerInfo) {
-        if let Err(reason) = self.known.check_name(&info.cluster_name) {
+        if let Err(reason) = self.known.accept(&info.cluster_name, &info.lineage) {
             return self.disconnected(now, &reason);
         }
-        if let Err(reason) = self.known.check_lineage(&self.addresses.current, &info.lineage) {
-            return self.disconnected(now, reason);
-        }
-        self.known.record(&info.cluster_name, &info.lineage);
         if let Some(found) = info.lineage.cluster {
             // The log of a restored cluster starts again at index 1. If we kept `seen`, our stale
             // reads would wait for an index that it may not reach for a long time.
@@ -768,7 +756,7 @@ impl<T: Clone> Session<T> {
             return None;
         }
         // A sibling session may know of members that we have never heard of.
-        self.learn(self.known.members(), false);
+        self.addresses.learn(self.known.members(), false);
         let Some(position) = self.addresses.next.checked_rem(self.addresses.all.len()) else {
             self.error = Some("the client was given no addresses".into());
             return None;
@@ -1210,7 +1198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_cluster_does_not_make_a_client_forget_the_first() {
+    fn a_client_stays_with_the_first_cluster_that_it_reaches() {
         let mut client = client();
         let leader_of = |cluster, addresses: &[&str]| ServerInfo {
             lineage: Lineage { cluster: Some(cluster), ..Lineage::default() },
@@ -1223,12 +1211,9 @@ mod tests {
             ..ServerInfo::default()
         };
         client.handle_handshake(ZERO, &leader_of(1, &["one:1", "two:1", "three:1"]));
-        // Only an address from the user may lead to a new cluster, but any may lead back.
-        for (address, found, chosen) in [("three:1", 2, 1), ("one:1", 2, 2), ("three:1", 1, 1)] {
-            client.addresses.current = address.into();
-            client.handle_handshake(ZERO, &leader_of(found, &["one:1"]));
-            assert_eq!(client.lineage.cluster, Some(chosen));
-        }
+        assert!(client.is_up());
+        client.handle_handshake(ZERO, &leader_of(2, &["one:1"]));
+        assert!(!client.is_up());
         assert_eq!(client.addresses(), ["one:1", "two:1", "three:1"]);
     }
 

@@ -48,7 +48,8 @@ pub enum Consistency {
     /// load.
     Local,
     /// A read on whichever node you ask, without a quorum. The state may be out of date, but it
-    /// never goes backwards.
+    /// is never older than in this client's previous stale read. It may lack what the client has
+    /// written, or has read from the leader.
     Stale,
     /// Like `Stale`, but waits until this log index has been applied. Pass the index of an earlier
     /// call (`Call::index`) to read your own write.

@@ -2,7 +2,7 @@
 //! here blocks.
 
 use super::call::Call;
-use super::driver::{Cluster, Handle};
+use super::driver::{Cluster, Driver, Handle};
 use crate::storage::files::write_file;
 use little_raft_logic::codec::encoding::decode_with_names;
 use little_raft_logic::config::{NodeID, Timeouts};
@@ -55,7 +55,7 @@ pub(super) struct Survey {
     pub(super) status: ClusterStatus,
     /// The cluster name and the lineage of the best node that we reached directly, if any. The other
     /// nodes may know of a later move, but that must not make us refuse the only ones we can talk to.
-    pub(super) identity: Option<(String, Lineage)>,
+    identity: Option<(String, Lineage)>,
     /// The address at which we reached each node directly, which may differ from the address that
     /// its peers use.
     pub(super) reached_at: BTreeMap<NodeID, String>,
@@ -82,7 +82,7 @@ impl FoundCluster {
 
 impl Survey {
     /// Fails if we have found two clusters that `conflict`, because the user could mean either.
-    pub(super) fn check_unambiguous(
+    fn check_unambiguous(
         &self, conflict: impl Fn(&FoundCluster, &FoundCluster) -> bool,
     ) -> Result<(), CallError> {
         for (index, one) in self.clusters.iter().enumerate() {
@@ -99,6 +99,27 @@ impl Survey {
     }
 }
 
+impl Driver {
+    /// Asks all nodes for their status, and remembers the cluster and its members as a handshake
+    /// would. Fails if two clusters answer that `conflict`.
+    pub(super) fn survey(
+        &self, conflict: impl Fn(&FoundCluster, &FoundCluster) -> bool,
+    ) -> Result<Survey, CallError> {
+        let known = self.lock().session.known().clone();
+        let survey = self.cluster().survey(&known);
+        survey.check_unambiguous(conflict)?;
+        if let Some((best, (name, lineage))) = survey.status.best().zip(survey.identity.as_ref()) {
+            // This only fails if another connection has learned something in the meantime.
+            known.accept(name, lineage).map_err(|reason| {
+                CallError::NotDone(format!("cannot use the answer of node {}: {reason}", best.id))
+            })?;
+            let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
+            self.lock().session.learn(members.collect(), best.leader == Some(best.id));
+        }
+        Ok(survey)
+    }
+}
+
 impl Cluster {
     pub(super) fn connect(&self, address: &str) -> Arc<Handle> {
         Handle::new(Cluster { addresses: vec![address.into()], ..self.clone() }, Routing::Direct)
@@ -106,7 +127,7 @@ impl Cluster {
 
     /// Asks all nodes for their status, in parallel, including any that we only learn about from
     /// the answers. A node that does not belong to the `known` cluster counts as failed.
-    pub(super) fn survey(&self, known: &KnownCluster) -> Survey {
+    fn survey(&self, known: &KnownCluster) -> Survey {
         let mut clusters = BTreeMap::new();
         let mut reached_at = BTreeMap::new();
         let mut names = BTreeMap::new();
@@ -133,7 +154,7 @@ impl Cluster {
             let Ok((address, name, status)) = answers.recv() else { break };
             in_flight -= 1;
             let status = status.and_then(|status| {
-                known.check_lineage(&address, &status.lineage).map_err(io::Error::other)?;
+                known.check_lineage(&status.lineage).map_err(io::Error::other)?;
                 Ok(status)
             });
             match status {

@@ -116,12 +116,13 @@ impl Driver {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns how to reach the cluster, including the name and addresses that the session has
-    /// learned.
+    /// Returns how to reach the cluster, including the name and addresses that the client has
+    /// learned. An address may appear twice.
     pub(super) fn cluster(&self) -> Cluster {
         let session = &self.lock().session;
         let name = session.known().name();
-        let addresses = session.addresses().to_vec();
+        let mut addresses = session.addresses().to_vec();
+        addresses.extend(session.known().members().into_values());
         Cluster { name, addresses, ..self.cluster.clone() }
     }
 

@@ -381,23 +381,10 @@ impl Client {
     }
 
     /// Asks every reachable node for its view of the cluster. This works even without a leader,
-    /// but fails if nodes of two unrelated clusters answer.
+    /// but fails if two unrelated clusters answer before the client knows which one is its own.
     pub fn status(&self) -> Call<ClusterStatus> {
         let driver = self.handle.driver.clone();
-        Client::work(move || {
-            let known = driver.lock().session.known().clone();
-            let survey = driver.cluster().survey(&known);
-            survey.check_unambiguous(FoundCluster::is_foreign_to)?;
-            let Survey { status, identity, .. } = survey;
-            // Remember the members, because the nodes that we know of may be gone next time.
-            if let Some((best, (name, lineage))) = status.best().zip(identity) {
-                let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
-                let session = &mut driver.lock().session;
-                session.learn_cluster(&name, &lineage);
-                session.learn(members.collect(), best.leader == Some(best.id));
-            }
-            Ok(status)
-        })
+        Client::work(move || Ok(driver.survey(FoundCluster::is_foreign_to)?.status))
     }
 
     /// Asks one member for its status, through the node at the first address. This fails if that
@@ -425,14 +412,12 @@ impl Client {
     /// log, the call fails, and you need [`recover`](crate::offline::recover) instead.
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
-        let cluster = self.handle.driver.cluster();
-        let known = self.handle.driver.lock().session.known().clone();
+        let driver = self.handle.driver.clone();
         Client::work(move || {
-            let survey = cluster.survey(&known);
-            survey.check_unambiguous(|one, other| {
+            let Survey { status, reached_at, .. } = driver.survey(|one, other| {
                 one.is_foreign_to(other) || (one.is_serving && other.is_serving)
             })?;
-            let Survey { status, reached_at, .. } = survey;
+            let cluster = driver.cluster();
             let mut reached = status.clone();
             reached.nodes.retain(|id, _| reached_at.contains_key(id));
             let Some(best) = reached.best() else {

@@ -1452,6 +1452,8 @@ fn a_client_does_not_follow_a_members_address_into_a_cluster_with_the_same_name(
     let mut cluster = Cluster::new(2, None);
     let tickets = TicketsClient::connect([&cluster.addresses[&1]]);
     assert_eq!(tickets.draw("ours").wait(), Ok(1));
+    let nightly = Client::connect(cluster.addresses.values());
+    nightly.backup(cluster.directory(8)).wait().unwrap();
     cluster.halt(2);
     let address = &cluster.addresses[&2];
     let stranger = Node::<Tickets>::open(cluster.directory(7)).member(7, [(7, address.clone())]);
@@ -1464,7 +1466,7 @@ fn a_client_does_not_follow_a_members_address_into_a_cluster_with_the_same_name(
     let error = Client::connect([&cluster.addresses[&1]]).status().wait().unwrap_err();
     assert!(error.to_string().contains("different clusters"), "{error}");
     cluster.halt(1);
-    assert!(tickets.client().backup(cluster.directory(8)).wait().is_err());
+    assert!(nightly.backup(cluster.directory(8)).wait().is_err());
     let stale = tickets.with_consistency(Consistency::Stale);
     assert!(stale.with_timeout(Duration::from_secs(1)).count().wait().is_err());
     assert!(tickets.with_timeout(Duration::from_secs(2)).count().wait().is_err());
