@@ -70,16 +70,22 @@ impl Server {
     /// The error sends the client to another node, and renewing twice does no harm. We wait for one
     /// election timeout, or for a fifth of the TTL if that is longer. Otherwise, disks that are merely
     /// slow would make every renewal fail, however much time the lease has.
-    fn renewal_timeout(&self, client: &Client, lease: LeaseId) -> Duration {
+    async fn renewal_timeout(&self, client: &Client, lease: LeaseId) -> Duration {
         if !client.requires_leader {
             return Duration::MAX;
         }
         let (_, max_election_timeout) = self.database.config().election_timeout;
         let ttl = self.database.store().ok().and_then(|store| Some(store.lease(lease.id)?.ttl));
-        // There is no hurry for a lease that is gone, and giving up would end the stream for the others.
-        ttl.map_or(Duration::MAX, |ttl| {
-            max_election_timeout.max(Duration::from_secs(ttl as u64) / 5)
-        })
+        if let Some(ttl) = ttl {
+            return max_election_timeout.max(Duration::from_secs(ttl as u64) / 5);
+        }
+        // Either the lease is gone, or we are cut off and have missed its grant. A linearizable read
+        // tells us which. If it is gone there is no hurry, and giving up would end the stream for the
+        // client's other leases.
+        match timeout(max_election_timeout, self.database.cluster_time()).await {
+            Ok(Ok(_)) => Duration::MAX,
+            _ => Duration::ZERO,
+        }
     }
 }
 
@@ -123,7 +129,7 @@ impl Lease for Arc<Server> {
             let client = client.clone();
             let report_timeout = report_timeout.clone();
             async move {
-                let renewal_timeout = server.renewal_timeout(&client, lease);
+                let renewal_timeout = server.renewal_timeout(&client, lease).await;
                 timeout(renewal_timeout, server.keep_alive(&client, lease)).await.map_err(|_| {
                     let _ = report_timeout.try_send(());
                     Failure::OutcomeUnknown

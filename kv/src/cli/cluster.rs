@@ -194,11 +194,13 @@ struct NewNode {
     raft: Option<String>,
 }
 
-/// Finds a member by its name or ID.
+/// Finds a member by its name or, if no member has that name, by its ID.
 fn find(members: Vec<Member>, name: &str) -> Result<Member, Failure> {
-    let mut members = members.into_iter();
-    let found = members.find(|member| member.name == name || member.id.to_string() == name);
-    found.ok_or_else(|| Failure::usage(format!("{name} is not a member; see `kv members`")))
+    let by_name = members.iter().find(|member| member.name == name);
+    let found = by_name.or_else(|| members.iter().find(|member| member.id.to_string() == name));
+    found
+        .cloned()
+        .ok_or_else(|| Failure::usage(format!("{name} is not a member; see `kv members`")))
 }
 
 /// The result of adding a node.

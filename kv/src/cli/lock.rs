@@ -41,9 +41,9 @@ use tonic::{Request, Response, Status};
 const MAX_GRACE: Duration = Duration::from_secs(30);
 /// The pause before a retry. It is short, so that even a three-second lease gets several attempts.
 const RETRY: Duration = Duration::from_millis(100);
-/// How long a single `Campaign` call may wait. We then just call again, so the number hardly
-/// matters.
-const MAX_WAIT: Duration = Duration::from_secs(3600);
+/// How long a single `Campaign` call may wait. We then call again, but lose our place in the queue,
+/// so this is a year.
+const MAX_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 #[derive(Args)]
 pub(crate) struct Lock {
