@@ -180,6 +180,11 @@ impl Sandbox {
     /// Makes this connection forget all that it knows about the schema and the statistics, so that
     /// it plans its statements exactly like that of a node which has just restarted.
     pub(crate) fn reload_schema(&self) -> rusqlite::Result<()> {
+        // If SQLite cannot read the statistics, it silently plans without them. So we first read them
+        // into its cache ourselves, which does report errors.
+        if self.connection.table_exists(None, "sqlite_stat1")? {
+            self.connection.query_row("SELECT max(stat) FROM sqlite_stat1", [], |_| Ok(()))?;
+        }
         self.connection.flush_prepared_statement_cache();
         self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
         self.indexed_functions.replace(schema::indexed_functions(&self.connection)?);

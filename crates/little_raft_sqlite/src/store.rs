@@ -338,13 +338,15 @@ pub fn export(database: &Database) -> StoreResult<Export> {
 /// Fails if a page is damaged, or if an index does not match its table. An export would carry that
 /// damage to followers and into backups, until a single call could stop a quorum.
 fn check_structure(connection: &Connection) -> StoreResult<()> {
-    /// `integrity_check` also complains about values that violate a constraint. Those are the same on
-    /// all nodes and stop none of them, so we only look for these messages.
-    const DAMAGE: [&str; 3] = ["*** in database", " in index ", " from index "];
+    /// `integrity_check` also complains about things that plain SQL can cause: values that violate a
+    /// constraint, and full-text indexes that were fed the wrong text. Those are the same on all nodes
+    /// and stop none of them, so they must not prevent a backup.
+    const TOLERATED: [&str; 5] =
+        [" value in ", "CHECK constraint", "imprecise floating-point", "fts5: ", "inverted index"];
     let mut damage = None;
     let result = connection.pragma_query(None, "integrity_check", |row| {
         let message: String = row.get(0)?;
-        if DAMAGE.iter().any(|text| message.contains(text)) {
+        if message != "ok" && !TOLERATED.iter().any(|text| message.contains(text)) {
             damage.get_or_insert(message.lines().take(2).collect::<Vec<_>>().join(" "));
         }
         Ok(())

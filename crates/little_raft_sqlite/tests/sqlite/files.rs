@@ -75,7 +75,7 @@ fn the_log_starts_over_once_it_is_long() {
 fn pages_that_the_disk_lost_are_recovered_from_the_log_although_a_reader_stays_connected() {
     let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
     let file = replica.dir.path().join("db.sqlite");
-    replica.sql.run(statements("INSERT INTO t VALUES ('app' || 'le')")).unwrap();
+    replica.sql.run(statements("INSERT INTO t VALUES ('apple')")).unwrap();
     replica.checkpoint();
     let reader = Connection::open(&file).unwrap();
     reader.execute_batch("BEGIN").unwrap();
@@ -85,12 +85,7 @@ fn pages_that_the_disk_lost_are_recovered_from_the_log_although_a_reader_stays_c
     replica.sql.checkpoint(&records, &[]).unwrap();
     reader.execute_batch("COMMIT").unwrap();
 
-    replica.restart(|file| {
-        let mut bytes = fs::read(file).unwrap();
-        let offset = bytes.windows(5).position(|text| text == b"apple").unwrap();
-        bytes[offset] = b'A';
-        fs::write(file, bytes).unwrap();
-    });
+    replica.restart(damage_apple);
     assert_eq!(replica.sql.query("SELECT a FROM t").unwrap(), "apple");
 }
 
@@ -111,17 +106,25 @@ fn the_log_of_the_previous_process_is_written_again_before_it_is_used() {
 }
 
 #[test]
-fn an_index_that_does_not_match_its_table_is_not_exported() {
-    let mut replica =
-        Replica::new(&["CREATE TABLE t (a UNIQUE); INSERT INTO t VALUES ('app' || 'le')"]);
-    replica.restart(|path| {
-        let mut bytes = std::fs::read(path).unwrap();
-        let offset = bytes.windows(5).position(|text| text == b"apple").unwrap();
-        bytes[offset] = b'A';
-        std::fs::write(path, bytes).unwrap();
-    });
-    let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
-    assert!(error.to_string().contains("missing from index"), "{error}");
+fn a_damaged_index_or_primary_key_is_not_exported() {
+    for (schema, complaint) in [
+        (&["CREATE TABLE t (a UNIQUE)"], "missing from index"),
+        (&["CREATE TABLE t (a PRIMARY KEY) WITHOUT ROWID"], "not in PRIMARY KEY order"),
+    ] {
+        let mut replica = Replica::new(schema);
+        replica.sql.run(statements("INSERT INTO t VALUES ('almond'), ('apple')")).unwrap();
+        replica.restart(damage_apple);
+        let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+        assert!(error.to_string().contains(complaint), "{error}");
+    }
+}
+
+/// Changes the first "apple" in a database file to "Apple".
+fn damage_apple(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
+    let offset = bytes.windows(5).position(|text| text == b"apple").unwrap();
+    bytes[offset] = b'A';
+    fs::write(file, bytes).unwrap();
 }
 
 #[test]
