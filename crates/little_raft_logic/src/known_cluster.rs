@@ -31,7 +31,8 @@ struct Learned {
 impl Learned {
     fn check_lineage(&self, found: &Lineage) -> Result<(), &'static str> {
         if self.lineage.supersedes(found) {
-            Err("its data is from before a restore or a move")
+            Err("its data is from before a restore or a move. If you have undone that, restart \
+                 this client")
         } else if self.lineage.is_unrelated_to(found) {
             Err("it belongs to another cluster with the same name. If that is intended, restart \
                  this client")

@@ -59,7 +59,10 @@ impl StateHeader {
     /// The predecessors of a cluster that is restored from this state.
     pub(super) fn lineage(&self) -> Vec<ClusterID> {
         let mut clusters = self.predecessors.clone();
-        clusters.push(self.cluster);
+        // A state that `pack` has made comes from no cluster, which its header records as 0.
+        if self.cluster != 0 {
+            clusters.push(self.cluster);
+        }
         clusters.split_off(clusters.len().saturating_sub(MAX_PREDECESSORS))
     }
 }
@@ -135,5 +138,11 @@ mod tests {
         let records = Records::from([(vec![HEADER], header), (vec![SESSION], Vec::new())]);
         let error = System::from_records(records).unwrap_err().to_string();
         assert!(error.contains("format version 2"), "{error}");
+    }
+
+    #[test]
+    fn a_cluster_that_is_founded_from_a_packed_state_has_no_predecessor() {
+        assert!(StateHeader::default().lineage().is_empty());
+        assert_eq!(StateHeader { cluster: 7, ..StateHeader::default() }.lineage(), [7]);
     }
 }

@@ -324,8 +324,14 @@ impl Client {
     /// happened.
     pub fn bootstrap(&self, bootstrap: Bootstrap) -> Call<()> {
         let timeout = self.timeout.unwrap_or(LONG_TIMEOUT);
-        let given = self.handle.driver.cluster.clone();
-        Client::work(move || bootstrap.run(&given, timeout))
+        let driver = self.handle.driver.clone();
+        Client::work(move || {
+            bootstrap.run(&driver.cluster, timeout)?;
+            // After a restore, this tells our other connections to leave the old cluster. The new
+            // one exists even if we cannot get its status.
+            let _ = driver.survey(FoundCluster::is_foreign_to);
+            Ok(())
+        })
     }
 
     /// Makes the node at this address a voter. It can be a new node, a learner, a member that has

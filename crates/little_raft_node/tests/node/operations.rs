@@ -12,7 +12,8 @@ use little_raft_node::status::MemberState;
 use little_raft_node::testing::NodeExt;
 use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
 use little_raft_node::{
-    Call, CallError, Client, Connect, Consistency, ErrorKind, Node, NodeID, now, replicated,
+    Bootstrap, Call, CallError, Client, Connect, Consistency, ErrorKind, Node, NodeID, now,
+    replicated,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -322,11 +323,16 @@ fn many_backups_at_once_do_not_fill_the_disk() {
 fn clients_of_an_old_cluster_get_no_answers_of_others() {
     let mut cluster = Cluster::new(1, None);
     let old = cluster.client();
+    assert_eq!(old.count().wait(), Ok(0));
+    // The backup is taken before the client opens its session.
+    let backup = cluster.directory(9);
+    old.client().backup(&backup).wait().unwrap();
     assert_eq!(old.draw("old").wait(), Ok(1));
     cluster.halt(1);
-    fs::remove_dir_all(cluster.directory(1)).unwrap();
-    cluster.start(1);
+    let restored = Node::<Tickets>::open(cluster.directory(2));
+    let _restored = restored.member(1, [(1, cluster.addresses[&1].clone())]).start().unwrap();
     let new = cluster.client();
+    new.client().bootstrap(Bootstrap::default().from_backup(&backup)).wait().unwrap();
     for number in 1..=3 {
         assert_eq!(new.draw("new").wait(), Ok(number));
     }

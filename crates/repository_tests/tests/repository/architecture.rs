@@ -21,6 +21,7 @@ const PACKAGES: [(&str, &[&[&str]]); 2] = [
             &["server"],
             &["fsm"],
             &["session"],
+            &["known_cluster"],
             &["metrics", "meter"],
             &["proto", "codec", "budget"],
             &["config", "error", "time", "logging"],
