@@ -159,6 +159,15 @@ impl Sandbox {
         });
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         result.map_err(|error| self.explain(&error))?;
+        // A migration can change the meaning of an expression. For example, SQLite takes `"done"` for a
+        // string until a column gets that name. A later write would then find the index corrupt, on
+        // every node.
+        for index in schema::computed_indexes(&self.connection)? {
+            let reindex = format!("REINDEX main.{index}");
+            let result =
+                self.run_as(Author::Migration, |connection| connection.execute(&reindex, []));
+            result.map_err(|error| self.explain(&error))?;
+        }
         self.accept_schema()
     }
 
@@ -173,6 +182,8 @@ impl Sandbox {
         // replaces them with new instances.
         self.connection.execute_batch("SAVEPOINT flush; RELEASE flush")?;
         self.reload_schema()?;
+        // This fails if a virtual table cannot be opened, which an export would take for damage.
+        self.connection.prepare("PRAGMA integrity_check")?;
         self.check_writes()?;
         schema::check_foreign_keys(&self.connection)
     }

@@ -46,6 +46,20 @@ fn tables(connection: &Connection) -> rusqlite::Result<Vec<Table>> {
     connection.prepare(query)?.query_map([OWN_PREFIX], table)?.collect()
 }
 
+/// The quoted names of the indexes that depend on an expression: in a key, in a virtual column, or in
+/// the condition of a partial index.
+pub(crate) fn computed_indexes(connection: &Connection) -> rusqlite::Result<Vec<String>> {
+    // A `cid` of -2 stands for an expression, and `hidden` is 2 for a virtual column.
+    let query = r#"SELECT format('"%w"', indexes.name)
+        FROM sqlite_schema AS tables, pragma_index_list(tables.name) AS indexes
+        WHERE tables.type = 'table' AND (indexes.partial OR EXISTS (
+            SELECT 1 FROM pragma_index_xinfo(indexes.name) AS keys
+            WHERE keys.cid = -2
+                OR keys.cid IN (SELECT cid FROM pragma_table_xinfo(tables.name) WHERE hidden = 2)))
+        ORDER BY indexes.name"#;
+    connection.prepare(query)?.query_map([], |row| row.get(0))?.collect()
+}
+
 /// The date functions whose results are stored in an index or a generated column.
 ///
 /// SQLite refuses `'now'` in those places, because the entry of a row must not change over time.

@@ -320,7 +320,12 @@ pub fn export(database: &Database) -> StoreResult<Export> {
     let mut copy = Connection::open(file.path())?;
     copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     Ok(Box::new(move |to| {
-        check_structure(&snapshot.connection)?;
+        check_structure(&snapshot.connection).map_err(|reason| {
+            format!(
+                "this node's database is damaged or unreadable ({reason}): see \"A damaged \
+                 database\" in the documentation of little_raft_sqlite"
+            )
+        })?;
         copy_pages(&snapshot.connection, &mut copy, || {
             file.as_file().sync_data()?;
             check_room(file.path())
@@ -343,23 +348,18 @@ fn check_structure(connection: &Connection) -> StoreResult<()> {
     /// and stop none of them, so they must not prevent a backup.
     const TOLERATED: [&str; 5] =
         [" value in ", "CHECK constraint", "imprecise floating-point", "fts5: ", "inverted index"];
-    let mut damage = None;
-    let result = connection.pragma_query(None, "integrity_check", |row| {
-        let message: String = row.get(0)?;
+    for message in connection.prepare("PRAGMA integrity_check")?.query_map([], |row| row.get(0))? {
+        let message: String = match message {
+            // The check can end early on a sound database too, for example if a migration has added a
+            // generated column that cannot be computed for an old row.
+            Err(error) if !is_of_machine(&error) => break,
+            result => result?,
+        };
         if message != "ok" && !TOLERATED.iter().any(|text| message.contains(text)) {
-            damage.get_or_insert(message.lines().take(2).collect::<Vec<_>>().join(" "));
+            return Err(message.lines().take(2).collect::<Vec<_>>().join(" ").into());
         }
-        Ok(())
-    });
-    // The check can fail on a sound database too, for example if a migration has added a generated
-    // column that cannot be computed for an old row.
-    let failure = result.err().filter(is_of_machine).map(|error| error.to_string());
-    let Some(reason) = damage.or(failure) else { return Ok(()) };
-    Err(format!(
-        "this node's database is damaged or unreadable ({reason}): see \"A damaged database\" in the \
-         documentation of little_raft_sqlite"
-    )
-    .into())
+    }
+    Ok(())
 }
 
 /// Replaces the database by an export.

@@ -119,6 +119,26 @@ fn a_damaged_index_or_primary_key_is_not_exported() {
     }
 }
 
+#[test]
+fn a_database_whose_check_cannot_even_start_is_not_exported() {
+    let mut replica = Replica::new(&["CREATE VIRTUAL TABLE boxes USING rtree (id, low, high)"]);
+    replica.restart(|file| {
+        Connection::open(file).unwrap().execute_batch("DELETE FROM boxes_node").unwrap();
+    });
+    let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+    assert!(error.to_string().contains("damaged"), "{error}");
+}
+
+#[test]
+fn indexes_stay_sound_when_a_new_column_changes_the_meaning_of_their_expressions() {
+    let mut replica = Replica::new(&[r#"CREATE TABLE t (a, b AS (a = "done") UNIQUE);
+        CREATE INDEX with_condition ON t (a) WHERE a != "done";
+        CREATE INDEX with_expression ON t (a = "done");
+        INSERT INTO t VALUES ('done');
+        ALTER TABLE t ADD done DEFAULT 0"#]);
+    assert_eq!(replica.copy().sql.query("SELECT a FROM t").unwrap(), "done");
+}
+
 /// Changes the first "apple" in a database file to "Apple".
 fn damage_apple(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
