@@ -237,7 +237,8 @@ fn connect(
         .keep_alive_timeout(KEEP_ALIVE)
         .tcp_nodelay(true);
     if let Some(tls) = tls {
-        endpoint = endpoint.tls_config(tls.clone())?;
+        // Neither of the timeouts above covers the TLS handshake, which a frozen node never answers.
+        endpoint = endpoint.tls_config(tls.clone().timeout(KEEP_ALIVE))?;
     }
     Ok(endpoint.connect_lazy())
 }
