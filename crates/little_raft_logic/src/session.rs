@@ -82,8 +82,9 @@ pub enum Request {
     Status,
     /// Asks a node to get the status of another member, which the client cannot reach itself.
     StatusOf(NodeID),
-    /// Asks a node to write a backup.
-    Backup,
+    /// Asks a node to write a backup. A node without a leader refuses if `needs_leader` is set, and
+    /// otherwise backs up the state that it has.
+    Backup { needs_leader: bool },
     /// Fetches one chunk of that backup.
     Fetch { name: String, offset: u64 },
     /// Sends an empty node the next bytes of a backup. See [`Response::uploaded`].
@@ -93,12 +94,18 @@ pub enum Request {
 /// Tracks the download of a backup from one node, chunk by chunk.
 #[derive(Debug, Default)]
 pub struct BackupDownload {
+    needs_leader: bool,
     /// The file's name and size, once the node has written it.
     file: Option<(String, u64)>,
     offset: u64,
 }
 
 impl BackupDownload {
+    /// Starts a download. See [`Request::Backup`] for `needs_leader`.
+    pub fn new(needs_leader: bool) -> BackupDownload {
+        BackupDownload { needs_leader, ..BackupDownload::default() }
+    }
+
     /// How many bytes have arrived and how many are left, or `None` while the node is still writing
     /// the file.
     pub fn position(&self) -> Option<(u64, u64)> {
@@ -108,7 +115,9 @@ impl BackupDownload {
 
     /// The next request to send, or `None` if the download is complete.
     pub fn request(&self) -> Option<Request> {
-        let Some((name, size)) = &self.file else { return Some(Request::Backup) };
+        let Some((name, size)) = &self.file else {
+            return Some(Request::Backup { needs_leader: self.needs_leader });
+        };
         (self.offset < *size).then(|| Request::Fetch { name: name.clone(), offset: self.offset })
     }
 
@@ -429,6 +438,12 @@ impl<T: Clone> Session<T> {
     /// The addresses at which we may find a node.
     pub fn addresses(&self) -> &[String] {
         &self.addresses.all
+    }
+
+    /// Takes the user's addresses again, including any that we forgot when their member was removed.
+    pub fn reset_given(&mut self, addresses: Vec<String>) {
+        self.addresses.given = addresses;
+        self.addresses.learn(BTreeMap::new(), false);
     }
 
     /// Records the addresses of the members. If the list comes from a leader, this also forgets
@@ -904,7 +919,9 @@ impl<T: Clone> Session<T> {
             (Request::Upload { file, bytes }, _) => {
                 write_value(output, Kind::Upload, tag, &Chunk { file: file.clone(), bytes });
             }
-            (Request::Backup, _) => write_value(output, Kind::Backup, tag, &()),
+            (Request::Backup { needs_leader }, _) => {
+                write_value(output, Kind::Backup, tag, needs_leader);
+            }
             (Request::Fetch { name, offset }, _) => {
                 write_value(output, Kind::Fetch, tag, &Fetch { name, offset: *offset });
             }

@@ -429,7 +429,10 @@ impl Server {
             Kind::Upload => self.handle_chunk(origin, &frame.decode()?),
             Kind::Fetch => self.handle_fetch(origin, &frame.decode()?),
             Kind::Status => self.handle_status(origin, frame, frame.decode()?),
-            Kind::Backup => self.handle_backup(origin),
+            Kind::Backup => {
+                let needs_leader = !frame.body.is_empty() && frame.decode()?;
+                self.handle_backup(origin, needs_leader);
+            }
         }
         Ok(())
     }

@@ -142,12 +142,19 @@ impl Server {
         (read.callback)(Err(Error::new(ErrorKind::NotCurrent, refusal)));
     }
 
-    pub(super) fn handle_backup(&mut self, origin: Origin) {
+    pub(super) fn handle_backup(&mut self, origin: Origin, needs_leader: bool) {
         if !self.leads() && !self.publisher.status().is_current {
             let text = "this node has not caught up since it started, so a backup could miss \
                         writes that are in its log. If the quorum is lost for good, stop the node \
                         and run `recover`";
             return self.io.reply(origin, Code::Refused, text);
+        }
+        if needs_leader && self.leader().is_none() {
+            return self.io.reply(
+                origin,
+                Code::Refused,
+                "this node has just lost its leader: try again",
+            );
         }
         // If there is a leader, the backup is a linearizable read, so it contains everything that
         // was committed before the request. We use `Local` because a follower may be the only node

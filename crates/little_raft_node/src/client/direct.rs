@@ -264,13 +264,15 @@ impl Cluster {
     }
 
     /// Has the node at `address` write a backup, downloads it to `path`, and verifies it.
-    pub(super) fn fetch_backup(&self, address: &str, path: &Path) -> io::Result<()> {
+    pub(super) fn fetch_backup(
+        &self, address: &str, needs_leader: bool, path: &Path,
+    ) -> io::Result<()> {
         let node = self.connect(address);
         let began = Instant::now();
         let mut meter = Meter::default();
         let mut reported_at = began;
         write_file(path, |to| {
-            let mut download = BackupDownload::default();
+            let mut download = BackupDownload::new(needs_leader);
             while let Some(request) = download.request() {
                 let result = match download.position() {
                     None => self.while_reporting_writes(address, || fetch(&node, request))?,

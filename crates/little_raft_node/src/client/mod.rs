@@ -155,7 +155,8 @@ impl Connect for Client {
 
 impl Client {
     /// Creates a client for the cluster that these nodes belong to. One address is enough, but with
-    /// more, the client works as long as any of them responds. It connects at the first call.
+    /// more, the client can start as long as any of them responds. It connects at the first call, and
+    /// from then on it learns the addresses of new members and forgets those of removed ones.
     pub fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Client {
         Client::connect_to(None, None, addresses)
     }
@@ -329,6 +330,7 @@ impl Client {
             bootstrap.run(&driver.cluster, timeout)?;
             // After a restore, this tells our other connections to leave the old cluster. The new
             // one exists even if we cannot get its status.
+            driver.lock().session.reset_given(driver.cluster.addresses.clone());
             let _ = driver.survey(FoundCluster::is_foreign_to);
             Ok(())
         })
@@ -432,11 +434,15 @@ impl Client {
             if !best.members.contains_key(&best.id) {
                 return Err(CallError::NotDone(format!("node {} has no data yet", best.id)));
             }
-            if status.leader().is_none() || best.leader.is_none() {
+            // Unless we warn now, the node must still have a leader when it gets our request.
+            let has_leader = status.leader().is_some() && best.leader.is_some();
+            if !has_leader {
                 warn!("there is no leader, so the backup may be missing the latest changes");
             }
-            replace_shared_file(&path, |own| cluster.fetch_backup(&reached_at[&best.id], own))
-                .map_err(|error| CallError::NotDone(error.to_string()))
+            replace_shared_file(&path, |own| {
+                cluster.fetch_backup(&reached_at[&best.id], has_leader, own)
+            })
+            .map_err(|error| CallError::NotDone(error.to_string()))
         })
     }
 

@@ -32,6 +32,17 @@ fn a_deposed_leader_writes_no_backup() {
 }
 
 #[test]
+fn a_node_without_a_leader_only_writes_a_backup_if_the_client_accepts_that() {
+    let mut rig = Rig::cluster(3);
+    rig.isolate(1);
+    rig.until(|rig| !rig.leads(1));
+    for (needs_leader, code) in [(true, Code::Refused), (false, Code::Done)] {
+        let sent = rig.ask(1, Kind::Backup, &needs_leader);
+        assert_eq!(rig.wait(sent).code, code);
+    }
+}
+
+#[test]
 fn a_third_backup_is_refused_until_a_client_leaves() {
     let mut rig = Rig::cluster(1);
     let (first, name) = begin(&mut rig);
