@@ -155,19 +155,16 @@ impl Sandbox {
             while let Some(mut statement) = batch.next()? {
                 run_to_end(&mut statement)?;
             }
+            // A migration can change the meaning of an expression. For example, SQLite takes `"done"`
+            // for a string until a column gets that name. A later write would then find the index
+            // corrupt, on every node.
+            for index in schema::computed_indexes(connection)? {
+                connection.execute(&format!("REINDEX main.{index}"), [])?;
+            }
             Ok(())
         });
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         result.map_err(|error| self.explain(&error))?;
-        // A migration can change the meaning of an expression. For example, SQLite takes `"done"` for a
-        // string until a column gets that name. A later write would then find the index corrupt, on
-        // every node.
-        for index in schema::computed_indexes(&self.connection)? {
-            let reindex = format!("REINDEX main.{index}");
-            let result =
-                self.run_as(Author::Migration, |connection| connection.execute(&reindex, []));
-            result.map_err(|error| self.explain(&error))?;
-        }
         self.accept_schema()
     }
 
@@ -185,6 +182,7 @@ impl Sandbox {
         // This fails if a virtual table cannot be opened, which an export would take for damage.
         self.connection.prepare("PRAGMA integrity_check")?;
         self.check_writes()?;
+        schema::check_stored_columns(&self.connection)?;
         schema::check_foreign_keys(&self.connection)
     }
 

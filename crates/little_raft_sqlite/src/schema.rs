@@ -159,6 +159,38 @@ pub(crate) fn check_foreign_keys(connection: &Connection) -> StoreResult<()> {
     }
 }
 
+/// Fails if a table has a `STORED` generated column.
+///
+/// Every `UPDATE` computes such a column again, but only updates its indexes if one of its inputs was
+/// set. If the result differs from the stored one, as it may with another version of SQLite, the
+/// index is then corrupt on every node. `REINDEX` cannot prevent that, because it keeps the old values.
+pub(crate) fn check_stored_columns(connection: &Connection) -> StoreResult<()> {
+    // `hidden` is 3 for a stored column.
+    let query = "SELECT format('%s.%s', tables.name, columns.name)
+        FROM sqlite_schema AS tables, pragma_table_xinfo(tables.name) AS columns
+        WHERE tables.type = 'table' AND columns.hidden = 3";
+    match connection.query_row(query, [], |row| row.get::<_, String>(0)).optional()? {
+        Some(column) => Err(Box::new(Error::refused(format!(
+            "the generated column {column} is STORED, so its values could go out of date when SQLite \
+             is upgraded. Make it VIRTUAL, and add an index if you search by it"
+        )))),
+        None => Ok(()),
+    }
+}
+
+/// Fails if there is a `dbstat` table, which describes the pages of one node's file.
+pub(crate) fn check_virtual_tables(connection: &Connection) -> StoreResult<()> {
+    for Object { name, sql, .. } in objects(connection)? {
+        if tokens(&sql).windows(2).any(|pair| pair == ["using", "dbstat"]) {
+            return Err(format!(
+                "the table {name} uses dbstat, which differs between nodes: drop it"
+            )
+            .into());
+        }
+    }
+    Ok(())
+}
+
 /// Fails if a table has the greatest rowid.
 pub(crate) fn check_rowids(connection: &Connection) -> StoreResult<()> {
     for Table { quoted_name, has_rowid } in tables(connection)? {

@@ -503,5 +503,6 @@ fn check_foreign_file(sandbox: &Sandbox) -> StoreResult<()> {
         sandbox.run_as(Author::Migration, |connection| connection.execute("REINDEX", []));
     reindexed.map_err(|error| sandbox.explain(&error))?;
     schema::check_rowids(connection)?;
+    schema::check_virtual_tables(connection)?;
     sandbox.accept_schema()
 }

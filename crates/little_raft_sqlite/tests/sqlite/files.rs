@@ -139,6 +139,15 @@ fn indexes_stay_sound_when_a_new_column_changes_the_meaning_of_their_expressions
     assert_eq!(replica.copy().sql.query("SELECT a FROM t").unwrap(), "done");
 }
 
+#[test]
+fn rebuilding_an_index_does_not_hide_what_a_migration_did_wrong() {
+    let migrations = &["CREATE TABLE t (id INTEGER PRIMARY KEY, a);
+        CREATE INDEX computed ON t (lower(a));
+        INSERT INTO t VALUES (9223372036854775807, '')"];
+    let error = macros::open(TempDir::new().unwrap().path(), migrations).unwrap_err();
+    assert!(error.to_string().contains("at random"), "{error}");
+}
+
 /// Changes the first "apple" in a database file to "Apple".
 fn damage_apple(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
@@ -228,6 +237,8 @@ fn a_database_that_would_cause_trouble_later_is_not_packed() {
         ("PRAGMA user_version = 2", "it lacks the index once"),
         ("CREATE TABLE c (n REFERENCES notes); INSERT INTO c VALUES (1)", "refers to no row"),
         ("CREATE TABLE c (n REFERENCES notes DEFERRABLE INITIALLY DEFERRED)", "deferred"),
+        ("CREATE TABLE c (a, b AS (round(a, 2)) STORED)", "c.b is STORED"),
+        ("CREATE VIRTUAL TABLE pages USING dbstat", "uses dbstat"),
         ("INSERT INTO notes VALUES (9223372036854775807, '')", "at random"),
         (
             "CREATE TABLE c (n CHECK (n)); PRAGMA ignore_check_constraints = ON;
