@@ -35,17 +35,26 @@ async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
 /// Asks each member for its status, which is `None` if it does not answer.
 async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, Failure> {
     let mut responses = Vec::new();
+    let mut denial = None;
     for member in list(client).await? {
         let mut status = None;
         if let Ok(mut client) = client.only(&member.client_ur_ls) {
             client.timeout = client.timeout.min(STATUS_TIMEOUT);
             let asking =
                 client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::status);
-            status = asking.await.ok();
+            match asking.await {
+                Ok(response) => status = Some(response),
+                Err(failure) if failure.kind == Kind::Usage => denial = Some(failure),
+                Err(_) => {}
+            }
         }
         responses.push((member, status));
     }
-    Ok(responses)
+    // A missing permission must not look like an outage.
+    match denial {
+        Some(failure) if responses.iter().all(|(_, status)| status.is_none()) => Err(failure),
+        _ => Ok(responses),
+    }
 }
 
 /// Asks the first node that answers why it cannot serve. We fall back on this when we cannot get

@@ -184,7 +184,8 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
         }
         let Reaped { program_code, has_children } = reap(program);
         if let Some(code) = program_code {
-            exit_code = code;
+            // A program may handle our SIGTERM and exit with 0, although it has not done its job.
+            exit_code = if has_sent_sigterm { Kind::Unavailable as u8 } else { code };
             program = None;
             // The program has exited, and whatever it left running must not outlive the lock.
             kill_time = kill_time.min(machine_time() + grace);

@@ -299,7 +299,9 @@ async fn renew_until_lost(
     client: &Client, lease: i64, ttl: Duration, deadline: &Sender<Duration>,
 ) -> Loss {
     let mut client = client.clone();
-    let mut pause = ttl / 4;
+    // The pause follows from the deadline, so a slow answer to the grant or to a renewal shortens it.
+    let until_renewal = || deadline.borrow().saturating_sub(machine_time() + ttl / 2);
+    let mut pause = until_renewal();
     loop {
         tokio::time::sleep(pause).await;
         let started = machine_time();
@@ -312,8 +314,7 @@ async fn renew_until_lost(
             Err(_) => return Loss::Expiring("no node could be reached in time".into()),
             Ok(Ok(true)) => {
                 deadline.send_replace(deadline_after(started, ttl));
-                // Like the deadline, the pause counts from when we sent the renewal.
-                pause = (started + ttl / 4).saturating_sub(machine_time());
+                pause = until_renewal();
             }
             Ok(Ok(false)) => return Loss::Ended("its lease is gone"),
             Ok(Err(failure)) if failure.kind == Kind::Unavailable => {

@@ -155,15 +155,14 @@ impl Store {
     fn entry_satisfies(
         &self, entry: &Entry, compare: &Compare, allowance: &mut Allowance,
     ) -> Result<bool, Error> {
-        let (number, value): (i64, &[u8]) = match &compare.target_union {
-            Some(
-                TargetUnion::Version(number)
-                | TargetUnion::CreateRevision(number)
-                | TargetUnion::ModRevision(number)
-                | TargetUnion::Lease(number),
-            ) => (*number, &[]),
-            Some(TargetUnion::Value(value)) => (0, value),
-            None => (0, &[]),
+        let (number, value): (i64, &[u8]) = match (compare.target(), &compare.target_union) {
+            (CompareTarget::Version, Some(TargetUnion::Version(number)))
+            | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
+            | (CompareTarget::Mod, Some(TargetUnion::ModRevision(number)))
+            | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => (*number, &[]),
+            (CompareTarget::Value, Some(TargetUnion::Value(value))) => (0, value),
+            // Like etcd, we ignore an operand that belongs to another target.
+            _ => (0, &[]),
         };
         let is_equality =
             matches!(compare.result(), CompareResult::Equal | CompareResult::NotEqual);

@@ -3,6 +3,8 @@
 use crate::cli::{program, run};
 use crate::common::processes::Processes;
 use crate::common::{eventually, send};
+use std::io::{Read, Write};
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -87,6 +89,24 @@ async fn leftover_child_processes_are_stopped_with_the_program() {
     let ran = run(nodes, &["lock", "deploy", "--", "sh", "-c", "sleep 1000 & echo $!"]);
     assert!(ran.code == 0 && !Path::new("/proc").join(ran.out.trim()).exists(), "{ran:?}");
     run(nodes, &["lock", "deploy", "--", "/no/such/program"]).fails(2, "cannot start");
+}
+
+#[test]
+fn a_program_that_the_guard_has_stopped_never_counts_as_a_success() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("guard");
+    let listener = UnixListener::bind(&path).unwrap();
+    let script = "trap 'exit 0' TERM; sleep 1000 & echo started; wait";
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
+    command.arg("guard").arg(&path).args(["10000", "--", "sh", "-c", script]);
+    let mut guard = command.stdout(Stdio::piped()).spawn().unwrap();
+
+    // We play `kv lock`: send a distant deadline, and go away once the program is running.
+    let (mut socket, _) = listener.accept().unwrap();
+    socket.write_all(&u64::MAX.to_le_bytes()).unwrap();
+    guard.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    drop(socket);
+    assert_eq!(guard.wait().unwrap().code(), Some(3));
 }
 
 #[tokio::test]
