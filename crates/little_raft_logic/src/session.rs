@@ -370,6 +370,11 @@ impl<T: Clone> Session<T> {
         Session::with_known(routing, self.addresses.given.clone(), self.known.clone())
     }
 
+    /// Creates a [sibling](Self::sibling) that only talks to the node at `address`.
+    pub fn direct_sibling(&self, address: &str) -> Session<T> {
+        Session::with_known(Routing::Direct, vec![address.into()], self.known.clone())
+    }
+
     fn with_known(
         routing: Routing, addresses: Vec<String>, known: Arc<KnownCluster>,
     ) -> Session<T> {
@@ -771,7 +776,9 @@ impl<T: Clone> Session<T> {
             return None;
         }
         // A sibling session may know of members that we have never heard of.
-        self.addresses.learn(self.known.members(), false);
+        if self.routing != Routing::Direct {
+            self.addresses.learn(self.known.members(), false);
+        }
         let Some(position) = self.addresses.next.checked_rem(self.addresses.all.len()) else {
             self.error = Some("the client was given no addresses".into());
             return None;
@@ -1259,6 +1266,14 @@ mod tests {
         assert!(sent(&mut reader).is_empty());
         reader.handle_handshake(ZERO, &leader_at("moved:1", 1));
         assert_eq!(sent(&mut reader), [tag]);
+
+        // The session for a backup refuses the old machines too, but it stays with its one address.
+        let mut direct = writer.direct_sibling("balancer:1");
+        direct.begin(Now { monotonic: ZERO, wall: 0 }, (), Request::Backup { needs_leader: true });
+        direct.poll(ZERO);
+        direct.handle_handshake(ZERO, &leader_at("one:1", 0));
+        assert!(!direct.is_up());
+        assert_eq!(direct.addresses(), ["balancer:1"]);
     }
 
     #[test]

@@ -118,6 +118,37 @@ impl Driver {
         }
         Ok(survey)
     }
+
+    /// Has the node at `address` write a backup, downloads it to `path`, and verifies it.
+    pub(super) fn fetch_backup(
+        &self, address: &str, needs_leader: bool, path: &Path,
+    ) -> io::Result<()> {
+        let node = self.connect(address);
+        let began = Instant::now();
+        let mut meter = Meter::default();
+        let mut reported_at = began;
+        write_file(path, |to| {
+            let mut download = BackupDownload::new(needs_leader);
+            while let Some(request) = download.request() {
+                let result = match download.position() {
+                    None => {
+                        self.cluster().while_reporting_writes(address, || fetch(&node, request))?
+                    }
+                    Some((done, left)) => {
+                        meter.record(began.elapsed(), done, Some(left));
+                        if reported_at.elapsed() >= REPORT_PERIOD {
+                            reported_at = Instant::now();
+                            info!("fetching the backup: {}", meter.progress());
+                        }
+                        fetch(&node, request)?
+                    }
+                };
+                to.write_all(&download.advance(result).map_err(io::Error::other)?)?;
+            }
+            to.rewind()?;
+            describe(to).map(drop)
+        })
+    }
 }
 
 impl Cluster {
@@ -261,34 +292,5 @@ impl Cluster {
             }
         });
         wait()
-    }
-
-    /// Has the node at `address` write a backup, downloads it to `path`, and verifies it.
-    pub(super) fn fetch_backup(
-        &self, address: &str, needs_leader: bool, path: &Path,
-    ) -> io::Result<()> {
-        let node = self.connect(address);
-        let began = Instant::now();
-        let mut meter = Meter::default();
-        let mut reported_at = began;
-        write_file(path, |to| {
-            let mut download = BackupDownload::new(needs_leader);
-            while let Some(request) = download.request() {
-                let result = match download.position() {
-                    None => self.while_reporting_writes(address, || fetch(&node, request))?,
-                    Some((done, left)) => {
-                        meter.record(began.elapsed(), done, Some(left));
-                        if reported_at.elapsed() >= REPORT_PERIOD {
-                            reported_at = Instant::now();
-                            info!("fetching the backup: {}", meter.progress());
-                        }
-                        fetch(&node, request)?
-                    }
-                };
-                to.write_all(&download.advance(result).map_err(io::Error::other)?)?;
-            }
-            to.rewind()?;
-            describe(to).map(drop)
-        })
     }
 }

@@ -126,6 +126,13 @@ impl Driver {
         Cluster { name, addresses, ..self.cluster.clone() }
     }
 
+    /// Creates a connection to one node, which must belong to the cluster that the client knows. An
+    /// earlier answer from `address` does not prove that, because it may be a load balancer.
+    pub(super) fn connect(&self, address: &str) -> Arc<Handle> {
+        let session = self.lock().session.direct_sibling(address);
+        Handle::with_session(self.cluster.clone(), session)
+    }
+
     /// Starts a call and returns its tag, or `None` if the call has already failed.
     pub(super) fn begin(self: &Arc<Self>, slot: &Arc<Slot>, request: Request) -> Option<u64> {
         let mut state = self.lock();

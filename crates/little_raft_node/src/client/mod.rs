@@ -425,7 +425,6 @@ impl Client {
             let Survey { status, reached_at, .. } = driver.survey(|one, other| {
                 one.is_foreign_to(other) || (one.is_serving && other.is_serving)
             })?;
-            let cluster = driver.cluster();
             let mut reached = status.clone();
             reached.nodes.retain(|id, _| reached_at.contains_key(id));
             let Some(best) = reached.best() else {
@@ -440,7 +439,7 @@ impl Client {
                 warn!("there is no leader, so the backup may be missing the latest changes");
             }
             replace_shared_file(&path, |own| {
-                cluster.fetch_backup(&reached_at[&best.id], has_leader, own)
+                driver.fetch_backup(&reached_at[&best.id], has_leader, own)
             })
             .map_err(|error| CallError::NotDone(error.to_string()))
         })
