@@ -54,7 +54,10 @@ Exit codes:
   2  the command is invalid, or you lack permission
   3  no node could serve the request, and nothing was done; try again later
   4  the request may or may not have taken effect; read to find out
-  5  any other failure, such as a full disk";
+  5  any other failure, such as a full disk
+
+`lock` and `elect` pass on the exit code of their program. They exit with 3 if they lose the lock,
+in which case the program may have done part of its work.";
 
 #[derive(Args)]
 struct Shared {

@@ -146,14 +146,21 @@ impl Gateway {
                 .unwrap_or_else(|| Err(Status::internal("there was no response")))?;
             return Ok(response("application/json", message));
         }
-        let lines = stream::unfold(Some(messages), |messages| async {
+        // Clients take 200 to mean that their lease was renewed or their snapshot has begun, so we wait
+        // for the first message before we choose the status. A watcher may have none for a long time.
+        let first = match method.name() {
+            "Watch" | "Observe" => None,
+            _ => messages.next().await.transpose()?,
+        };
+        let rest = stream::unfold(Some(messages), |messages| async {
             let mut messages = messages?;
-            let (line, next) = match messages.next().await? {
+            Some(match messages.next().await? {
                 Ok(line) => (line, Some(messages)),
                 Err(status) => (format!("{}\n", json!({ "error": error_body(&status) })), None),
-            };
-            Some((Ok::<_, Infallible>(Frame::data(Bytes::from(line))), next))
+            })
         });
+        let to_frame = |line| Ok::<_, Infallible>(Frame::data(Bytes::from(line)));
+        let lines = stream::iter(first).chain(rest).map(to_frame);
         let mut response = response("application/json", "");
         *response.body_mut() = Body::new(StreamBody::new(lines.boxed()));
         Ok(response)

@@ -1,5 +1,6 @@
 //! Tests the REST and JSON interfaces over real connections.
 
+use crate::common::processes::Processes;
 use crate::common::{Cluster, HttpResponse, eventually, send};
 use bytes::Bytes;
 use serde_json::json;
@@ -25,6 +26,14 @@ async fn keys_are_written_and_read_at_any_node() {
     assert_eq!(cluster.get(0, "/kv/tea").await.text(), "green");
     cluster.post(0, "/command", "{").await.is(400, "cannot parse the JSON");
     cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_lease_renewal_that_fails_has_an_error_status() {
+    let cluster = Processes::start_with_proxies(3, "").await;
+    cluster.cut(&[0], true);
+    let renewed = send(&cluster.http[0], "POST", "/v3/lease/keepalive", &[], r#"{"ID": 7}"#).await;
+    assert!(matches!(renewed.status.as_u16(), 503 | 504), "{}", renewed.text());
 }
 
 #[tokio::test]
