@@ -154,10 +154,10 @@ impl Database {
         let applied = statement.query_map([], |row| row.get::<_, String>(0))?;
         for (index, (applied, listed)) in applied.zip(self.migrations).enumerate() {
             let applied = applied?;
-            if !applied.split_whitespace().eq(listed.split_whitespace()) {
+            if applied != *listed {
                 return Err(format!(
                     "migration {} was edited after it ran. Put the change into a new migration, \
-                     and restore this one to: {applied}",
+                     and restore this one, including its white space, to: {applied}",
                     index + 1
                 )
                 .into());
@@ -387,16 +387,14 @@ pub fn migrate(database: &mut Database, version: u32) -> StoreResult<()> {
     database.run_migration(version, database.inputs_now())
 }
 
-/// See `Service::migration_checksums`. Each one covers the earlier migrations too. White space does
-/// not count, so that reformatting the source is harmless.
+/// See `Service::migration_checksums`. Each one covers the earlier migrations too. Even white space
+/// counts, because SQLite keeps the text of the schema, and quotes it in errors.
 pub fn checksums(migrations: Migrations) -> Vec<u32> {
     let mut hasher = crc32fast::Hasher::new();
     let mut checksums = Vec::new();
     for sql in migrations {
-        for word in sql.split_whitespace() {
-            hasher.update(word.as_bytes());
-            hasher.update(b" ");
-        }
+        hasher.update(sql.as_bytes());
+        hasher.update(b" ");
         checksums.push(hasher.clone().finalize());
     }
     checksums

@@ -223,14 +223,16 @@ impl Cluster {
         let identity =
             result.best().and_then(|best| Some((names.remove(&best.id)?, best.lineage.clone())));
         if let Some(relay) = result.best().map(|status| status.id) {
-            self.ask_through(relay, &reached_at[&relay], &mut result);
+            self.ask_through(relay, &reached_at[&relay], known, &mut result);
         }
         Survey { status: result, identity, reached_at, clusters: clusters.into_values().collect() }
     }
 
     /// Asks the node `relay` at `address` for the status of the members that it can reach but we
     /// cannot. Behind NAT, or for an in-process client, that is all the others.
-    fn ask_through(&self, relay: NodeID, address: &str, result: &mut ClusterStatus) {
+    fn ask_through(
+        &self, relay: NodeID, address: &str, known: &KnownCluster, result: &mut ClusterStatus,
+    ) {
         let node = self.connect(address);
         let mut calls = Vec::new();
         for (id, member) in &result.nodes[&relay].members {
@@ -242,7 +244,9 @@ impl Cluster {
             }
         }
         for call in calls {
-            if let Ok(Ok(status)) = call.wait_with(|response| Ok(read_status(&response.result))) {
+            if let Ok(Ok(status)) = call.wait_with(|response| Ok(read_status(&response.result)))
+                && known.check_lineage(&status.lineage).is_ok()
+            {
                 result.insert(status);
             }
         }

@@ -175,15 +175,16 @@ fn what_is_not_an_export_is_not_imported() {
 fn a_release_that_has_edited_a_migration_does_not_start() {
     let dir = TempDir::new().unwrap();
     macros::open(dir.path(), &["CREATE TABLE t (a)"]).unwrap();
-    macros::open(dir.path(), &["\n    CREATE TABLE t\n        (a)", "DROP TABLE t"]).unwrap();
-    let error = macros::open(dir.path(), &["CREATE TABLE t (a, b)"]).unwrap_err().to_string();
+    macros::open(dir.path(), &["CREATE TABLE t (a)", "DROP TABLE t"]).unwrap();
+    let error = macros::open(dir.path(), &["CREATE TABLE t ( a )"]).unwrap_err().to_string();
     assert!(error.contains("migration 1 was edited"), "{error}");
 }
 
 #[test]
 fn an_edited_migration_changes_its_checksum_and_the_later_ones() {
     let checksums = macros::checksums(&["first one", "second", "third"]);
-    assert_eq!(macros::checksums(&[" first\n one", "second"]), checksums[..2]);
+    assert_eq!(macros::checksums(&["first one", "second"]), checksums[..2]);
+    assert_ne!(macros::checksums(&["first  one"]), checksums[..1]);
     let edited = macros::checksums(&["first one", "edited", "third"]);
     assert_eq!([0, 1, 2].map(|index| edited[index] == checksums[index]), [true, false, false]);
     assert_eq!(v2::Notes::migration_checksums()[..1], macros::checksums(&[v1::SCHEMA]));
