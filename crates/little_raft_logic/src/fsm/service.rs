@@ -176,6 +176,12 @@ pub(crate) fn version_of(capability: &str) -> Option<u32> {
     capability.strip_prefix(VERSION_PREFIX)?.split(' ').next()?.parse().ok()
 }
 
+/// If `capability` is a cluster version that `others` has with a different checksum, returns that version.
+pub(crate) fn differing_migration(others: &BTreeSet<String>, capability: &str) -> Option<u32> {
+    let version = version_of(capability)?;
+    others.iter().any(|it| it != capability && version_of(it) == Some(version)).then_some(version)
+}
+
 /// Receives the methods of a [`Service`], one by one. `Arguments` is the tuple of a method's
 /// arguments.
 pub trait Methods {

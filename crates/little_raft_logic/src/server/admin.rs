@@ -379,6 +379,13 @@ impl Admin<'_> {
         if keeps_vote || !should_vote {
             return Ok(());
         }
+        // In an idle cluster, a node with a broken disk looks caught up. So we wait until it has stored
+        // the roster that says that it should vote.
+        if let Role::Leader { peers, .. } = &self.raft.role
+            && peers.get(&replica).is_some_and(|it| it.matched < self.rosters.latest_index())
+        {
+            return Err(InProgress(format!("node {node} is catching up")));
+        }
         next.learners.remove(&replica);
         next.voters.insert(replica);
         self.change(next)

@@ -25,6 +25,7 @@ use super::identity::empty_update;
 use super::io::Outbox;
 use super::peers::{Peers, Probe};
 use crate::config::{Config, NodeID};
+use crate::fsm::service::differing_migration;
 use crate::proto::handshake::{ListedBy, PeerInfo};
 use crate::proto::log::{
     Batch, FOUNDING, NodeSnapshot, NodeUpdate, Roster, RosterEntry, SnapshotHeader, check_address,
@@ -146,6 +147,7 @@ fn survey(
             }
         };
         check_empty(peer, backup).map_err(Refused)?;
+        check_migrations(peers.own(), peer).map_err(Refused)?;
         if initial_nodes.values().any(|it: &PeerInfo| it.identity.replica == peer.identity.replica)
         {
             return Err(Refused(format!(
@@ -161,6 +163,19 @@ fn survey(
         }
         None => Ok(initial_nodes),
     }
+}
+
+/// Each node runs the first migration by itself, so founders with different ones would start out with
+/// different states.
+fn check_migrations(own: &PeerInfo, peer: &PeerInfo) -> Result<(), String> {
+    let differing =
+        own.capabilities.iter().filter_map(|it| differing_migration(&peer.capabilities, it));
+    let Some(version) = differing.min() else { return Ok(()) };
+    Err(format!(
+        "nodes {} and {} run programs whose migration {version} differs: start them with the same \
+         program, and with empty directories",
+        own.identity.node, peer.identity.node
+    ))
 }
 
 fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), String> {

@@ -298,6 +298,7 @@ impl Server {
         if !self.recovery.is_loading(&self.raft) {
             self.schedule.loaded_at = now;
         }
+        self.upgrade.find_rollbacks(&self.raft, &self.peers);
         if !self.leads() {
             return;
         }

@@ -67,7 +67,7 @@ impl Server {
             // If our program cannot decode the call, we log a `Refuse` in its place. We cannot just
             // reply, because an earlier leader may have proposed this same call, and only the
             // client's session knows whether that one ran.
-            let refusal = call.and_then(|call| self.upgrade.program.refusal(call, previous));
+            let refusal = call.and_then(|call| self.upgrade.refusal(call, previous));
             let bytes = match (refusal, command) {
                 (Some(refusal), _) => Cow::Owned(refusal),
                 (None, Command::KeyedCall { mut key, call }) => {

@@ -39,7 +39,7 @@ use crate::config::{NodeID, Timeouts};
 use crate::fsm::machine::{not_yet_callable, other_arguments};
 use crate::fsm::migration::Attempt;
 use crate::fsm::program::Program;
-use crate::fsm::service::{NoResult, version_in, version_of};
+use crate::fsm::service::{NoResult, differing_migration, version_in};
 use crate::fsm::snapshot::StateHeader;
 use crate::fsm::tasks::Task;
 use crate::proto::handshake::PeerInfo;
@@ -53,29 +53,6 @@ use std::time::Duration;
 /// The reason for a refusal or an abort may quote the data, and goes into the log. We truncate it
 /// to this many characters to keep the entry small. The value is arbitrary.
 const MAX_REASON: usize = 500;
-
-// This is not in `fsm/program.rs` because it needs `fsm::machine`, which imports that module.
-impl Program {
-    /// If this program cannot decode `call`, returns the encoded `Refuse` command that the leader
-    /// logs in its place. The call itself must not get into the log, because every node would have
-    /// to stop when it got there.
-    pub(super) fn refusal(&self, call: SessionCall<'_>, previous: Option<u64>) -> Option<Vec<u8>> {
-        let SessionCall { method, arguments, .. } = call;
-        // The user's `Deserialize` may panic on bad input.
-        let reason = match with_new_arguments(|| (self.check)(method, arguments)) {
-            Ok(Ok(())) => return None,
-            Ok(Err(NoResult::Method)) => not_yet_callable(method),
-            Ok(Err(NoResult::Arguments(error))) => other_arguments(method, &error),
-            Ok(Err(NoResult::NotYet)) => {
-                other_arguments(method, "`Service::check` returned `NotYet`")
-            }
-            Err(_) => other_arguments(method, "decoding them panicked"),
-        };
-        let reason: String = reason.chars().take(MAX_REASON).collect();
-        let call = SessionCall { method: "", arguments: &[], ..call };
-        Some(Command::Refuse { call, reason: &reason }.to_bytes(previous))
-    }
-}
 
 /// What the leader knows about the members and their programs.
 #[derive(Clone, Copy)]
@@ -116,6 +93,8 @@ pub(super) struct Upgrade {
     proposals: Interval,
     /// On the leader, the nodes whose program lacks a capability, each with an explanation.
     old_programs: BTreeMap<NodeID, String>,
+    /// See [`Upgrade::find_rollbacks`].
+    rolled_back: BTreeSet<String>,
     warning: Warning,
 }
 
@@ -138,6 +117,7 @@ impl Upgrade {
             barrier_reached: 0,
             proposals: Interval::default(),
             old_programs: BTreeMap::new(),
+            rolled_back: BTreeSet::new(),
             warning: Warning::default(),
         }
     }
@@ -198,6 +178,46 @@ impl Upgrade {
     pub(super) fn lack_of(&self, peer: &PeerInfo) -> Option<String> {
         let mut in_use = self.state.enabled.intersection(&self.program.capabilities);
         in_use.find(|it| !peer.capabilities.contains(*it)).map(|missing| lacks(Some(peer), missing))
+    }
+
+    /// If this program cannot decode `call`, or too many nodes lack its method, returns the encoded
+    /// `Refuse` command that the leader logs in its place. The call itself must not get into the log,
+    /// because nodes would have to stop when they got there.
+    pub(super) fn refusal(&self, call: SessionCall<'_>, previous: Option<u64>) -> Option<Vec<u8>> {
+        let SessionCall { method, arguments, .. } = call;
+        // The user's `Deserialize` may panic on bad input.
+        let reason = match with_new_arguments(|| (self.program.check)(method, arguments)) {
+            Ok(Ok(())) if self.rolled_back.contains(method) => not_yet_callable(method),
+            Ok(Ok(())) => return None,
+            Ok(Err(NoResult::Method)) => not_yet_callable(method),
+            Ok(Err(NoResult::Arguments(error))) => other_arguments(method, &error),
+            Ok(Err(NoResult::NotYet)) => {
+                other_arguments(method, "`Service::check` returned `NotYet`")
+            }
+            Err(_) => other_arguments(method, "decoding them panicked"),
+        };
+        let reason: String = reason.chars().take(MAX_REASON).collect();
+        let call = SessionCall { method: "", arguments: &[], ..call };
+        Some(Command::Refuse { call, reason: &reason }.to_bytes(previous))
+    }
+
+    /// Finds the methods whose next call would stop so many nodes that no quorum is left. A method
+    /// stays enabled when the operator rolls back the release that added it. Followers keep track of
+    /// this too, so that they know it from the moment that they are elected.
+    pub(super) fn find_rollbacks(&mut self, raft: &NodeRaft, peers: &Peers) {
+        let membership = raft.log.membership();
+        self.rolled_back.clear();
+        for peer in membership.voters.iter().filter_map(|id| peers.info(*id)) {
+            for missing in self.program.capabilities.difference(&peer.capabilities) {
+                let has_it = |id| {
+                    id == raft.id
+                        || peers.info(id).is_some_and(|it| it.capabilities.contains(missing))
+                };
+                if !membership.reached_by_quorum(has_it) {
+                    self.rolled_back.insert(missing.clone());
+                }
+            }
+        }
     }
 
     /// On the leader, queues the barrier once the applier has been given the first entry of our
@@ -263,28 +283,34 @@ impl Upgrade {
         }
     }
 
-    /// Returns the capabilities of our program that may be enabled: those that already are, those
-    /// that all founders had, and those that every member has now. For each of the others, this
-    /// records a member that is holding it up.
+    /// Returns the capabilities of our program that may be enabled: those that already are, and those
+    /// that every member has. For each of the others, this records a member that is holding it up.
     fn common_capabilities(&mut self, now: Duration, cluster: Cluster<'_>) -> BTreeSet<String> {
         let Cluster { raft, peers, rosters } = cluster;
+        let own = &self.program.capabilities;
+        // A new cluster must be able to start while a founder is down. Until it has, we assume that such
+        // a node still has what all founders had.
+        let founding = rosters.latest().filter(|_| self.state.enabled.is_empty());
+        let capabilities_of = |id| match peers.info(id) {
+            _ if id == raft.id => Some(own),
+            Some(peer) => Some(&peer.capabilities),
+            None => founding.map(|roster| &roster.capabilities),
+        };
         let mut common = BTreeSet::new();
-        for capability in &self.program.capabilities {
-            let has_it = |id| {
-                id == raft.id
-                    || peers.info(id).is_some_and(|it| it.capabilities.contains(capability))
-            };
-            let all_had_it = self.state.enabled.contains(capability)
-                || rosters.latest().is_some_and(|it| it.capabilities.contains(capability));
-            if all_had_it {
+        let mut do_migrations_differ = false;
+        for capability in own {
+            if self.state.enabled.contains(capability) {
                 common.insert(capability.clone());
                 continue;
             }
+            let has_it = |id| capabilities_of(id).is_some_and(|it| it.contains(capability));
             let members = raft.log.membership().members();
             let Some(lacking) = members.into_iter().find(|id| !has_it(*id)) else {
                 common.insert(capability.clone());
                 continue;
             };
+            do_migrations_differ |= capabilities_of(lacking)
+                .is_some_and(|it| differing_migration(it, capability).is_some());
             let node = rosters.get(lacking).map_or(NodeID(0), |member| member.node);
             let lack = lacks(peers.info(lacking), capability);
             let text = format!(
@@ -295,6 +321,10 @@ impl Upgrade {
             if peers.info(lacking).is_some() {
                 self.old_programs.insert(node, lack);
             }
+        }
+        // Two builds that disagree about a migration still share the methods that depend on it.
+        if do_migrations_differ {
+            common.retain(|it| self.state.enabled.contains(it));
         }
         common
     }
@@ -332,8 +362,7 @@ fn lacks(peer: Option<&PeerInfo>, capability: &str) -> String {
     // A peer that has the same version with a different checksum is not older, and upgrading it
     // would not help.
     if let Some(peer) = peer
-        && let Some(version) = version_of(capability)
-        && peer.capabilities.iter().any(|it| version_of(it) == Some(version))
+        && let Some(version) = differing_migration(&peer.capabilities, capability)
     {
         return format!("runs a program whose migration {version} differs from the leader's");
     }

@@ -292,3 +292,13 @@ fn a_node_that_bootstraps_by_itself_waits_for_nodes_that_start_much_later() {
     rig.start(3);
     rig.until(|rig| (1..=3).all(|host| rig.is_ready(host)));
 }
+
+#[test]
+fn founders_must_have_the_same_migrations() {
+    let mut rig = Rig::empty(2);
+    rig.host(2).program.capabilities.insert("cluster version 1 (checksum 2)".into());
+    rig.restart(2);
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.admin(1, &request(1)).code, Code::Refused);
+    assert!(is_empty(&rig, 1));
+}

@@ -102,7 +102,7 @@ fn a_leader_that_still_loads_its_state_allows_no_new_methods() {
     rig.advance(3 * SECOND);
     let session = rig.open_session(1);
     let arguments = &pack_untyped(&(1_u64,)).unwrap();
-    let call = SessionCall { session, number: 1, answered: 0, method: "subtract", arguments };
+    let call = SessionCall { session, number: 1, answered: 1, method: "subtract", arguments };
     let sent = rig.ask(1, Kind::Command, &Command::Call(call));
     assert_eq!(rig.wait(sent).code, Code::Refused);
 }

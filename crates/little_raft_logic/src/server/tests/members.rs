@@ -132,6 +132,18 @@ fn a_learner_that_trails_by_a_second_gets_no_vote_however_few_entries_that_is() 
 }
 
 #[test]
+fn a_learner_whose_disk_hangs_gets_no_vote_even_in_an_idle_cluster() {
+    let mut rig = Rig::cluster(1);
+    start_new(&mut rig, 2);
+    assert_eq!(rig.admin(1, &add_learner(2)).code, Code::Done);
+    rig.advance(SECOND);
+    hold_log(&mut rig, 2);
+    rig.until(|rig| rig.admin_once(1, &add(2, 2)).code == Code::InProgress);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.status(1).voters(), [1].map(NodeID));
+}
+
+#[test]
 fn a_learner_whose_state_is_not_loaded_gets_no_vote() {
     let mut rig = Rig::cluster(1);
     start_new(&mut rig, 2);

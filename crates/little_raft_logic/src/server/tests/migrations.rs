@@ -435,12 +435,16 @@ fn a_node_that_is_rolled_back_during_the_trial_aborts_the_migration() {
 #[test]
 fn the_version_waits_until_all_nodes_have_the_same_migration() {
     let mut rig = Rig::empty(3);
-    rig.restart_with::<Scaled<10>>(1);
-    rig.restart_with::<Scaled<10>>(2);
-    rig.restart_with::<Scaled<100>>(3);
+    for host in 1..=3 {
+        rig.restart_with::<Scaled<10>>(host);
+    }
+    // Node 3 starts out with the previous release, and is then upgraded to a different build.
+    rig.host(3).program.capabilities.retain(|it| !it.starts_with("cluster version 2"));
+    rig.restart(3);
     rig.advance(3 * SECOND);
     assert_eq!(rig.bootstrap(1, &BootstrapRequest::new(1)).code, Code::Done);
     rig.write(1, 2);
+    rig.restart_with::<Scaled<100>>(3);
     rig.advance(5 * SECOND);
     assert_eq!(rig.admin(1, &AdminRequest::Migrate { id: 1 }).code, Code::Unavailable);
     assert_eq!(sums(&mut rig), [2; 3]);

@@ -9,8 +9,9 @@ use crate::error::ErrorKind;
 use crate::proto::frame::{Code, Frame, Kind, write_frame};
 use crate::proto::handshake::{Handshake, VERSIONS, Versions};
 use crate::proto::log::{Batch, Command, RaftMessage};
-use crate::proto::message::AdminRequest;
+use crate::proto::message::{AdminRequest, BootstrapRequest};
 use crate::proto::status::NodeStatus;
+use crate::server::io::Action;
 use crate::server::reads::READ_TAG;
 use little_raft::Body;
 use ron::Value;
@@ -89,12 +90,16 @@ fn make_leader(rig: &mut Rig, host: usize) {
     rig.advance(3 * SECOND);
 }
 
-/// Whether the log of this machine has an entry that enables the next protocol version.
 fn has_enabled_next(rig: &mut Rig, host: usize) -> bool {
+    has_enabled(rig, host, &next_protocol())
+}
+
+/// Whether the log of this machine has an entry that enables `capability`.
+fn has_enabled(rig: &mut Rig, host: usize, capability: &str) -> bool {
     let entries = &rig.host(host).disk.stored.log.as_ref().unwrap().entries;
     let batches = entries.iter().flat_map(|entry| entry.transitions.iter());
     batches.flat_map(Batch::commands).any(|bytes| match Command::read(bytes).unwrap() {
-        (Command::Enable { capabilities }, _) => capabilities.contains(&&*next_protocol()),
+        (Command::Enable { capabilities }, _) => capabilities.contains(&capability),
         _ => false,
     })
 }
@@ -248,4 +253,53 @@ fn a_committed_command_that_a_node_does_not_fully_understand_stops_it() {
         rig.until(|rig| !rig.runs(2));
         assert_eq!(rig.host(2).error.as_ref().unwrap().kind(), ErrorKind::IncompatibleProgram);
     }
+}
+
+#[test]
+fn a_call_is_refused_if_it_would_stop_a_quorum_that_was_rolled_back() {
+    let mut rig = Rig::cluster(3);
+    for (host, code) in [(2, Code::Done), (3, Code::Refused)] {
+        rig.host(host).program.capabilities.remove("add");
+        rig.restart(host);
+        rig.advance(3 * SECOND);
+        let session = rig.open_session(1);
+        let write = rig.begin_write(1, session, 1);
+        assert_eq!(rig.wait(write).code, code);
+    }
+}
+
+#[test]
+fn no_method_is_enabled_while_the_members_disagree_about_a_migration() {
+    let mut rig = Rig::cluster(3);
+    for host in 1..=3 {
+        let version = format!("cluster version 2 (checksum {host})");
+        rig.host(host).program.capabilities.extend([version, "subtract".into()]);
+        rig.restart(host);
+    }
+    rig.advance(5 * SECOND);
+    make_leader(&mut rig, 1);
+    assert!(!has_enabled(&mut rig, 1, "subtract"));
+}
+
+#[test]
+fn what_the_founders_had_does_not_count_once_they_have_been_rolled_back() {
+    let mut rig = Rig::empty(3);
+    for host in 1..=3 {
+        rig.host(host).program.capabilities.insert("subtract".into());
+        rig.restart(host);
+        // Without its applier, a leader enables nothing.
+        rig.host(host).hold(|action| matches!(action, Action::Apply(_)));
+    }
+    for _ in 0..50 {
+        rig.admin_once(1, &AdminRequest::Bootstrap(BootstrapRequest::new(1)));
+        rig.advance(SECOND / 10);
+    }
+    rig.host(3).program.capabilities.remove("subtract");
+    rig.restart(3);
+    rig.advance(3 * SECOND);
+    rig.host(1).release();
+    rig.advance(3 * SECOND);
+    rig.crash(3);
+    rig.advance(3 * SECOND);
+    assert!(has_enabled(&mut rig, 1, "add") && !has_enabled(&mut rig, 1, "subtract"));
 }

@@ -745,7 +745,7 @@ impl Rig {
     pub(super) fn begin_write(&mut self, host: usize, session: u64, amount: u64) -> Sent {
         let arguments = &pack_untyped(&(amount,)).unwrap();
         let call =
-            SessionCall { session, number: self.unique(), answered: 0, method: "add", arguments };
+            SessionCall { session, number: self.unique(), answered: 1, method: "add", arguments };
         self.ask(host, Kind::Command, &Command::Call(call))
     }
 
