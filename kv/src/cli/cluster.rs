@@ -196,7 +196,7 @@ struct NewNode {
     name: String,
     /// The node's ID; not needed for an existing member, such as a learner to promote or a node
     /// that lost its disk
-    #[arg(long, requires = "raft")]
+    #[arg(long, requires = "raft", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     /// The address at which the other nodes reach it
     #[arg(long, value_name = "HOST:PORT", requires = "id")]

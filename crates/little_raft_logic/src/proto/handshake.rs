@@ -109,6 +109,10 @@ pub(crate) struct PeerInfo {
     /// release does not report them. Unlike `members`, these cannot be lost with a leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) committed_members: Option<BTreeSet<ReplicaID>>,
+    /// While the node is waiting for its promotion, the last index that it has both stored and applied.
+    /// Other nodes leave this out, so that writes don't change their handshake.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) applied_as_learner: Option<Index>,
 }
 
 impl PeerInfo {

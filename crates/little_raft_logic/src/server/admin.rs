@@ -379,11 +379,11 @@ impl Admin<'_> {
         if keeps_vote || !should_vote {
             return Ok(());
         }
-        // In an idle cluster, a node with a broken disk looks caught up. So we wait until it has stored
-        // the roster that says that it should vote.
-        if let Role::Leader { peers, .. } = &self.raft.role
-            && peers.get(&replica).is_some_and(|it| it.matched < self.rosters.latest_index())
-        {
+        // In an idle cluster, a node with a broken disk looks caught up, and so does one that is about to
+        // fail on its backlog. So we wait until it has stored and applied the entries that added it.
+        let added_at =
+            self.rosters.latest_index().max(self.raft.log.membership_index(self.raft.commit));
+        if self.info(replica).and_then(|it| it.applied_as_learner) < Some(added_at) {
             return Err(InProgress(format!("node {node} is catching up")));
         }
         next.learners.remove(&replica);

@@ -290,6 +290,8 @@ impl Server {
             }
             _ => (last.term, last.index),
         };
+        let awaits_vote = self.raft.log.membership().learners.contains(&self.raft.id)
+            && members.get(&self.raft.id).is_some_and(|entry| entry.should_vote);
         let own = PeerInfo {
             address: self.config.address().into(),
             members,
@@ -317,6 +319,7 @@ impl Server {
             is_stuck: self.watchdog.stuck_in().is_some(),
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
             committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
+            applied_as_learner: awaits_vote.then(|| self.recovery.stored_and_applied(&self.raft)),
         };
         self.peers.set_listing(self.rosters.listing(&self.raft));
         self.peers.announce(own, &mut self.io);

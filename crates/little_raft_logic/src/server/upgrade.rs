@@ -206,18 +206,16 @@ impl Upgrade {
     /// this too, so that they know it from the moment that they are elected.
     pub(super) fn find_rollbacks(&mut self, raft: &NodeRaft, peers: &Peers) {
         let membership = raft.log.membership();
-        self.rolled_back.clear();
         for peer in membership.voters.iter().filter_map(|id| peers.info(*id)) {
-            for missing in self.program.capabilities.difference(&peer.capabilities) {
-                let has_it = |id| {
-                    id == raft.id
-                        || peers.info(id).is_some_and(|it| it.capabilities.contains(missing))
-                };
-                if !membership.reached_by_quorum(has_it) {
-                    self.rolled_back.insert(missing.clone());
-                }
-            }
+            self.rolled_back
+                .extend(self.program.capabilities.difference(&peer.capabilities).cloned());
         }
+        // A broken connection must not make us forget a rollback.
+        self.rolled_back.retain(|method| {
+            !membership.reached_by_quorum(|id| {
+                id == raft.id || peers.info(id).is_some_and(|it| it.capabilities.contains(method))
+            })
+        });
     }
 
     /// On the leader, queues the barrier once the applier has been given the first entry of our

@@ -132,15 +132,22 @@ fn a_learner_that_trails_by_a_second_gets_no_vote_however_few_entries_that_is() 
 }
 
 #[test]
-fn a_learner_whose_disk_hangs_gets_no_vote_even_in_an_idle_cluster() {
-    let mut rig = Rig::cluster(1);
-    start_new(&mut rig, 2);
-    assert_eq!(rig.admin(1, &add_learner(2)).code, Code::Done);
-    rig.advance(SECOND);
-    hold_log(&mut rig, 2);
-    rig.until(|rig| rig.admin_once(1, &add(2, 2)).code == Code::InProgress);
-    rig.advance(5 * SECOND);
-    assert_eq!(rig.status(1).voters(), [1].map(NodeID));
+fn a_learner_whose_disk_or_state_hangs_gets_no_vote_even_in_an_idle_cluster() {
+    for has_hung_disk in [true, false] {
+        let mut rig = Rig::cluster(1);
+        start_new(&mut rig, 2);
+        assert_eq!(rig.admin(1, &add_learner(2)).code, Code::Done);
+        rig.advance(SECOND);
+        match has_hung_disk {
+            true => hold_log(&mut rig, 2),
+            false => rig.host(2).hold(|action| matches!(action, Action::Apply(_))),
+        }
+        rig.until(|rig| rig.admin_once(1, &add(2, 2)).code == Code::InProgress);
+        rig.advance(5 * SECOND);
+        assert_eq!(rig.status(1).voters(), [1].map(NodeID));
+        rig.host(2).release();
+        rig.until(|rig| rig.status(1).voters() == [1, 2].map(NodeID));
+    }
 }
 
 #[test]
