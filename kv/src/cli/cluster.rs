@@ -205,7 +205,14 @@ struct NewNode {
 
 /// Finds a member by its name or, if no member has that name, by its ID.
 fn find(members: Vec<Member>, name: &str) -> Result<Member, Failure> {
-    let by_name = members.iter().find(|member| member.name == name);
+    // A member that has not started yet has an empty name.
+    let mut named = members.iter().filter(|member| member.name == name && !name.is_empty());
+    let by_name = named.next();
+    if named.next().is_some() {
+        return Err(Failure::usage(format!(
+            "several members are called {name}; use an ID from `kv members`"
+        )));
+    }
     let found = by_name.or_else(|| members.iter().find(|member| member.id.to_string() == name));
     found
         .cloned()

@@ -63,6 +63,11 @@ pub(super) struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
+    fn sees_quorum(self) -> bool {
+        let is_seen = |id| id == self.raft.id || self.peers.info(id).is_some();
+        self.raft.log.membership().reached_by_quorum(is_seen)
+    }
+
     /// Fails if any member that we can reach lacks one of `capabilities`.
     fn all_have(self, capabilities: &BTreeSet<String>) -> Result<(), String> {
         for member in self.raft.log.membership().members() {
@@ -256,6 +261,8 @@ impl Upgrade {
                 *verdict = cluster.all_have(&attempt.capabilities);
             }
             match verdict {
+                // The nodes that we cannot see may have been downgraded, and would stop at `Enable`.
+                Ok(()) if !cluster.sees_quorum() => return,
                 Ok(()) => Command::Enable { capabilities: names(&attempt.capabilities) },
                 Err(reason) => {
                     error = reason.chars().take(MAX_REASON).collect();

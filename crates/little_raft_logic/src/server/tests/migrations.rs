@@ -6,6 +6,7 @@ use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::fsm::activity::Activity;
 use crate::fsm::context::{OrStop, now, version};
+use crate::fsm::program::Program;
 use crate::fsm::service::{Migrate, NoResult, Service, answer, decode};
 use crate::fsm::state::{Durable, Export, Kind, Records, Storable, StoreResult};
 use crate::fsm::tasks::Task;
@@ -428,6 +429,23 @@ fn a_node_that_is_rolled_back_during_the_trial_aborts_the_migration() {
     rig.restart_with::<Counter>(3);
     rig.until(|rig| rig.is_ready(3));
     rig.host(1).release();
+    until_failed(&mut rig);
+    assert_eq!(sums(&mut rig), [2; 3]);
+}
+
+#[test]
+fn a_quorum_that_is_being_rolled_back_when_the_trial_ends_aborts_the_migration() {
+    let mut rig = nearly_upgraded::<Cents>(2);
+    hold_trial::<Cents>(&mut rig);
+    rig.crash(2);
+    rig.crash(3);
+    rig.settle();
+    rig.host(1).release();
+    rig.advance(SECOND / 10);
+    for host in [2, 3] {
+        rig.host(host).program = Program::of::<Counter>();
+        rig.start(host);
+    }
     until_failed(&mut rig);
     assert_eq!(sums(&mut rig), [2; 3]);
 }
