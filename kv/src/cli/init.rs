@@ -14,6 +14,7 @@ use rcgen::{
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
 use std::io::Write;
+use std::net::Ipv6Addr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -64,7 +65,8 @@ struct Wanted<'a> {
 
 impl<'a> Wanted<'a> {
     fn node(node: &'a NodeConfig) -> Result<Wanted<'a>, Failure> {
-        let hosts = [&node.raft, &node.http].map(|address| without_port(address).to_string());
+        let hosts = [&node.raft, &node.http]
+            .map(|address| without_port(address).trim_matches(['[', ']']).to_string());
         Wanted::server(&node.name, hosts.into())
     }
 
@@ -133,7 +135,7 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
         write_new(&init.dir.join("root.token"), &token, true)?;
         write_new(&file, &text, false)?;
     }
-    let ca = Ca::open(&init.dir, &config.cluster)?;
+    let ca = Ca::open(&init.dir)?;
     let mut names = Vec::new();
     for certificate in wanted {
         if !init.dir.join(format!("{}.pem", certificate.file)).exists() {
@@ -202,6 +204,7 @@ fn configuration(init: &Init, root_token_sha256: &str) -> String {
         let http = 2379 + before;
         let metrics = 7201 + before;
         let id = number + 1;
+        let host = host.parse::<Ipv6Addr>().map_or_else(|_| host.clone(), |ip| format!("[{ip}]"));
         let _ = writeln!(
             text,
             "  - {{ name: node{id}, id: {id}, raft: \"{host}:{raft}\", http: \"{host}:{http}\", \
@@ -220,17 +223,23 @@ struct Ca {
 }
 
 impl Ca {
-    /// Opens the CA in a directory, or creates it.
-    fn open(dir: &Path, cluster: &str) -> Result<Ca, Failure> {
+    /// The name is made from the key, so that it stays the same when we open the CA again.
+    fn params(key: &KeyPair) -> CertificateParams {
+        let id = u32::from_be_bytes(key.public_key_raw().last_chunk().copied().unwrap_or_default());
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, format!("authority of {cluster}"));
+        params.distinguished_name.push(DnType::CommonName, format!("kv authority {id:08x}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params
+    }
+
+    /// Opens the CA in a directory, or creates it.
+    fn open(dir: &Path) -> Result<Ca, Failure> {
         let file = dir.join("ca.key");
         if file.exists() {
             let key = KeyPair::from_pem(&std::fs::read_to_string(file)?).map_err(failed)?;
-            return Ok(Ca { issuer: Issuer::new(params, key) });
+            return Ok(Ca { issuer: Issuer::new(Ca::params(&key), key) });
         }
         if dir.join("ca.pem").exists() {
             let dir = dir.display();
@@ -241,6 +250,7 @@ impl Ca {
         }
         let key = KeyPair::generate().map_err(failed)?;
         write_new(&file, &key.serialize_pem(), true)?;
+        let mut params = Ca::params(&key);
         set_lifetime(&mut params, CA_DAYS);
         let certificate = params.self_signed(&key).map_err(failed)?;
         write_new(&dir.join("ca.pem"), &certificate.pem(), false)?;
