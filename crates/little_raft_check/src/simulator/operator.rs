@@ -664,7 +664,12 @@ impl Cluster<'_> {
             let member = leader
                 .zip(added)
                 .and_then(|(status, host)| status.members.get(&self.hosts[host].config.node));
-            if member.is_some_and(|member| member.awaits_vote) {
+            // The leader only finishes promotions by itself. It may undo a demotion that was interrupted.
+            let is_promotion = matches!(
+                self.operator.change,
+                Some(Change::Request(AdminRequest::Add { votes: true, .. }))
+            );
+            if is_promotion && member.is_some_and(|member| member.awaits_vote) {
                 self.coverage.count("promotions left to the leader");
                 self.operator.change = Some(Change::Wait(added));
             }
