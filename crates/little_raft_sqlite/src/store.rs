@@ -404,6 +404,9 @@ pub fn checksums(migrations: Migrations) -> Vec<u32> {
 pub fn roll_back(database: &mut Database) -> StoreResult<()> {
     let connection = &database.sandbox.connection;
     redo::end_transaction(connection)?;
+    if let Place::Directory(dir) = &database.place {
+        wal::trim(connection, &dir.join(LOG_FILE))?;
+    }
     connection.execute_batch("BEGIN IMMEDIATE")?;
     database.steps.get_mut().clear();
     database.draws =

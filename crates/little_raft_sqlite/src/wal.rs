@@ -8,6 +8,7 @@
 
 use crate::sandbox::Sandbox;
 use little_raft_node::StoreResult;
+use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -49,6 +50,30 @@ fn open_if_present(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
+/// How many pages the log has up to its last commit, or -1 if SQLite cannot tell.
+fn committed_pages(connection: &Connection) -> rusqlite::Result<i64> {
+    connection.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1))
+}
+
+/// Cuts off whatever follows the last commit in the log at `path`. No transaction may be open.
+///
+/// A migration that was rolled back may have filled the disk. SQLite would only give that space back
+/// after a backfill, which needs space itself.
+pub(crate) fn trim(connection: &Connection, path: &Path) -> StoreResult<()> {
+    // See <https://sqlite.org/fileformat2.html>, section 4.1.
+    const LOG_HEADER_BYTES: u64 = 32;
+    const FRAME_HEADER_BYTES: u64 = 24;
+    let Ok(pages) = u64::try_from(committed_pages(connection)?) else { return Ok(()) };
+    let page_size: u64 = connection.query_row("PRAGMA page_size", [], |row| row.get(0))?;
+    let length = LOG_HEADER_BYTES + pages * (FRAME_HEADER_BYTES + page_size);
+    if let Some(file) = open_if_present(path)?
+        && file.metadata()?.len() > length
+    {
+        file.set_len(length)?;
+    }
+    Ok(())
+}
+
 /// Backfills if the log has grown long enough. No transaction may be open.
 ///
 /// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have to
@@ -56,8 +81,7 @@ fn open_if_present(path: &Path) -> io::Result<Option<File>> {
 pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
     let Some(file) = &sandbox.file else { return Ok(()) };
     let connection = &sandbox.connection;
-    let pages: i64 = connection.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1))?;
-    if pages < MAX_PAGES {
+    if committed_pages(connection)? < MAX_PAGES {
         return Ok(());
     }
     // If one of the next steps fails, the log has the only good copy of some pages, so SQLite must not

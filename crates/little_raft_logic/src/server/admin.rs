@@ -29,7 +29,7 @@ use crate::proto::handshake::{Identity, Join, PeerInfo};
 use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
 use crate::proto::status::MOVING;
-use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
+use little_raft::{Membership, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -523,17 +523,26 @@ impl Admin<'_> {
         {
             self.check_lone_address(&own.address)?;
         }
-        match self.raft.request(Request::ChangeMembers { voters: voters.clone(), learners }) {
+        // The core tolerates a lag of some entries. Ours can be so large that such a follower needs an
+        // export, which may take an hour, or fail for lack of disk space.
+        let can_follow = |id: &ReplicaID| self.raft.is_caught_up(*id) && !self.is_behind_log(*id);
+        let ready = self.nodes(voters.iter().filter(|id| can_follow(id)));
+        if 2 * ready.len() <= voters.len() {
+            let all = self.nodes(voters.iter());
+            return Err(Blocked(format!(
+                "the voters would be {all:?}, but only {ready:?} are responding and up to date"
+            )));
+        }
+        match self.raft.request(Request::ChangeMembers { voters, learners }) {
             Ok(()) => Err(InProgress("the membership is not committed yet".into())),
-            Err(RejectionReason::NoQuorum) => {
-                let all = self.nodes(voters.iter());
-                let ready = self.nodes(voters.iter().filter(|id| self.raft.is_caught_up(**id)));
-                Err(Blocked(format!(
-                    "the voters would be {all:?}, but only {ready:?} are responding and up to date"
-                )))
-            }
             Err(_) => Err(Blocked("the leadership is being transferred".into())),
         }
+    }
+
+    /// Whether a follower lacks entries that we have compacted away.
+    fn is_behind_log(&self, replica: ReplicaID) -> bool {
+        let Role::Leader { peers, .. } = &self.raft.role else { return false };
+        peers.get(&replica).is_some_and(|peer| peer.matched < self.raft.log.base.index)
     }
 
     fn nodes<'a>(&self, replicas: impl Iterator<Item = &'a ReplicaID>) -> BTreeSet<NodeID> {

@@ -72,6 +72,22 @@ fn the_log_starts_over_once_it_is_long() {
 }
 
 #[test]
+fn a_rollback_gives_back_its_space_and_keeps_the_last_commit() {
+    let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
+    replica.sql.run(statements("INSERT INTO t VALUES ('apple')")).unwrap();
+    replica.checkpoint();
+    let log = replica.dir.path().join("db.sqlite-wal");
+    let length = || fs::metadata(&log).unwrap().len();
+    let committed = length();
+    while length() == committed {
+        replica.sql.run(statements("INSERT INTO t VALUES (zeroblob(1000000))")).unwrap();
+    }
+    replica.sql.roll_back().unwrap();
+    assert_eq!(length(), committed);
+    assert_eq!(replica.copy().sql.query("SELECT a FROM t").unwrap(), "apple");
+}
+
+#[test]
 fn pages_that_the_disk_lost_are_recovered_from_the_log_although_a_reader_stays_connected() {
     let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
     let file = replica.dir.path().join("db.sqlite");

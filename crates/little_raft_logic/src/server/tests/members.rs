@@ -151,6 +151,16 @@ fn a_learner_whose_disk_or_state_hangs_gets_no_vote_even_in_an_idle_cluster() {
 }
 
 #[test]
+fn a_removal_waits_while_the_new_quorum_would_need_a_snapshot() {
+    let mut rig = Rig::with_follower_left_behind();
+    rig.hold_frames(|_, _, frame| frame.kind == Kind::Fetch);
+    rig.start(3);
+    rig.advance(2 * SECOND);
+    assert_eq!(rig.admin_once(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Blocked);
+    rig.write(1, 1);
+}
+
+#[test]
 fn a_learner_whose_state_is_not_loaded_gets_no_vote() {
     let mut rig = Rig::cluster(1);
     start_new(&mut rig, 2);
