@@ -131,6 +131,9 @@ impl Client {
     pub(crate) fn only(&self, nodes: &[String]) -> Result<Client, Failure> {
         let mut client = Client { nodes: Vec::new(), preferred: Arc::default(), ..self.clone() };
         for node in nodes.iter().filter(|node| !node.is_empty()) {
+            if node.starts_with("https://") && self.tls.is_none() {
+                return Err(Failure::usage(format!("{node} needs TLS, so pass its CA with --ca")));
+            }
             let address = node.split_once("://").map_or(node.as_str(), |(_, address)| address);
             let address = address.trim_end_matches('/').to_string();
             let channel = connect(&address, self.tls.as_ref())

@@ -268,6 +268,8 @@ impl Ca {
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, common_name);
         params.extended_key_usages = usages;
+        // Strict clients, such as Python 3.13, insist on this extension.
+        params.use_authority_key_identifier_extension = true;
         set_lifetime(&mut params, CERTIFICATE_DAYS);
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
