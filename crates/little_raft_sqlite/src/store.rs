@@ -98,6 +98,10 @@ impl Database {
             sandbox.file = Some(Arc::new(File::options().write(true).open(dir.join(FILE))?));
         }
         sandbox.connection.execute_batch(SETTINGS)?;
+        if let Place::Directory(dir) = &place {
+            // The previous process may have been killed in the middle of a migration.
+            wal::trim(&sandbox.connection, &dir.join(LOG_FILE))?;
+        }
         sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
         Ok(Database::new(sandbox, place, migrations, 0))
     }

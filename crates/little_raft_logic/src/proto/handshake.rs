@@ -109,6 +109,9 @@ pub(crate) struct PeerInfo {
     /// release does not report them. Unlike `members`, these cannot be lost with a leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) committed_members: Option<BTreeSet<ReplicaID>>,
+    /// The node's snapshots fail or stall, so it would soon have to hand over again if it became the leader.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) cannot_compact: bool,
     /// While the node is waiting for its promotion, the last index that it has both stored and applied.
     /// Other nodes leave this out, so that writes don't change their handshake.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -523,10 +523,7 @@ impl Admin<'_> {
         {
             self.check_lone_address(&own.address)?;
         }
-        // The core tolerates a lag of some entries. Ours can be so large that such a follower needs an
-        // export, which may take an hour, or fail for lack of disk space.
-        let can_follow = |id: &ReplicaID| self.raft.is_caught_up(*id) && !self.is_behind_log(*id);
-        let ready = self.nodes(voters.iter().filter(|id| can_follow(id)));
+        let ready = self.nodes(voters.iter().filter(|id| self.can_rely_on(**id)));
         if 2 * ready.len() <= voters.len() {
             let all = self.nodes(voters.iter());
             return Err(Blocked(format!(
@@ -539,10 +536,18 @@ impl Admin<'_> {
         }
     }
 
-    /// Whether a follower lacks entries that we have compacted away.
-    fn is_behind_log(&self, replica: ReplicaID) -> bool {
+    /// Whether a new quorum may depend on this member.
+    ///
+    /// The core only counts the entries that it lacks. But ours can be large, so even a member that lacks
+    /// few of them may be waiting for an export, or have stopped taking entries because its log is full.
+    /// The log of a member that is still loading its state is going to fill up too.
+    fn can_rely_on(&self, replica: ReplicaID) -> bool {
         let Role::Leader { peers, .. } = &self.raft.role else { return false };
-        peers.get(&replica).is_some_and(|peer| peer.matched < self.raft.log.base.index)
+        let Some(progress) = peers.get(&replica) else { return replica == self.raft.id };
+        self.raft.is_caught_up(replica)
+            && progress.matched >= self.raft.log.base.index
+            && self.catch_up.is_close(self.now, replica)
+            && self.info(replica).is_some_and(|peer| peer.loading.is_none())
     }
 
     fn nodes<'a>(&self, replicas: impl Iterator<Item = &'a ReplicaID>) -> BTreeSet<NodeID> {
@@ -579,16 +584,16 @@ impl Admin<'_> {
 
 /// The voter that could take over from this leader with the least delay: it responds, is not stuck
 /// in a call, and has the highest match index. One that is still loading its state is the last
-/// choice.
+/// choice, and one that cannot compact its log is the last but one.
 pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
     let rank = |id: &ReplicaID| {
         let progress = progress.get(id).filter(|progress| progress.active_at >= recently)?;
         let peer = peers.info(*id).filter(|peer| !peer.is_stuck)?;
-        Some((peer.loading.is_none(), progress.matched, *id))
+        Some((peer.loading.is_none(), !peer.cannot_compact, progress.matched, *id))
     };
-    raft.log.membership().voters.iter().filter_map(rank).max().map(|(_, _, id)| id)
+    raft.log.membership().voters.iter().filter_map(rank).max().map(|(.., id)| id)
 }
 
 /// Transfers the leadership to the [`next_leader`]. Returns whether there is one.

@@ -69,10 +69,10 @@ impl CatchUp {
         raft.is_caught_up(replica) && self.is_within(now, replica, self.timeouts.max_election)
     }
 
-    /// Whether this node is close to its leader. The limit is more generous than that for a
-    /// promotion, because a load balancer should not drop a node over a burst of writes.
-    pub(super) fn is_close(&self, now: Duration, raft: &NodeRaft) -> bool {
-        self.is_within(now, raft.id, self.timeouts.request)
+    /// Whether this node, or one of its followers, is close to the leader. The limit is more generous than
+    /// that for a promotion, because a load balancer should not drop a node over a burst of writes.
+    pub(super) fn is_close(&self, now: Duration, replica: ReplicaID) -> bool {
+        self.is_within(now, replica, self.timeouts.request)
     }
 
     fn is_within(&self, now: Duration, replica: ReplicaID, limit: Duration) -> bool {

@@ -319,6 +319,7 @@ impl Server {
             is_stuck: self.watchdog.stuck_in().is_some(),
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
             committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
+            cannot_compact: self.compaction.alert().is_some(),
             applied_as_learner: awaits_vote.then(|| self.recovery.stored_and_applied(&self.raft)),
         };
         self.peers.set_listing(self.rosters.listing(&self.raft));
@@ -395,7 +396,7 @@ impl Server {
             committed: raft.commit,
             applied: self.shared.progress.applied(),
             is_current: self.shared.is_current() && self.is_member(),
-            is_caught_up: catch_up.is_close(now, raft),
+            is_caught_up: catch_up.is_close(now, raft.id),
             notice,
             is_moving: self.lone_move().is_some(),
             engine: self.upgrade.program.engine.map(String::from),

@@ -182,6 +182,7 @@ fn handshakes(samples: &mut Samples) {
         is_stuck: false,
         join: Some(Join::New),
         committed_members: None,
+        cannot_compact: false,
         applied_as_learner: None,
     };
     for handshake in [Handshake::Client, Handshake::Server(server), Handshake::Peer(peer.into())] {

@@ -161,6 +161,19 @@ fn a_removal_waits_while_the_new_quorum_would_need_a_snapshot() {
 }
 
 #[test]
+fn a_removal_waits_while_the_new_quorum_would_need_a_node_that_is_loading() {
+    let mut rig = Rig::cluster(3);
+    rig.write(1, 1);
+    rig.restart(3);
+    rig.host(3).hold(|action| matches!(action, Action::Apply(_)));
+    rig.advance(2 * SECOND);
+    let remove = AdminRequest::Remove { node: NodeID(2) };
+    assert_eq!(rig.admin_once(1, &remove).code, Code::Blocked);
+    rig.host(3).release();
+    assert_eq!(rig.admin(1, &remove).code, Code::Done);
+}
+
+#[test]
 fn a_learner_whose_state_is_not_loaded_gets_no_vote() {
     let mut rig = Rig::cluster(1);
     start_new(&mut rig, 2);
