@@ -542,10 +542,10 @@ impl Admin<'_> {
     /// few of them may be waiting for an export, or have stopped taking entries because its log is full.
     /// The log of a member that is still loading its state is going to fill up too.
     fn can_rely_on(&self, replica: ReplicaID) -> bool {
-        let Role::Leader { peers, .. } = &self.raft.role else { return false };
-        let Some(progress) = peers.get(&replica) else { return replica == self.raft.id };
-        self.raft.is_caught_up(replica)
-            && progress.matched >= self.raft.log.base.index
+        if replica == self.raft.id {
+            return true;
+        }
+        follows_log(self.raft, replica)
             && self.catch_up.is_close(self.now, replica)
             && self.info(replica).is_some_and(|peer| peer.loading.is_none())
     }
@@ -580,6 +580,13 @@ impl Admin<'_> {
             Err(_) => Err(Blocked("the leadership is being transferred".into())),
         }
     }
+}
+
+/// On the leader, whether a member is caught up, and needs no entries that we have compacted away.
+pub(super) fn follows_log(raft: &NodeRaft, replica: ReplicaID) -> bool {
+    let Role::Leader { peers, .. } = &raft.role else { return false };
+    raft.is_caught_up(replica)
+        && peers.get(&replica).is_none_or(|it| it.matched >= raft.log.base.index)
 }
 
 /// The voter that could take over from this leader with the least delay: it responds, is not stuck

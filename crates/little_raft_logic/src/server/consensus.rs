@@ -1,6 +1,6 @@
 //! Drives the Raft core: feeds it messages and proposals, and passes on what comes out of it.
 
-use super::admin::{next_leader, transfer_leadership};
+use super::admin::{follows_log, next_leader, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
 use super::lone_move::LoneMove;
@@ -318,13 +318,17 @@ impl Server {
         // A leader cannot answer anything while its state is loading or a call is stuck, so it
         // hands over to a node that can.
         let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
-        // It also hands over if its log is full and its snapshots fail or stall. The next leader's
+        // It also hands over if writes have stopped because it cannot write a snapshot: either its log
+        // is full, or the quorum needs a follower that is waiting for an export. The next leader's
         // snapshots may fail too, so we hand over at most once per `timeouts.hand_over_again`,
         // which gives each leader time for several attempts.
-        let cannot_compact = self.compaction.is_full()
-            && self.compaction.alert().is_some()
+        let cannot_compact = self.compaction.is_full() && self.compaction.alert().is_some();
+        let cannot_export = self.transfers.error().is_some()
+            && !raft.log.membership().reached_by_quorum(|id| follows_log(raft, id))
+            && next_leader(raft, peers).is_some_and(|next| follows_log(raft, next));
+        let gives_up = (cannot_compact || cannot_export)
             && self.schedule.handovers.fire_if_due(now, timeouts.hand_over_again);
-        if (is_loading || cannot_compact || self.watchdog.stuck_in().is_some())
+        if (is_loading || gives_up || self.watchdog.stuck_in().is_some())
             && let Some(next) = next_leader(raft, peers).and_then(|next| peers.info(next))
             && next.loading.is_none()
         {

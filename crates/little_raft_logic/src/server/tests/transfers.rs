@@ -401,6 +401,25 @@ fn a_failed_export_shows_in_the_status_and_is_tried_again_after_a_pause() {
 }
 
 #[test]
+fn a_leader_that_cannot_export_hands_over_once_the_quorum_needs_that_follower() {
+    let mut rig = Rig::cluster_with(4, small_log);
+    rig.crash(3);
+    rig.compact_all_so_far();
+    prepare_export(&mut rig);
+    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    rig.start(3);
+    rig.advance(3 * SECOND);
+    rig.event(
+        1,
+        Event::SnapshotWritten { purpose: Purpose::Export, result: Err("no room".into()) },
+    );
+    rig.advance(2 * SECOND);
+    assert!(rig.leads(1));
+    rig.crash(4);
+    rig.until(|rig| rig.leads(2) && rig.is_ready(3));
+}
+
+#[test]
 fn an_export_is_deleted_when_the_disk_runs_short() {
     let mut rig = Rig::with_follower_left_behind();
     prepare_export(&mut rig);
