@@ -228,21 +228,22 @@ fn fail(output: Output, failure: &Failure) -> ExitCode {
 async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
     let Shared { nodes, tls, token, output, timeout } = arguments.shared;
     let timeout = Duration::from_secs(timeout.into());
-    let client = Client::new(&nodes, timeout, &tls, token)?;
+    // Commands that connect to no node must not fail over the settings for that.
+    let client = || Client::new(&nodes, timeout, &tls, token);
     match arguments.command {
         Command::Serve(arguments) => serve::serve(arguments).await,
         Command::Init(arguments) => init::init(arguments),
-        Command::Bootstrap(arguments) => bootstrap::bootstrap(&client, output, arguments).await,
+        Command::Bootstrap(arguments) => bootstrap::bootstrap(&client()?, output, arguments).await,
         Command::Demo(arguments) => demo::demo(arguments).await,
-        Command::Get { key } => keys::get(&client, output, key).await,
-        Command::Put { key, value } => keys::put(&client, output, key, value).await,
-        Command::Del { key } => keys::delete(&client, output, key).await,
-        Command::Lock(arguments) => return lock::lock(&client, arguments).await,
-        Command::Elect(arguments) => return lock::elect(&client, arguments).await,
-        Command::Status => cluster::status(&client, output).await,
-        Command::Members(arguments) => cluster::members(&client, output, arguments).await,
-        Command::Transfer(arguments) => cluster::transfer(&client, output, arguments).await,
-        Command::Backup(arguments) => cluster::backup(&client, output, arguments).await,
+        Command::Get { key } => keys::get(&client()?, output, key).await,
+        Command::Put { key, value } => keys::put(&client()?, output, key, value).await,
+        Command::Del { key } => keys::delete(&client()?, output, key).await,
+        Command::Lock(arguments) => return lock::lock(&client()?, arguments).await,
+        Command::Elect(arguments) => return lock::elect(&client()?, arguments).await,
+        Command::Status => cluster::status(&client()?, output).await,
+        Command::Members(arguments) => cluster::members(&client()?, output, arguments).await,
+        Command::Transfer(arguments) => cluster::transfer(&client()?, output, arguments).await,
+        Command::Backup(arguments) => cluster::backup(&client()?, output, arguments).await,
         Command::Import(arguments) => import::import(timeout, &tls, output, arguments).await,
         Command::Inspect(arguments) => serve::inspect(output, &arguments),
         Command::Recover(arguments) => serve::recover(output, &arguments),
