@@ -540,14 +540,14 @@ impl Admin<'_> {
     ///
     /// The core only counts the entries that it lacks. But ours can be large, so even a member that lacks
     /// few of them may be waiting for an export, or have stopped taking entries because its log is full.
-    /// The log of a member that is still loading its state is going to fill up too.
+    /// The log of a member that is stuck, or still loading its state, is going to fill up too.
     fn can_rely_on(&self, replica: ReplicaID) -> bool {
         if replica == self.raft.id {
             return true;
         }
         follows_log(self.raft, replica)
             && self.catch_up.is_close(self.now, replica)
-            && self.info(replica).is_some_and(|peer| peer.loading.is_none())
+            && self.info(replica).is_some_and(|peer| peer.loading.is_none() && !peer.is_stuck)
     }
 
     fn nodes<'a>(&self, replicas: impl Iterator<Item = &'a ReplicaID>) -> BTreeSet<NodeID> {
@@ -591,14 +591,15 @@ pub(super) fn follows_log(raft: &NodeRaft, replica: ReplicaID) -> bool {
 
 /// The voter that could take over from this leader with the least delay: it responds, is not stuck
 /// in a call, and has the highest match index. One that is still loading its state is the last
-/// choice, and one that cannot compact its log is the last but one.
+/// choice. We also avoid one that cannot compact its log, if another is caught up.
 pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
     let rank = |id: &ReplicaID| {
         let progress = progress.get(id).filter(|progress| progress.active_at >= recently)?;
         let peer = peers.info(*id).filter(|peer| !peer.is_stuck)?;
-        Some((peer.loading.is_none(), !peer.cannot_compact, progress.matched, *id))
+        let is_healthy = follows_log(raft, *id) && !peer.cannot_compact;
+        Some((peer.loading.is_none(), is_healthy, progress.matched, *id))
     };
     raft.log.membership().voters.iter().filter_map(rank).max().map(|(.., id)| id)
 }

@@ -326,11 +326,11 @@ impl Server {
         let cannot_export = self.transfers.error().is_some()
             && !raft.log.membership().reached_by_quorum(|id| follows_log(raft, id))
             && next_leader(raft, peers).is_some_and(|next| follows_log(raft, next));
-        let gives_up = (cannot_compact || cannot_export)
-            && self.schedule.handovers.fire_if_due(now, timeouts.hand_over_again);
-        if (is_loading || gives_up || self.watchdog.stuck_in().is_some())
+        let cannot_answer = is_loading || self.watchdog.stuck_in().is_some();
+        if (cannot_answer || cannot_compact || cannot_export)
             && let Some(next) = next_leader(raft, peers).and_then(|next| peers.info(next))
             && next.loading.is_none()
+            && (cannot_answer || self.schedule.handovers.fire_if_due(now, timeouts.hand_over_again))
         {
             transfer_leadership(raft, peers);
         }
