@@ -545,9 +545,13 @@ impl Admin<'_> {
         if replica == self.raft.id {
             return true;
         }
+        // If the present quorum needs a stuck node too, the change may be the repair.
+        let is_applying = |id| self.info(id).is_some_and(|peer| !peer.is_stuck);
+        let needs_stuck_node = !self.raft.log.membership().reached_by_quorum(is_applying);
         follows_log(self.raft, replica)
             && self.catch_up.is_close(self.now, replica)
-            && self.info(replica).is_some_and(|peer| peer.loading.is_none() && !peer.is_stuck)
+            && self.info(replica).is_some_and(|peer| peer.loading.is_none())
+            && (is_applying(replica) || needs_stuck_node)
     }
 
     fn nodes<'a>(&self, replicas: impl Iterator<Item = &'a ReplicaID>) -> BTreeSet<NodeID> {
