@@ -352,7 +352,9 @@ fn check_structure(connection: &Connection) -> StoreResult<()> {
     /// and stop none of them, so they must not prevent a backup.
     const TOLERATED: [&str; 5] =
         [" value in ", "CHECK constraint", "imprecise floating-point", "fts5: ", "inverted index"];
-    for message in connection.prepare("PRAGMA integrity_check")?.query_map([], |row| row.get(0))? {
+    // By default the check stops after 100 complaints, so tolerated ones could hide real damage.
+    let mut check = connection.prepare(&format!("PRAGMA integrity_check({})", i32::MAX))?;
+    for message in check.query_map([], |row| row.get(0))? {
         let message: String = match message {
             // The check can end early on a sound database too, for example if a migration has added a
             // generated column that cannot be computed for an old row.

@@ -136,6 +136,23 @@ fn a_damaged_index_or_primary_key_is_not_exported() {
 }
 
 #[test]
+fn many_violated_constraints_do_not_hide_damage() {
+    let mut replica = Replica::new(&["CREATE TABLE t (a UNIQUE)"]);
+    replica.restart(|file| {
+        let nulls = "INSERT INTO t VALUES (NULL);".repeat(150);
+        let sql = format!(
+            "BEGIN; {nulls} INSERT INTO t VALUES ('apple'); PRAGMA writable_schema = ON;
+            UPDATE sqlite_schema SET sql = 'CREATE TABLE t (a UNIQUE NOT NULL)' WHERE name = 't';
+            COMMIT"
+        );
+        Connection::open(file).unwrap().execute_batch(&sql).unwrap();
+        damage_apple(file);
+    });
+    let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+    assert!(error.to_string().contains("missing from index"), "{error}");
+}
+
+#[test]
 fn a_database_whose_check_cannot_even_start_is_not_exported() {
     let mut replica = Replica::new(&["CREATE VIRTUAL TABLE boxes USING rtree (id, low, high)"]);
     replica.restart(|file| {
