@@ -15,6 +15,9 @@
 //! a roll call, and the one in our list of nodes. Finding it at the last of these is not enough to
 //! accept its messages. That takes a roll call, which `moves` explains.
 //!
+//! If all of those fail, we try the address from a move that we don't know to be committed. The commit
+//! index is not durable, so after an outage, all nodes may have forgotten that the move was complete.
+//!
 //! A node also dials the address that the roster has for the node itself. If it answers its own
 //! call, all is well. If another process with its replica ID answers, one of the two is a clone.
 //! And if nobody answers, the node has moved, unless a peer says that it reaches the node there.
@@ -705,15 +708,21 @@ impl Peers {
         let mut tried = BTreeMap::new();
         let mut all_found = BTreeMap::new();
         for (replica, (node, addresses)) in self.candidates(config, metadata) {
-            for address in addresses {
+            let latest = self.own.members.get(&replica).map(|entry| &entry.address);
+            let unconfirmed = latest.filter(|address| !addresses.contains(address));
+            for address in addresses.iter().chain(unconfirmed) {
                 tried.insert(address.clone(), node);
-                if let Some(found) = self.examine(replica, &address, metadata) {
+                // An unconfirmed address must not start a roll call, so it only counts if the replica's
+                // own roster has it too.
+                if let Some(found) = self.examine(replica, address, metadata)
+                    && (found.is_accepted() || Some(address) != unconfirmed)
+                {
                     all_found.insert(replica, found);
                     break;
                 }
                 // Don't fall back to the next address until we know the outcome of dialing this
                 // one.
-                if !self.links.get(&address).is_some_and(Link::has_been_tried) {
+                if !self.links.get(address).is_some_and(Link::has_been_tried) {
                     break;
                 }
             }

@@ -101,6 +101,25 @@ fn a_roll_call_survives_an_outage_before_the_log_has_its_result() {
 }
 
 #[test]
+fn a_quorum_needs_no_list_after_a_move_even_if_it_forgets_that_the_move_was_committed() {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2, 3]);
+    for host in 11..=13 {
+        rig.host(host).hold(|action| matches!(action, Action::RecordCommit(_)));
+    }
+    until_ready(&mut rig, &[11, 12, 13]);
+    rig.advance(3 * SECOND);
+    for host in 11..=13 {
+        rig.crash(host);
+        rig.host(host).config.seeds.retain(|_, listed| *listed == address(host));
+    }
+    rig.start(11);
+    rig.start(12);
+    until_ready(&mut rig, &[11, 12]);
+    assert_eq!(rig.write(11, 1), 2);
+}
+
+#[test]
 fn a_member_that_has_missed_a_removal_does_not_hold_up_a_roll_call() {
     let mut rig = Rig::cluster(4);
     rig.crash(3);
