@@ -119,6 +119,12 @@ pub(crate) struct PeerInfo {
 }
 
 impl PeerInfo {
+    /// Whether the node can apply entries and compact its log. If not, it still acknowledges writes for a
+    /// while, but stops once its log is full.
+    pub(crate) fn is_sound(&self) -> bool {
+        !self.is_stuck && !self.cannot_compact
+    }
+
     pub(crate) fn leads(&self) -> bool {
         self.leader == Some(self.identity.replica)
     }

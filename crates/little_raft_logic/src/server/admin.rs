@@ -523,35 +523,48 @@ impl Admin<'_> {
         {
             self.check_lone_address(&own.address)?;
         }
-        let ready = self.nodes(voters.iter().filter(|id| self.can_rely_on(**id)));
-        if 2 * ready.len() <= voters.len() {
-            let all = self.nodes(voters.iter());
-            return Err(Blocked(format!(
-                "the voters would be {all:?}, but only {ready:?} are responding and up to date"
-            )));
-        }
+        self.check_quorum(&voters)?;
         match self.raft.request(Request::ChangeMembers { voters, learners }) {
             Ok(()) => Err(InProgress("the membership is not committed yet".into())),
             Err(_) => Err(Blocked("the leadership is being transferred".into())),
         }
     }
 
-    /// Whether a new quorum may depend on this member.
+    /// Checks that a majority of the new `voters` can take writes, both now and once the log has grown.
+    fn check_quorum(&self, voters: &BTreeSet<ReplicaID>) -> Result<(), Incomplete> {
+        let all = self.nodes(voters.iter());
+        let up_to_date = || voters.iter().filter(|id| self.is_up_to_date(**id));
+        if 2 * up_to_date().count() <= voters.len() {
+            let ready = self.nodes(up_to_date());
+            return Err(Blocked(format!(
+                "the voters would be {all:?}, but only {ready:?} are responding and up to date"
+            )));
+        }
+        let is_sound = |id| self.info(id).is_some_and(PeerInfo::is_sound);
+        // If the present quorum needs a faulty node too, the change may well be the repair.
+        let has_sound_quorum = self.raft.log.membership().reached_by_quorum(is_sound);
+        if has_sound_quorum && 2 * up_to_date().filter(|id| is_sound(**id)).count() <= voters.len()
+        {
+            let faulty = self.nodes(up_to_date().filter(|id| !is_sound(**id)));
+            return Err(Blocked(format!(
+                "the voters would be {all:?}, but {faulty:?} are stuck in a call or cannot write \
+                 snapshots: remove those nodes first, or repair and restart them"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Whether a member has loaded its state, and is keeping up with the log.
     ///
     /// The core only counts the entries that it lacks. But ours can be large, so even a member that lacks
     /// few of them may be waiting for an export, or have stopped taking entries because its log is full.
-    /// The log of a member that is stuck, or still loading its state, is going to fill up too.
-    fn can_rely_on(&self, replica: ReplicaID) -> bool {
+    fn is_up_to_date(&self, replica: ReplicaID) -> bool {
         if replica == self.raft.id {
             return true;
         }
-        // If the present quorum needs a stuck node too, the change may be the repair.
-        let is_applying = |id| self.info(id).is_some_and(|peer| !peer.is_stuck);
-        let needs_stuck_node = !self.raft.log.membership().reached_by_quorum(is_applying);
         follows_log(self.raft, replica)
             && self.catch_up.is_close(self.now, replica)
             && self.info(replica).is_some_and(|peer| peer.loading.is_none())
-            && (is_applying(replica) || needs_stuck_node)
     }
 
     fn nodes<'a>(&self, replicas: impl Iterator<Item = &'a ReplicaID>) -> BTreeSet<NodeID> {
@@ -576,7 +589,7 @@ impl Admin<'_> {
             return Err(Refused(format!("node {to} is stuck in a call")));
         }
         // The core would wait for the transferee to catch up, and accept no commands meanwhile.
-        if !self.raft.is_caught_up(replica) {
+        if !self.is_up_to_date(replica) {
             return Err(Blocked(format!("node {to} is not responding, or has not caught up")));
         }
         match self.raft.request(Request::TransferLeadership(replica)) {
@@ -602,7 +615,7 @@ pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let rank = |id: &ReplicaID| {
         let progress = progress.get(id).filter(|progress| progress.active_at >= recently)?;
         let peer = peers.info(*id).filter(|peer| !peer.is_stuck)?;
-        let is_healthy = follows_log(raft, *id) && !peer.cannot_compact;
+        let is_healthy = follows_log(raft, *id) && peer.is_sound();
         Some((peer.loading.is_none(), is_healthy, progress.matched, *id))
     };
     raft.log.membership().voters.iter().filter_map(rank).max().map(|(.., id)| id)

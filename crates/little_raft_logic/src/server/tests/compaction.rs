@@ -1,7 +1,8 @@
 //! When the log is compacted, and which files stay on the disk.
 
 use super::log::has_entries;
-use super::rig::{Rig, SECOND};
+use super::members::add;
+use super::rig::{Rig, SECOND, address, node_id};
 use super::snapshots::{is_digest, small_log};
 use crate::config::NodeID;
 use crate::proto::frame::{Code, Kind};
@@ -267,6 +268,46 @@ fn a_leader_that_cannot_compact_its_full_log_hands_over() {
     assert!(rig.leads(1));
     fail_snapshots(&mut rig, 1);
     rig.until(|rig| rig.leads(2) || rig.leads(3));
+}
+
+/// Writes until a snapshot of this node has failed, and its peers know that.
+fn break_snapshots(rig: &mut Rig, host: usize) {
+    rig.host(host).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    rig.write_until(|rig| fail_snapshots(rig, host) > 0);
+    rig.advance(SECOND);
+}
+
+#[test]
+fn a_removal_does_not_make_the_quorum_depend_on_a_node_whose_snapshots_fail() {
+    for broken in [1, 2] {
+        let mut rig = Rig::cluster_with(3, small_log);
+        break_snapshots(&mut rig, broken);
+        let remove = |host| AdminRequest::Remove { node: node_id(host) };
+        assert_eq!(rig.admin_once(1, &remove(3)).code, Code::Blocked);
+        assert_eq!(rig.admin(3, &remove(broken)).code, Code::Done);
+    }
+}
+
+#[test]
+fn a_learner_whose_snapshots_fail_does_not_become_the_second_voter() {
+    let mut rig = Rig::cluster_with(2, small_log);
+    let add = |votes| AdminRequest::Add { node: NodeID(2), address: address(2), votes };
+    assert_eq!(rig.admin(1, &add(false)).code, Code::Done);
+    break_snapshots(&mut rig, 2);
+    rig.until(|rig| rig.admin_once(1, &add(true)).code == Code::InProgress);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.status(1).voters(), [NodeID(1)]);
+
+    rig.host(2).release();
+    rig.write_until(|rig| rig.status(1).voters().len() == 2);
+}
+
+#[test]
+fn a_lost_voter_can_be_replaced_while_the_snapshots_of_another_fail() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    break_snapshots(&mut rig, 2);
+    rig.wipe(3);
+    assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Done);
 }
 
 #[test]

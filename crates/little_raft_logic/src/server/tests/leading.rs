@@ -125,6 +125,19 @@ fn a_leader_that_still_loads_its_state_hands_over() {
 }
 
 #[test]
+fn a_transfer_waits_until_its_target_has_loaded_its_state() {
+    let mut rig = Rig::cluster(3);
+    rig.write(1, 1);
+    rig.restart(2);
+    rig.host(2).hold(|action| matches!(action, Action::Apply(_)));
+    rig.advance(2 * SECOND);
+    let transfer = AdminRequest::Transfer { to: NodeID(2) };
+    assert_eq!(rig.admin_once(1, &transfer).code, Code::Blocked);
+    rig.host(2).release();
+    assert_eq!(rig.admin(1, &transfer).code, Code::Done);
+}
+
+#[test]
 fn a_leader_whose_process_is_gone_is_replaced_without_an_election_timeout() {
     let mut rig = Rig::cluster(3);
     rig.crash(1);
