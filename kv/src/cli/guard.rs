@@ -19,7 +19,7 @@
 
 use crate::cli::failure::{Failure, Kind};
 use clap::Args;
-use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, setpgid, wait};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, setsid, wait};
 use rustix::time::{ClockId, clock_gettime};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::io::{self, Read, Write};
@@ -163,8 +163,9 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     // We do not keep the `Child`, because `reap` waits for it.
     let mut program = Some(Pid::from_child(&command.spawn()?));
     // Leave the terminal's process group, so that a signal for the whole job, such as Ctrl-Z,
-    // reaches the program but not the guard.
-    setpgid(None, None).map_err(io::Error::from)?;
+    // reaches the program but not the guard. We leave its session too. Otherwise the program's exit could
+    // orphan that group, and the kernel would send SIGHUP to unrelated processes in it.
+    setsid().map_err(io::Error::from)?;
     let mut exit_code = KILLED;
     let mut has_sent_sigterm = false;
     // Everything follows from `kill_time`: we send SIGTERM one grace period before it, and SIGKILL
