@@ -426,10 +426,12 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
     });
     let timers: Vec<_> = timers.collect();
     let next_timer = (!timers.is_empty()).then(|| {
+        let guard = options.sqlite.is_some().then(sqlite::begin_timer_check);
         quote! {
             fn next_timer(
                 &self, is_enabled: &dyn ::std::ops::Fn(&str) -> bool,
             ) -> ::std::option::Option<(::std::time::SystemTime, &'static str)> {
+                #guard
                 ::std::iter::Iterator::min(::std::iter::Iterator::flatten([#(#timers),*].into_iter()))
             }
         }

@@ -56,3 +56,8 @@ pub(crate) fn wrap(method: &ImplItemFn, changes_state: bool) -> Block {
         #receiver.db.#end_write(__savepoint, __outcome)
     })
 }
+
+/// Tells the database that the reads which follow decide when a timer is due.
+pub(crate) fn begin_timer_check() -> Tokens {
+    quote!(let __checking = self.db.begin_timer_check();)
+}

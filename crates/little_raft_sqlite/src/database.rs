@@ -14,7 +14,7 @@ use crate::functions::Inputs;
 use crate::redo::{self, Step, Written};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use little_raft_node::{OrStop, now, yield_to_writes};
+use little_raft_node::{OrStop, StoreResult, now, yield_to_writes};
 use rusqlite::{ErrorCode, Params, Row, Rows, Statement};
 use std::cell::{Ref, RefCell};
 use std::panic::resume_unwind;
@@ -49,6 +49,8 @@ pub struct Database {
     /// Borrowed by each statement and each `&self` method that is running. Nothing may write
     /// meanwhile.
     readers: RefCell<()>,
+    /// Borrowed while the node is asking when the next timer is due.
+    timer_check: RefCell<()>,
 }
 
 #[derive(Debug)]
@@ -139,7 +141,7 @@ impl Database {
             return Err(error);
         }
         let mut statement = self.sandbox.prepare(sql).map_err(|error| self.sort(error))?;
-        if self.depth > 0 && statement.is_explain() != 0 {
+        if self.is_replicated() && statement.is_explain() != 0 {
             return Err(Error::refused(
                 "EXPLAIN needs a method with `&self`, because its output differs between nodes",
             ));
@@ -186,18 +188,26 @@ impl Database {
     }
 
     fn sort_write_error(&self, error: rusqlite::Error, write: &Written) -> Error {
-        let is_out_of_keys = error.sqlite_error_code() == Some(ErrorCode::DiskFull)
-            && !redo::is_disk_full(&self.sandbox, &self.steps.borrow(), write).or_stop();
-        let error = match is_out_of_keys {
-            true => Error::new(ErrorKind::TooBig, "a table has run out of AUTOINCREMENT keys"),
-            false => self.sort(error),
-        };
+        let repeat = || Ok(write.run(&self.sandbox)?);
+        let error = self.limit_error(&error, repeat).unwrap_or_else(|| self.sort(error));
         // Whether `TooBig` ends the transaction depends on the statement and on the version of
         // SQLite. What the call does must depend on neither.
         if error.kind() == ErrorKind::TooBig {
             self.fatal_error.replace(Some(error.clone()));
         }
         error
+    }
+
+    /// If `error` looks like a full disk but is really one of SQLite's limits, returns an error that says
+    /// so. `repeat` must try the write that failed again.
+    fn limit_error(
+        &self, error: &rusqlite::Error, repeat: impl FnOnce() -> StoreResult<()>,
+    ) -> Option<Error> {
+        let is_at_limit = error.sqlite_error_code() == Some(ErrorCode::DiskFull)
+            && !redo::is_disk_full(&self.sandbox, &self.steps.borrow(), repeat).or_stop();
+        let message =
+            "a table has run out of AUTOINCREMENT keys, or a full-text index has too many segments";
+        is_at_limit.then(|| Error::new(ErrorKind::TooBig, message))
     }
 
     /// Returns an error of the data, and stops the node at an error of the machine.
@@ -209,7 +219,7 @@ impl Database {
         // A read that sorts more than the machine can hold is no reason to stop. No other node runs
         // it, so its result need not be the same everywhere.
         let is_too_large = matches!(code, Some(ErrorCode::DiskFull | ErrorCode::OutOfMemory));
-        if is_of_machine(&error) && !(is_too_large && self.depth == 0) {
+        if is_of_machine(&error) && (self.is_replicated() || !is_too_large) {
             return Err(error).or_stop();
         }
         let error = self.sandbox.explain(&error);
@@ -218,6 +228,11 @@ impl Database {
             self.fatal_error.replace(Some(error.clone()));
         }
         error
+    }
+
+    /// Whether all nodes run the present statement, so that it must have the same result everywhere.
+    fn is_replicated(&self) -> bool {
+        self.depth > 0 || self.timer_check.try_borrow_mut().is_err()
     }
 
     fn has_readers(&self) -> bool {
@@ -279,6 +294,10 @@ impl Database {
         self.readers.borrow()
     }
 
+    pub fn begin_timer_check(&self) -> Ref<'_, ()> {
+        self.timer_check.borrow()
+    }
+
     pub fn begin_write(&mut self) -> Savepoint {
         if self.depth == 0 {
             self.begin_outermost_call();
@@ -325,6 +344,7 @@ impl Database {
             depth: 0,
             fatal_error: RefCell::default(),
             readers: RefCell::default(),
+            timer_check: RefCell::default(),
         }
     }
 
@@ -342,7 +362,7 @@ impl Database {
 
     /// Brings back the calls since the last checkpoint, if SQLite has rolled them back. Everything
     /// that uses the connection between two calls begins with this.
-    pub(crate) fn restore_transaction(&self) -> little_raft_node::StoreResult<()> {
+    pub(crate) fn restore_transaction(&self) -> StoreResult<()> {
         debug_assert_eq!(self.depth, 0);
         if self.sandbox.connection.is_autocommit() && !matches!(self.place, Place::View) {
             redo::replay(&self.sandbox, &self.steps.borrow())?;
@@ -357,13 +377,13 @@ impl Database {
         }
         let Err(error) = step.run(&self.sandbox) else { return self.steps.get_mut().push(step) };
         // A full-text index writes its changes only now, so even this can fail because of the data.
-        match error.downcast_ref::<rusqlite::Error>() {
-            Some(error) if !is_of_machine(error) => {
-                self.fatal_error.get_mut().get_or_insert(Error::of_data(error));
-                redo::end_transaction(&self.sandbox.connection).or_stop();
-            }
-            _ => Err(error).or_stop(),
-        }
+        let of_data = match error.downcast_ref::<rusqlite::Error>() {
+            Some(error) if !is_of_machine(error) => Some(Error::of_data(error)),
+            Some(error) => self.limit_error(error, || step.run(&self.sandbox)),
+            None => None,
+        };
+        self.fatal_error.get_mut().get_or_insert(of_data.ok_or(error).or_stop());
+        redo::end_transaction(&self.sandbox.connection).or_stop();
     }
 }
 

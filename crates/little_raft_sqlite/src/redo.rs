@@ -56,7 +56,12 @@ impl Step {
                 sandbox.execute_own("SAVEPOINT little_raft_call", [])?;
             }
             Step::End { keeps_changes } => {
-                if !keeps_changes {
+                if *keeps_changes {
+                    // A new savepoint makes full-text indexes write what they have buffered, which
+                    // `RELEASE` does not always do. Otherwise they would write it during the next call or
+                    // checkpoint, whichever comes first on this node. The `RELEASE` ends both savepoints.
+                    sandbox.execute_own("SAVEPOINT little_raft_flush", [])?;
+                } else {
                     sandbox.execute_own("ROLLBACK TO little_raft_call", [])?;
                 }
                 sandbox.execute_own("RELEASE little_raft_call", [])?;
@@ -101,7 +106,7 @@ pub(crate) fn record_migration(
 }
 
 impl Written {
-    fn run(&self, sandbox: &Sandbox) -> rusqlite::Result<()> {
+    pub(crate) fn run(&self, sandbox: &Sandbox) -> rusqlite::Result<()> {
         sandbox.set_inputs(self.inputs);
         sandbox.reset_ticks();
         let mut statement = sandbox.prepare(&self.sql)?;
@@ -141,16 +146,19 @@ pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
 /// This ends the transaction.
 ///
 /// SQLite has the same code and the same message for a table that has run out of `AUTOINCREMENT`
-/// keys. That happens on every node, so it must not stop them. To tell the two apart, we repeat
-/// everything with settings under which SQLite does not write to any file before a commit.
+/// keys, and for a full-text index with too many segments. Those happen on every node, so they must
+/// not stop them. To tell them from a full disk, we repeat everything with settings under which SQLite
+/// does not write to any file before a commit.
 pub(crate) fn is_disk_full(
-    sandbox: &Sandbox, steps: &[Step], write: &Written,
+    sandbox: &Sandbox, steps: &[Step], write: impl FnOnce() -> StoreResult<()>,
 ) -> StoreResult<bool> {
     let connection = &sandbox.connection;
     end_transaction(connection)?;
     connection.execute_batch("PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY")?;
     replay(sandbox, steps)?;
-    let code = write.run(sandbox).err().and_then(|error| error.sqlite_error_code());
+    let code = write()
+        .err()
+        .and_then(|error| error.downcast_ref::<rusqlite::Error>()?.sqlite_error_code());
     end_transaction(connection)?;
     connection.execute_batch("PRAGMA cache_spill = ON")?;
     connection.execute_batch(temp_store())?;

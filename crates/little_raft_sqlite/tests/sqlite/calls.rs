@@ -174,6 +174,40 @@ fn a_full_disk_stops_the_node_even_if_the_method_ignores_errors() {
     assert!(failure.contains("disk is full"), "{failure}");
 }
 
+/// A state whose timer needs a temporary file to find out when it is due.
+struct LargeTimer {
+    db: Database,
+}
+
+#[replicated(sqlite = MIGRATIONS)]
+impl LargeTimer {
+    pub fn count(&self) -> Result<u64> {
+        let sql = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 500)
+            SELECT count(DISTINCT i || hex(zeroblob(50000))) FROM n";
+        self.db.query_row(sql, [], |row| row.get(0))
+    }
+
+    fn next_ring(&self) -> Option<SystemTime> {
+        Some(UNIX_EPOCH + Duration::from_secs(self.count().ok()?))
+    }
+
+    #[call_at(next_ring)]
+    fn ring(&mut self) -> Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_full_temporary_disk_fails_a_read_but_never_skips_a_timer() {
+    if env::var_os(DISK).is_none() {
+        return rerun_on_small_disk("a_full_temporary", &format!("export SQLITE_TMPDIR=${DISK}"));
+    }
+    let mut state = LargeTimer { db: Database::in_memory(MIGRATIONS).unwrap() };
+    assert_eq!(state.count().unwrap_err().kind(), ErrorKind::TooBig);
+    let failure = catch_unwind(AssertUnwindSafe(|| run_timers(&mut state))).unwrap_err();
+    assert!(failure.downcast::<String>().unwrap().contains("disk is full"));
+}
+
 #[test]
 fn a_large_call_needs_no_temporary_directory() {
     // These are all the places in which SQLite looks.

@@ -137,12 +137,12 @@ fn a_damaged_index_or_primary_key_is_not_exported() {
 
 #[test]
 fn many_violated_constraints_do_not_hide_damage() {
-    let mut replica = Replica::new(&["CREATE TABLE t (a UNIQUE)"]);
+    let mut replica = Replica::new(&["CREATE TABLE t (a); CREATE INDEX by_a ON t (a)"]);
     replica.restart(|file| {
         let nulls = "INSERT INTO t VALUES (NULL);".repeat(150);
         let sql = format!(
             "BEGIN; {nulls} INSERT INTO t VALUES ('apple'); PRAGMA writable_schema = ON;
-            UPDATE sqlite_schema SET sql = 'CREATE TABLE t (a UNIQUE NOT NULL)' WHERE name = 't';
+            UPDATE sqlite_schema SET sql = 'CREATE TABLE t (a NOT NULL)' WHERE name = 't';
             COMMIT"
         );
         Connection::open(file).unwrap().execute_batch(&sql).unwrap();

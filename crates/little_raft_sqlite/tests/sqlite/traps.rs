@@ -252,6 +252,27 @@ fn nothing_stays_in_the_connection_from_one_call_to_the_next() {
     assert_eq!(replicas.call("SELECT rowid FROM words('milk') ORDER BY rank"), "2 1");
 }
 
+/// Seen in 3.55.
+#[test]
+fn a_full_text_index_leaves_no_writes_for_the_next_call() {
+    let mut replica = Replica::new(&["CREATE VIRTUAL TABLE words USING fts5 (text)"]);
+    replica.sql.run(statements("INSERT INTO words VALUES ('milk')")).unwrap();
+    assert_eq!(replica.sql.run(statements("SELECT changes()")).unwrap(), "0");
+}
+
+/// Seen in 3.55.
+#[test]
+fn a_full_text_index_with_too_many_segments_is_not_mistaken_for_a_full_disk() {
+    let mut replica = Replica::new(&["CREATE VIRTUAL TABLE words USING fts5 (text);
+        INSERT INTO words (words, rank) VALUES ('automerge', 0), ('crisismerge', 2000)"]);
+    let insert = |_| replica.sql.run(statements("INSERT INTO words VALUES ('milk')"));
+    let mut results = (0..5000).map(insert).enumerate();
+    let (inserted, result) = results.find(|(_, result)| result.is_err()).unwrap();
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::TooBig);
+    let found = replica.copy().sql.query("SELECT count(*) FROM words('milk')").unwrap();
+    assert_eq!(found, inserted.to_string());
+}
+
 /// Seen in all. The authorizer misses the functions in a `DEFAULT` up to 3.53.4.
 #[test]
 fn time_and_random_numbers_are_the_same_everywhere_even_inside_the_schema() {
