@@ -29,7 +29,7 @@ use crate::proto::handshake::{Identity, Join, PeerInfo};
 use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
 use crate::proto::status::MOVING;
-use little_raft::{Membership, ReplicaID, Request, Role};
+use little_raft::{Index, Membership, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -362,10 +362,12 @@ impl Admin<'_> {
         let mut next = Membership::clone(self.raft.log.membership());
         let keeps_vote = next.voters.contains(&replica);
         // Having the log is not enough, because the node may be unable to apply it, or may have
-        // just gone down. We also wait until its own roster has this address. A member that has
-        // missed a move learns the new address from the moved node's handshake.
+        // just gone down. We also wait until it has stored a roster with this address. A member that
+        // has missed a move learns the new address from the moved node's handshake.
         let is_current = self.info(replica).is_some_and(|peer| {
-            peer.is_current && peer.entry().is_some_and(|it| it.address == *address)
+            peer.is_current
+                && peer.entry().is_some_and(|it| it.address == *address)
+                && has_stored(self.raft, replica, entry.since)
         });
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
             // `InProgress` tells the client that its request may have had an effect, which is true
@@ -601,9 +603,13 @@ impl Admin<'_> {
 
 /// On the leader, whether a member is caught up, and needs no entries that we have compacted away.
 pub(super) fn follows_log(raft: &NodeRaft, replica: ReplicaID) -> bool {
+    raft.is_caught_up(replica) && has_stored(raft, replica, raft.log.base.index)
+}
+
+/// On the leader, whether our log is durable on a member up to `index`.
+fn has_stored(raft: &NodeRaft, replica: ReplicaID, index: Index) -> bool {
     let Role::Leader { peers, .. } = &raft.role else { return false };
-    raft.is_caught_up(replica)
-        && peers.get(&replica).is_none_or(|it| it.matched >= raft.log.base.index)
+    peers.get(&replica).map_or(raft.log.durable, |peer| peer.matched) >= index
 }
 
 /// The voter that could take over from this leader with the least delay: it responds, is not stuck

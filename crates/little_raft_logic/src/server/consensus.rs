@@ -139,18 +139,22 @@ impl Server {
         } else if self.wal.holds_vote(&self.raft) {
             // The other voters must not start an election of their own either.
             self.peers.broadcast(&PeerMessage::Busy, &mut self.io);
+        } else if let Some(predecessor) = self.peers.leader() {
+            // It may have handed over to us, and only hears of our election once our own vote is durable.
+            self.peers.send(predecessor.identity.replica, &PeerMessage::Busy, &mut self.io);
         }
     }
 
     /// Handles a peer's message that it is alive, but held up by its disk or by a long Append.
     ///
-    /// A leader counts that as a sign of life, so that it does not step down for lack of a quorum.
-    /// If there is no leader, the peer is probably persisting a vote, so we restart our election
-    /// timer to give that election time to finish.
+    /// A leader counts that as a sign of life, so that it neither steps down for lack of a quorum, nor
+    /// abandons a transfer to that peer. If there is no leader, the peer is probably persisting a vote,
+    /// so we restart our election timer to give that election time to finish.
     pub(super) fn handle_busy(&mut self, from: ReplicaID) {
         let now = self.now.monotonic;
         if self.leads() {
             self.raft.hint(now, Hint::Streaming(from));
+            self.raft.extend_transfer(now, from);
         } else if self.leader().is_none() {
             let timeout = self.random.random_range(self.raft.election_timeout.clone());
             self.raft.campaign_at(now + timeout);

@@ -5,6 +5,7 @@ use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
 use crate::proto::frame::{Code, Frame, Kind, write_value};
 use crate::proto::log::RaftMessage;
+use crate::proto::message::AdminRequest;
 use crate::proto::status::CallSite;
 use crate::server::io::Action;
 use little_raft::{Body, Index};
@@ -106,6 +107,23 @@ fn nodes_with_fast_disks_wait_for_the_slow_one_that_their_quorum_needs() {
             rig.settle();
             rig.status(down + 1).committed > committed
         });
+    }
+}
+
+#[test]
+fn a_transfer_waits_for_the_disk_of_its_target_but_not_forever() {
+    for is_hung in [false, true] {
+        let mut rig = Rig::cluster(3);
+        let session = rig.open_session(1);
+        rig.host(2).hold(is_wal_write);
+        let transfer = AdminRequest::Transfer { to: NodeID(2) };
+        rig.until(|rig| rig.admin_once(1, &transfer).code == Code::InProgress);
+        rig.advance(if is_hung { 12 * SECOND } else { 2 * SECOND });
+        let write = rig.begin_write(1, session, 1);
+        assert_eq!(rig.wait(write).code, if is_hung { Code::Done } else { Code::Retry });
+        rig.host(2).release();
+        rig.settle();
+        assert_eq!(rig.leads(2), !is_hung);
     }
 }
 

@@ -190,6 +190,20 @@ fn neither_copy_of_a_node_helps_to_commit_its_move() {
 }
 
 #[test]
+fn add_waits_until_a_moved_node_has_stored_its_new_address() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    rig.host(13).hold(|action| matches!(action, Action::PersistLog(_)));
+    for _ in 0..100 {
+        assert_ne!(rig.admin_once(1, &add(3, 13)).code, Code::Done);
+        rig.advance(SECOND / 50);
+    }
+    rig.host(13).release();
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+}
+
+#[test]
 fn a_move_that_comes_with_a_demotion_takes_effect_with_its_own_log_entry() {
     let mut rig = Rig::cluster(3);
     rig.crash(3);
