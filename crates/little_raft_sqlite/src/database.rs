@@ -147,9 +147,7 @@ impl Database {
             ));
         }
         if statement.readonly() || statement.is_explain() != 0 {
-            let result =
-                self.sandbox.run_as(Author::Method, |_| read(&mut statement.query(params)?));
-            return result.map_err(|error| self.sort(error));
+            return self.read(|| read(&mut statement.query(params)?));
         }
         if !may_write {
             return Err(Error::refused(
@@ -161,6 +159,30 @@ impl Database {
         let values = values.map_err(|error| self.sort(error))?;
         let write = Written { sql: sql.into(), values, inputs: self.sandbox.inputs() };
         self.write(write, &mut statement, read)
+    }
+
+    /// Runs a statement that SQLite reports as read-only. It may still make a virtual table write, which
+    /// would bypass the redo log, so in that case we fail the call.
+    fn read(&self, run: impl FnOnce() -> rusqlite::Result<()>) -> Result<()> {
+        let changes = self.sandbox.connection.total_changes();
+        let result = self.sandbox.run_as(Author::Method, |_| run());
+        if self.sandbox.connection.total_changes() == changes {
+            return result.map_err(|error| self.sort(error));
+        }
+        // `DiskFull` may only be a limit of a full-text index. The call fails on every node anyway, so we
+        // need not find out.
+        if let Err(error) = result
+            && is_of_machine(&error)
+            && error.sqlite_error_code() != Some(ErrorCode::DiskFull)
+        {
+            return Err(error).or_stop();
+        }
+        let refusal = Error::refused(
+            "this query makes a virtual table write, as fts5vocab does once its index has changed: run \
+             it before that change, or in another call",
+        );
+        self.fatal_error.replace(Some(refusal.clone()));
+        Err(refusal)
     }
 
     fn write(

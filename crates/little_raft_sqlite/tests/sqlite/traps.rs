@@ -264,13 +264,27 @@ fn a_full_text_index_leaves_no_writes_for_the_next_call() {
 #[test]
 fn a_full_text_index_with_too_many_segments_is_not_mistaken_for_a_full_disk() {
     let mut replica = Replica::new(&["CREATE VIRTUAL TABLE words USING fts5 (text);
+        CREATE VIRTUAL TABLE terms USING fts5vocab (words, row);
         INSERT INTO words (words, rank) VALUES ('automerge', 0), ('crisismerge', 2000)"]);
     let insert = |_| replica.sql.run(statements("INSERT INTO words VALUES ('milk')"));
     let mut results = (0..5000).map(insert).enumerate();
     let (inserted, result) = results.find(|(_, result)| result.is_err()).unwrap();
     assert_eq!(result.unwrap_err().kind(), ErrorKind::TooBig);
+    let flush = statements("INSERT INTO words VALUES ('milk'); SELECT * FROM terms");
+    assert_eq!(replica.sql.run(flush).unwrap_err().kind(), ErrorKind::Refused);
     let found = replica.copy().sql.query("SELECT count(*) FROM words('milk')").unwrap();
     assert_eq!(found, inserted.to_string());
+}
+
+/// Seen in 3.55.
+#[test]
+fn a_query_that_makes_a_full_text_index_write_fails_its_call() {
+    let mut replicas = Replicas::new(&["CREATE VIRTUAL TABLE words USING fts5 (text);
+        CREATE VIRTUAL TABLE terms USING fts5vocab (words, row)"]);
+    replicas.assert_refused("INSERT INTO words VALUES ('eggs'); SELECT term FROM terms");
+    let search = "INSERT INTO words VALUES ('milk'); SELECT * FROM words('milk') ORDER BY rank";
+    assert_eq!(replicas.call(search), "milk");
+    assert_eq!(replicas.call("SELECT term FROM terms"), "milk");
 }
 
 /// Seen in all. The authorizer misses the functions in a `DEFAULT` up to 3.53.4.
