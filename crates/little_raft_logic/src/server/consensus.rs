@@ -328,12 +328,14 @@ impl Server {
         // which gives each leader time for several attempts.
         let cannot_compact = self.compaction.is_full() && self.compaction.alert().is_some();
         let cannot_export = self.transfers.error().is_some()
-            && !raft.log.membership().reached_by_quorum(|id| follows_log(raft, id))
-            && next_leader(raft, peers).is_some_and(|next| follows_log(raft, next));
+            && !raft.log.membership().reached_by_quorum(|id| follows_log(raft, id));
         let cannot_answer = is_loading || self.watchdog.stuck_in().is_some();
+        // The successor must have stored an entry of our term. If an earlier one was too slow to stay in
+        // office and we were elected again, that makes us choose the fastest follower this time.
         if (cannot_answer || cannot_compact || cannot_export)
-            && let Some(next) = next_leader(raft, peers).and_then(|next| peers.info(next))
-            && next.loading.is_none()
+            && let Some(next) = next_leader(raft, peers)
+            && follows_log(raft, next)
+            && peers.info(next).is_some_and(|peer| peer.loading.is_none())
             && (cannot_answer || self.schedule.handovers.fire_if_due(now, timeouts.hand_over_again))
         {
             transfer_leadership(raft, peers);

@@ -1,10 +1,11 @@
 //! What a leader does with commands and upgrades, and how it leaves office.
 
+use super::log::has_entries;
 use super::rig::{Rig, SECOND};
 use crate::codec::values::pack_untyped;
 use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
-use crate::proto::frame::{Code, Kind};
+use crate::proto::frame::{Code, Frame, Kind};
 use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{Command, RaftMessage, SessionCall};
 use crate::proto::message::{AdminRequest, BootstrapRequest};
@@ -122,6 +123,33 @@ fn a_leader_that_still_loads_its_state_hands_over() {
     assert_eq!(rig.status(leader).term, term, "the other one is no better");
     rig.host(other).release();
     rig.until(|rig| rig.leads(other));
+}
+
+#[test]
+fn a_new_leader_that_cannot_serve_hands_over_to_the_first_follower_that_has_its_entry() {
+    for fast in [2, 3] {
+        let mut rig = Rig::cluster(3);
+        let session = rig.open_session(1);
+        // Node 1 will still be loading its state when it is elected again.
+        rig.hold_frames(|_, _, frame| frame.kind == Kind::Raft);
+        rig.begin_write(1, session, 1);
+        rig.restart(1);
+        rig.host(1).hold(|action| matches!(action, Action::Apply(_)));
+        rig.advance(2 * SECOND);
+        rig.held.clear();
+        rig.hold_frames(|from, _, frame| has_entries(frame) || (from != 1 && asks_for_vote(frame)));
+        rig.until(|rig| rig.leads(1));
+        rig.host(5 - fast).hold(|action| matches!(action, Action::PersistLog(_)));
+        rig.advance(SECOND / 10);
+        rig.release_frames();
+        rig.advance(2 * SECOND);
+        assert!(rig.leads(fast));
+    }
+}
+
+fn asks_for_vote(frame: Frame<'_>) -> bool {
+    let message = frame.decode::<RaftMessage>().ok().filter(|_| frame.kind == Kind::Raft);
+    message.is_some_and(|it| matches!(it.body, Body::RequestVote { .. }))
 }
 
 #[test]
