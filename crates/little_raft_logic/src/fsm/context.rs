@@ -32,7 +32,8 @@ thread_local! {
 ///   stop, it resumes from the latest write, even though reads may have seen a later time.
 /// - It is the time that a quorum of the nodes' clocks has reached. One wrong clock out of three,
 ///   or two out of five, have no effect, whether they are set wrong or run too fast. It lags behind
-///   the clocks by the time that a message takes from one node to another.
+///   the clocks by the time that a message takes from one node to another. A node that is down counts
+///   as a clock that is behind.
 /// - If the clocks of a quorum were ahead and get corrected, the time continues from where it was,
 ///   and runs 1% slower than the clocks until they catch up. If they were behind, it jumps ahead.
 ///

@@ -168,7 +168,7 @@ impl Machine {
         // Never go backwards, even if a new leader did not know yet how far the time had got.
         self.system.header.time = self.system.header.time.max(batch.time);
         self.system.keys.forget_old(self.system.header.time);
-        self.call_timers(index)?;
+        let mut has_stuck_timer = self.call_timers(index)?;
         let mut has_marker = false;
         for command in batch.commands() {
             let (command, previous) = Command::read(command).map_err(|error| {
@@ -179,6 +179,11 @@ impl Machine {
             })?;
             has_marker |= matches!(command, Command::Compare);
             reply(self.apply_command(index, command, previous)?);
+            // The command may have made a timer due, and the next one must not overtake that. A timer
+            // that stays due has to wait for the next entry, though.
+            if !has_stuck_timer {
+                has_stuck_timer = self.call_timers(index)?;
+            }
         }
         self.system.results.count(batch.commands.len());
         // Take the digest at the end of the entry rather than at the marker. A digest is identified
@@ -232,16 +237,8 @@ impl Machine {
                 self.system.keys.set_time_back(step);
             }
             Command::Prepare { request, capabilities } => self.prepare(request, &capabilities),
-            // These two unfreeze the state, so timers may be due. Fire them now, or later calls in
-            // the same entry would overtake them.
-            Command::Enable { capabilities } => {
-                self.enable(index, &capabilities)?;
-                self.call_timers(index)?;
-            }
-            Command::Abort { error } => {
-                self.abort_migration(error);
-                self.call_timers(index)?;
-            }
+            Command::Enable { capabilities } => self.enable(index, &capabilities)?,
+            Command::Abort { error } => self.abort_migration(error),
         }
         Ok(done(&()))
     }
@@ -276,18 +273,20 @@ impl Machine {
         previous.is_some_and(|previous| !self.system.sessions.is_over(session, previous))
     }
 
-    /// Fires the timers that are due.
-    fn call_timers(&mut self, index: Index) -> Result<(), Error> {
+    /// Fires the timers that are due. Returns true if we had to give up on one that stays due.
+    fn call_timers(&mut self, index: Index) -> Result<bool, Error> {
         let due = |machine: &Self| {
             let (at, method) = machine.next_timer()?;
             (at <= machine.system.header.time).then_some(method)
         };
         let call =
             |machine: &mut Self, method| machine.call(index, method, &packed_unit()).map(drop);
-        if let Some(method) = call_due(self, due, call)? {
+        let stuck = call_due(self, due, call)?;
+        if let Some(method) = stuck {
             self.stays_due_warning.remind(self.clock(), &stays_due(method));
         }
-        check_host_failure("Service::next_timer", index)
+        check_host_failure("Service::next_timer", index)?;
+        Ok(stuck.is_some())
     }
 
     /// Returns when the next timer is due, in microseconds since 1970, and the name of its method.
