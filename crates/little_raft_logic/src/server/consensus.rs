@@ -147,14 +147,18 @@ impl Server {
 
     /// Handles a peer's message that it is alive, but held up by its disk or by a long Append.
     ///
-    /// A leader counts that as a sign of life, so that it neither steps down for lack of a quorum, nor
-    /// abandons a transfer to that peer. If there is no leader, the peer is probably persisting a vote,
-    /// so we restart our election timer to give that election time to finish.
+    /// A leader counts that as a sign of life, so that it does not step down for lack of a quorum.
+    /// If there is no leader, the peer is probably persisting a vote, so we restart our election
+    /// timer to give that election time to finish.
     pub(super) fn handle_busy(&mut self, from: ReplicaID) {
         let now = self.now.monotonic;
         if self.leads() {
             self.raft.hint(now, Hint::Streaming(from));
-            self.raft.extend_transfer(now, from);
+            // Writes wait during a transfer, so we only give a slow successor more time if they would
+            // have to wait anyway.
+            if self.schedule.cannot_serve {
+                self.raft.extend_transfer(now, from);
+            }
         } else if self.leader().is_none() {
             let timeout = self.random.random_range(self.raft.election_timeout.clone());
             self.raft.campaign_at(now + timeout);
@@ -330,9 +334,10 @@ impl Server {
         let cannot_export = self.transfers.error().is_some()
             && !raft.log.membership().reached_by_quorum(|id| follows_log(raft, id));
         let cannot_answer = is_loading || self.watchdog.stuck_in().is_some();
+        self.schedule.cannot_serve = cannot_answer || cannot_compact || cannot_export;
         // The successor must have stored an entry of our term. If an earlier one was too slow to stay in
         // office and we were elected again, that makes us choose the fastest follower this time.
-        if (cannot_answer || cannot_compact || cannot_export)
+        if self.schedule.cannot_serve
             && let Some(next) = next_leader(raft, peers)
             && follows_log(raft, next)
             && peers.info(next).is_some_and(|peer| peer.loading.is_none())

@@ -186,6 +186,8 @@ struct Schedule {
     loaded_at: Duration,
     /// Rate-limits the leadership transfers of a leader that cannot compact its log.
     handovers: Interval,
+    /// On the leader, whether the last tick found that it cannot serve writes, and should hand over.
+    cannot_serve: bool,
     /// When we were asked to shut down.
     shutdown_at: Option<Duration>,
     /// Rate-limits the signs of life that we send while a long Append is arriving.

@@ -9,6 +9,7 @@ use crate::proto::frame::{Code, Kind};
 use crate::proto::log::{Command, FOUNDING, SnapshotFile};
 use crate::proto::message::AdminRequest;
 use crate::server::io::{Action, DiskUsage, Event, Purpose};
+use little_raft::Role;
 
 #[test]
 fn the_log_is_compacted_up_to_the_previous_snapshot_whose_file_is_deleted() {
@@ -268,6 +269,23 @@ fn a_leader_that_cannot_compact_its_full_log_hands_over() {
     assert!(rig.leads(1));
     fail_snapshots(&mut rig, 1);
     rig.until(|rig| rig.leads(2) || rig.leads(3));
+}
+
+#[test]
+fn a_leader_that_cannot_serve_waits_for_the_disk_of_its_successor_but_not_forever() {
+    let is_transferring =
+        |rig: &Rig| matches!(rig.server(1).raft.role, Role::Leader { transferee: Some(_), .. });
+    let mut rig = Rig::cluster_with(3, small_log);
+    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    assert!(fill_log(&mut rig));
+    for host in [2, 3] {
+        rig.host(host).hold(|action| matches!(action, Action::PersistLog(_)));
+    }
+    fail_snapshots(&mut rig, 1);
+    rig.advance(3 * SECOND);
+    assert!(is_transferring(&rig));
+    rig.advance(9 * SECOND);
+    assert!(!is_transferring(&rig));
 }
 
 /// Writes until a snapshot of this node has failed, and its peers know that.

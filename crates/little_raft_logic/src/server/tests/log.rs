@@ -111,20 +111,15 @@ fn nodes_with_fast_disks_wait_for_the_slow_one_that_their_quorum_needs() {
 }
 
 #[test]
-fn a_transfer_waits_for_the_disk_of_its_target_but_not_forever() {
-    for is_hung in [false, true] {
-        let mut rig = Rig::cluster(3);
-        let session = rig.open_session(1);
-        rig.host(2).hold(is_wal_write);
-        let transfer = AdminRequest::Transfer { to: NodeID(2) };
-        rig.until(|rig| rig.admin_once(1, &transfer).code == Code::InProgress);
-        rig.advance(if is_hung { 12 * SECOND } else { 2 * SECOND });
-        let write = rig.begin_write(1, session, 1);
-        assert_eq!(rig.wait(write).code, if is_hung { Code::Done } else { Code::Retry });
-        rig.host(2).release();
-        rig.settle();
-        assert_eq!(rig.leads(2), !is_hung);
-    }
+fn a_healthy_leader_soon_abandons_a_transfer_to_a_node_whose_disk_hangs() {
+    let mut rig = Rig::cluster(3);
+    let session = rig.open_session(1);
+    rig.host(2).hold(is_wal_write);
+    let transfer = AdminRequest::Transfer { to: NodeID(2) };
+    rig.until(|rig| rig.admin_once(1, &transfer).code == Code::InProgress);
+    rig.advance(SECOND);
+    let write = rig.begin_write(1, session, 1);
+    assert_eq!(rig.wait(write).code, Code::Done);
 }
 
 #[test]
