@@ -173,7 +173,8 @@ pub struct Timeouts {
     /// We abandon the transfer of a snapshot or a backup if it makes no progress for this long. It
     /// is also the longest that we wait before retrying a failed export.
     pub stalled_transfer: Duration,
-    /// A leader that cannot write snapshots tries to hand over the leadership at most this often.
+    /// A leader that cannot write snapshots tries to hand over the leadership at most this often. The
+    /// same limit applies to resigning.
     pub hand_over_again: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,

@@ -11,9 +11,10 @@ pub struct Now {
     pub wall: u64,
 }
 
-/// Converts a time to microseconds since 1970.
+/// Converts a time to microseconds since 1970. It rounds up and saturates, so that no timer fires early.
 pub fn microseconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
+    let nanoseconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    nanoseconds.div_ceil(1000).try_into().unwrap_or(u64::MAX)
 }
 
 /// Converts microseconds since 1970 to a time.

@@ -109,7 +109,7 @@ pub(crate) struct PeerInfo {
     /// release does not report them. Unlike `members`, these cannot be lost with a leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) committed_members: Option<BTreeSet<ReplicaID>>,
-    /// The node's snapshots fail or stall, so it would soon have to hand over again if it became the leader.
+    /// The node's own snapshots fail or stall, or it cannot store the one from the leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cannot_compact: bool,
     /// While the node is waiting for its promotion, the last index that it has both stored and applied.

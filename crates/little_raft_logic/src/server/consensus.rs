@@ -112,6 +112,11 @@ impl Server {
     }
 
     pub(super) fn send_to_peer(&mut self, message: RaftMessage) {
+        if self.schedule.resignation.abstains(self.now.monotonic)
+            && replication::is_request(&message)
+        {
+            return;
+        }
         if let Some(peer) = self.peers.info(message.to_id)
             && let Some(latest) = self.rosters.get(message.to_id)
             && moves::is_withheld(&message, peer, latest)
@@ -307,6 +312,8 @@ impl Server {
             self.schedule.loaded_at = now;
         }
         self.upgrade.find_rollbacks(&self.raft, &self.peers);
+        let Server { schedule, raft, peers, config, .. } = self;
+        schedule.resignation.tick(now, raft, peers, schedule.cannot_serve, &config.timeouts);
         if !self.leads() {
             return;
         }

@@ -41,6 +41,7 @@ mod reads;
 mod recovery;
 mod replication;
 mod requests;
+mod resignation;
 mod rosters;
 mod space;
 mod status;
@@ -89,6 +90,7 @@ use rand::{RngExt, SeedableRng};
 use reads::{READ_TAG, Read, Reads};
 use recovery::Recovery;
 use replication::HeldAppends;
+use resignation::Resignation;
 use rosters::Rosters;
 use space::Space;
 use status::{Meters, Publisher};
@@ -188,6 +190,7 @@ struct Schedule {
     handovers: Interval,
     /// On the leader, whether the last tick found that it cannot serve writes, and should hand over.
     cannot_serve: bool,
+    resignation: Resignation,
     /// When we were asked to shut down.
     shutdown_at: Option<Duration>,
     /// Rate-limits the signs of life that we send while a long Append is arriving.

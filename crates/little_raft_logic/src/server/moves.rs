@@ -41,9 +41,10 @@
 //! lost for good, the operator restores the cluster from a data directory instead, which is safe
 //! because it gets a new cluster ID.
 
+use super::replication::is_request;
 use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{Incarnation, NodeRaft, RaftMessage, RosterEntry};
-use little_raft::{Body, Index, ReplicaID};
+use little_raft::{Index, ReplicaID};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -130,11 +131,7 @@ pub(super) fn may_have_forked(peer: &PeerInfo, own: &PeerInfo) -> bool {
 /// We still answer that peer. The move may never be committed, and the peer may be the leader that
 /// is going to truncate it from our log.
 pub(super) fn is_withheld(message: &RaftMessage, peer: &PeerInfo, latest: &RosterEntry) -> bool {
-    let is_request = matches!(
-        message.body,
-        Body::RequestVote { .. } | Body::Append { .. } | Body::InstallSnapshot { .. }
-    );
-    is_request && peer.identity.lacks(latest.incarnation)
+    is_request(message) && peer.identity.lacks(latest.incarnation)
 }
 
 /// The handshakes of the processes that we have found, from which we can tell how far a roll call

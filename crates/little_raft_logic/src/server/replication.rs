@@ -134,6 +134,14 @@ fn progress<'r>(raft: &'r NodeRaft, message: &RaftMessage) -> Option<&'r Progres
     peers.get(&message.from_id)
 }
 
+/// Whether a message asks for a vote or an acknowledgement, rather than giving one.
+pub(super) fn is_request(message: &RaftMessage) -> bool {
+    matches!(
+        message.body,
+        Body::RequestVote { .. } | Body::Append { .. } | Body::InstallSnapshot { .. }
+    )
+}
+
 /// If a message from the current leader conflicts with an entry that we know is committed, returns
 /// that entry's index. A leader has all committed entries (§5.4.3), so this can only happen if
 /// replicas have lost entries that they acknowledged.

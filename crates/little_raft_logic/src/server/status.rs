@@ -319,7 +319,8 @@ impl Server {
             is_stuck: self.watchdog.stuck_in().is_some(),
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
             committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
-            cannot_compact: self.compaction.alert().is_some(),
+            cannot_compact: self.compaction.alert().is_some()
+                || self.download.error(&self.raft).is_some(),
             applied_as_learner: awaits_vote.then(|| self.recovery.stored_and_applied(&self.raft)),
         };
         self.peers.set_listing(self.rosters.listing(&self.raft));

@@ -321,6 +321,26 @@ fn a_learner_whose_snapshots_fail_does_not_become_the_second_voter() {
 }
 
 #[test]
+fn a_leader_that_needs_a_full_follower_resigns_if_the_others_have_a_quorum_without_it() {
+    for is_partition in [true, false] {
+        let mut rig = Rig::cluster_with(5, small_log);
+        break_snapshots(&mut rig, 3);
+        rig.write_until(|rig| rig.server(3).compaction.is_full());
+        let term = rig.status(1).term;
+        for host in [4, 5] {
+            if is_partition { rig.cut(1, host) } else { rig.crash(host) }
+        }
+        rig.ask(1, Kind::Command, &Command::Open);
+        rig.advance(10 * SECOND);
+        if is_partition {
+            rig.write(2, 1);
+        } else {
+            assert_eq!(rig.status(1).term, term, "an election would only interrupt the reads");
+        }
+    }
+}
+
+#[test]
 fn a_lost_voter_can_be_replaced_while_the_snapshots_of_another_fail() {
     let mut rig = Rig::cluster_with(3, small_log);
     break_snapshots(&mut rig, 2);

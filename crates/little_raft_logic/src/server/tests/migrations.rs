@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
 use std::io::Read;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 thread_local! {
     /// The time that each run of the migration has seen, on any node.
@@ -344,6 +344,15 @@ fn timers_wait_for_the_trial_and_come_before_the_first_call_after_it() {
         hold_trial::<Cents>(&mut rig);
         assert_eq!(add_right_after_the_trial(&mut rig, session), expected);
     }
+}
+
+#[test]
+fn a_timer_in_the_far_future_does_not_fire() {
+    let mut rig = nearly_upgraded::<Cents>(2);
+    BONUS_AT.set(Some(UNIX_EPOCH + Duration::from_secs(1 << 62)));
+    rig.restart_with::<Cents>(3);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.write(1, 1), 200 + 1);
 }
 
 fn a_failed_migration_changes_nothing<S: Service>() {
