@@ -245,6 +245,7 @@ impl Upgrade {
             return;
         }
         let common = self.common_capabilities(now, cluster);
+        let raises_version = version_in(&common) > self.state.version;
         let error: String;
         let command = if let Some(attempt) = self.state.pending_migration() {
             // The state is frozen. Start the trial, wait for it, and log its verdict.
@@ -273,15 +274,15 @@ impl Upgrade {
             // There is nothing new to enable.
             self.proposals = Interval::default();
             return;
-        } else if !self.program.has_migration || version_in(&common) <= self.state.version {
-            // No data has to be migrated, so we need no trial.
-            Command::Enable { capabilities: names(&common) }
-        } else if self.state.migration.is_none() || self.request.is_some() {
-            // This is the first attempt to migrate, or the operator has asked for another.
+        } else if raises_version && self.state.migration.is_some() && self.request.is_none() {
+            // The last attempt failed, and only the operator may start the next one. That holds even if
+            // our program has dropped the migration, because other nodes may still have it.
+            return;
+        } else if raises_version && self.program.has_migration {
             Command::Prepare { request: self.request, capabilities: names(&common) }
         } else {
-            // The last attempt failed, and only the operator may start the next one.
-            return;
+            // No data has to be migrated, so we need no trial.
+            Command::Enable { capabilities: names(&common) }
         };
         if self.proposals.fire_if_due(now, timeouts.propose_again) {
             proposals.add_own(&command);

@@ -355,6 +355,21 @@ fn a_timer_in_the_far_future_does_not_fire() {
     assert_eq!(rig.write(1, 1), 200 + 1);
 }
 
+#[test]
+fn a_leader_that_has_dropped_a_failed_migration_still_waits_for_the_operator() {
+    let mut rig = nearly_upgraded::<Cents>(3);
+    rig.restart_with::<Cents>(3);
+    until_failed(&mut rig);
+    rig.host(2).program.has_migration = false;
+    rig.restart(2);
+    rig.until(|rig| rig.is_ready(2));
+    assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.write(2, 1), 4);
+    assert_eq!(rig.admin(2, &AdminRequest::Migrate { id: 1 }).code, Code::Done);
+    assert_eq!(rig.server(2).upgrade.version(), 2);
+}
+
 fn a_failed_migration_changes_nothing<S: Service>() {
     let mut rig = nearly_upgraded::<S>(3);
     rig.restart_with::<S>(3);
