@@ -35,18 +35,20 @@ pub(super) const MAX_CHUNKS: usize = 16;
 /// A reply suggests a queue if it takes twice as long as the fastest one, plus this margin. Without
 /// the margin, a busy disk or an unsteady link would keep the window shut. The value is arbitrary.
 const JITTER: Duration = Duration::from_millis(200);
+const CANNOT_STORE: &str = "cannot store the leader's snapshot";
 
 #[derive(Debug)]
 pub(super) struct Download {
     active: Option<Active>,
     /// The name of the file that we last started to fetch. Part of it may be on the disk.
     latest: Option<String>,
-    /// An `Action::StoreChunk` is in flight, possibly for a download that we have since abandoned.
-    is_storing: bool,
+    /// If an `Action::StoreChunk` is in flight, when it began. It may be for a download that we have since
+    /// abandoned.
+    storing_since: Option<Duration>,
     /// The limit on the bytes that we have requested but not yet handed to the disk.
     max_bytes: u64,
     fetches: u64,
-    /// Why the disk refused the latest chunk.
+    /// Why the latest chunk could not be stored.
     error: Option<String>,
     failures: Warning,
 }
@@ -82,7 +84,7 @@ impl Download {
         Download {
             active: None,
             latest: found.iter().max_by_key(|name| SnapshotFile::index_in(name)).cloned(),
-            is_storing: false,
+            storing_since: None,
             max_bytes: max_bytes as u64,
             fetches: 0,
             error: None,
@@ -105,6 +107,13 @@ impl Download {
     /// ...".
     pub(super) fn error(&self, raft: &NodeRaft) -> Option<&String> {
         self.file(raft).and(self.error.as_ref())
+    }
+
+    /// Reports an error if the disk has spent more than `limit` on one chunk.
+    pub(super) fn check_disk(&mut self, now: Duration, limit: Duration) {
+        if self.storing_since.is_some_and(|since| now - since > limit) {
+            self.error = Some(format!("{CANNOT_STORE}: the disk has stalled"));
+        }
     }
 
     /// Notes that part of a reply has arrived, so that a slow chunk does not time out.
@@ -146,8 +155,8 @@ impl Download {
     fn advance(&mut self, now: Duration, io: &mut Outbox) {
         let Some(active) = &mut self.active else { return };
         // An empty chunk asks the disk how much it has.
-        if !self.is_storing && (!active.has_begun || !active.unstored.is_empty()) {
-            self.is_storing = true;
+        if self.storing_since.is_none() && (!active.has_begun || !active.unstored.is_empty()) {
+            self.storing_since = Some(now);
             active.has_begun = true;
             let chunk = take(&mut active.unstored);
             io.push(Action::StoreChunk { file: active.file.clone(), chunk, is_backup: false });
@@ -197,8 +206,8 @@ impl Download {
     fn stored(
         &mut self, now: Duration, result: Result<u64, String>, io: &mut Outbox,
     ) -> Option<RaftMessage> {
-        debug_assert!(self.is_storing, "nobody asked the disk to store a chunk");
-        self.is_storing = false;
+        debug_assert!(self.storing_since.is_some(), "nobody asked the disk to store a chunk");
+        self.storing_since = None;
         // If the active download has not asked the disk for anything yet, this result belongs to an
         // earlier one that we have abandoned.
         if let Some(active) = self.active.as_mut().filter(|active| active.has_begun) {
@@ -212,7 +221,7 @@ impl Download {
                 // After that, `offset` counts what has arrived, which may be ahead of the disk.
                 Ok(size) => active.offset = active.offset.or(Some(size)),
                 Err(error) => {
-                    let error = format!("cannot store the leader's snapshot: {error}");
+                    let error = format!("{CANNOT_STORE}: {error}");
                     self.failures.warn(now, &error);
                     self.error = Some(error);
                     self.active = None;

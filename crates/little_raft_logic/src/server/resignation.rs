@@ -43,9 +43,10 @@ impl Resignation {
         let is_in_the_way = raft.leader == Some(raft.id)
             && is_stalled
             && only_others_have_sound_quorum(raft, peers, cannot_serve);
+        // A cluster with slow disks may go for almost `stalled_disk` between two commits.
         if !is_in_the_way {
             self.useful_at = now;
-        } else if now - self.useful_at > timeouts.request
+        } else if now - self.useful_at > timeouts.stalled_disk
             && self.attempts.fire_if_due(now, timeouts.hand_over_again)
         {
             warn!(

@@ -331,7 +331,7 @@ fn a_leader_that_needs_a_full_follower_resigns_if_the_others_have_a_quorum_witho
             if is_partition { rig.cut(1, host) } else { rig.crash(host) }
         }
         rig.ask(1, Kind::Command, &Command::Open);
-        rig.advance(10 * SECOND);
+        rig.advance(15 * SECOND);
         if is_partition {
             rig.write(2, 1);
         } else {

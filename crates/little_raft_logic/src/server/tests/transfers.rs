@@ -192,6 +192,16 @@ fn a_download_goes_on_after_the_disk_has_refused_a_chunk() {
 }
 
 #[test]
+fn a_follower_whose_disk_hangs_during_a_download_tells_its_peers() {
+    let mut rig = Rig::with_follower_left_behind();
+    rig.start(3);
+    rig.host(3).hold(|it| matches!(it, Action::StoreChunk { .. }));
+    rig.until(|rig| !rig.server(3).peers.own().is_sound());
+    rig.host(3).release();
+    rig.until(|rig| rig.has_caught_up(3) && rig.server(3).peers.own().is_sound());
+}
+
+#[test]
 fn an_offer_cannot_name_a_file_outside_the_directory() {
     let mut rig = Rig::with_follower_left_behind();
     rig.hold_frames(|_, _, frame| is_offer(frame));
