@@ -11,6 +11,9 @@ use rusqlite::hooks::{AuthAction, AuthContext};
 /// How the names of our own tables begin.
 pub(crate) const OWN_PREFIX: &str = "little_raft_";
 
+pub(crate) const TEMPORARY: &str = "temporary tables, views and triggers are not allowed, because \
+    a node loses them when it restarts. Use a WITH clause, or an ordinary table or trigger";
+
 /// Pragmas that take the name of a table or an index, and change nothing.
 const INSPECTING_PRAGMAS: [&str; 10] = [
     "foreign_key_check",
@@ -52,6 +55,7 @@ pub(crate) fn judge(author: Author, context: &AuthContext<'_>) -> Verdict {
     if author == Author::Library {
         return Verdict::Allow;
     }
+    let is_temporary = context.database_name == Some("temp");
     match context.action {
         AuthAction::Select | AuthAction::Recursive => Verdict::Allow,
         AuthAction::Function { function_name } => judge_function(function_name),
@@ -59,7 +63,7 @@ pub(crate) fn judge(author: Author, context: &AuthContext<'_>) -> Verdict {
         AuthAction::Insert { table_name }
         | AuthAction::Update { table_name, .. }
         | AuthAction::Delete { table_name } => judge_write(author, table_name),
-        AuthAction::Pragma { pragma_name, pragma_value } => {
+        AuthAction::Pragma { pragma_name, pragma_value } if !is_temporary => {
             judge_pragma(author, &pragma_name.to_ascii_lowercase(), pragma_value.is_some())
         }
         AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Verdict::Refuse(
@@ -69,10 +73,9 @@ pub(crate) fn judge(author: Author, context: &AuthContext<'_>) -> Verdict {
         AuthAction::Attach { .. } | AuthAction::Detach { .. } => {
             Verdict::Refuse("ATTACH is not allowed, because only one database is replicated")
         }
-        _ if context.database_name == Some("temp") => Verdict::Refuse(
-            "temporary tables, views and triggers are not allowed, because a node loses them when \
-             it restarts. Use a WITH clause, or an ordinary table",
-        ),
+        // `schema::check_temporary_objects` looks for these when the migration has finished.
+        AuthAction::CreateTempTrigger { .. } if author == Author::Migration => Verdict::Allow,
+        _ if is_temporary => Verdict::Refuse(TEMPORARY),
         _ if author != Author::Migration => Verdict::Refuse(
             "a method cannot change the schema, or run ANALYZE or REINDEX: add a migration",
         ),

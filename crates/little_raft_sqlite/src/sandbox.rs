@@ -165,6 +165,7 @@ impl Sandbox {
         });
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         result.map_err(|error| self.explain(&error))?;
+        schema::check_temporary_objects(&self.connection)?;
         self.accept_schema()
     }
 

@@ -2,7 +2,7 @@
 
 use crate::error::{Error, ErrorKind};
 use crate::functions::DATE_FUNCTIONS;
-use crate::rules::OWN_PREFIX;
+use crate::rules::{OWN_PREFIX, TEMPORARY};
 use little_raft_node::StoreResult;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension};
@@ -176,6 +176,14 @@ pub(crate) fn check_stored_columns(connection: &Connection) -> StoreResult<()> {
         )))),
         None => Ok(()),
     }
+}
+
+/// Fails if the connection has a table, a view or a trigger that is not in the database file.
+pub(crate) fn check_temporary_objects(connection: &Connection) -> StoreResult<()> {
+    if connection.prepare("SELECT 1 FROM sqlite_temp_schema")?.exists([])? {
+        return Err(Box::new(Error::refused(TEMPORARY)));
+    }
+    Ok(())
 }
 
 /// Fails if there is a `dbstat` table, which describes the pages of one node's file.

@@ -252,6 +252,17 @@ fn nothing_stays_in_the_connection_from_one_call_to_the_next() {
     assert_eq!(replicas.call("SELECT rowid FROM words('milk') ORDER BY rank"), "2 1");
 }
 
+#[test]
+fn a_migration_leaves_nothing_in_the_connection() {
+    let mut replicas = Replicas::new(&[
+        "CREATE TABLE t (a); CREATE TABLE audit (a)",
+        "CREATE TEMP TRIGGER log AFTER INSERT ON t BEGIN INSERT INTO audit VALUES (new.a); END",
+    ]);
+    assert!(replicas.migrate(2).unwrap_err().contains("temporary"));
+    assert_eq!(replicas.call("INSERT INTO t VALUES (1); SELECT count(*) FROM audit"), "0");
+    replicas.assert_refused("PRAGMA temp.user_version");
+}
+
 /// Seen in 3.55.
 #[test]
 fn a_full_text_index_leaves_no_writes_for_the_next_call() {
