@@ -311,6 +311,9 @@ impl Database {
 
     /// This node's latest store, which may lag behind the rest of the cluster.
     ///
+    /// Drop it before any wait that has no timeout. While it exists, the file cannot reuse pages,
+    /// and so grows with every write.
+    ///
     /// # Errors
     /// Fails if the node's state is not [current](NodeStatus::is_current), or its file is damaged.
     pub fn store(&self) -> Result<Arc<Store>, Failure> {

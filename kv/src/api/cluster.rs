@@ -290,8 +290,7 @@ impl Cluster for Arc<Server> {
             return Err(Status::failed_precondition(message));
         }
         // A node clears `unstarted` by announcing itself, which it only does once it has caught up.
-        let store = self.database.store()?;
-        let has_started = store.nodes().get(&member.id).is_none_or(|node| node.unstarted.is_none());
+        let has_started = self.planned(member.id)?.is_none();
         let status = self.database.node_status();
         let state = status.and_then(|status| Some(status.members.get(&NodeID(member.id))?.state));
         if !has_started || state != Some(MemberState::Follower) {
