@@ -608,8 +608,13 @@ pub(super) fn follows_log(raft: &NodeRaft, replica: ReplicaID) -> bool {
 
 /// On the leader, whether our log is durable on a member up to `index`.
 fn has_stored(raft: &NodeRaft, replica: ReplicaID, index: Index) -> bool {
-    let Role::Leader { peers, .. } = &raft.role else { return false };
-    peers.get(&replica).map_or(raft.log.durable, |peer| peer.matched) >= index
+    stored_index(raft, replica) >= Some(index)
+}
+
+/// How far our log is durable on a member, or `None` if we are not the leader.
+pub(super) fn stored_index(raft: &NodeRaft, replica: ReplicaID) -> Option<Index> {
+    let Role::Leader { peers, .. } = &raft.role else { return None };
+    Some(peers.get(&replica).map_or(raft.log.durable, |peer| peer.matched))
 }
 
 /// The voter that could take over from this leader with the least delay: it responds, is not stuck

@@ -8,11 +8,13 @@
 //! So it stops sending heartbeats, and does not campaign for a while. It still votes, and follows
 //! whoever wins. That costs an election, so we only do it if a follower reaches the missing voters.
 
+use super::admin::stored_index;
 use super::peers::Peers;
 use crate::config::Timeouts;
+use crate::proto::handshake::PeerInfo;
 use crate::proto::log::NodeRaft;
 use crate::time::Interval;
-use little_raft::Index;
+use little_raft::{Index, ReplicaID};
 use std::mem::replace;
 use std::time::Duration;
 
@@ -42,7 +44,7 @@ impl Resignation {
         let is_stalled = cannot_serve || (!has_committed && raft.commit < raft.log.last().index);
         let is_in_the_way = raft.leader == Some(raft.id)
             && is_stalled
-            && only_others_have_sound_quorum(raft, peers, cannot_serve);
+            && others_could_serve(raft, peers, cannot_serve);
         // A cluster with slow disks may go for almost `stalled_disk` between two commits.
         if !is_in_the_way {
             self.useful_at = now;
@@ -59,17 +61,37 @@ impl Resignation {
     }
 }
 
-/// Whether the sound voters that we reach are not a quorum, but would be together with the voters that
-/// only they reach.
-fn only_others_have_sound_quorum(raft: &NodeRaft, peers: &Peers, cannot_serve: bool) -> bool {
-    let membership = raft.log.membership();
-    let reached = |id| peers.connection_to(id).and(peers.info(id));
-    let sound_peer = |id| reached(id).filter(|peer| peer.is_sound());
-    let is_sound = |id| if id == raft.id { !cannot_serve } else { sound_peer(id).is_some() };
-    let is_hidden = |id| {
-        let mut witnesses = membership.voters.iter().filter_map(|voter| sound_peer(*voter));
-        id != raft.id && reached(id).is_none() && witnesses.any(|peer| peer.found.contains_key(&id))
+/// Whether another node would have enough healthy voters, although we do not.
+fn others_could_serve(raft: &NodeRaft, peers: &Peers, cannot_serve: bool) -> bool {
+    let is_sound = |id| match id == raft.id {
+        true => !cannot_serve,
+        false => reached(peers, id).is_some_and(PeerInfo::is_sound),
     };
-    !membership.reached_by_quorum(is_sound)
-        && membership.reached_by_quorum(|id| is_sound(id) || is_hidden(id))
+    // A node does not always know that it is faulty. So we also go by what it does: if we are waiting
+    // for a quorum to store an entry, only the nodes that have stored it are of any use.
+    let stored_by_quorum = raft.log.membership().reached_by_quorum(|id| stored_index(raft, id));
+    let keeps_up = |id| is_sound(id) && stored_index(raft, id) > stored_by_quorum;
+    needs_hidden_voters(raft, peers, is_sound) || needs_hidden_voters(raft, peers, keeps_up)
+}
+
+/// Whether the useful voters are not a quorum, but would be together with the voters that they reach
+/// and we do not.
+fn needs_hidden_voters(
+    raft: &NodeRaft, peers: &Peers, is_useful: impl Fn(ReplicaID) -> bool,
+) -> bool {
+    let membership = raft.log.membership();
+    let is_hidden = |id| {
+        let useful = membership.voters.iter().filter(|voter| is_useful(**voter));
+        let mut witnesses = useful.filter_map(|voter| reached(peers, *voter));
+        id != raft.id
+            && reached(peers, id).is_none()
+            && witnesses.any(|peer| peer.found.contains_key(&id))
+    };
+    !membership.reached_by_quorum(&is_useful)
+        && membership.reached_by_quorum(|id| is_useful(id) || is_hidden(id))
+}
+
+/// What a peer has told us about itself, if we are connected to it.
+fn reached(peers: &Peers, id: ReplicaID) -> Option<&PeerInfo> {
+    peers.connection_to(id).and(peers.info(id))
 }

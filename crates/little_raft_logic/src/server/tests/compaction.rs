@@ -341,6 +341,19 @@ fn a_leader_that_needs_a_full_follower_resigns_if_the_others_have_a_quorum_witho
 }
 
 #[test]
+fn a_leader_resigns_even_if_a_follower_that_it_needs_reports_no_fault() {
+    let mut rig = Rig::cluster_with(5, small_log);
+    break_snapshots(&mut rig, 3);
+    rig.write_until(|rig| rig.server(3).compaction.is_full());
+    rig.host(4).hold(|it| matches!(it, Action::PersistLog(_)));
+    rig.cut(1, 5);
+    rig.ask(1, Kind::Command, &Command::Open);
+    rig.advance(15 * SECOND);
+    assert!(rig.server(4).peers.own().is_sound());
+    rig.write(2, 1);
+}
+
+#[test]
 fn a_lost_voter_can_be_replaced_while_the_snapshots_of_another_fail() {
     let mut rig = Rig::cluster_with(3, small_log);
     break_snapshots(&mut rig, 2);
