@@ -203,6 +203,9 @@ pub struct Session<T> {
     /// When we last started a command. This is on the wall clock, because the monotonic clock may
     /// stand still while the machine is suspended.
     used_at: u64,
+    /// The latest command that was cancelled after we had sent it. It may still be on its way, until
+    /// a later one has been applied.
+    abandoned: Option<u64>,
     /// Limits how often we repeat the request to open a session.
     opening: Interval,
     /// Set when a node has turned a command away. Later commands must not overtake that one, so we
@@ -404,6 +407,7 @@ impl<T: Clone> Session<T> {
             error: None,
             id: None,
             used_at: 0,
+            abandoned: None,
             opening: Interval::default(),
             commands_wait: false,
             calls: BTreeMap::new(),
@@ -464,9 +468,13 @@ impl<T: Clone> Session<T> {
     pub fn begin(&mut self, now: Now, caller: T, request: Request) -> u64 {
         if let Request::Command { .. } = request {
             // The cluster forgets an idle session after a day, so we replace ours well before then.
-            // We can only do that if no command is still in flight in the old one.
+            // We can only do that if no command is still in flight in the old one, because the
+            // cluster only deduplicates and orders the commands within a session.
             let idle = Duration::from_micros(now.wall.saturating_sub(self.used_at));
-            if idle > self.timeouts.idle_session && !self.calls.values().any(Pending::is_command) {
+            if idle > self.timeouts.idle_session
+                && self.abandoned.is_none()
+                && !self.calls.values().any(Pending::is_command)
+            {
                 self.id = None;
             }
             self.used_at = now.wall;
@@ -508,7 +516,10 @@ impl<T: Clone> Session<T> {
 
     /// Stops sending a call, and forgets it. Anything that was already sent may still take effect.
     pub fn cancel(&mut self, tag: u64) {
-        self.calls.remove(&tag);
+        let Some(call) = self.calls.remove(&tag) else { return };
+        if call.is_command() && call.delivery != Delivery::Unsent {
+            self.abandoned = self.abandoned.max(Some(tag));
+        }
     }
 
     /// Reports that we have connected to the address that [`poll`](Self::poll) returned.
@@ -671,6 +682,9 @@ impl<T: Clone> Session<T> {
             // These replies prove that this attempt had no effect. The call goes back to `Unsent`,
             // unless an earlier attempt may have had one.
             call.delivery.reject();
+        }
+        if code == Code::Done && call.is_command() {
+            self.abandoned.take_if(|abandoned| *abandoned < tag);
         }
         let outcome = match code {
             Code::Done => Ok(Response { result: body.to_vec(), index }),
@@ -1104,6 +1118,20 @@ mod tests {
         client.disconnected(ZERO, "reset");
         connect(&mut client, ZERO);
         assert_eq!(sent(&mut client), [kept]);
+    }
+
+    #[test]
+    fn an_idle_session_is_kept_until_a_cancelled_write_can_no_longer_be_applied() {
+        let mut client = client();
+        let long_pause = client.timeouts.idle_session.as_micros() as u64 + 1;
+        connect(&mut client, ZERO);
+        let cancelled = command(&mut client, 0);
+        client.cancel(cancelled);
+        let later = command(&mut client, long_pause);
+        assert_eq!(client.id, Some(7));
+        client.handle_reply(ZERO, later, 5, Code::Done, b"");
+        command(&mut client, 2 * long_pause);
+        assert_eq!(client.id, None);
     }
 
     fn query(client: &mut Session<()>) -> u64 {

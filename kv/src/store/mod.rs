@@ -343,6 +343,9 @@ impl Store {
                 if self.nodes.get(&node.id).is_some_and(|known| known.unstarted.is_some()) {
                     return refuse(Code::AlreadyExists, "etcdserver: member ID already exist")?;
                 }
+                // A report from an earlier member with this ID would make the leader forget the new
+                // one along with it.
+                self.space.remove(&node.id);
                 self.nodes.insert(node.id, node);
             }
             Action::RenewLeases(_) => self.leases.renew_all(self.time),

@@ -890,6 +890,16 @@ fn the_smallest_disk_limits_keys_and_history_until_keys_are_deleted() {
 }
 
 #[test]
+fn a_new_member_does_not_inherit_the_space_report_of_a_removed_one() {
+    let mut store = Replica::new();
+    act(&mut store, report(None, true));
+    assert_eq!(store.alarms(), [3].into());
+    let unstarted = Some(UnstartedMember::default());
+    act(&mut store, Action::AddMember(NodeRecord { id: 3, unstarted, ..NodeRecord::default() }));
+    assert!(store.alarms().is_empty());
+}
+
+#[test]
 fn a_full_disk_gets_the_space_of_deleted_keys_back_without_any_put() {
     let mut store = Replica::new();
     let value = Random(1).bytes(1 << 20);

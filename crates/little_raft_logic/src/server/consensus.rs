@@ -312,8 +312,9 @@ impl Server {
             self.schedule.loaded_at = now;
         }
         self.upgrade.find_rollbacks(&self.raft, &self.peers);
-        let Server { schedule, raft, peers, config, .. } = self;
-        schedule.resignation.tick(now, raft, peers, schedule.cannot_serve, &config.timeouts);
+        let Server { schedule, raft, peers, divergence, config, .. } = self;
+        let cannot_serve = schedule.cannot_serve;
+        schedule.resignation.tick(now, raft, peers, divergence, cannot_serve, &config.timeouts);
         if !self.leads() {
             return;
         }

@@ -85,6 +85,11 @@ impl Divergence {
         self.progress.unconfirmed_bytes() > self.limit
     }
 
+    /// On the leader, whether a replica has reported a digest that is still waiting for a quorum.
+    pub(super) fn has_report_from(&self, replica: ReplicaID) -> bool {
+        self.reports.values().any(|reports| reports.contains_key(&replica))
+    }
+
     /// Why the check is stuck, for the operator.
     pub(super) fn alert(&self) -> Option<String> {
         let cause = match self.dispute {

@@ -9,6 +9,7 @@
 //! whoever wins. That costs an election, so we only do it if a follower reaches the missing voters.
 
 use super::admin::stored_index;
+use super::divergence::Divergence;
 use super::peers::Peers;
 use crate::config::Timeouts;
 use crate::proto::handshake::PeerInfo;
@@ -37,14 +38,17 @@ impl Resignation {
 
     /// `cannot_serve` says whether this node, if it leads, is faulty itself.
     pub(super) fn tick(
-        &mut self, now: Duration, raft: &NodeRaft, peers: &Peers, cannot_serve: bool,
-        timeouts: &Timeouts,
+        &mut self, now: Duration, raft: &NodeRaft, peers: &Peers, divergence: &Divergence,
+        cannot_serve: bool, timeouts: &Timeouts,
     ) {
         let has_committed = replace(&mut self.commit, raft.commit) < raft.commit;
         let is_stalled = cannot_serve || (!has_committed && raft.commit < raft.log.last().index);
+        // Writes also stop if a quorum stores them but does not apply them.
+        let others_could_confirm = divergence.is_full()
+            && needs_hidden_voters(raft, peers, |id| divergence.has_report_from(id));
         let is_in_the_way = raft.leader == Some(raft.id)
-            && is_stalled
-            && others_could_serve(raft, peers, cannot_serve);
+            && (others_could_confirm
+                || (is_stalled && others_could_serve(raft, peers, cannot_serve)));
         // A cluster with slow disks may go for almost `stalled_disk` between two commits.
         if !is_in_the_way {
             self.useful_at = now;

@@ -354,6 +354,21 @@ fn a_leader_resigns_even_if_a_follower_that_it_needs_reports_no_fault() {
 }
 
 #[test]
+fn a_leader_resigns_if_only_the_others_can_get_their_results_confirmed() {
+    let mut rig = Rig::cluster_with(5, |config| config.memory_budget = 64 << 10);
+    rig.hold_frames(|from, _, frame| from == 3 && is_digest(frame));
+    rig.cut(1, 4);
+    rig.cut(1, 5);
+    rig.write(1, 1);
+    rig.until(|rig| {
+        rig.ask(1, Kind::Command, &Command::Open);
+        rig.server(1).divergence.is_full()
+    });
+    rig.advance(15 * SECOND);
+    rig.write(2, 1);
+}
+
+#[test]
 fn a_lost_voter_can_be_replaced_while_the_snapshots_of_another_fail() {
     let mut rig = Rig::cluster_with(3, small_log);
     break_snapshots(&mut rig, 2);
