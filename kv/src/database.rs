@@ -836,7 +836,7 @@ async fn forget_former_members(database: Arc<Database>) {
             let former = store.members_heard_from().find(is_former);
             drop(store);
             if let Some(id) = former {
-                database.make_own_call(Action::Forget(id)).await;
+                database.make_own_call(Action::ForgetFormer(id)).await;
             }
         }
         tokio::time::sleep(TICK).await;
@@ -845,16 +845,23 @@ async fn forget_former_members(database: Arc<Database>) {
 
 /// While this node is the leader, carries out the membership changes that were planned before their
 /// node was running (see `api/cluster.rs`), as soon as it answers at its address.
+///
+/// Repeating a plan that has already been carried out could undo a later promotion or removal. So we
+/// confirm each plan with a linearizable read, and tie our request to the term in which we did that.
 async fn add_unstarted_members(database: Arc<Database>) {
     let cluster = database.cluster.with_timeout(ADD_ATTEMPT);
     while database.is_running() {
         tokio::time::sleep(TICK).await;
-        if database.leader() != Some(database.own.id) {
+        let Role { leader, term, .. } = *database.role.borrow();
+        if leader != Some(NodeID(database.own.id)) {
             continue;
         }
         let unstarted = |id: u64| database.store().ok()?.nodes().get(&id)?.unstarted.clone();
         let Ok(nodes) = database.store().map(|store| store.nodes().clone()) else { continue };
         for &id in nodes.keys() {
+            if unstarted(id).is_none() || database.read().await.is_err() {
+                continue;
+            }
             let Some(member) = unstarted(id) else { continue };
             let UnstartedMember { raft, is_learner } = &member;
             let mut changes = database.follow();
@@ -863,10 +870,7 @@ async fn add_unstarted_members(database: Arc<Database>) {
             let plan_is_gone = async {
                 while unstarted(id).as_ref() == Some(&member) && changes.changed().await.is_ok() {}
             };
-            let adding = match is_learner {
-                true => cluster.add_learner(id, raft),
-                false => cluster.add_node(id, raft),
-            };
+            let adding = cluster.add_in_term(id, raft, !is_learner, term as usize);
             // If the call succeeds, we still wait for the plan to go away, or we would repeat the
             // call at every tick. That wait is longer than the call's own timeout, so that we get
             // to see its error.

@@ -343,14 +343,18 @@ impl Store {
                 if self.nodes.get(&node.id).is_some_and(|known| known.unstarted.is_some()) {
                     return refuse(Code::AlreadyExists, "etcdserver: member ID already exist")?;
                 }
-                // A report from an earlier member with this ID would make the leader forget the new
-                // one along with it.
-                self.space.remove(&node.id);
                 self.nodes.insert(node.id, node);
             }
             Action::RenewLeases(_) => self.leases.renew_all(self.time),
             Action::Forget(id) => {
                 self.nodes.remove(&id);
+                self.space.remove(&id);
+            }
+            // The leader may have decided on this cleanup before an operator added the ID again.
+            Action::ForgetFormer(id) => {
+                if self.nodes.get(&id).is_some_and(|node| node.unstarted.is_none()) {
+                    self.nodes.remove(&id);
+                }
                 self.space.remove(&id);
             }
             Action::ActivateAlarm(member) => drop(self.alarms.insert(member)),

@@ -890,13 +890,15 @@ fn the_smallest_disk_limits_keys_and_history_until_keys_are_deleted() {
 }
 
 #[test]
-fn a_new_member_does_not_inherit_the_space_report_of_a_removed_one() {
+fn a_late_cleanup_after_a_removal_keeps_the_plan_for_a_new_member() {
     let mut store = Replica::new();
     act(&mut store, report(None, true));
     assert_eq!(store.alarms(), [3].into());
     let unstarted = Some(UnstartedMember::default());
     act(&mut store, Action::AddMember(NodeRecord { id: 3, unstarted, ..NodeRecord::default() }));
+    act(&mut store, Action::ForgetFormer(3));
     assert!(store.alarms().is_empty());
+    assert!(store.nodes()[&3].unstarted.is_some());
 }
 
 #[test]

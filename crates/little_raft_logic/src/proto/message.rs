@@ -85,6 +85,8 @@ pub enum AdminRequest {
     /// This cluster exists, and all its nodes have its data. Unlike the others, this request is
     /// handled by the node that receives it.
     Bootstrap(BootstrapRequest),
+    /// Like `Add`, but only the leader of `term` takes any steps.
+    AddInTerm { node: NodeID, address: String, votes: bool, term: Term },
 }
 
 /// Describes a cluster to create.

@@ -107,6 +107,14 @@ impl Admin<'_> {
         }
         match request {
             AdminRequest::Add { node, address, votes } => self.add(*node, address, *votes),
+            &AdminRequest::AddInTerm { node, ref address, votes, term } => {
+                if term != self.raft.term {
+                    return Err(Refused(format!(
+                        "the request was meant for the leader of term {term}"
+                    )));
+                }
+                self.handle(&AdminRequest::Add { node, address: address.clone(), votes })
+            }
             AdminRequest::Bootstrap(_) => Err(Refused("the cluster already exists".into())),
             AdminRequest::Remove { node } => self.remove(*node),
             AdminRequest::Transfer { to } => self.transfer(*to),

@@ -360,6 +360,19 @@ impl Client {
         )
     }
 
+    /// Like [`add_node`](Self::add_node) if `votes` is true, and otherwise like
+    /// [`add_learner`](Self::add_learner), but the leader of any other term refuses it.
+    ///
+    /// This is for a task that manages the members while its own node leads. If that process is
+    /// paused or cut off, its request could otherwise reach the next leader, and undo a later change.
+    pub fn add_in_term(
+        &self, id: impl Into<NodeID>, address: impl Into<String>, votes: bool, term: usize,
+    ) -> Call<()> {
+        let request =
+            AdminRequest::AddInTerm { node: id.into(), address: address.into(), votes, term };
+        self.call(Request::Admin(request), LONG_TIMEOUT)
+    }
+
     /// Removes a node from the cluster for good. The call completes once the cluster has forgotten
     /// the node. If the remaining nodes could not form a quorum, it fails with `NotDone` within a
     /// second or two.

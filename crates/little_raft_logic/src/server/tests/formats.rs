@@ -277,6 +277,12 @@ fn requests(samples: &mut Samples) {
         AdminRequest::ResetTime,
         AdminRequest::Migrate { id: 78 },
         AdminRequest::Bootstrap(bootstrap),
+        AdminRequest::AddInTerm {
+            node: NodeID(2),
+            address: "host:1".into(),
+            votes: true,
+            term: 99,
+        },
     ];
     samples.values("AdminRequest", requests);
     samples.values("Chunk", [Chunk { file: file(), bytes: b"chunk" }]);

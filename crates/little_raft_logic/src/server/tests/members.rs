@@ -459,3 +459,17 @@ fn a_follower_whose_disk_hangs_is_not_ready() {
     rig.host(3).release();
     rig.until(|rig| rig.is_ready(3));
 }
+
+#[test]
+fn a_change_that_was_meant_for_an_earlier_leader_is_refused() {
+    let mut rig = Rig::cluster(3);
+    let demote =
+        |term| AdminRequest::AddInTerm { node: NodeID(3), address: address(3), votes: false, term };
+    let earlier = rig.status(1).term;
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
+    assert_eq!(rig.admin(1, &demote(earlier)).code, Code::Refused);
+    assert_eq!(rig.status(2).voters().len(), 3);
+    let current = rig.status(2).term;
+    assert_eq!(rig.admin(1, &demote(current)).code, Code::Done);
+    assert_eq!(rig.status(2).voters().len(), 2);
+}
