@@ -52,7 +52,13 @@ impl Error {
     }
 
     pub(crate) fn of_data(error: &rusqlite::Error) -> Error {
-        Error::new(kind_of(error), error.to_string())
+        let mut message = error.to_string();
+        // FTS5 ends this message with the number of a cursor. Reads use up those numbers too, so it
+        // differs between nodes.
+        if message.starts_with("no such cursor") {
+            message = "a function such as bm25() needs a row that a full-text search found".into();
+        }
+        Error::new(kind_of(error), message)
     }
 
     /// What kind of error this is. Its `Display` has the details, such as the name of a column.

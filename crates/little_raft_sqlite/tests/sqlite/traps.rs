@@ -253,6 +253,13 @@ fn nothing_stays_in_the_connection_from_one_call_to_the_next() {
 }
 
 #[test]
+fn the_error_of_a_search_does_not_depend_on_earlier_searches() {
+    let mut replicas = Replicas::new(&["CREATE VIRTUAL TABLE words USING fts5 (body)"]);
+    let mut search = || replicas.try_call("SELECT bm25(words) FROM words('*id')").unwrap_err();
+    assert_eq!(search(), search());
+}
+
+#[test]
 fn a_migration_leaves_nothing_in_the_connection() {
     let mut replicas = Replicas::new(&[
         "CREATE TABLE t (a); CREATE TABLE audit (a)",
