@@ -20,7 +20,7 @@ use little_raft_logic::proto::status::CallSite;
 use crate::storage::data_dir::{
     Wal, call_recorder, open_wal, read_call, read_commit, read_metadata, write_metadata,
 };
-use crate::storage::files::{PLAIN_STACK, explained, spawn};
+use crate::storage::files::{PLAIN_STACK, explained, spawn, sync_tree};
 use crate::storage::snapshots::Snapshots;
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::unbounded;
@@ -395,6 +395,16 @@ impl Setup {
         }
         // This fails if the node is already running, so do it before changing any existing files.
         let mut wal = open_wal(config)?;
+        // After a move, the operator's copy may still be in the page cache only.
+        for part in ["log", "snapshots", "state"].map(|name| dir.join(name)) {
+            if part.is_dir() {
+                sync_tree(&part).map_err(|error| {
+                    explained(&error, format!("cannot fsync {}", part.display()))
+                })?;
+            }
+        }
+        // The parent is not ours, and may be unreadable or on a read-only file system.
+        let _ = little_raft_disk::sync_dir(&dir.join(".."));
         let snapshots =
             Snapshots::open(dir.join("snapshots"), self.program.clone(), shared.disk.clone())?;
         let stored = Stored {

@@ -46,6 +46,29 @@ pub(crate) fn replace_shared_file<R>(
     Ok(result)
 }
 
+/// Fsyncs a directory and everything in it. Don't call this while a store is open there, because
+/// closing a file releases the POSIX locks that the process has on it.
+pub(crate) fn sync_tree(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let result = match entry.file_type()? {
+            kind if kind.is_dir() => sync_tree(&entry.path()),
+            kind if kind.is_file() => {
+                // Windows only flushes a file that is open for writing.
+                let file = File::options().read(true).write(cfg!(windows)).open(entry.path());
+                file.and_then(|file| file.sync_all())
+            }
+            _ => Ok(()),
+        };
+        match result {
+            // What we may not open is not ours, like the `lost+found` of a volume.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+            result => result?,
+        }
+    }
+    sync_dir(dir)
+}
+
 /// Called before each [`STEP`] of a file is written. If it fails, we abandon the file.
 pub(crate) type BeforeStep<'a> = &'a dyn Fn() -> io::Result<()>;
 
