@@ -139,6 +139,10 @@ pub(crate) fn values_of(
 pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
     debug_assert!(sandbox.connection.is_autocommit());
     sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
+    // The rollback has undone a migration in the file, but not in what the connection has cached.
+    if steps.iter().any(|step| matches!(step, Step::Migrate { .. })) {
+        sandbox.reload_schema()?;
+    }
     steps.iter().try_for_each(|step| step.run(sandbox))
 }
 

@@ -191,8 +191,9 @@ impl Sandbox {
     /// it plans its statements exactly like that of a node which has just restarted.
     pub(crate) fn reload_schema(&self) -> rusqlite::Result<()> {
         // If SQLite cannot read the statistics, it silently plans without them. So we first read them
-        // into its cache ourselves, which does report errors.
-        if self.connection.table_exists(None, "sqlite_stat1")? {
+        // into its cache ourselves, which does report errors. `table_exists` would trust the old schema.
+        let query = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_stat1'";
+        if self.connection.prepare(query)?.exists([])? {
             self.connection.query_row("SELECT max(stat) FROM sqlite_stat1", [], |_| Ok(()))?;
         }
         self.connection.flush_prepared_statement_cache();

@@ -260,6 +260,32 @@ fn the_error_of_a_search_does_not_depend_on_earlier_searches() {
 }
 
 #[test]
+fn a_migration_survives_a_call_that_ends_the_transaction_before_the_next_checkpoint() {
+    const MIGRATIONS: &[&str] = &[
+        "CREATE TABLE t (a INTEGER PRIMARY KEY, b); INSERT INTO t VALUES (1, 1);
+         CREATE TABLE spent (id INTEGER PRIMARY KEY AUTOINCREMENT);
+         INSERT INTO sqlite_sequence VALUES ('spent', 9223372036854775807)",
+        "ALTER TABLE t ADD COLUMN c",
+        "CREATE INDEX by_b ON t (b)",
+        "ANALYZE",
+        "ALTER TABLE t RENAME b TO d",
+        "CREATE VIRTUAL TABLE words USING fts5 (body); INSERT INTO words VALUES ('milk')",
+        "DROP TABLE words",
+    ];
+    for (failing, kind) in [
+        ("INSERT OR ROLLBACK INTO t (a) VALUES (1)", ErrorKind::Duplicate),
+        ("INSERT INTO spent DEFAULT VALUES", ErrorKind::TooBig),
+    ] {
+        let mut replicas = Replicas::new(MIGRATIONS);
+        for version in 2..=MIGRATIONS.len() as u32 {
+            replicas.migrate(version).unwrap();
+            assert_eq!(replicas.error_of(failing), kind);
+            assert_eq!(replicas.call("PRAGMA user_version"), version.to_string());
+        }
+    }
+}
+
+#[test]
 fn a_migration_leaves_nothing_in_the_connection() {
     let mut replicas = Replicas::new(&[
         "CREATE TABLE t (a); CREATE TABLE audit (a)",
