@@ -892,7 +892,7 @@ fn the_smallest_disk_limits_keys_and_history_until_keys_are_deleted() {
 #[test]
 fn a_late_cleanup_after_a_removal_keeps_the_plan_for_a_new_member() {
     let mut store = Replica::new();
-    act(&mut store, report(None, true));
+    act(&mut store, report(Some(0), true));
     assert_eq!(store.alarms(), [3].into());
     let unstarted = Some(UnstartedMember::default());
     act(&mut store, Action::AddMember(NodeRecord { id: 3, unstarted, ..NodeRecord::default() }));
