@@ -333,7 +333,7 @@ impl Host {
         fsm.watch(Box::new(move |state| {
             watched.set(Some(watched.get().unwrap_or(u64::MAX).min(position(state))));
             ControlFlow::Continue(())
-        }));
+        }))?;
         self.process = Some(Process {
             number,
             server,

@@ -121,16 +121,16 @@ impl Applier {
             timeouts,
             shared,
         };
-        applier.adopt_machine();
+        applier.adopt_machine()?;
         Ok(applier)
     }
 
     /// Connects a machine that was just opened or loaded to the rest of the node.
-    fn adopt_machine(&mut self) {
+    fn adopt_machine(&mut self) -> Result<(), Error> {
         self.checkpointed = self.last();
         self.machine.limits = self.shared.limits.clone();
         self.machine.activity = self.shared.activity.clone();
-        self.publish();
+        self.publish()
     }
 
     fn checkpoint(&mut self) -> Result<(), Error> {
@@ -162,8 +162,7 @@ impl Applier {
             (self.replies.report)(Report::Digest(digest));
         }
         self.shared.progress.add_bytes(batch.commands.len());
-        self.publish();
-        check_host_failure("Node::watch", id.index)
+        self.publish()
     }
 
     fn try_migration(&mut self) -> Result<(), Error> {
@@ -257,7 +256,7 @@ impl Applier {
 
     /// After an entry or a snapshot, tells the server, the metrics and the watchers what has
     /// changed.
-    fn publish(&mut self) {
+    fn publish(&mut self) -> Result<(), Error> {
         let last = self.last();
         let key_bytes = self.machine.key_bytes();
         self.shared.metrics.key_bytes.set(key_bytes as f64);
@@ -268,17 +267,14 @@ impl Applier {
 
         if self.machine.take_has_changed() {
             self.has_news = true;
-            self.call_watches();
+            self.call_watches()?;
         }
         self.shared.progress.set_applied(last.index, self.machine.results());
+        Ok(())
     }
 
-    fn call_watches(&mut self) {
-        if self.shared.progress.is_current() && !self.watches.is_empty() {
-            self.shared.activity.begin("Node::watch", self.machine.last().index, None);
-            let state = self.machine.state();
-            self.watches.retain_mut(|watch| wants_more(watch, state));
-        }
+    fn call_watches(&mut self) -> Result<(), Error> {
+        take(&mut self.watches).into_iter().try_for_each(|watch| self.watch(watch))
     }
 }
 
@@ -324,7 +320,7 @@ impl Applier {
             Task::TryMigration => self.try_migration()?,
             Task::MarkCurrent => {
                 self.shared.progress.mark_current();
-                self.call_watches();
+                self.call_watches()?;
             }
         }
         if self.replies.bytes > REPLY_BATCH {
@@ -424,7 +420,7 @@ impl Applier {
     /// empty, and is durable when this returns.
     ///
     /// # Errors
-    /// If the file cannot be loaded, in which case the state is unchanged.
+    /// If the file cannot be loaded, in which case the state is unchanged, or if the host has failed.
     pub fn import(
         &mut self, import: &Import, dir: &Path, file: &mut dyn Read,
     ) -> Result<(), Error> {
@@ -432,8 +428,7 @@ impl Applier {
         let program = &self.machine.program;
         self.machine =
             Machine::import(program, import, dir, &mut self.shared.progress.count(file))?;
-        self.adopt_machine();
-        Ok(())
+        self.adopt_machine()
     }
 
     /// Captures the state, so that another thread can write it out.
@@ -462,11 +457,19 @@ impl Applier {
     }
 
     /// Calls `watch` with the state as soon as it is current, and again after each change.
-    pub fn watch(&mut self, mut watch: Watch) {
-        self.shared.activity.begin("Node::watch", self.machine.last().index, None);
-        if !self.shared.progress.is_current() || wants_more(&mut watch, self.machine.state()) {
+    ///
+    /// # Errors
+    /// If the host has failed. The state may be damaged then, so nothing else must see it.
+    pub fn watch(&mut self, mut watch: Watch) -> Result<(), Error> {
+        if !self.shared.progress.is_current() {
+            self.watches.push(watch);
+            return Ok(());
+        }
+        self.shared.activity.begin("Node::watch", self.last().index, None);
+        if wants_more(&mut watch, self.machine.state()) {
             self.watches.push(watch);
         }
+        check_host_failure("Node::watch", self.last().index)
     }
 }
 

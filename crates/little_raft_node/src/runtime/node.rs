@@ -218,10 +218,7 @@ impl<S: Service> Node<S> {
             Some(state) => look(state),
             None => ControlFlow::Break(()),
         };
-        self.inner.apply.run(|fsm| {
-            fsm.watch(Box::new(look));
-            Ok(())
-        });
+        self.inner.apply.run(|fsm| fsm.watch(Box::new(look)));
     }
 
     /// Writes a backup of this node's state to a file while the node keeps running. To restore it,

@@ -10,6 +10,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use pollster::block_on;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -243,4 +244,23 @@ fn a_watcher_may_drop_the_last_handle() {
     });
     sender.send(node).unwrap();
     is_done.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
+}
+
+#[test]
+fn nothing_sees_the_state_after_the_machine_has_failed_in_a_watch() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = node.bootstrap().start().unwrap();
+    node.client().claim().wait().unwrap();
+    let mut results = [Ok(ControlFlow::Continue(())), Err("the disk is gone")].into_iter();
+    node.watch(move |_| results.next().unwrap().or_stop());
+    let (report, looks) = mpsc::channel();
+    node.watch(move |_| {
+        report.send(()).unwrap();
+        ControlFlow::Continue(())
+    });
+    looks.recv().unwrap();
+    let client = node.client();
+    let _change = client.claim();
+    assert!(looks.recv().is_err(), "the second watch was called again");
 }
