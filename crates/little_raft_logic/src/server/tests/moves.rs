@@ -120,6 +120,24 @@ fn a_quorum_needs_no_list_after_a_move_even_if_it_forgets_that_the_move_was_comm
 }
 
 #[test]
+fn a_new_voter_that_has_lost_its_commit_index_accepts_a_member_that_moved_before_it_joined() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+    rig.crash(13);
+    rig.add_host(4, 4, &[(1, 1), (4, 4)]);
+    rig.start(4);
+    rig.host(4).hold(|action| matches!(action, Action::RecordCommit(_)));
+    assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Done);
+    [1, 2, 4].into_iter().for_each(|host| rig.crash(host));
+    rig.start(4);
+    rig.start(13);
+    rig.until(|rig| rig.leads(4));
+}
+
+#[test]
 fn a_member_that_has_missed_a_removal_does_not_hold_up_a_roll_call() {
     let mut rig = Rig::cluster(4);
     rig.crash(3);
