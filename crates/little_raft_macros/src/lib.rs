@@ -135,6 +135,11 @@ fn take_timers(block: &mut ItemImpl) -> Result<Vec<(Ident, Ident)>> {
         let ImplItem::Fn(item) = item else { continue };
         let is_timer = |attribute: &mut Attribute| attribute.path().is_ident("call_at");
         for attribute in item.attrs.extract_if(.., is_timer) {
+            if timers.iter().any(|(method, _)| *method == item.sig.ident) {
+                let message = "a timer can only have one `call_at`: name a method that returns the \
+                               earlier of the two times";
+                return Err(Error::new(attribute.span(), message));
+            }
             timers.push((item.sig.ident.clone(), attribute.parse_args()?));
             if item.sig.inputs.len() > 1 {
                 let message =
@@ -596,6 +601,16 @@ mod tests {
         let result =
             generate(&parse_quote!(impl Queue { #method }), &[], read_options(quote!()).unwrap());
         result.err().into_iter().flatten().map(|error| error.to_string()).collect()
+    }
+
+    #[test]
+    fn a_second_due_time_for_a_timer_is_an_error() {
+        let mut block = parse_quote!(impl Queue {
+            #[call_at(first)]
+            #[call_at(second)]
+            fn expire(&mut self) {}
+        });
+        assert!(take_timers(&mut block).unwrap_err().to_string().contains("one `call_at`"));
     }
 
     #[test]

@@ -64,7 +64,8 @@ pub(crate) enum Place {
 }
 
 impl Database {
-    /// Runs one statement, and returns how many rows it inserted, updated or deleted.
+    /// Runs one statement, and returns how many rows it inserted, updated or deleted. It does not
+    /// evaluate a `SELECT`, so use [`query_all`](Self::query_all) for that.
     ///
     /// # Errors
     /// See [`Database`].
