@@ -11,7 +11,7 @@ use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_frame};
 use crate::proto::log::{ClusterID, Incarnation, RosterEntry};
 use crate::proto::status::Progress;
-use little_raft::{Index, ReplicaID, Term};
+use little_raft::{Index, LogId, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -215,6 +215,9 @@ pub struct Metadata {
     /// The addresses that were agreed in a roll call but are not in the log yet. If we forgot them
     /// in a restart, we would need another roll call, for which every member has to be up.
     pub(crate) agreed: BTreeMap<ReplicaID, AgreedAddress>,
+    /// A commit position that covers all the moves that we have applied. The file `commit` is not
+    /// fsynced, and without this, a power loss could put old addresses back in force.
+    pub(crate) commit: LogId,
 }
 
 impl Metadata {

@@ -5,11 +5,12 @@
 
 use super::io::{Action, Outbox};
 use super::moves::Listing;
+use super::rosters::Rosters;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::machine::Position;
 use crate::proto::handshake::{AgreedAddress, Identity, Join, Metadata, PeerInfo, Sighting};
-use crate::proto::log::{ClusterID, Incarnation, NodeUpdate};
+use crate::proto::log::{ClusterID, Incarnation, NodeRaft, NodeUpdate};
 use crate::proto::status::CallSite;
 use little_raft::{Index, LogId, ReplicaID};
 use rand::{Rng, RngExt};
@@ -67,8 +68,13 @@ impl Stored {
                 replica: random.random::<u32>() as ReplicaID,
                 ..Identity::default()
             };
-            let agreed = BTreeMap::new();
-            self.metadata = Some(Metadata { identity, stale: None, has_joined: false, agreed });
+            self.metadata = Some(Metadata {
+                identity,
+                stale: None,
+                has_joined: false,
+                agreed: BTreeMap::new(),
+                commit: LogId::default(),
+            });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
         }
@@ -229,6 +235,19 @@ impl MetadataKeeper {
         let count = self.next.agreed.len();
         self.next.agreed.retain(|peer, agreed| !listing.has_replaced(*peer, agreed.address_index));
         self.is_dirty |= self.next.agreed.len() < count;
+    }
+
+    /// Stores the applied position if it has passed a move. See [`Metadata::commit`].
+    pub(super) fn record_committed_moves(&mut self, raft: &NodeRaft, rosters: &Rosters) {
+        if raft.applied > self.next.commit.index
+            && let Some(roster) = rosters.at(raft.applied)
+            && roster.moves > 0
+            && roster.replicas.values().any(|entry| entry.since > self.next.commit.index)
+            && let Some(position) = raft.log.id(raft.applied)
+        {
+            self.next.commit = position;
+            self.is_dirty = true;
+        }
     }
 
     /// Persists the proof that this directory is stale, because the peer that supplied it may be

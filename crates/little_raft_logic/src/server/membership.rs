@@ -83,6 +83,7 @@ impl Server {
         if let Some(node) = self.peers.poll(now, &self.config, &mut self.metadata, &mut self.io) {
             return self.stop_as_stale(&format!("node {node} has seen a later incarnation of it"));
         }
+        self.metadata.record_committed_moves(&self.raft, &self.rosters);
         self.metadata.persist(&mut self.io);
     }
 

@@ -94,7 +94,6 @@ use resignation::Resignation;
 use rosters::Rosters;
 use space::Space;
 use status::{Meters, Publisher};
-use std::cmp::max_by_key;
 use std::sync::Arc;
 use std::time::Duration;
 use transfers::Transfers;
@@ -222,12 +221,14 @@ impl Server {
         config: Config, program: Program, stored: Stored, shared: Shared, seed: u64,
     ) -> Result<Server, Error> {
         let no_metadata = || Error::new(ErrorKind::Corrupt, "the data directory has no metadata");
-        let mut metadata = MetadataKeeper::new(stored.metadata.ok_or_else(no_metadata)?);
+        let metadata = stored.metadata.ok_or_else(no_metadata)?;
+        // The recorded commit position is not fsynced, so the metadata or a durable state's checkpoint
+        // may be ahead of it. All three only ever name committed entries, so we take the latest.
+        let positions = [stored.commit, metadata.commit, stored.checkpoint.last];
+        let commit = positions.into_iter().max_by_key(|id| id.index).unwrap_or_default();
+        let mut metadata = MetadataKeeper::new(metadata);
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let replica = metadata.identity().replica;
-        // The recorded commit position is not fsynced, so a durable state's checkpoint may be ahead
-        // of it. Both only ever name committed entries, so we take the later one.
-        let commit = max_by_key(stored.commit, stored.checkpoint.last, |id| id.index);
         let raft = load_raft(&config, replica, stored.log, commit, random.random())?;
         let rosters = Rosters::of(&raft);
         // A founder writes its first entry before its metadata, and may have crashed in between.

@@ -55,7 +55,7 @@ pub(super) struct Listing {
     pub(super) entries: BTreeMap<ReplicaID, RosterEntry>,
     /// Our commit index.
     pub(super) commit: Index,
-    /// The number of moves that are known to be committed.
+    /// The number of moves up to `commit`.
     pub(super) moves: u64,
     /// This node is a quorum all by itself.
     pub(super) is_only_voter: bool,

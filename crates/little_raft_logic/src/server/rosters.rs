@@ -61,37 +61,19 @@ impl Rosters {
 
     /// The addresses that are in force.
     pub(super) fn listing(&self, raft: &NodeRaft) -> Listing {
-        let committed = self.committed_up_to(raft.commit);
         let mut entries = self.members(raft);
         for (replica, entry) in &mut entries {
             // Until a move is committed, we use the member's previous entry. That one is committed,
             // because a leader never moves a member while its previous move is pending.
-            if entry.since > committed
+            if entry.since > raft.commit
                 && let Some(previous) =
                     self.at(entry.since - 1).and_then(|it| it.replicas.get(replica))
             {
                 entry.clone_from(previous);
             }
         }
-        let moves = self.at(committed).map_or(0, |roster| roster.moves);
+        let moves = self.at(raft.commit).map_or(0, |roster| roster.moves);
         Listing { entries, commit: raft.commit, moves, is_only_voter: is_only_voter(raft) }
-    }
-
-    /// An index up to which all rosters are committed.
-    ///
-    /// A power loss can set `commit` back, but the log itself tells us more: a leader only lists a
-    /// new replica once all earlier rosters are committed (see `Admin::step`). The new replica relies
-    /// on this to accept a member that moved before it joined, and has not heard of it since.
-    fn committed_up_to(&self, commit: Index) -> Index {
-        let mut committed = commit;
-        for (index, roster) in self.by_index.range(commit.saturating_add(1)..) {
-            if let Some(previous) = self.at(index - 1)
-                && roster.replicas.keys().any(|id| !previous.replicas.contains_key(id))
-            {
-                committed = index - 1;
-            }
-        }
-        committed
     }
 
     /// The index from which the latest roster is in force.

@@ -339,6 +339,7 @@ fn files(samples: &mut Samples) {
         stale: Some("proof".into()),
         has_joined: true,
         agreed: [(33, AgreedAddress { address: "host:3".into(), address_index: 87 })].into(),
+        commit: LogId { term: 100, index: 101 },
     };
     samples.values("Metadata", [metadata]);
     samples.values("CallSite", [call_site()]);

@@ -112,6 +112,7 @@ fn a_quorum_needs_no_list_after_a_move_even_if_it_forgets_that_the_move_was_comm
     for host in 11..=13 {
         rig.crash(host);
         rig.host(host).config.seeds.retain(|_, listed| *listed == address(host));
+        rig.host(host).disk.stored.metadata.as_mut().unwrap().commit = Default::default();
     }
     rig.start(11);
     rig.start(12);
