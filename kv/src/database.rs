@@ -763,6 +763,12 @@ impl ClockReading {
         let passed = Duration::from_millis(self.time.saturating_sub(earlier.time));
         self.term == earlier.term && passed <= earlier.asked_at.elapsed() + MAX_CLOCK_GAIN
     }
+
+    /// Chooses the reading that the next one has to follow. If this one took long to arrive, its delay
+    /// may have hidden a step of the clocks, which the next one can only reveal against `earlier`.
+    fn or_if_slow(self, earlier: ClockReading) -> ClockReading {
+        if self.asked_at.elapsed() > MAX_CLOCK_GAIN { earlier } else { self }
+    }
 }
 
 /// Keeps [`Database::has_stalled`] up to date.
@@ -815,7 +821,7 @@ async fn expire_leases(database: Arc<Database>) {
             }
             continue;
         }
-        trusted = Some(reading);
+        trusted = trusted.map(|earlier| reading.or_if_slow(earlier));
         let Some(next) = next_expiry() else { continue };
         if next <= now {
             database.make_own_call(Action::ExpireLeases(now)).await;
@@ -925,5 +931,15 @@ mod tests {
         assert!(later(1, 6100).follows(&earlier));
         assert!(!later(1, 66_000).follows(&earlier));
         assert!(!later(2, 6000).follows(&earlier));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_reading_does_not_hide_a_step_of_the_clocks() {
+        let reading = |time| ClockReading { term: 1, time, asked_at: Instant::now() };
+        let before_step = reading(5000);
+        let after_step = reading(6000);
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert!(after_step.follows(&before_step));
+        assert!(!reading(8000).follows(&after_step.or_if_slow(before_step)));
     }
 }
