@@ -19,7 +19,7 @@ use crate::fsm::shared::Shared;
 use crate::fsm::snapshot::{Captured, Import};
 use crate::fsm::tasks::{PendingQuery, Report, Task};
 use crate::fsm::views::{ViewQuery, ViewReply, Views};
-use crate::proto::frame::{Code, ConnectionID, HEADER, Kind, MAX_FRAME, Origin, write_frame};
+use crate::proto::frame::{Code, ConnectionID, Kind, MAX_RESULT, Origin, write_frame};
 use crate::proto::log::Batch;
 use crate::time::Interval;
 use bytes::Bytes;
@@ -81,7 +81,7 @@ struct Replies {
 impl Replies {
     fn add(&mut self, origin: Origin, index: Index, reply: &[u8]) {
         let Some((code, result)) = reply.split_first() else { return };
-        let result = within_limit(result, MAX_FRAME - HEADER - size_of::<u64>());
+        let result = within_limit(result, MAX_RESULT);
         let frames = self.frames.entry(origin.connection).or_default();
         write_frame(frames, Kind::Result, origin.tag, |to| {
             to.extend((index as u64).to_le_bytes());

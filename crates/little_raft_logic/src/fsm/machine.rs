@@ -20,7 +20,7 @@
 use crate::codec::encoding::encode;
 use crate::codec::nesting::with_new_arguments;
 use crate::codec::structure::mix_bytes;
-use crate::codec::values::packed_unit;
+use crate::codec::values::{packed_unit, within_limit};
 use crate::error::{Error, ErrorKind};
 use crate::fsm::activity::Activity;
 use crate::fsm::context::{at, at_term, at_version, take_failure, unless_yielded, with_digest};
@@ -32,7 +32,7 @@ use crate::fsm::shared::Limits;
 use crate::fsm::snapshot::{self, Captured, Description, Import};
 use crate::fsm::system::{StateHeader, System};
 use crate::fsm::timers::{call_due, stays_due};
-use crate::proto::frame::Code;
+use crate::proto::frame::{Code, MAX_RESULT};
 use crate::proto::log::{Batch, ClusterID, Command, Digest, IdempotencyKey, SessionCall};
 use crate::proto::message::Query;
 use crate::time::{Warning, microseconds, system_time};
@@ -40,6 +40,7 @@ use bytes::Bytes;
 use little_raft::{Index, LogId, Term};
 use serde::Serialize;
 use std::any::Any;
+use std::borrow::Cow;
 use std::io::{self, Read};
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -260,9 +261,7 @@ impl Machine {
         }
         let reply = run(self)?;
         self.system.sessions.remember(call.session, call.number, reply.clone());
-        if let Some(limit) = self.limits.max_result_bytes {
-            self.system.sessions.limit_results(limit);
-        }
+        self.system.sessions.limit_results(self.limits.max_result_bytes.unwrap_or(usize::MAX));
         Ok(reply)
     }
 
@@ -349,6 +348,10 @@ impl Machine {
         };
         self.system.results.add(index, method, digest);
         self.limits.result_sizes.record(method, reply.len());
+        // A result that is too large to be sent may also be too large to be stored with its session.
+        if let Cow::Owned(error) = within_limit(&reply[1..], MAX_RESULT) {
+            reply = [&reply[..1], &error].concat();
+        }
         match called.unwrap_or(Ok(())) {
             Ok(()) => Ok(reply.into()),
             // The leader decoded these arguments before the call entered the log, so this program

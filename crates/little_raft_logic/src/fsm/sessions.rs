@@ -29,6 +29,10 @@ const MAX_SESSIONS: usize = 100_000;
 const MAX_RESULTS: usize = 30_000;
 /// We never drop a result of up to this many bytes to save memory. The value is arbitrary.
 const SMALL_RESULT: usize = 256;
+/// The highest limit for a session's results, however large the memory budget is. A durable state
+/// stores each session as one record, and SQLite takes no more than 1 GB. That leaves room for the
+/// overshoot, which is half of the limit plus one result.
+const MAX_LIMIT: usize = 256 << 20;
 /// What we keep of a dropped result, which is just the fact that the call was done.
 const FORGOTTEN: Bytes = Bytes::from_static(&[Code::Done as u8]);
 
@@ -208,6 +212,7 @@ impl Sessions {
         if self.bytes_until_eviction > 0 {
             return;
         }
+        let limit = limit.min(MAX_LIMIT);
         self.bytes_until_eviction = limit / 2;
         let mut left_for_all = limit + limit / 2;
         for last_use in self.by_use.iter().rev() {
@@ -281,6 +286,18 @@ mod tests {
         assert_eq!(sessions.deduplicate(&call(1), 1), Some(RESULT));
         assert_eq!(sessions.deduplicate(&call(2), 1).unwrap()[0], Code::Refused as u8);
         assert_eq!(sessions.deduplicate(&call(4), 1), None);
+    }
+
+    #[test]
+    fn a_session_fits_into_a_record_however_large_the_budget_is() {
+        let mut sessions = Sessions::default();
+        let session = sessions.open(1);
+        let result = Bytes::from(vec![Code::Done as u8; 10 << 20]);
+        for number in 1..200 {
+            sessions.remember(session, number, result.clone());
+            sessions.limit_results(1 << 30);
+            assert!(sizes(&sessions, session).iter().sum::<usize>() < 2 * MAX_LIMIT);
+        }
     }
 
     fn sizes(sessions: &Sessions, id: u64) -> Vec<usize> {

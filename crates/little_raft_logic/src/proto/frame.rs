@@ -22,6 +22,8 @@ pub(crate) const MAX_ARGUMENTS: usize = 4 << 20;
 pub const FREE_INPUT: usize = 64 << 10;
 /// The size of the length, kind and tag together.
 pub(crate) const HEADER: usize = 4 + 1 + 8;
+/// A result must be shorter than this to fit into a frame, along with its log index and its code.
+pub(crate) const MAX_RESULT: usize = MAX_FRAME - HEADER - size_of::<u64>();
 
 /// Identifies a connection within its node. IDs are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
