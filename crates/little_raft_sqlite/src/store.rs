@@ -44,8 +44,11 @@ const SETTINGS: &str = "
 const FORMAT: u32 = 1;
 
 /// `little_raft_scratch` only serves to reset the counters of the connection before each call.
+///
+/// The records must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to compare its
+/// key, so one session with a large result would slow down the writing of all other records.
 const CREATE_OWN_TABLES: &str = "
-    CREATE TABLE little_raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
+    CREATE TABLE little_raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     CREATE TABLE little_raft_migrations (version INTEGER PRIMARY KEY, sql TEXT NOT NULL);
     CREATE TABLE little_raft_state (
         format INTEGER NOT NULL, engine TEXT NOT NULL, draws INTEGER NOT NULL);
