@@ -766,8 +766,13 @@ impl ClockReading {
 
     /// Chooses the reading that the next one has to follow. If this one took long to arrive, its delay
     /// may have hidden a step of the clocks, which the next one can only reveal against `earlier`.
-    fn or_if_slow(self, earlier: ClockReading) -> ClockReading {
-        if self.asked_at.elapsed() > MAX_CLOCK_GAIN { earlier } else { self }
+    ///
+    /// But we don't keep `earlier` if the cluster time has fallen behind it. What it has lost would
+    /// add up, and hide a later step.
+    fn or_if_doubtful(self, earlier: ClockReading) -> ClockReading {
+        let passed = Duration::from_millis(self.time.saturating_sub(earlier.time));
+        let has_gained = passed > self.asked_at - earlier.asked_at;
+        if has_gained && self.asked_at.elapsed() > MAX_CLOCK_GAIN { earlier } else { self }
     }
 }
 
@@ -809,6 +814,7 @@ async fn expire_leases(database: Arc<Database>) {
         tokio::time::sleep(replace(&mut pause, TICK)).await;
         let next_expiry = || database.store().ok()?.next_expiry();
         if database.leader() != Some(database.own.id) || next_expiry().is_none() {
+            trusted = None;
             continue;
         }
         let term = database.term();
@@ -821,7 +827,7 @@ async fn expire_leases(database: Arc<Database>) {
             }
             continue;
         }
-        trusted = trusted.map(|earlier| reading.or_if_slow(earlier));
+        trusted = trusted.map(|earlier| reading.or_if_doubtful(earlier));
         let Some(next) = next_expiry() else { continue };
         if next <= now {
             database.make_own_call(Action::ExpireLeases(now)).await;
@@ -940,6 +946,19 @@ mod tests {
         let after_step = reading(6000);
         tokio::time::advance(Duration::from_secs(2)).await;
         assert!(after_step.follows(&before_step));
-        assert!(!reading(8000).follows(&after_step.or_if_slow(before_step)));
+        assert!(!reading(8000).follows(&after_step.or_if_doubtful(before_step)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_that_was_lost_during_slow_readings_does_not_hide_a_step() {
+        let reading = |time| ClockReading { term: 1, time, asked_at: Instant::now() };
+        let mut trusted = reading(0);
+        for second in 0..200 {
+            let next = reading(990 * second);
+            tokio::time::advance(Duration::from_secs(1)).await;
+            trusted = next.or_if_doubtful(trusted);
+        }
+        assert!(reading(198_000).follows(&trusted));
+        assert!(!reading(200_000).follows(&trusted));
     }
 }
