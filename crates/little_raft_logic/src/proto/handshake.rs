@@ -221,6 +221,11 @@ pub struct Metadata {
 }
 
 impl Metadata {
+    /// Whether both were written by the same run of the same replica.
+    pub fn has_incarnation_of(&self, other: &Metadata) -> bool {
+        self.identity.incarnation() == other.identity.incarnation()
+    }
+
     /// Whether the owner of `witness` can prove that this metadata belongs to an older copy of a
     /// data directory.
     pub fn is_stale_to(&self, witness: &Metadata) -> bool {

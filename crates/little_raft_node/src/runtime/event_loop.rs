@@ -15,7 +15,7 @@ use crate::net::connection::{Dialed, connect};
 use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
-use crate::storage::data_dir::{Wal, disk_usage, write_commit, write_metadata};
+use crate::storage::data_dir::{Wal, disk_usage, update_metadata, write_commit};
 use crate::storage::files::{PLAIN_STACK, STATE_STACK};
 use crate::storage::snapshots::Snapshots;
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -315,7 +315,7 @@ impl EventLoop {
         let dir = self.config.data_dir.clone();
         match action {
             Action::PersistMetadata(metadata) => wal.run(move |_| {
-                inputs.event(or_failed(write_metadata(&dir, &metadata), Event::MetadataPersisted));
+                inputs.event(or_failed(update_metadata(&dir, &metadata), Event::MetadataPersisted));
             }),
             // We can ignore a failure. After a restart, the node would stop replaying at an earlier
             // position, and wait for a leader to tell it that the rest is committed.

@@ -302,6 +302,22 @@ fn roll_back(network: Option<MemoryNetwork>) {
     wait_for_ticket(&cluster.nodes[&3], 2);
 }
 
+#[test]
+fn a_running_node_does_not_write_its_identity_into_another_directory() {
+    let mut cluster = cluster_in_use(None);
+    let file = cluster.directory(3).join("node");
+    cluster.halt(2);
+    let foreign = fs::read(cluster.directory(2).join("node")).unwrap();
+    // Only node 3 can complete a quorum for this, so its earlier writes are done afterwards.
+    cluster.client().draw("b").wait().unwrap();
+    fs::write(&file, &foreign).unwrap();
+    // Node 3 has to remember this new incarnation.
+    cluster.start(2);
+    let error = error_of(Ok(cluster.nodes[&3].clone()));
+    assert!(error.to_string().contains("mounted over"), "{error}");
+    assert_eq!(fs::read(&file).unwrap(), foreign);
+}
+
 /// A node only remembers its latest starts, and needs the old ones to notice a rollback.
 #[test]
 fn a_start_that_cannot_listen_is_not_recorded() {
