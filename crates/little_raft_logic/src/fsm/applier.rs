@@ -302,7 +302,7 @@ impl Applier {
             }
             Task::Read(read) => {
                 self.shared.activity.begin("Node::read_with", self.machine.last().index, None);
-                (read.callback)(Ok(self.machine.state()));
+                self.machine.show(read.time, |state| (read.callback)(Ok(state)));
                 check_host_failure("Node::read_with", self.machine.last().index)?;
             }
             Task::Resume { connection, is_open } => {
@@ -466,7 +466,7 @@ impl Applier {
             return Ok(());
         }
         self.shared.activity.begin("Node::watch", self.last().index, None);
-        if wants_more(&mut watch, self.machine.state()) {
+        if self.machine.show(self.machine.time(), |state| wants_more(&mut watch, state)) {
             self.watches.push(watch);
         }
         check_host_failure("Node::watch", self.last().index)

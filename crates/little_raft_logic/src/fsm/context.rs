@@ -27,9 +27,11 @@ thread_local! {
 /// `SystemTime::now`.
 ///
 /// - It never goes backwards, even when the leader changes, unless an operator resets it. There are
-///   two small exceptions, both for reads. A blocking query that has been waiting may see a time
+///   a few exceptions, all for reads. A blocking query that has been waiting may see a time
 ///   that is up to a tenth of a second ahead. And if the time is ahead of the clocks when all nodes
-///   stop, it resumes from the latest write, even though reads may have seen a later time.
+///   stop, it resumes from the latest write, even though reads may have seen a later time. Finally,
+///   `Node::watch` and `Node::read_when` see the time of the latest log entry, and a read that is not
+///   linearizable may fall back to that too.
 /// - It is the time that a quorum of the nodes' clocks has reached. One wrong clock out of three,
 ///   or two out of five, have no effect, whether they are set wrong or run too fast. It lags behind
 ///   the clocks by the time that a message takes from one node to another. A node that is down counts

@@ -424,6 +424,12 @@ impl Machine {
         Ok(View { state: self.state.view()?, index, context: self.query_context(now) })
     }
 
+    /// Calls a function of this process with the state. It may call the state's methods, so it gets
+    /// the same time, term and version as a query at the cluster time `now`.
+    pub(super) fn show<R>(&self, now: u64, look: impl FnOnce(&dyn Any) -> R) -> R {
+        self.query_context(now).run(|| look(self.state()))
+    }
+
     /// A query must not see an earlier time than a call that was applied before it.
     fn query_context(&self, now: u64) -> Context {
         Context { time: now.max(self.system.header.time), ..self.context() }

@@ -77,13 +77,15 @@ type Callback = dyn FnOnce(Result<&dyn Any, Error>) + Send;
 /// cannot have it.
 pub struct InProcessRead {
     pub(crate) callback: Box<Callback>,
+    /// The cluster time that the function sees, in microseconds since 1970.
+    pub(crate) time: u64,
 }
 
 impl InProcessRead {
     /// Wraps a function. If the read fails, `callback` is called on the event loop, so it must not
     /// block in that case.
     pub fn new(callback: impl FnOnce(Result<&dyn Any, Error>) + Send + 'static) -> InProcessRead {
-        InProcessRead { callback: Box::new(callback) }
+        InProcessRead { callback: Box::new(callback), time: 0 }
     }
 }
 

@@ -64,11 +64,13 @@ pub(super) struct Reads {
 }
 
 impl Pending {
-    /// If this is a query, sets the cluster time that it will see.
+    /// If this runs the user's code, sets the cluster time that it will see.
     fn set_time(&mut self, now: Duration, time: u64) {
         if let Read::Query(query, _) = &mut self.read {
             query.time = time;
             query.since = now;
+        } else if let Read::InProcess(read) = &mut self.read {
+            read.time = time;
         }
     }
 

@@ -5,7 +5,9 @@ use crate::support::{
 };
 use little_raft_check::MemoryNetwork;
 use little_raft_node::offline::inspect;
-use little_raft_node::{Connect, Consistency, ErrorKind, Node, NodeID, OrStop, replicated, term};
+use little_raft_node::{
+    Connect, Consistency, ErrorKind, Node, NodeID, OrStop, now, replicated, term, version,
+};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use pollster::block_on;
 use serde::{Deserialize, Serialize};
@@ -263,4 +265,18 @@ fn nothing_sees_the_state_after_the_machine_has_failed_in_a_watch() {
     let client = node.client();
     let _change = client.claim();
     assert!(looks.recv().is_err(), "the second watch was called again");
+}
+
+#[test]
+fn functions_in_the_process_see_the_version_the_term_and_the_time_of_the_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = node.bootstrap().start().unwrap();
+    let claimed = node.client().claim().wait().unwrap();
+    let look = |_: &Probe| (version(), term(), now());
+    let watched = node.read_when(move |probe| Some(look(probe))).wait().unwrap();
+    let read = node.read_with(Consistency::Local, look).wait().unwrap();
+    assert_eq!((watched.0, watched.1), (1, claimed));
+    assert_eq!((read.0, read.1), (1, claimed));
+    assert!(read.2 >= watched.2);
 }
