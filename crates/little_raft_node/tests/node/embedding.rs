@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use test_support::free_address;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -269,14 +269,21 @@ fn nothing_sees_the_state_after_the_machine_has_failed_in_a_watch() {
 
 #[test]
 fn functions_in_the_process_see_the_version_the_term_and_the_time_of_the_cluster() {
+    struct Seen {
+        version: u32,
+        term: usize,
+        time: SystemTime,
+    }
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.bootstrap().start().unwrap();
     let claimed = node.client().claim().wait().unwrap();
-    let look = |_: &Probe| (version(), term(), now());
+    let look = |_: &Probe| Seen { version: version(), term: term(), time: now() };
     let watched = node.read_when(move |probe| Some(look(probe))).wait().unwrap();
     let read = node.read_with(Consistency::Local, look).wait().unwrap();
-    assert_eq!((watched.0, watched.1), (1, claimed));
-    assert_eq!((read.0, read.1), (1, claimed));
-    assert!(read.2 >= watched.2);
+    for seen in [&watched, &read] {
+        assert_eq!(seen.version, 1);
+        assert_eq!(seen.term, claimed);
+    }
+    assert!(read.time >= watched.time);
 }

@@ -18,7 +18,7 @@ fn add_learner(node: usize) -> AdminRequest {
     AdminRequest::Add { node: node_id(node), address: address(node), votes: false }
 }
 
-fn start_new(rig: &mut Rig, node: usize) {
+pub(super) fn start_new(rig: &mut Rig, node: usize) {
     rig.add_host(node, node, &[(1, 1), (node, node)]);
     rig.start(node);
 }

@@ -1,7 +1,7 @@
 //! Nodes that change their addresses, and the machines that they leave behind.
 
 use super::forks::{error_kind, move_nodes, stopped_cluster, until_ready};
-use super::members::add;
+use super::members::{add, start_new};
 use super::rig::{Rig, SECOND, address, node_id};
 use crate::config::NodeID;
 use crate::error::ErrorKind;
@@ -10,6 +10,7 @@ use crate::proto::log::Command;
 use crate::proto::message::{AdminRequest, BootstrapRequest, Consistency};
 use crate::proto::status::{ClusterStatus, MemberState};
 use crate::server::io::Action;
+use little_raft::LogId;
 
 const ORDERS: [[usize; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
 
@@ -112,7 +113,8 @@ fn a_quorum_needs_no_list_after_a_move_even_if_it_forgets_that_the_move_was_comm
     for host in 11..=13 {
         rig.crash(host);
         rig.host(host).config.seeds.retain(|_, listed| *listed == address(host));
-        rig.host(host).disk.stored.metadata.as_mut().unwrap().commit = Default::default();
+        let metadata = rig.host(host).disk.stored.metadata.as_mut().unwrap();
+        metadata.commit = LogId::default();
     }
     rig.start(11);
     rig.start(12);
@@ -127,12 +129,13 @@ fn a_new_voter_that_has_lost_its_commit_index_accepts_a_member_that_moved_before
     move_nodes(&mut rig, &[3]);
     assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
     rig.crash(13);
-    rig.add_host(4, 4, &[(1, 1), (4, 4)]);
-    rig.start(4);
+    start_new(&mut rig, 4);
     rig.host(4).hold(|action| matches!(action, Action::RecordCommit(_)));
     assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
     assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Done);
-    [1, 2, 4].into_iter().for_each(|host| rig.crash(host));
+    for host in [1, 2, 4] {
+        rig.crash(host);
+    }
     rig.start(4);
     rig.start(13);
     rig.until(|rig| rig.leads(4));
