@@ -757,11 +757,16 @@ struct ClockReading {
 }
 
 impl ClockReading {
+    /// How much cluster time has passed since `earlier`.
+    fn since(&self, earlier: &ClockReading) -> Duration {
+        Duration::from_millis(self.time.saturating_sub(earlier.time))
+    }
+
     /// Whether this reading is from the same term as `earlier`, and the cluster time has not run
     /// ahead of our monotonic clock in between.
     fn follows(&self, earlier: &ClockReading) -> bool {
-        let passed = Duration::from_millis(self.time.saturating_sub(earlier.time));
-        self.term == earlier.term && passed <= earlier.asked_at.elapsed() + MAX_CLOCK_GAIN
+        self.term == earlier.term
+            && self.since(earlier) <= earlier.asked_at.elapsed() + MAX_CLOCK_GAIN
     }
 
     /// Chooses the reading that the next one has to follow. If this one took long to arrive, its delay
@@ -770,8 +775,7 @@ impl ClockReading {
     /// But we don't keep `earlier` if the cluster time has fallen behind it. What it has lost would
     /// add up, and hide a later step.
     fn or_if_doubtful(self, earlier: ClockReading) -> ClockReading {
-        let passed = Duration::from_millis(self.time.saturating_sub(earlier.time));
-        let has_gained = passed > self.asked_at - earlier.asked_at;
+        let has_gained = self.since(&earlier) > self.asked_at - earlier.asked_at;
         if has_gained && self.asked_at.elapsed() > MAX_CLOCK_GAIN { earlier } else { self }
     }
 }

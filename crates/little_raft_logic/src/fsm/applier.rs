@@ -274,7 +274,10 @@ impl Applier {
     }
 
     fn call_watches(&mut self) -> Result<(), Error> {
-        take(&mut self.watches).into_iter().try_for_each(|watch| self.watch(watch))
+        for watch in take(&mut self.watches) {
+            self.watch(watch)?;
+        }
+        Ok(())
     }
 }
 

@@ -217,7 +217,7 @@ pub struct Metadata {
     pub(crate) agreed: BTreeMap<ReplicaID, AgreedAddress>,
     /// A commit position that covers all the moves that we have applied. The file `commit` is not
     /// fsynced, and without this, a power loss could put old addresses back in force.
-    pub(crate) commit: LogId,
+    pub commit: LogId,
 }
 
 impl Metadata {

@@ -202,7 +202,8 @@ fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), String> {
 pub(super) fn has_data(node: NodeID) -> String {
     format!(
         "node {node} already belongs to a cluster, and `bootstrap` needs empty nodes. To bring an \
-         empty node into that cluster, use `add`. To start over, empty the directories of all nodes"
+         empty node into that cluster, use `add`. To erase the cluster and its data and start \
+         over, empty the directories of all nodes"
     )
 }
 

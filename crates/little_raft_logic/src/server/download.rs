@@ -16,6 +16,7 @@
 use super::Server;
 use super::frames::{Unhandled, malformed};
 use super::io::{Action, Outbox};
+use crate::config::Timeouts;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, write_value};
 use crate::proto::log::{NodeRaft, RaftMessage, SnapshotFile};
 use crate::proto::message::Fetch;
@@ -107,13 +108,6 @@ impl Download {
     /// ...".
     pub(super) fn error(&self, raft: &NodeRaft) -> Option<&String> {
         self.file(raft).and(self.error.as_ref())
-    }
-
-    /// Reports an error if the disk has spent more than `limit` on one chunk.
-    pub(super) fn check_disk(&mut self, now: Duration, limit: Duration) {
-        if self.storing_since.is_some_and(|since| now - since > limit) {
-            self.error = Some(format!("{CANNOT_STORE}: the disk has stalled"));
-        }
     }
 
     /// Notes that part of a reply has arrived, so that a slow chunk does not time out.
@@ -232,14 +226,19 @@ impl Download {
         None
     }
 
-    /// Gives up if a request has had no reply for `timeout`. Otherwise we would wait forever, and
+    /// Gives up if a request has had no reply for too long. Otherwise we would wait forever, and
     /// ignore each new offer of the file as a duplicate. If the connection was lost, we need not
     /// wait that long: the next offer comes with a new connection, and so begins a new download.
-    pub(super) fn tick(&mut self, now: Duration, timeout: Duration) {
+    ///
+    /// Also reports an error if the disk has stalled on a chunk.
+    pub(super) fn tick(&mut self, now: Duration, timeouts: &Timeouts) {
         self.active.take_if(|active| {
             let asked_at = active.requests.front().map(|(_, asked_at)| *asked_at);
-            asked_at.is_some_and(|at| now - at.max(active.heard_at) > timeout)
+            asked_at.is_some_and(|at| now - at.max(active.heard_at) > timeouts.stalled_transfer)
         });
+        if self.storing_since.is_some_and(|since| now - since > timeouts.stalled_disk) {
+            self.error = Some(format!("{CANNOT_STORE}: the disk has stalled"));
+        }
     }
 }
 

@@ -216,8 +216,9 @@ impl MetadataKeeper {
     }
 
     /// The address at which a roll call has found a peer, until the log has a newer one.
-    pub(super) fn agreed_address(&self, peer: ReplicaID) -> Option<&String> {
-        self.next.agreed.get(&peer).map(|agreed| &agreed.address)
+    pub(super) fn agreed_address(&self, peer: ReplicaID, listing: &Listing) -> Option<&String> {
+        let agreed = self.next.agreed.get(&peer)?;
+        (!listing.has_replaced(peer, agreed.address_index)).then_some(&agreed.address)
     }
 
     /// Whether we have completed a roll call whose result is not in the log yet.
@@ -230,22 +231,27 @@ impl MetadataKeeper {
         self.is_dirty = true;
     }
 
-    /// Forgets the agreed addresses of peers that the log has since moved or removed.
-    pub(super) fn expire_agreed_addresses(&mut self, listing: &Listing) {
-        let count = self.next.agreed.len();
-        self.next.agreed.retain(|peer, agreed| !listing.has_replaced(*peer, agreed.address_index));
-        self.is_dirty |= self.next.agreed.len() < count;
-    }
-
-    /// Stores the applied position if it has passed a move. See [`Metadata::commit`].
+    /// Stores the applied position if it has passed a move (see [`Metadata::commit`]), and forgets
+    /// the agreed addresses that the log has replaced up to there. Both go into the same write, so
+    /// after a crash we find each new address either here or in the committed part of our log.
     pub(super) fn record_committed_moves(&mut self, raft: &NodeRaft, rosters: &Rosters) {
-        if raft.applied > self.next.commit.index
-            && let Some(roster) = rosters.at(raft.applied)
-            && roster.moves > 0
-            && roster.replicas.values().any(|entry| entry.since > self.next.commit.index)
-            && let Some(position) = raft.log.id(raft.applied)
-        {
-            self.next.commit = position;
+        let Some(position) = raft.log.id(raft.applied) else { return };
+        let Metadata { agreed, commit, .. } = &mut self.next;
+        if position.index < commit.index {
+            return;
+        }
+        let agreed_before = agreed.len();
+        // The listing goes by the commit index, which may be ahead of what is on our disk.
+        if !agreed.is_empty() && raft.applied == raft.commit {
+            let listing = rosters.listing(raft);
+            agreed.retain(|peer, address| !listing.has_replaced(*peer, address.address_index));
+        }
+        let has_passed_a_move = position.index > commit.index
+            && rosters.at(position.index).is_some_and(|roster| {
+                roster.moves > 0 && roster.replicas.values().any(|entry| entry.since > commit.index)
+            });
+        if has_passed_a_move || agreed.len() < agreed_before {
+            *commit = position;
             self.is_dirty = true;
         }
     }

@@ -504,8 +504,7 @@ impl Server {
             return self.tick_failure(error.clone());
         }
         self.peers.tick(now, &self.metadata, &mut self.io);
-        self.download.tick(now, self.config.timeouts.stalled_transfer);
-        self.download.check_disk(now, self.config.timeouts.stalled_disk);
+        self.download.tick(now, &self.config.timeouts);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
         self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
         self.backups.tick(now, self.config.timeouts.stalled_transfer, &self.io);

@@ -630,7 +630,7 @@ impl Peers {
             addresses.push(entry.address.clone());
         }
         for (replica, (node, addresses)) in &mut candidates {
-            addresses.extend(metadata.agreed_address(*replica).cloned());
+            addresses.extend(metadata.agreed_address(*replica, &self.listing).cloned());
             addresses.extend(config.seeds.get(node).cloned());
         }
         candidates.remove(&self.own.identity.replica);
@@ -671,7 +671,6 @@ impl Peers {
             return None;
         }
         self.is_dirty = false;
-        metadata.expire_agreed_addresses(&self.listing);
         let mut wanted = self.addresses_for_joining(config);
         wanted.extend(self.find_replicas(config, metadata));
         self.advance_roll_call(metadata);
@@ -754,7 +753,8 @@ impl Peers {
             return None;
         }
         let is_listed = newer.into_iter().chain(listed).any(|entry| entry.address == address);
-        let is_agreed = metadata.agreed_address(replica).is_some_and(|agreed| agreed == address);
+        let is_agreed =
+            metadata.agreed_address(replica, &self.listing).is_some_and(|agreed| agreed == address);
         let standing = match newer.or(listed) {
             Some(_) if is_listed || is_agreed => Standing::Accepted,
             Some(_) => Standing::Moved,

@@ -96,8 +96,8 @@ pub(crate) fn write_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> 
 pub(crate) fn update_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> {
     if !read_metadata(dir)?.is_some_and(|found| found.has_incarnation_of(metadata)) {
         return Err(io::Error::other(format!(
-            "{} was moved, replaced or mounted over while this node was running: put the directory \
-             back, or replace this replica",
+            "{} was moved, replaced or mounted over while this node was running. Its latest writes \
+             are in the directory that it started with: restart it on that one, or replace this replica",
             dir.display()
         )));
     }

@@ -273,17 +273,24 @@ fn functions_in_the_process_see_the_version_the_term_and_the_time_of_the_cluster
         version: u32,
         term: usize,
         time: SystemTime,
+        time_later: SystemTime,
     }
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.bootstrap().start().unwrap();
     let claimed = node.client().claim().wait().unwrap();
-    let look = |_: &Probe| Seen { version: version(), term: term(), time: now() };
+    let look = |_: &Probe| {
+        let time = now();
+        // The machine's clock goes on during a read, but the cluster time does not.
+        thread::sleep(Duration::from_millis(1));
+        Seen { version: version(), term: term(), time, time_later: now() }
+    };
     let watched = node.read_when(move |probe| Some(look(probe))).wait().unwrap();
     let read = node.read_with(Consistency::Local, look).wait().unwrap();
     for seen in [&watched, &read] {
         assert_eq!(seen.version, 1);
         assert_eq!(seen.term, claimed);
+        assert_eq!(seen.time_later, seen.time);
     }
     assert!(read.time >= watched.time);
 }

@@ -102,6 +102,20 @@ fn a_roll_call_survives_an_outage_before_the_log_has_its_result() {
 }
 
 #[test]
+fn a_roll_call_survives_an_outage_on_a_node_that_has_heard_of_the_commit_but_not_stored_it() {
+    let mut rig = stopped_cluster();
+    rig.hold_frames(|from, to, frame| (from == 13 || to == 13) && frame.kind == Kind::Raft);
+    move_nodes(&mut rig, &[1, 2, 3]);
+    rig.host(13).hold(|action| matches!(action, Action::PersistLog(_)));
+    rig.until(|rig| rig.leads(11) || rig.leads(12));
+    rig.release_frames();
+    rig.until(|rig| rig.server(13).rosters.listing(rig.server(13).raft()).moves > 0);
+    rig.advance(SECOND);
+    rig.crash(13);
+    assert_eq!(rig.host(13).disk.stored.metadata.as_ref().unwrap().agreed.len(), 2);
+}
+
+#[test]
 fn a_quorum_needs_no_list_after_a_move_even_if_it_forgets_that_the_move_was_committed() {
     let mut rig = stopped_cluster();
     move_nodes(&mut rig, &[1, 2, 3]);
