@@ -459,12 +459,13 @@ impl Applier {
         self.machine.state()
     }
 
-    /// Calls `watch` with the state as soon as it is current, and again after each change.
+    /// Calls `watch` with the state as soon as it is current, and again after each change. In a new
+    /// cluster, it waits for the first migration.
     ///
     /// # Errors
     /// If the host has failed. The state may be damaged then, so nothing else must see it.
     pub fn watch(&mut self, mut watch: Watch) -> Result<(), Error> {
-        if !self.shared.progress.is_current() {
+        if !self.shared.progress.is_current() || self.machine.is_new() {
             self.watches.push(watch);
             return Ok(());
         }

@@ -139,6 +139,12 @@ impl Machine {
         take(&mut self.has_changed)
     }
 
+    /// Whether this is a new or restored cluster that has not enabled any methods yet. Its data may
+    /// still need a migration, so none of the user's reads must see it.
+    pub(super) fn is_new(&self) -> bool {
+        self.system.header.enabled.is_empty()
+    }
+
     /// The state of the divergence check.
     pub(crate) fn results(&self) -> &Results {
         &self.system.results
@@ -410,7 +416,7 @@ impl Machine {
             return run_query(&*self.state, query, self.query_context(now), &self.must_yield);
         }
         // In a new cluster, the first leader is about to enable the methods, so just retry.
-        if self.system.header.enabled.is_empty() {
+        if self.is_new() {
             return Some(Bytes::from_static(&[Code::Retry as u8]));
         }
         Some(Code::Refused.with(&not_yet_callable(query.method)))
@@ -566,6 +572,8 @@ impl Machine {
     }
 
     fn enable(&mut self, index: Index, capabilities: &[&str]) -> Result<(), Error> {
+        // This wakes the watchers that have been waiting for their first call.
+        self.has_changed |= self.is_new();
         self.system.header.enabled.extend(capabilities.iter().map(ToString::to_string));
         self.held_back = held_back(&self.program, &self.system.header);
         self.has_upgraded = true;

@@ -248,8 +248,8 @@ pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) ->
         data: SnapshotHeader::new(Some(backup.file.clone()), roster),
     });
     // Terms are fencing tokens, and the old cluster may have reached higher terms after the backup
-    // was taken. It cannot have held an election every second since 1970, so the Unix time is above
-    // all of its terms.
+    // was taken. Its own terms began at 1, or at the Unix time if it was restored too. So the Unix
+    // time is above all of them, unless it has averaged more than one election per second since then.
     let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
     let term = backup.term.saturating_add(1).max(seconds);
     let first = FOUNDING.index + 1;

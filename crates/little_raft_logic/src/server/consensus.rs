@@ -4,6 +4,7 @@ use super::admin::{follows_log, next_leader, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
 use super::lone_move::LoneMove;
+use super::reads::Readiness;
 use super::upgrade::Cluster;
 use super::window::MIN_LAG;
 use super::{Server, identity, moves, replication};
@@ -275,13 +276,14 @@ impl Server {
         // they could be stuck for minutes. Here they can time out, so that their clients try
         // another node.
         if !is_loading {
-            self.reads.poll(
-                now,
-                &self.raft,
-                self.recovery.is_marked_current(),
-                &mut self.backups,
-                &mut self.io,
-            );
+            let readiness = if !self.recovery.is_marked_current() {
+                Readiness::NotCurrent
+            } else if !self.upgrade.has_enabled_capabilities() {
+                Readiness::NotMigrated
+            } else {
+                Readiness::Ready
+            };
+            self.reads.poll(now, &self.raft, readiness, &mut self.backups, &mut self.io);
         }
     }
 

@@ -41,6 +41,17 @@ pub(super) enum Read {
     Admin(Origin),
 }
 
+/// Which reads this node's state can serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Readiness {
+    /// None, because it may be older than a state that we showed before a restart.
+    NotCurrent,
+    /// A new or restored cluster has yet to migrate its data and enable its methods. We can take a
+    /// backup, and the applier tells clients to retry, but in-process reads have to wait here.
+    NotMigrated,
+    Ready,
+}
+
 #[derive(Debug)]
 struct Pending {
     read: Read,
@@ -82,7 +93,7 @@ impl Pending {
             | Read::Admin(origin) => io.retry([origin]),
             Read::InProcess(read) => {
                 let text = "this node's state is not fresh enough for this read: try again once it \
-                            is loaded and the cluster has a leader";
+                            is loaded and migrated, and the cluster has a leader";
                 (read.callback)(Err(Error::new(ErrorKind::NotCurrent, text)));
             }
         }
@@ -150,7 +161,7 @@ impl Reads {
     /// Hands the applier the reads that are confirmed, once it has been given all the entries that
     /// they must see.
     pub(super) fn poll(
-        &mut self, now: Duration, raft: &NodeRaft, is_current: bool, backups: &mut Backups,
+        &mut self, now: Duration, raft: &NodeRaft, readiness: Readiness, backups: &mut Backups,
         io: &mut Outbox,
     ) {
         while let Role::Leader { since, .. } = raft.role
@@ -172,14 +183,19 @@ impl Reads {
             }
             self.confirm(now, point, own);
         }
+        let mut held = Vec::new();
         while let Some(first) = self.behind.first_entry()
             && *first.key() <= raft.applied
-            && is_current
+            && readiness != Readiness::NotCurrent
         {
-            for Pending { read, .. } in first.remove() {
-                let action = match read {
+            for pending in first.remove() {
+                let action = match pending.read {
                     Read::Query(query, reservation) => {
                         Action::Apply(Task::Query { query, reservation })
+                    }
+                    Read::InProcess(_) if readiness == Readiness::NotMigrated => {
+                        held.push(pending);
+                        continue;
                     }
                     Read::InProcess(read) => Action::Apply(Task::Read(read)),
                     Read::Backup(origin) => {
@@ -191,6 +207,9 @@ impl Reads {
                 };
                 io.push(action);
             }
+        }
+        if !held.is_empty() {
+            self.behind.entry(raft.applied).or_default().append(&mut held);
         }
     }
 

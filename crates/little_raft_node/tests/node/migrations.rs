@@ -1,11 +1,11 @@
 //! A migration as its user and its operator see it. The rules have scripted tests in the logic.
 
-use crate::support::wait_for;
+use crate::support::{restore, wait_for};
 use little_raft_node::offline::try_migration;
 use little_raft_node::{CallError, Connect, ErrorKind, Node, Service, StoreResult, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 mod old {
     use super::*;
@@ -83,6 +83,35 @@ fn a_migration_fails_on_the_backup_and_in_the_cluster_until_the_data_is_repaired
     users.client().migrate().wait().unwrap();
     assert_eq!(users.names().wait().unwrap(), ["ann"]);
     wait_for("the status has the version", || (node.status().version == 2).then_some(()));
+}
+
+/// Returns an empty node with the new program, and a backup of the old one that has these users.
+fn prepare_restore(dir: &Path, names: &[&str]) -> (Node<Users>, PathBuf) {
+    let old = start::<old::Users>(dir);
+    for name in names {
+        old.client().toggle(name).wait().unwrap();
+    }
+    let backup = dir.join("backup");
+    old.backup(&backup).unwrap();
+    (Node::open(dir.join("new")).member(1, [(1, "127.0.0.1:0")]).start().unwrap(), backup)
+}
+
+#[test]
+fn a_watcher_first_sees_a_restored_state_after_its_migration() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, backup) = prepare_restore(dir.path(), &["Ann"]);
+    let names = node.read_when(|users| Some(users.names()));
+    restore(&node, backup).unwrap();
+    assert_eq!(names.wait().unwrap(), ["ann"]);
+}
+
+#[test]
+fn a_restored_state_whose_migration_has_failed_cannot_be_read_in_the_process() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, backup) = prepare_restore(dir.path(), &["Ann", "ann"]);
+    restore(&node, backup).unwrap_err();
+    wait_for("the state is loaded", || node.status().is_current.then_some(()));
+    assert_eq!(node.read_stale(Users::names).unwrap_err().kind(), ErrorKind::NotCurrent);
 }
 
 #[test]
