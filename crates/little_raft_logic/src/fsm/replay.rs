@@ -4,7 +4,7 @@ use crate::error::{Error, ErrorKind};
 use crate::fsm::machine::Machine;
 use crate::fsm::program::Program;
 use crate::fsm::snapshot::Import;
-use crate::proto::log::{ClusterID, NodeUpdate};
+use crate::proto::log::{Batch, ClusterID, Command, NodeUpdate};
 use little_raft::{Index, LogId};
 use std::io::Read;
 use std::path::Path;
@@ -18,6 +18,14 @@ pub fn replay(
     program: &Program, log: &NodeUpdate, before: Index, dir: &Path, new_dir: &Path,
     snapshot: &mut dyn Read,
 ) -> Result<Machine, Error> {
+    if was_applied_by_quorum(log, before) {
+        let text = format!(
+            "a quorum has already applied entry {before}, so leaving it out would lose acknowledged \
+             writes. If it kills the nodes now, give them more memory, or run the program that they \
+             had then"
+        );
+        return Err(Error::new(ErrorKind::InvalidConfig, text));
+    }
     let mut machine = Machine::open(program, dir)?;
     if cluster_of(log).is_some_and(|cluster| machine.position().is_foreign_to(cluster)) {
         let text = "the log and the directory `state` belong to different clusters: use another \
@@ -45,6 +53,16 @@ pub fn replay(
     }
     machine.checkpoint()?;
     Ok(machine)
+}
+
+/// Whether the log proves that a quorum has applied the entry at `index`, because the divergence
+/// check has confirmed their results up to there.
+fn was_applied_by_quorum(log: &NodeUpdate, index: Index) -> bool {
+    let batches = log.entries.iter().flat_map(|entry| entry.transitions.iter());
+    batches.flat_map(Batch::commands).any(|bytes| match Command::read(bytes) {
+        Ok((Command::Agreed(digest), _)) => digest.index >= index,
+        _ => false,
+    })
 }
 
 /// The cluster that wrote a log, or `None` if the log is empty.

@@ -4,8 +4,11 @@ use super::rig::{Rig, SECOND};
 use super::snapshots::{UNLUCKY, is_digest, small_log};
 use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
+use crate::fsm::replay::replay;
 use crate::proto::frame::Code;
 use crate::proto::message::AdminRequest;
+use std::io;
+use std::path::Path;
 
 fn assert_stops_as_diverged(rig: &mut Rig, host: usize) {
     rig.until(|rig| !rig.runs(host));
@@ -138,4 +141,20 @@ fn under_load_markers_come_early_enough_that_no_write_waits() {
         rig.write(1, 1);
         rig.advance(SECOND / 50);
     }
+}
+
+#[test]
+fn a_recovery_does_not_cut_the_log_before_a_write_that_a_quorum_has_confirmed() {
+    let mut rig = Rig::cluster(3);
+    rig.write(1, 1);
+    let written = rig.server(1).raft.commit;
+    rig.write(1, 1);
+    rig.advance(3 * SECOND);
+    let last = rig.server(1).raft.commit;
+    let host = rig.host(1);
+    let log = host.disk.stored.log.as_ref().unwrap();
+    let no_dir = Path::new("");
+    let cut_before = |index| replay(&host.program, log, index, no_dir, no_dir, &mut io::empty());
+    assert!(cut_before(written).is_err());
+    assert!(cut_before(last).is_ok());
 }
