@@ -185,12 +185,12 @@ pub struct Timeouts {
     /// The leader warns if the nodes' clocks differ by more than this, or if the cluster time is
     /// further than this ahead of them.
     pub max_clock_skew: Duration,
-    /// We rerun a blocking query this often even if nothing has changed, because it may be waiting
+    /// The client of a blocking query has to ask again this often, because the query may be waiting
     /// for a point in time.
     pub query_again: Duration,
-    /// After this long, we tell the client of a blocking query to ask again. That gets rid of
+    /// After this long, we tell the client of any parked query to ask again. That gets rid of
     /// queries whose clients have disappeared.
-    pub blocking_query: Duration,
+    pub parked_query: Duration,
     /// A slow query that has run on a view (a frozen copy of the state) for this long is told to
     /// stop. This is well above a client's default timeout, so that raising that timeout really
     /// does give a query more time.
@@ -274,7 +274,7 @@ impl Timeouts {
         export_confirmation: Duration::from_secs(5),
         max_clock_skew: Duration::from_secs(5),
         query_again: Duration::from_secs(1),
-        blocking_query: Duration::from_secs(10),
+        parked_query: Duration::from_secs(10),
         // Six times a client's default timeout.
         view: Duration::from_secs(60),
         // Below `unhelpful`, so that a throttled client hears from its node before it starts to

@@ -185,11 +185,10 @@ impl Applier {
             self.park(query, &[Code::Retry as u8]);
             return Ok(());
         }
-        let time = query.time.saturating_add(now.saturating_sub(query.since).as_micros() as u64);
         if !query.needs_view {
             let call = query.call();
             self.shared.activity.begin(call.method, index, Some(query.origin));
-            let reply = self.machine.query(&call, time);
+            let reply = self.machine.query(&call, query.time);
             if let Err(error) = check_host_failure(call.method, index) {
                 return self.conclude(query, index, Err(error));
             }
@@ -204,7 +203,7 @@ impl Applier {
             return Ok(());
         }
         self.checkpoint()?;
-        match self.machine.view(time) {
+        match self.machine.view(query.time) {
             Ok(view) => {
                 // Warn the client, so that if this query crashes the node, the client does not go
                 // on to crash the next one with it.
@@ -293,11 +292,7 @@ impl Applier {
             Task::Apply { id, batch, origins, reservations: _held } => {
                 self.apply(id, &batch, origins)?;
             }
-            // We pass `query.since` instead of `now`, so that `answer` does not advance the query's
-            // cluster time on its first run. A quorum has been told the time of the ReadIndex, but
-            // not any later one, so a new leader could go back behind a later time. Only reruns add
-            // the time that has passed.
-            Task::Query { query, reservation: _held } => self.answer(query.since, query)?,
+            Task::Query { query, reservation: _held } => self.answer(now, query)?,
             Task::Checkpoint => {
                 self.checkpoint()?;
                 let stored = self.machine.program.is_durable.then_some(self.checkpointed);
@@ -341,7 +336,12 @@ impl Applier {
         let is_due = self.reruns.fire_if_due(now, self.timeouts.query_again);
         if take(&mut self.has_news) || is_due {
             for query in take(&mut self.parked) {
-                if now.saturating_sub(query.since) > self.timeouts.blocking_query {
+                // A blocking query may be waiting for a point in time. We cannot advance its time here,
+                // because we may be missing the writes up to then. So its client has to ask again.
+                let is_blocking = !query.needs_view
+                    && !self.shared.limits.backlogged.contains(query.origin.connection);
+                let is_old = now.saturating_sub(query.since) > self.timeouts.parked_query;
+                if (is_blocking && is_due) || is_old {
                     self.replies.add(
                         query.origin,
                         self.machine.last().index,

@@ -27,9 +27,8 @@ thread_local! {
 /// `SystemTime::now`.
 ///
 /// - It never goes backwards, even when the leader changes, unless an operator resets it. There are
-///   a few exceptions, all for reads. A blocking query that has been waiting may see a time
-///   that is up to a tenth of a second ahead. And if the time is ahead of the clocks when all nodes
-///   stop, it resumes from the latest write, even though reads may have seen a later time. Finally,
+///   two exceptions, both for reads. If the time is ahead of the clocks when all nodes
+///   stop, it resumes from the latest write, even though reads may have seen a later time. And
 ///   `Node::watch` and `Node::read_when` see the time of the latest log entry, and a read that is not
 ///   linearizable may fall back to that too.
 /// - It is the time that a quorum of the nodes' clocks has reached. One wrong clock out of three,

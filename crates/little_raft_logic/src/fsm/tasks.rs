@@ -47,9 +47,9 @@ pub enum Task {
 pub struct PendingQuery {
     pub(crate) origin: Origin,
     pub(crate) body: Bytes,
-    /// The cluster time at which the query first runs. `since` is the same moment on the monotonic
-    /// clock, which lets us advance the time for reruns.
+    /// The cluster time at which the query runs, unless the state has a later one by then.
     pub(crate) time: u64,
+    /// When it was given that time, on the monotonic clock.
     pub(crate) since: Duration,
     /// Its reservation in the budget for parked queries, once it has been parked.
     pub(crate) parked: Option<Reservation>,

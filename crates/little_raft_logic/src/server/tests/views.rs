@@ -4,7 +4,7 @@ use super::rig::{Counter, Rig, SECOND};
 use crate::config::{NodeID, Timeouts};
 use crate::error::ErrorKind;
 use crate::fsm::applier::Applier;
-use crate::fsm::context::{OrStop, should_yield, yield_to_writes};
+use crate::fsm::context::{OrStop, now, should_yield, yield_to_writes};
 use crate::fsm::program::Program;
 use crate::fsm::service::{NoResult, Service};
 use crate::fsm::shared::Shared;
@@ -14,6 +14,7 @@ use crate::fsm::views::ViewQuery;
 use crate::proto::frame::Code;
 use crate::proto::log::Batch;
 use crate::proto::message::{AdminRequest, Consistency};
+use crate::time::microseconds;
 use little_raft::LogId;
 use std::io::Read;
 use std::path::Path;
@@ -85,6 +86,9 @@ impl Service for Reports {
                 "polite" if should_yield() => return Ok(()),
                 "deadly" => Err::<(), _>("on purpose").or_stop(),
                 "positive" if self.counter.sum == 0 => return Err(NoResult::NotYet),
+                "time" => {
+                    return Counter { sum: microseconds(now()) }.query(method, arguments, reply);
+                }
                 _ => {}
             }
         }
@@ -178,6 +182,28 @@ fn a_slow_blocking_query_runs_again_after_a_change_and_not_before() {
     let query = only_view_query(&mut rig);
     rig.finish(1, query);
     assert_eq!(rig.wait(sent).sum(), 5);
+}
+
+#[test]
+fn the_client_of_a_blocking_query_asks_again_each_second() {
+    let mut rig = cluster();
+    let sent = rig.begin_query(2, "positive", Consistency::Local);
+    rig.advance(SECOND + SECOND / 10);
+    assert_eq!(rig.reply(sent).unwrap().code, Code::NotYet);
+}
+
+#[test]
+fn the_time_of_a_query_does_not_advance_while_it_waits_for_a_view() {
+    let mut rig = cluster();
+    let sent = [(); 5].map(|()| rig.begin_query(1, "slow time", Consistency::Local));
+    rig.advance(5 * SECOND);
+    for query in rig.take_view_queries(1) {
+        rig.finish(1, query);
+    }
+    let query = only_view_query(&mut rig);
+    rig.finish(1, query);
+    let [first, .., last] = sent.map(|sent| rig.wait(sent).sum());
+    assert!(last - first < 1_000_000);
 }
 
 #[test]
