@@ -94,6 +94,9 @@ pub mod status {
 /// For writing by hand what you normally get for free: a [`State`](service::State) with a snapshot
 /// format of your own instead of serde's, or a [`Service`] without `#[replicated]`.
 pub mod service {
+    // kv uses this to notice that the clocks were set forward.
+    #[doc(hidden)]
+    pub use little_raft_logic::fsm::context::leader_time;
     pub use little_raft_logic::fsm::service::{Methods, Migrate, NoResult, answer, decode};
     pub use little_raft_logic::fsm::state::{Capture, State, Storable};
 }

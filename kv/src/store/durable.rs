@@ -26,6 +26,7 @@ use crate::store::history::History;
 use crate::store::index::Keys;
 use crate::store::{DiskError, Error, Retention, Store, export, refuse};
 use bytes::Bytes;
+use little_raft_node::service::leader_time;
 use little_raft_node::{
     Durable, Export, OrStop, Records, StoreResult, now, replicated, term, version,
 };
@@ -45,9 +46,8 @@ pub struct DurableStore {
     disk: Disk,
 }
 
-/// The cluster time, in milliseconds since 1970.
-fn cluster_time() -> u64 {
-    now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+fn milliseconds_since_1970(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 /// Decodes a command, or refuses it in the same way as every other node will. If other nodes may
@@ -92,9 +92,10 @@ impl DurableStore {
         outcomes
     }
 
-    /// The cluster time, in milliseconds since 1970.
+    /// The cluster time, in milliseconds since 1970. We don't use `now()`, because a slow disk makes
+    /// that advance in jumps, which the leader would take for steps of the clocks.
     pub fn time(&self) -> u64 {
-        cluster_time()
+        milliseconds_since_1970(leader_time())
     }
 
     /// When the node should next call `compact_by_age`, or `None` if nothing is due. After a
@@ -132,7 +133,7 @@ impl DurableStore {
         // This flushes the changes of earlier calls. If we flushed at the end of a call instead,
         // its changes would leave memory just before the watches come to read them.
         self.store.history.flush_if_due(&self.disk, self.store.time)?;
-        self.store.begin_call(cluster_time(), term() as u64)
+        self.store.begin_call(milliseconds_since_1970(now()), term() as u64)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::budget::REQUEST_OVERHEAD;
 use crate::codec::values::within_limit;
 use crate::config::Timeouts;
 use crate::error::Error;
+use crate::fsm::context::at_leader_time;
 use crate::fsm::machine::{Machine, Position, check_host_failure};
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
@@ -21,7 +22,7 @@ use crate::fsm::tasks::{PendingQuery, Report, Task};
 use crate::fsm::views::{ViewQuery, ViewReply, Views};
 use crate::proto::frame::{Code, ConnectionID, Kind, MAX_RESULT, Origin, write_frame};
 use crate::proto::log::Batch;
-use crate::time::Interval;
+use crate::time::{Interval, system_time};
 use bytes::Bytes;
 use little_raft::{Index, LogId};
 use std::any::Any;
@@ -188,7 +189,8 @@ impl Applier {
         if !query.needs_view {
             let call = query.call();
             self.shared.activity.begin(call.method, index, Some(query.origin));
-            let reply = self.machine.query(&call, query.time);
+            let leader_time = system_time(query.leader_time);
+            let reply = at_leader_time(leader_time, || self.machine.query(&call, query.time));
             if let Err(error) = check_host_failure(call.method, index) {
                 return self.conclude(query, index, Err(error));
             }

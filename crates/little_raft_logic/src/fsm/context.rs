@@ -14,6 +14,7 @@ use std::time::SystemTime;
 
 thread_local! {
     static NOW: Cell<Option<SystemTime>> = const { Cell::new(None) };
+    static LEADER_TIME: Cell<SystemTime> = const { Cell::new(SystemTime::UNIX_EPOCH) };
     static VERSION: Cell<u32> = const { Cell::new(u32::MAX) };
     static TERM: Cell<usize> = const { Cell::new(0) };
     static FAILURE: Cell<Option<String>> = const { Cell::new(None) };
@@ -26,11 +27,15 @@ thread_local! {
 /// The cluster time. In a write, it is the same on every node, so use this instead of
 /// `SystemTime::now`.
 ///
-/// - It never goes backwards, even when the leader changes, unless an operator resets it. There are
-///   two exceptions, both for reads. If the time is ahead of the clocks when all nodes
-///   stop, it resumes from the latest write, even though reads may have seen a later time. And
-///   `Node::watch` and `Node::read_when` see the time of the latest log entry, and a read that is not
-///   linearizable may fall back to that too.
+/// - From one write to the next, it never goes backwards, even when the leader changes, unless an
+///   operator resets it.
+/// - A linearizable read sees a time between those of the writes before and after it. So its time
+///   lags behind, or stands still, for as long as a write is waiting to be committed.
+/// - The time of a read is not stored, though. If the quorum that confirmed it crashes, and the
+///   clocks of the next one are behind, later calls can see an earlier time. So if an expiry has
+///   to be final, decide it in a write or a timer.
+/// - `Node::watch` and `Node::read_when` see the time of the latest log entry. A read that is not
+///   linearizable sees that or any later time.
 /// - It is the time that a quorum of the nodes' clocks has reached. One wrong clock out of three,
 ///   or two out of five, have no effect, whether they are set wrong or run too fast. It lags behind
 ///   the clocks by the time that a message takes from one node to another. A node that is down counts
@@ -56,6 +61,19 @@ pub fn now() -> SystemTime {
 /// ```
 pub fn at<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
     with(&NOW, Some(time), run)
+}
+
+/// In a linearizable query on the leader's apply thread, the cluster time at which its ReadIndex
+/// began. Anywhere else, this is [`now`].
+///
+/// Unlike `now`, it does not lag while writes are in flight, so it can be compared with another
+/// clock. But it must not be compared with the state, which lacks those writes.
+pub fn leader_time() -> SystemTime {
+    LEADER_TIME.get().max(now())
+}
+
+pub(crate) fn at_leader_time<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
+    with(&LEADER_TIME, time, run)
 }
 
 /// The cluster version. Check it wherever a method behaves differently than it did in an earlier

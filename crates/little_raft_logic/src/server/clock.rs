@@ -10,8 +10,8 @@
 //!    three changes nothing, whichever way it is wrong.
 //! 2. **It never goes back.** Every node also sends the latest cluster time that it has seen, so
 //!    whoever acknowledges an entry or a read has learned its time. One of those nodes votes for
-//!    the next leader, which continues from there. After a restart of all nodes, the new leader
-//!    gets the time of the last entry from its state.
+//!    the next leader, which continues from there. If they have all restarted, the new leader
+//!    gets the time of the last entry from its state. The times of later reads are forgotten then.
 //! 3. **It never stands still.** If the clocks are set back, we cannot follow them, but stopping
 //!    until they catch up would stop every timer too. Instead the time is *slewed*: it follows the
 //!    leader's monotonic clock, slowed by 1%, until the wall clocks have caught up.

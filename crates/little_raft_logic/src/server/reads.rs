@@ -6,8 +6,8 @@
 //! there. Other reads go straight to `behind`.
 //!
 //! Invariant: a linearizable read reaches the applier only after a quorum has confirmed the leader,
-//! and behind all entries that were committed when the read arrived, or that have an earlier time than
-//! it sees. No read reaches the applier before the state is current.
+//! and behind all entries that were committed when the read arrived. No read reaches the applier
+//! before the state is current.
 
 use super::backups::Backups;
 use super::io::{Action, Outbox};
@@ -119,26 +119,20 @@ impl Reads {
 
     /// On the leader, starts one ReadIndex for all new reads. Its heartbeats also tell a quorum the
     /// cluster time, so no later leader can go back to a time before these reads.
-    ///
-    /// The thesis lets a read skip the entries that are not committed yet. But those have earlier
-    /// times, so a method could find a lease expired, and a renewal ordered after it would still
-    /// succeed. Reads that can see the time therefore wait for the whole log. That costs little,
-    /// because a follower stores those entries before it answers the heartbeat anyway.
     pub(super) fn begin(&mut self, time: u64, raft: &mut NodeRaft) {
-        let committed = raft.read_index();
-        let mut appended = committed;
-        appended.commit = raft.log.last().index;
-        let ignores_time = |it: &mut Pending| matches!(it.read, Read::Backup(_) | Read::Admin(_));
-        let without_time: Vec<_> = self.new.extract_if(.., ignores_time).collect();
-        for (index, mut new) in [(committed, without_time), (appended, take(&mut self.new))] {
-            if !new.is_empty() {
-                // Earlier reads may still be waiting for the same ReadIndex. The new reads then join
-                // them, and all of them run at the later time.
-                let (latest, reads) = self.unconfirmed.entry(index).or_default();
-                *latest = time;
-                reads.append(&mut new);
+        for pending in &mut self.new {
+            if let Read::Query(query, _) = &mut pending.read {
+                query.leader_time = time;
             }
         }
+        // The reads don't wait for uncommitted writes, so they must not see a later time than those.
+        // Otherwise a read could find a lease expired, and a renewal ordered after it would succeed.
+        let time = first_uncommitted_time(raft).map_or(time, |first| first.min(time));
+        // The core may give us a ReadIndex that earlier reads are still waiting for. The new reads
+        // then join them, and all of them run at the later time.
+        let (latest, reads) = self.unconfirmed.entry(raft.read_index()).or_default();
+        *latest = time;
+        reads.append(&mut self.new);
     }
 
     /// On a follower, asks the leader for one [`ReadPoint`] that serves all new reads.
@@ -266,4 +260,13 @@ impl Reads {
         }
         self.behind.retain(|_, reads| !reads.is_empty());
     }
+}
+
+/// On the leader, the time of the first entry that a read may miss if it begins now.
+fn first_uncommitted_time(raft: &NodeRaft) -> Option<u64> {
+    let Role::Leader { since, .. } = raft.role else { return None };
+    let indexes = raft.commit.max(since) + 1..=raft.log.last().index;
+    let batches = indexes.filter_map(|index| raft.log.entry(index)?.transitions.first());
+    // An entry that only changes the roster has no time.
+    batches.map(|batch| batch.time).find(|time| *time > 0)
 }

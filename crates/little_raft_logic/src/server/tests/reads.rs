@@ -25,21 +25,6 @@ fn read_in_process(rig: &mut Rig, host: usize, consistency: Consistency) -> Seen
 }
 
 #[test]
-fn a_read_does_not_overtake_a_write_that_has_an_earlier_time() {
-    for host in [1, 2] {
-        let mut rig = Rig::cluster(2);
-        let session = rig.open_session(1);
-        rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
-        rig.begin_write(1, session, 5);
-        rig.advance(SECOND / 5);
-        let read = rig.begin_read(host, Consistency::Local);
-        rig.advance(SECOND / 5);
-        rig.host(1).release();
-        assert_eq!(rig.wait(read).sum(), 5);
-    }
-}
-
-#[test]
 fn a_deposed_leader_answers_no_read() {
     let mut rig = Rig::cluster(3);
     rig.isolate(1);

@@ -4,7 +4,7 @@ use super::rig::{Counter, Rig, SECOND};
 use crate::config::{NodeID, Timeouts};
 use crate::error::ErrorKind;
 use crate::fsm::applier::Applier;
-use crate::fsm::context::{OrStop, now, should_yield, yield_to_writes};
+use crate::fsm::context::{OrStop, leader_time, now, should_yield, yield_to_writes};
 use crate::fsm::program::Program;
 use crate::fsm::service::{NoResult, Service};
 use crate::fsm::shared::Shared;
@@ -14,6 +14,7 @@ use crate::fsm::views::ViewQuery;
 use crate::proto::frame::Code;
 use crate::proto::log::Batch;
 use crate::proto::message::{AdminRequest, Consistency};
+use crate::server::io::Action;
 use crate::time::microseconds;
 use little_raft::LogId;
 use std::io::Read;
@@ -78,21 +79,22 @@ impl Service for Reports {
         Counter::check(method, arguments)
     }
 
-    /// The words in the name of the method say what it does before it returns the sum.
+    /// The words in the name of the method say what it does before it returns the sum, or what it returns
+    /// instead.
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
+        let mut result = self.counter.sum;
         for word in method.split(' ') {
             match word {
                 "slow" => yield_to_writes(),
                 "polite" if should_yield() => return Ok(()),
                 "deadly" => Err::<(), _>("on purpose").or_stop(),
                 "positive" if self.counter.sum == 0 => return Err(NoResult::NotYet),
-                "time" => {
-                    return Counter { sum: microseconds(now()) }.query(method, arguments, reply);
-                }
+                "time" => result = microseconds(now()),
+                "leader-time" => result = microseconds(leader_time()),
                 _ => {}
             }
         }
-        self.counter.query(method, arguments, reply)
+        Counter { sum: result }.query(method, arguments, reply)
     }
 }
 
@@ -182,6 +184,24 @@ fn a_slow_blocking_query_runs_again_after_a_change_and_not_before() {
     let query = only_view_query(&mut rig);
     rig.finish(1, query);
     assert_eq!(rig.wait(sent).sum(), 5);
+}
+
+#[test]
+fn a_read_does_not_see_a_later_time_than_a_write_that_it_overtakes() {
+    let mut rig = cluster();
+    let session = rig.open_session(1);
+    rig.crash(3);
+    rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
+    rig.begin_write(1, session, 5);
+    rig.advance(SECOND / 5);
+    let raft = &rig.server(1).raft;
+    let written_at = raft.log.entry(raft.commit + 1).unwrap().transitions[0].time;
+    for host in [1, 2] {
+        let read = rig.begin_query(host, "time", Consistency::Local);
+        assert_eq!(rig.wait(read).sum(), written_at);
+    }
+    let read = rig.begin_query(1, "leader-time", Consistency::Leader);
+    assert!(rig.wait(read).sum() > written_at);
 }
 
 #[test]
