@@ -141,7 +141,8 @@ impl Database {
         if let Some(error) = self.fatal_error.borrow().clone() {
             return Err(error);
         }
-        let mut statement = self.sandbox.prepare(sql).map_err(|error| self.sort(error))?;
+        let mut statement =
+            self.sandbox.prepare(self.author(), sql).map_err(|error| self.sort(error))?;
         if self.is_replicated() && statement.is_explain() != 0 {
             return Err(Error::refused(
                 "EXPLAIN needs a method with `&self`, because its output differs between nodes",
@@ -166,7 +167,7 @@ impl Database {
     /// would bypass the redo log, so in that case we fail the call.
     fn read(&self, run: impl FnOnce() -> rusqlite::Result<()>) -> Result<()> {
         let changes = self.sandbox.connection.total_changes();
-        let result = self.sandbox.run_as(Author::Method, |_| run());
+        let result = self.sandbox.run_as(self.author(), |_| run());
         if self.sandbox.connection.total_changes() == changes {
             return result.map_err(|error| self.sort(error));
         }
@@ -256,6 +257,10 @@ impl Database {
     /// Whether all nodes run the present statement, so that it must have the same result everywhere.
     fn is_replicated(&self) -> bool {
         self.depth > 0 || self.timer_check.try_borrow_mut().is_err()
+    }
+
+    fn author(&self) -> Author {
+        if self.is_replicated() { Author::Method } else { Author::Query }
     }
 
     fn has_readers(&self) -> bool {

@@ -109,7 +109,7 @@ impl Written {
     pub(crate) fn run(&self, sandbox: &Sandbox) -> rusqlite::Result<()> {
         sandbox.set_inputs(self.inputs);
         sandbox.reset_ticks();
-        let mut statement = sandbox.prepare(&self.sql)?;
+        let mut statement = sandbox.prepare(Author::Replay, &self.sql)?;
         self.bind(&mut statement)?;
         sandbox.run_as(Author::Replay, |_| run_to_end(&mut statement))
     }

@@ -14,6 +14,9 @@ pub(crate) const OWN_PREFIX: &str = "little_raft_";
 pub(crate) const TEMPORARY: &str = "temporary tables, views and triggers are not allowed, because \
     a node loses them when it restarts. Use a WITH clause, or an ordinary table or trigger";
 
+pub(crate) const SNIPPET: &str = "snippet() needs a method with `&self`, because it can falsely \
+    report that the machine is out of memory, which in a write would stop every node";
+
 /// Pragmas that take the name of a table or an index, and change nothing.
 const INSPECTING_PRAGMAS: [&str; 10] = [
     "foreign_key_check",
@@ -34,8 +37,10 @@ pub(crate) enum Author {
     /// This crate, which may do anything.
     #[default]
     Library,
-    /// A method of the user's.
+    /// A method of the user's that all nodes run.
     Method,
+    /// A method of the user's that only this node runs, because it is a read.
+    Query,
     /// A method whose statement we run again. That may happen at the start of a read, and must not
     /// be interrupted like the read itself.
     Replay,
@@ -58,7 +63,7 @@ pub(crate) fn judge(author: Author, context: &AuthContext<'_>) -> Verdict {
     let is_temporary = context.database_name == Some("temp");
     match context.action {
         AuthAction::Select | AuthAction::Recursive => Verdict::Allow,
-        AuthAction::Function { function_name } => judge_function(function_name),
+        AuthAction::Function { function_name } => judge_function(author, function_name),
         AuthAction::Read { table_name, column_name } => judge_read(author, table_name, column_name),
         AuthAction::Insert { table_name }
         | AuthAction::Update { table_name, .. }
@@ -83,8 +88,9 @@ pub(crate) fn judge(author: Author, context: &AuthContext<'_>) -> Verdict {
     }
 }
 
-fn judge_function(name: &str) -> Verdict {
+fn judge_function(author: Author, name: &str) -> Verdict {
     match name {
+        "snippet" if author != Author::Query => Verdict::Refuse(SNIPPET),
         "load_extension" => Verdict::Refuse("extensions are not supported"),
         // These return an address in memory, a random marker, and the name of the compiler.
         "fts3_tokenizer" | "fts5_locale" | "sqlite_compileoption_get" => Verdict::Refuse(

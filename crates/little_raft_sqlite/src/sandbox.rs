@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::functions::{Functions, Inputs, MAX_LENGTH};
-use crate::rules::{Author, Verdict, judge};
+use crate::rules::{Author, SNIPPET, Verdict, judge};
 use crate::schema::{self, GREATEST_ROWID};
 use little_raft_node::{StoreResult, should_yield};
 use rusqlite::config::DbConfig;
@@ -208,14 +208,23 @@ impl Sandbox {
     }
 
     /// Compiles a statement of a method, or takes it from the cache.
-    pub(crate) fn prepare(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
+    pub(crate) fn prepare(
+        &self, author: Author, sql: &str,
+    ) -> rusqlite::Result<CachedStatement<'_>> {
         // The authorizer is not asked about a cached statement, so a method must never get one of
         // ours. Without the mark, it is the same statement under another key.
         let mut sql = sql.trim_start();
         while let Some(rest) = sql.strip_prefix(OWN_MARK) {
             sql = rest.trim_start();
         }
-        self.run_as(Author::Method, |_| self.connection.prepare_cached(sql))
+        let statement = self.run_as(Author::Method, |_| self.connection.prepare_cached(sql));
+        if author == Author::Query && lock(&self.hooks).refusal == Some(SNIPPET) {
+            // Only reads may use this statement, so it gets a key that a write cannot ask for.
+            self.take_refusal();
+            let key = [OWN_MARK, "/* query */", sql].concat();
+            return self.run_as(author, |_| self.connection.prepare_cached(&key));
+        }
+        statement
     }
 }
 
@@ -234,7 +243,9 @@ impl Hooks {
     /// Returns whether to interrupt the statement. The node never asks a write to yield.
     fn tick(&mut self) -> bool {
         self.ticks = self.ticks.saturating_add(1);
-        self.author == Author::Method && self.ticks > TICKS_OF_A_QUICK_READ && should_yield()
+        matches!(self.author, Author::Method | Author::Query)
+            && self.ticks > TICKS_OF_A_QUICK_READ
+            && should_yield()
     }
 }
 

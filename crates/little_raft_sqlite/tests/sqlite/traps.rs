@@ -331,6 +331,17 @@ fn a_query_that_makes_a_full_text_index_write_fails_its_call() {
     assert_eq!(replicas.call("SELECT term FROM terms"), "milk");
 }
 
+/// Seen in 3.55, where `snippet` claims to be out of memory if the query has no search terms.
+#[test]
+fn only_a_read_may_make_snippets_even_if_the_statement_is_cached() {
+    let mut replicas = Replicas::new(&["CREATE VIRTUAL TABLE words USING fts5 (text)"]);
+    replicas.call("INSERT INTO words VALUES ('milk')");
+    let search = "SELECT snippet(words, 0, '[', ']', '', 9) FROM words('milk')";
+    assert_eq!(replicas.steady.sql.query(search).unwrap(), "[milk]");
+    replicas.assert_refused(search);
+    replicas.assert_refused(&format!("/* little_raft *//* query */{search}"));
+}
+
 /// Seen in all. The authorizer misses the functions in a `DEFAULT` up to 3.53.4.
 #[test]
 fn time_and_random_numbers_are_the_same_everywhere_even_inside_the_schema() {
