@@ -31,8 +31,9 @@ use std::{fmt, thread};
 /// A statement that fails returns an [`Error`], which the method may handle and go on. Two kinds
 /// of errors in a write fail the whole call, whatever the method returns afterwards: those at which
 /// SQLite may end a transaction ([`ErrorKind::TooBig`], and a constraint with `ROLLBACK`), and
-/// [refusals](ErrorKind::Refused) of rows that were already written. If the machine fails, the
-/// statement does not return, and the node stops.
+/// [refusals](ErrorKind::Refused) of rows that were already written. In a read, `TooBig` may also fail
+/// all the statements that have not finished yet. If the machine fails, the statement does not return,
+/// and the node stops.
 pub struct Database {
     pub(crate) sandbox: Sandbox,
     /// This must come after `sandbox`, so that it is dropped when the connection is already closed.
@@ -124,6 +125,11 @@ impl Database {
                 match convert(row) {
                     Ok(value) => converted.push(value),
                     Err(error) => all = Err(Error::of_data(&error)),
+                }
+                // If a statement in `convert` has lost the transaction, the next row would come from
+                // the last checkpoint.
+                if let Some(error) = self.fatal_error.borrow().clone() {
+                    all = Err(error);
                 }
             }
             Ok(())

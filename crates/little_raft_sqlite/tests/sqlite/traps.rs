@@ -342,6 +342,19 @@ fn only_a_read_may_make_snippets_even_if_the_statement_is_cached() {
     replicas.assert_refused(&format!("/* little_raft *//* query */{search}"));
 }
 
+/// Seen in 3.55, which rolls back the transaction when it believes that it is out of memory.
+#[test]
+fn a_query_does_not_go_on_with_old_rows_after_an_inner_one_has_lost_the_transaction() {
+    let mut replicas = Replicas::new(&["CREATE VIRTUAL TABLE words USING fts5 (text);
+        CREATE TABLE t (a)"]);
+    replicas.call("INSERT INTO words VALUES ('milk'); INSERT INTO t VALUES (1), (2), (3)");
+    let sql = &replicas.steady.sql;
+    let inner = "SELECT snippet(words, 0, '', '', '', 9) FROM words WHERE rowid = 1";
+    let rows = sql.db.query_all("SELECT a FROM t", [], |_| Ok(sql.query(inner).ok()));
+    assert_eq!(rows.unwrap_err().kind(), ErrorKind::TooBig);
+    assert_eq!(sql.query("SELECT a FROM t").unwrap(), "1 2 3");
+}
+
 /// Seen in all. The authorizer misses the functions in a `DEFAULT` up to 3.53.4.
 #[test]
 fn time_and_random_numbers_are_the_same_everywhere_even_inside_the_schema() {
