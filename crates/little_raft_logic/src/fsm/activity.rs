@@ -8,6 +8,9 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+/// The name under which we report the checkpoint of a durable state.
+pub(crate) const CHECKPOINT: &str = "Durable::checkpoint";
+
 /// Stores a call site where the next process can find it after a crash.
 pub(crate) type Journal = Arc<dyn Fn(&CallSite) + Send + Sync>;
 

@@ -40,9 +40,6 @@ const REPLY_BATCH: usize = 64 << 10;
 /// The threshold for reporting replies in the middle of an entry. We cannot always wait for the
 /// end, because one entry's results may not fit into memory. The value is arbitrary.
 const ENTRY_REPLIES: usize = 1 << 20;
-/// The longest pause between regular checkpoints, so that a disk that hung for an hour does not then
-/// go without one for another hour. It leaves time for an election and a write on the slowest disks.
-const MAX_CHECKPOINT_PAUSE: Duration = Duration::from_secs(60);
 const TOO_MANY_QUERIES: &str =
     "too many queries are waiting on this node: send fewer, or raise --memory-budget";
 
@@ -57,10 +54,8 @@ pub struct Applier {
     machine: Machine,
     /// The last entry of the latest checkpoint.
     checkpointed: LogId,
-    /// When the next regular checkpoint is due.
-    checkpoint_at: Duration,
-    /// When the latest one began, until the next flush tells us how long it took.
-    checkpoint_began: Option<Duration>,
+    /// When the next regular checkpoint is due, or `None` if one has only just ended.
+    checkpoint_at: Option<Duration>,
     watches: Vec<Watch>,
     views: Views,
     /// Queries that cannot run or finish yet: blocking queries, queries that are waiting for a
@@ -116,8 +111,7 @@ impl Applier {
         let mut applier = Applier {
             machine: Machine::open(program, dir)?,
             checkpointed: LogId::default(),
-            checkpoint_at: Duration::ZERO,
-            checkpoint_began: None,
+            checkpoint_at: Some(Duration::ZERO),
             watches: Vec::new(),
             views: Views::default(),
             parked: Vec::new(),
@@ -375,15 +369,12 @@ impl Applier {
             (self.replies.report)(Report::Timer(timer));
         }
         check_host_failure("Service::next_timer", self.machine.last().index)?;
-        // Regular checkpoints limit how much of the log a restart has to replay. After a slow one, we
-        // pause for as long as it took. A slow disk would otherwise spend nearly all its time on them,
-        // and no client that had to reconnect would get a write through in between.
-        if let Some(began) = self.checkpoint_began.take() {
-            let took = now.saturating_sub(began).min(MAX_CHECKPOINT_PAUSE);
-            self.checkpoint_at = now + took.max(self.timeouts.checkpoint);
-        }
-        if now >= self.checkpoint_at && self.checkpointed != self.last() {
-            self.checkpoint_began = Some(now);
+        // Regular checkpoints limit how much of the log a restart has to replay. We count the pause
+        // from the first flush after a checkpoint. If we counted from its start, a slow disk would go
+        // from one checkpoint straight to the next, and leave no time to apply anything.
+        let is_due = now >= *self.checkpoint_at.get_or_insert(now + self.timeouts.checkpoint);
+        if is_due && self.checkpointed != self.last() {
+            self.checkpoint_at = None;
             self.checkpoint()?;
         }
         self.shared.activity.end();

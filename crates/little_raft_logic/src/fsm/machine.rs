@@ -22,7 +22,7 @@ use crate::codec::nesting::with_new_arguments;
 use crate::codec::structure::mix_bytes;
 use crate::codec::values::{packed_unit, within_limit};
 use crate::error::{Error, ErrorKind};
-use crate::fsm::activity::Activity;
+use crate::fsm::activity::{Activity, CHECKPOINT};
 use crate::fsm::context::{at, at_term, at_version, take_failure, unless_yielded, with_digest};
 use crate::fsm::migration::Attempt;
 use crate::fsm::program::{AnyState, Program};
@@ -447,7 +447,7 @@ impl Machine {
         if !self.program.is_durable {
             return Ok(());
         }
-        self.activity.begin("Durable::checkpoint", self.last().index, None);
+        self.activity.begin(CHECKPOINT, self.last().index, None);
         let (changed, removed) = self.system.take_changes();
         let written = self.state.checkpoint(&changed, &removed);
         written.map_err(|error| store_failed("checkpoint", &error))

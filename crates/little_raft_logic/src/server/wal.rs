@@ -17,8 +17,6 @@ pub(super) struct Wal {
     snapshot: Index,
     /// The last time at which all committed entries were durable on this node.
     kept_up_at: Duration,
-    /// How long the latest write took.
-    latency: Duration,
     /// The commit position that was last recorded.
     recorded: Index,
     records: Interval,
@@ -42,7 +40,6 @@ impl Wal {
             in_flight: None,
             snapshot: 0,
             kept_up_at: Duration::ZERO,
-            latency: Duration::ZERO,
             recorded: 0,
             records,
             timeouts,
@@ -51,10 +48,6 @@ impl Wal {
 
     pub(super) fn snapshot(&self) -> Index {
         self.snapshot
-    }
-
-    pub(super) fn latency(&self) -> Duration {
-        self.latency
     }
 
     /// Whether to propose new commands now. While a write is in flight, we let them accumulate into
@@ -126,7 +119,6 @@ impl Wal {
     pub(super) fn persisted(&mut self, now: Duration, raft: &mut NodeRaft) -> Vec<RaftMessage> {
         let Some(write) = self.in_flight.take() else { return Vec::new() };
         self.snapshot = write.snapshot;
-        self.latency = now - write.began;
         raft.persisted();
         // An election waits for two fsyncs, the candidate's and then the voters', and the timeout
         // has to be longer than that (§5.6). So we add twice the duration of this write to the
@@ -135,7 +127,7 @@ impl Wal {
         // because it uses the timeout to notice that it is partitioned.
         let Timeouts { min_election, max_election, max_fsync, .. } = self.timeouts;
         let leads = raft.leader == Some(raft.id);
-        let fsync = if leads { Duration::ZERO } else { max_fsync.min(self.latency) };
+        let fsync = if leads { Duration::ZERO } else { max_fsync.min(now - write.began) };
         raft.set_election_timeout(min_election + 2 * fsync..=max_election + 6 * fsync);
         write.messages
     }

@@ -5,6 +5,7 @@
 
 use super::io::Outbox;
 use crate::config::Timeouts;
+use crate::fsm::activity::CHECKPOINT;
 use crate::fsm::shared::Shared;
 use crate::proto::frame::Code;
 use crate::proto::status::CallSite;
@@ -15,9 +16,9 @@ use std::time::Duration;
 /// The most that one gap between ticks adds to a call's running time. It is far more than a tick
 /// and, by default, far less than [`Timeouts::stuck`].
 const MAX_TICK_GAP: Duration = Duration::from_secs(1);
-/// How many writes to the disk we allow for in one call. A checkpoint takes two or three fsyncs,
-/// and may have to wait for one of the WAL's.
-const DISK_WRITES_PER_CALL: u32 = 4;
+/// How many writes to the disk we allow for in a checkpoint. A store usually needs two or three
+/// fsyncs, and may have to wait for one of the WAL's.
+const WRITES_PER_CHECKPOINT: u32 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
@@ -50,11 +51,8 @@ impl Watchdog {
         self.crashed_in.as_ref()
     }
 
-    /// `disk_latency` is how long the latest write to the WAL took. A call gets more time on a slow
-    /// disk, or every checkpoint would disconnect the clients before they have their replies.
     pub(super) fn tick(
-        &mut self, now: Duration, disk_latency: Duration, shared: &Shared, timeouts: &Timeouts,
-        io: &mut Outbox,
+        &mut self, now: Duration, shared: &Shared, timeouts: &Timeouts, io: &mut Outbox,
     ) {
         self.crashed_in.take_if(|call| shared.progress.applied() > call.index);
         // A long gap between two ticks means that the whole process was paused, which is not the
@@ -71,8 +69,13 @@ impl Watchdog {
         }
         let Some(running) = running else { return };
         self.seen_for += passed;
-        let disk_time = DISK_WRITES_PER_CALL * disk_latency.min(timeouts.stalled_disk);
-        if self.seen_for.saturating_sub(disk_time) <= timeouts.stuck {
+        // A checkpoint is only stuck if the disk has stalled. If a slow disk were enough, every checkpoint
+        // would disconnect the clients and move the leadership, and no call would ever finish.
+        let limit = match running.site.method.as_str() {
+            CHECKPOINT => timeouts.stuck.max(WRITES_PER_CHECKPOINT * timeouts.stalled_disk),
+            _ => timeouts.stuck,
+        };
+        if self.seen_for <= limit {
             return;
         }
         let text = format!("{} has not returned for {} s", running.site, self.seen_for.as_secs());

@@ -314,32 +314,19 @@ mod watchdog {
         shared: Shared,
         io: Outbox,
         now: Duration,
-        disk_latency: Duration,
     }
 
     impl Watched {
         fn new() -> Watched {
             let shared = Shared::new(&Config::default(), &[]);
             let (io, _) = connections();
-            Watched {
-                watchdog: Watchdog::new(None),
-                shared,
-                io,
-                now: Duration::ZERO,
-                disk_latency: Duration::ZERO,
-            }
+            Watched { watchdog: Watchdog::new(None), shared, io, now: Duration::ZERO }
         }
 
         /// Ticks once after this time. Returns whether the node counts as stuck.
         fn tick_after(&mut self, time: Duration) -> bool {
             self.now += time;
-            self.watchdog.tick(
-                self.now,
-                self.disk_latency,
-                &self.shared,
-                &Timeouts::DEFAULT,
-                &mut self.io,
-            );
+            self.watchdog.tick(self.now, &self.shared, &Timeouts::DEFAULT, &mut self.io);
             self.watchdog.stuck_in().is_some()
         }
 
@@ -358,10 +345,10 @@ mod watchdog {
     }
 
     #[test]
-    fn a_call_gets_more_time_on_a_slow_disk() {
-        let mut node = Watched { disk_latency: 3 * SECOND, ..Watched::new() };
+    fn a_checkpoint_is_only_stuck_after_forty_seconds() {
+        let mut node = Watched::new();
         node.shared.activity.begin("Durable::checkpoint", 5, None);
-        assert_eq!(node.tick_each_second(17), [false; 17]);
+        assert_eq!(node.tick_each_second(40), [false; 40]);
         assert!(node.tick_after(SECOND));
     }
 

@@ -299,7 +299,7 @@ fn a_slow_checkpoint_is_followed_by_time_for_writes() {
     let mut applier =
         Applier::open(&program, Path::new(""), shared, Timeouts::DEFAULT, Box::new(drop)).unwrap();
     // The first checkpoint takes three seconds.
-    for (index, now, checkpoints) in [(1, 0, 1), (2, 3, 1), (3, 5, 1), (4, 6, 2)] {
+    for (index, now, checkpoints) in [(1, 0, 1), (2, 3, 1), (3, 4, 2)] {
         let id = LogId { term: 1, index };
         let task =
             Task::Apply { id, batch: Batch::default(), origins: vec![], reservations: vec![] };
