@@ -627,7 +627,7 @@ pub(super) fn stored_index(raft: &NodeRaft, replica: ReplicaID) -> Option<Index>
 
 /// The voter that could take over from this leader with the least delay: it responds, is not stuck
 /// in a call, and has the highest match index. One that is still loading its state is the last
-/// choice. We also avoid one that cannot compact its log, if another is caught up.
+/// choice. We also avoid one that cannot compact its log or has a slow store, if another is caught up.
 pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
@@ -635,7 +635,7 @@ pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
         let progress = progress.get(id).filter(|progress| progress.active_at >= recently)?;
         let peer = peers.info(*id).filter(|peer| !peer.is_stuck)?;
         let is_healthy = follows_log(raft, *id) && peer.is_sound();
-        Some((peer.loading.is_none(), is_healthy, progress.matched, *id))
+        Some((peer.loading.is_none(), is_healthy, !peer.has_slow_store, progress.matched, *id))
     };
     raft.log.membership().voters.iter().filter_map(rank).max().map(|(.., id)| id)
 }

@@ -4,6 +4,7 @@ use super::admin::{follows_log, next_leader, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
 use super::lone_move::LoneMove;
+use super::peers::Peers;
 use super::reads::Readiness;
 use super::upgrade::Cluster;
 use super::window::MIN_LAG;
@@ -12,6 +13,7 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::Task;
 use crate::proto::frame::ConnectionID;
+use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{NodeRaft, NodeUpdate, RaftMessage};
 use crate::proto::message::PeerMessage;
 use little_raft::{Body, Hint, LogId, ReplicaID, Term};
@@ -345,16 +347,21 @@ impl Server {
             && !raft.log.membership().reached_by_quorum(|id| follows_log(raft, id));
         let cannot_answer = is_loading || self.watchdog.stuck_in().is_some();
         self.schedule.cannot_serve = cannot_answer || cannot_compact || cannot_export;
-        // The successor must have stored an entry of our term. If an earlier one was too slow to stay in
-        // office and we were elected again, that makes us choose the fastest follower this time.
         if self.schedule.cannot_serve
-            && let Some(next) = next_leader(raft, peers)
-            && follows_log(raft, next)
-            && peers.info(next).is_some_and(|peer| peer.loading.is_none())
+            && successor(raft, peers).is_some()
             && (cannot_answer || self.schedule.handovers.fire_if_due(now, timeouts.hand_over_again))
         {
             transfer_leadership(raft, peers);
         }
+    }
+
+    /// Whether the leader, or our successor if we lead, has a store that is not slow.
+    pub(super) fn has_fast_peer(&self) -> bool {
+        let peer = match self.leads() {
+            true => successor(&self.raft, &self.peers),
+            false => self.leader().and_then(|leader| self.peers.info(leader)),
+        };
+        peer.is_some_and(|peer| !peer.has_slow_store)
     }
 
     /// Called when the applier reaches the barrier of `term`, so that the state contains everything
@@ -367,4 +374,13 @@ impl Server {
             self.clock.see(self.now.monotonic, epoch, time, &self.rosters);
         }
     }
+}
+
+/// The [`next_leader`], if it is ready to take over from a leader that cannot serve.
+///
+/// It must have stored an entry of our term. If an earlier one was too slow to stay in office and we
+/// were elected again, that makes us choose the fastest follower this time.
+fn successor<'p>(raft: &NodeRaft, peers: &'p Peers) -> Option<&'p PeerInfo> {
+    let next = next_leader(raft, peers).filter(|next| follows_log(raft, *next))?;
+    peers.info(next).filter(|peer| peer.loading.is_none())
 }

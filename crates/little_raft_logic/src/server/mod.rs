@@ -506,7 +506,8 @@ impl Server {
         self.peers.tick(now, &self.metadata, &mut self.io);
         self.download.tick(now, &self.config.timeouts);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
-        self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
+        let has_fast_peer = self.has_fast_peer();
+        self.watchdog.tick(now, has_fast_peer, &self.shared, &self.config.timeouts, &mut self.io);
         self.backups.tick(now, self.config.timeouts.stalled_transfer, &self.io);
         self.admission.tick(now, &mut self.io);
         self.forwarder.tick(&mut self.io);

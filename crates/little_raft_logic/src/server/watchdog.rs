@@ -2,6 +2,11 @@
 //!
 //! A slow call may still return, so a node that is stuck does not stop itself. It reports the call,
 //! disconnects its clients and, if it is the leader, hands over to another node.
+//!
+//! That only helps if another node can do better. If the disks of all nodes are slow, every checkpoint
+//! would disconnect the clients and move the leadership, and no call would ever finish. So the nodes
+//! tell each other when their checkpoints are slow. Unless a faster node can take over, a checkpoint
+//! only counts as stuck once its disk has stalled.
 
 use super::io::Outbox;
 use crate::config::Timeouts;
@@ -19,6 +24,9 @@ const MAX_TICK_GAP: Duration = Duration::from_secs(1);
 /// How many writes to the disk we allow for in a checkpoint. A store usually needs two or three
 /// fsyncs, and may have to wait for one of the WAL's.
 const WRITES_PER_CHECKPOINT: u32 = 4;
+/// How long we keep telling our peers about a slow checkpoint. That has to last until the next one,
+/// which on a slow disk may only come after an election and a commit.
+const SLOW_STORE_MEMORY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
@@ -27,6 +35,8 @@ pub(super) struct Watchdog {
     /// How long we have seen that call running.
     seen_for: Duration,
     ticked_at: Duration,
+    /// Until this time, our store counts as slow.
+    slow_until: Duration,
     stuck_in: Option<CallSite>,
     crashed_in: Option<CallSite>,
     warning: Warning,
@@ -51,8 +61,15 @@ impl Watchdog {
         self.crashed_in.as_ref()
     }
 
+    /// Whether a recent checkpoint, or the one that is running, has come close to being stuck.
+    pub(super) fn has_slow_store(&self) -> bool {
+        self.ticked_at < self.slow_until
+    }
+
+    /// `has_fast_peer` says whether a node whose store is not slow leads, or could take over from us.
     pub(super) fn tick(
-        &mut self, now: Duration, shared: &Shared, timeouts: &Timeouts, io: &mut Outbox,
+        &mut self, now: Duration, has_fast_peer: bool, shared: &Shared, timeouts: &Timeouts,
+        io: &mut Outbox,
     ) {
         self.crashed_in.take_if(|call| shared.progress.applied() > call.index);
         // A long gap between two ticks means that the whole process was paused, which is not the
@@ -69,12 +86,16 @@ impl Watchdog {
         }
         let Some(running) = running else { return };
         self.seen_for += passed;
-        // A checkpoint is only stuck if the disk has stalled. If a slow disk were enough, every checkpoint
-        // would disconnect the clients and move the leadership, and no call would ever finish.
-        let limit = match running.site.method.as_str() {
-            CHECKPOINT => timeouts.stuck.max(WRITES_PER_CHECKPOINT * timeouts.stalled_disk),
-            _ => timeouts.stuck,
-        };
+        let mut limit = timeouts.stuck;
+        if running.site.method == CHECKPOINT {
+            // We report this early, so that nodes which become slow together find out in time.
+            if self.seen_for > timeouts.stuck / 2 {
+                self.slow_until = now + SLOW_STORE_MEMORY;
+            }
+            if !has_fast_peer {
+                limit = limit.max(WRITES_PER_CHECKPOINT * timeouts.stalled_disk);
+            }
+        }
         if self.seen_for <= limit {
             return;
         }

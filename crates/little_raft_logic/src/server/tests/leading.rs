@@ -210,3 +210,30 @@ fn a_node_that_was_stopped_has_its_state_again_without_a_leader() {
     rig.start(2);
     rig.until(|rig| rig.status(2).is_current);
 }
+
+#[test]
+fn a_leader_with_a_slow_checkpoint_hands_over_to_the_node_whose_store_is_fast() {
+    for (slow, fast) in [(2, 3), (3, 2)] {
+        let mut rig = Rig::cluster(3);
+        let term = rig.status(1).term;
+        rig.host(1).hang_in_checkpoint();
+        rig.advance(SECOND);
+        rig.host(slow).hang_in_checkpoint();
+        rig.advance(7 * SECOND);
+        assert!(rig.leads(fast));
+        assert_eq!(rig.status(fast).term, term + 1);
+        assert!(rig.status(slow).stuck_in.is_some());
+    }
+}
+
+#[test]
+fn no_node_is_stuck_while_the_checkpoints_of_all_are_slow() {
+    let mut rig = Rig::cluster(3);
+    for host in 1..=3 {
+        rig.host(host).hang_in_checkpoint();
+        rig.advance(SECOND);
+    }
+    rig.advance(30 * SECOND);
+    assert!(rig.leads(1));
+    assert!((1..=3).all(|host| rig.status(host).stuck_in.is_none()));
+}

@@ -8,6 +8,7 @@ use crate::codec::encoding::encoded;
 use crate::codec::values::{pack_untyped, unpack};
 use crate::config::{Config, NodeID};
 use crate::error::Error;
+use crate::fsm::activity::CHECKPOINT;
 use crate::fsm::applier::Applier;
 use crate::fsm::program::Program;
 use crate::fsm::service::{NoResult, Service, answer, decode};
@@ -108,6 +109,7 @@ pub(super) struct Host {
 struct Process {
     server: Server,
     applier: Applier,
+    is_applier_hanging: bool,
     reports: Rc<RefCell<Vec<Report>>>,
     began: Duration,
     /// Actions to carry out before the next ones from the server.
@@ -118,6 +120,14 @@ impl Host {
     /// Keeps matching actions from being carried out, as a slow disk or applier would.
     pub(super) fn hold(&mut self, matches: fn(&Action) -> bool) {
         self.holds = matches;
+    }
+
+    /// Makes the applier begin a checkpoint that never ends.
+    pub(super) fn hang_in_checkpoint(&mut self) {
+        self.hold(|action| matches!(action, Action::Apply(_)));
+        let process = self.process.as_mut().expect("it runs");
+        process.server.shared.activity.begin(CHECKPOINT, process.applier.last().index, None);
+        process.is_applier_hanging = true;
     }
 
     /// Carries out the actions that were held, and holds no more.
@@ -279,7 +289,14 @@ impl Rig {
             let stored = Stored { files, ..disk.stored.clone() };
             let seed = self.random.random();
             let server = Server::new(config.clone(), program.clone(), stored, shared, seed)?;
-            Ok(Process { server, applier, reports, began: self.now, released: Vec::new() })
+            Ok(Process {
+                server,
+                applier,
+                is_applier_hanging: false,
+                reports,
+                began: self.now,
+                released: Vec::new(),
+            })
         };
         match start() {
             Ok(process) => {
@@ -548,7 +565,7 @@ impl Rig {
             }
         }
         let Some((now, process)) = self.process(host) else { return true };
-        if !matches!(process.server.phase, Phase::Failed(_)) {
+        if !matches!(process.server.phase, Phase::Failed(_)) && !process.is_applier_hanging {
             process.applier.flush(now.monotonic).unwrap();
         }
         self.report(host) || is_busy
