@@ -176,6 +176,9 @@ pub struct Timeouts {
     /// A leader that cannot write snapshots tries to hand over the leadership at most this often. The
     /// same limit applies to resigning.
     pub hand_over_again: Duration,
+    /// If a leader that was stuck is back in office within this time, its successor evidently did no
+    /// better. So until then, it does not hand over again just because a checkpoint is slow.
+    pub patience_after_hand_over: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,
     /// How long the leader waits for a quorum to confirm the results in an export before it offers
@@ -269,6 +272,8 @@ impl Timeouts {
         stalled_transfer: Duration::from_secs(30),
         // Long enough for each leader to make several attempts at a snapshot.
         hand_over_again: Duration::from_secs(30),
+        // Several times as long as an election takes on the slowest disks.
+        patience_after_hand_over: Duration::from_secs(180),
         compare: Duration::from_secs(1),
         // Five times `compare`, so that several markers get a chance to confirm the results.
         export_confirmation: Duration::from_secs(5),

@@ -112,9 +112,9 @@ pub(crate) struct PeerInfo {
     /// The node's own snapshots fail or stall, or it cannot store the one from the leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cannot_compact: bool,
-    /// One of the node's recent checkpoints was slow.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_slow_store: bool,
+    /// How long the node's recent checkpoints took, rounded down, if that was a second or more.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) checkpoint_seconds: Option<u64>,
     /// While the node is waiting for its promotion, the last index that it has both stored and applied.
     /// Other nodes leave this out, so that writes don't change their handshake.
     #[serde(skip_serializing_if = "Option::is_none")]

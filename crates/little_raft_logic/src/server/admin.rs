@@ -30,6 +30,7 @@ use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
 use crate::proto::status::MOVING;
 use little_raft::{Index, Membership, ReplicaID, Request, Role};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -625,9 +626,16 @@ pub(super) fn stored_index(raft: &NodeRaft, replica: ReplicaID) -> Option<Index>
     Some(peers.get(&replica).map_or(raft.log.durable, |peer| peer.matched))
 }
 
+/// Whether a peer reaches enough voters to win an election.
+pub(super) fn could_be_elected(raft: &NodeRaft, peer: &PeerInfo) -> bool {
+    let reaches = |id| id == peer.identity.replica || peer.found.contains_key(&id);
+    raft.log.membership().reached_by_quorum(reaches)
+}
+
 /// The voter that could take over from this leader with the least delay: it responds, is not stuck
-/// in a call, and has the highest match index. One that is still loading its state is the last
-/// choice. We also avoid one that cannot compact its log or has a slow store, if another is caught up.
+/// in a call, and has the highest match index. One that is still loading its state or reaches no
+/// quorum is the last choice. We also avoid one that cannot compact its log or has a slow store,
+/// if another is caught up.
 pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
@@ -635,7 +643,8 @@ pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
         let progress = progress.get(id).filter(|progress| progress.active_at >= recently)?;
         let peer = peers.info(*id).filter(|peer| !peer.is_stuck)?;
         let is_healthy = follows_log(raft, *id) && peer.is_sound();
-        Some((peer.loading.is_none(), is_healthy, !peer.has_slow_store, progress.matched, *id))
+        let is_ready = peer.loading.is_none() && could_be_elected(raft, peer);
+        Some((is_ready, is_healthy, Reverse(peer.checkpoint_seconds), progress.matched, *id))
     };
     raft.log.membership().voters.iter().filter_map(rank).max().map(|(.., id)| id)
 }

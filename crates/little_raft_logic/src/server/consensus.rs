@@ -1,6 +1,6 @@
 //! Drives the Raft core: feeds it messages and proposals, and passes on what comes out of it.
 
-use super::admin::{follows_log, next_leader, transfer_leadership};
+use super::admin::{could_be_elected, follows_log, next_leader, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
 use super::lone_move::LoneMove;
@@ -319,6 +319,7 @@ impl Server {
         let Server { schedule, raft, peers, divergence, config, .. } = self;
         let cannot_serve = schedule.cannot_serve;
         schedule.resignation.tick(now, raft, peers, divergence, cannot_serve, &config.timeouts);
+        self.wal.must_stay_leader = self.leads() && !self.could_be_replaced();
         if !self.leads() {
             return;
         }
@@ -355,13 +356,29 @@ impl Server {
         }
     }
 
-    /// Whether the leader, or our successor if we lead, has a store that is not slow.
-    pub(super) fn has_fast_peer(&self) -> bool {
-        let peer = match self.leads() {
-            true => successor(&self.raft, &self.peers),
-            false => self.leader().and_then(|leader| self.peers.info(leader)),
+    /// Whether we know of another voter that could win an election.
+    fn could_be_replaced(&self) -> bool {
+        let voters = &self.raft.log.membership().voters;
+        let others = voters.iter().filter(|id| **id != self.raft.id);
+        others.filter_map(|id| self.peers.info(*id)).any(|peer| could_be_elected(&self.raft, peer))
+    }
+
+    /// Looks for a stuck call. A follower's clients could go to the leader, and a leader's to its
+    /// successor.
+    pub(super) fn tick_watchdog(&mut self) {
+        let now = self.now.monotonic;
+        let alternative = if !self.leads() {
+            self.leader().and_then(|leader| self.peers.info(leader))
+        } else if now < self.schedule.patient_until {
+            None
+        } else {
+            successor(&self.raft, &self.peers)
         };
-        peer.is_some_and(|peer| !peer.has_slow_store)
+        let timeouts = &self.config.timeouts;
+        self.watchdog.tick(now, alternative, &self.shared, timeouts, &mut self.io);
+        if self.leads() && self.watchdog.stuck_in().is_some() {
+            self.schedule.patient_until = now + timeouts.patience_after_hand_over;
+        }
     }
 
     /// Called when the applier reaches the barrier of `term`, so that the state contains everything
@@ -382,5 +399,5 @@ impl Server {
 /// were elected again, that makes us choose the fastest follower this time.
 fn successor<'p>(raft: &NodeRaft, peers: &'p Peers) -> Option<&'p PeerInfo> {
     let next = next_leader(raft, peers).filter(|next| follows_log(raft, *next))?;
-    peers.info(next).filter(|peer| peer.loading.is_none())
+    peers.info(next).filter(|peer| peer.loading.is_none() && could_be_elected(raft, peer))
 }

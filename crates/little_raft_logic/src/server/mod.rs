@@ -189,6 +189,8 @@ struct Schedule {
     handovers: Interval,
     /// On the leader, whether the last tick found that it cannot serve writes, and should hand over.
     cannot_serve: bool,
+    /// See `Timeouts::patience_after_hand_over`.
+    patient_until: Duration,
     resignation: Resignation,
     /// When we were asked to shut down.
     shutdown_at: Option<Duration>,
@@ -506,8 +508,7 @@ impl Server {
         self.peers.tick(now, &self.metadata, &mut self.io);
         self.download.tick(now, &self.config.timeouts);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
-        let has_fast_peer = self.has_fast_peer();
-        self.watchdog.tick(now, has_fast_peer, &self.shared, &self.config.timeouts, &mut self.io);
+        self.tick_watchdog();
         self.backups.tick(now, self.config.timeouts.stalled_transfer, &self.io);
         self.admission.tick(now, &mut self.io);
         self.forwarder.tick(&mut self.io);

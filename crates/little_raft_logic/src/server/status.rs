@@ -321,7 +321,7 @@ impl Server {
             committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
             cannot_compact: self.compaction.alert().is_some()
                 || self.download.error(&self.raft).is_some(),
-            has_slow_store: self.watchdog.has_slow_store(),
+            checkpoint_seconds: self.watchdog.checkpoint_seconds(),
             applied_as_learner: awaits_vote.then(|| self.recovery.stored_and_applied(&self.raft)),
         };
         self.peers.set_listing(self.rosters.listing(&self.raft));

@@ -17,6 +17,9 @@ pub(super) struct Wal {
     snapshot: Index,
     /// The last time at which all committed entries were durable on this node.
     kept_up_at: Duration,
+    /// Set while this node leads, and no other one reaches a quorum. A slow leader is better than
+    /// none, so we then only go silent if the disk has stalled.
+    pub(super) must_stay_leader: bool,
     /// The commit position that was last recorded.
     recorded: Index,
     records: Interval,
@@ -40,6 +43,7 @@ impl Wal {
             in_flight: None,
             snapshot: 0,
             kept_up_at: Duration::ZERO,
+            must_stay_leader: false,
             recorded: 0,
             records,
             timeouts,
@@ -64,7 +68,7 @@ impl Wal {
     /// one that hangs. So we also go silent if a single write takes longer than `stalled_disk`.
     pub(super) fn is_lagging(&self, now: Duration) -> bool {
         self.in_flight.as_ref().is_some_and(|write| {
-            now - self.kept_up_at > self.timeouts.max_disk_lag
+            (now - self.kept_up_at > self.timeouts.max_disk_lag && !self.must_stay_leader)
                 || now - write.began > self.timeouts.stalled_disk
         })
     }

@@ -5,14 +5,15 @@
 //!
 //! That only helps if another node can do better. If the disks of all nodes are slow, every checkpoint
 //! would disconnect the clients and move the leadership, and no call would ever finish. So the nodes
-//! tell each other when their checkpoints are slow. Unless a faster node can take over, a checkpoint
-//! only counts as stuck once its disk has stalled.
+//! tell each other how long their checkpoints take. Unless a node that is twice as fast can take over, a
+//! checkpoint only counts as stuck once its disk has stalled.
 
 use super::io::Outbox;
 use crate::config::Timeouts;
 use crate::fsm::activity::CHECKPOINT;
 use crate::fsm::shared::Shared;
 use crate::proto::frame::Code;
+use crate::proto::handshake::PeerInfo;
 use crate::proto::status::CallSite;
 use crate::time::Warning;
 use std::mem::replace;
@@ -35,8 +36,10 @@ pub(super) struct Watchdog {
     /// How long we have seen that call running.
     seen_for: Duration,
     ticked_at: Duration,
-    /// Until this time, our store counts as slow.
-    slow_until: Duration,
+    /// The duration of the longest recent checkpoint, including the one that is running.
+    checkpoint_time: Duration,
+    /// When a checkpoint last took at least half of that.
+    checkpoint_seen_at: Duration,
     stuck_in: Option<CallSite>,
     crashed_in: Option<CallSite>,
     warning: Warning,
@@ -61,15 +64,16 @@ impl Watchdog {
         self.crashed_in.as_ref()
     }
 
-    /// Whether a recent checkpoint, or the one that is running, has come close to being stuck.
-    pub(super) fn has_slow_store(&self) -> bool {
-        self.ticked_at < self.slow_until
+    /// How long our recent checkpoints took, or `None` if that was less than a second. We round down to
+    /// whole seconds, because each change is sent to all peers.
+    pub(super) fn checkpoint_seconds(&self) -> Option<u64> {
+        Some(self.checkpoint_time.as_secs()).filter(|seconds| *seconds > 0)
     }
 
-    /// `has_fast_peer` says whether a node whose store is not slow leads, or could take over from us.
+    /// `alternative` is the node that could serve our clients instead, if there is one.
     pub(super) fn tick(
-        &mut self, now: Duration, has_fast_peer: bool, shared: &Shared, timeouts: &Timeouts,
-        io: &mut Outbox,
+        &mut self, now: Duration, alternative: Option<&PeerInfo>, shared: &Shared,
+        timeouts: &Timeouts, io: &mut Outbox,
     ) {
         self.crashed_in.take_if(|call| shared.progress.applied() > call.index);
         // A long gap between two ticks means that the whole process was paused, which is not the
@@ -84,17 +88,18 @@ impl Watchdog {
                 info!("{call} has returned");
             }
         }
+        if now - self.checkpoint_seen_at > SLOW_STORE_MEMORY {
+            self.checkpoint_time = Duration::ZERO;
+        }
         let Some(running) = running else { return };
         self.seen_for += passed;
         let mut limit = timeouts.stuck;
         if running.site.method == CHECKPOINT {
-            // We report this early, so that nodes which become slow together find out in time.
-            if self.seen_for > timeouts.stuck / 2 {
-                self.slow_until = now + SLOW_STORE_MEMORY;
+            if self.seen_for >= self.checkpoint_time / 2 {
+                self.checkpoint_time = self.checkpoint_time.max(self.seen_for);
+                self.checkpoint_seen_at = now;
             }
-            if !has_fast_peer {
-                limit = limit.max(WRITES_PER_CHECKPOINT * timeouts.stalled_disk);
-            }
+            limit = limit.max(checkpoint_limit(alternative, timeouts));
         }
         if self.seen_for <= limit {
             return;
@@ -120,4 +125,13 @@ impl Watchdog {
             io.close(client);
         }
     }
+}
+
+/// How long it is worth waiting for our own checkpoint, rather than turning to `alternative`.
+fn checkpoint_limit(alternative: Option<&PeerInfo>, timeouts: &Timeouts) -> Duration {
+    let stalled = WRITES_PER_CHECKPOINT * timeouts.stalled_disk;
+    let Some(peer) = alternative else { return stalled };
+    // The peer has rounded down, so we round up.
+    let seconds = peer.checkpoint_seconds.map_or(0, |seconds| seconds.saturating_add(1));
+    Duration::from_secs(seconds.saturating_mul(2)).min(stalled)
 }

@@ -326,7 +326,7 @@ mod watchdog {
         /// Ticks once after this time. Returns whether the node counts as stuck.
         fn tick_after(&mut self, time: Duration) -> bool {
             self.now += time;
-            self.watchdog.tick(self.now, false, &self.shared, &Timeouts::DEFAULT, &mut self.io);
+            self.watchdog.tick(self.now, None, &self.shared, &Timeouts::DEFAULT, &mut self.io);
             self.watchdog.stuck_in().is_some()
         }
 

@@ -180,7 +180,7 @@ fn handshakes(samples: &mut Samples) {
         loading: Some(PROGRESS),
         is_current: true,
         is_stuck: false,
-        has_slow_store: false,
+        checkpoint_seconds: None,
         join: Some(Join::New),
         committed_members: None,
         cannot_compact: false,

@@ -237,3 +237,43 @@ fn no_node_is_stuck_while_the_checkpoints_of_all_are_slow() {
     assert!(rig.leads(1));
     assert!((1..=3).all(|host| rig.status(host).stuck_in.is_none()));
 }
+
+#[test]
+fn a_slow_leader_stays_if_no_other_node_reaches_a_quorum() {
+    let mut rig = Rig::cluster(5);
+    for one in 2..=5 {
+        for other in one + 1..=5 {
+            rig.cut(one, other);
+        }
+    }
+    rig.advance(20 * SECOND);
+    let term = rig.status(1).term;
+    let session = rig.open_session(1);
+    rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
+    rig.begin_write(1, session, 1);
+    rig.advance(8 * SECOND);
+    assert!(rig.leads(1));
+    rig.host(1).release();
+    rig.host(1).hang_in_checkpoint();
+    rig.advance(8 * SECOND);
+    assert!(rig.leads(1));
+    assert_eq!(rig.status(1).term, term);
+}
+
+#[test]
+fn a_slow_leader_hands_over_to_a_node_that_is_twice_as_fast_but_not_again_at_once() {
+    let mut rig = Rig::cluster(2);
+    rig.host(2).hang_in_checkpoint();
+    rig.advance(3 * SECOND);
+    rig.host(2).release();
+    rig.host(1).hang_in_checkpoint();
+    rig.advance(10 * SECOND);
+    assert!(rig.leads(2));
+
+    rig.host(1).release();
+    rig.advance(SECOND);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
+    rig.host(1).hang_in_checkpoint();
+    rig.advance(30 * SECOND);
+    assert!(rig.leads(1));
+}

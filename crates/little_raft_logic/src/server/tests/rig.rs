@@ -122,7 +122,7 @@ impl Host {
         self.holds = matches;
     }
 
-    /// Makes the applier begin a checkpoint that never ends.
+    /// Makes the applier begin a checkpoint that lasts until [`release`](Self::release).
     pub(super) fn hang_in_checkpoint(&mut self) {
         self.hold(|action| matches!(action, Action::Apply(_)));
         let process = self.process.as_mut().expect("it runs");
@@ -135,6 +135,7 @@ impl Host {
         self.holds = |_| false;
         let process = self.process.as_mut().expect("it runs");
         process.released.append(&mut self.held);
+        process.is_applier_hanging = false;
     }
 }
 
