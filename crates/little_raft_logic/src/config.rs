@@ -176,8 +176,8 @@ pub struct Timeouts {
     /// A leader that cannot write snapshots tries to hand over the leadership at most this often. The
     /// same limit applies to resigning.
     pub hand_over_again: Duration,
-    /// If a leader that was stuck is back in office within this time, its successor evidently did no
-    /// better. So until then, it does not hand over again just because a checkpoint is slow.
+    /// If a leader that has made way for another node is back in office within this time, the others
+    /// evidently did no better. So until then, it does not make way again just because its disk is slow.
     pub patience_after_hand_over: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,

@@ -319,7 +319,6 @@ impl Server {
         let Server { schedule, raft, peers, divergence, config, .. } = self;
         let cannot_serve = schedule.cannot_serve;
         schedule.resignation.tick(now, raft, peers, divergence, cannot_serve, &config.timeouts);
-        self.wal.must_stay_leader = self.leads() && !self.could_be_replaced();
         if !self.leads() {
             return;
         }
@@ -354,13 +353,6 @@ impl Server {
         {
             transfer_leadership(raft, peers);
         }
-    }
-
-    /// Whether we know of another voter that could win an election.
-    fn could_be_replaced(&self) -> bool {
-        let voters = &self.raft.log.membership().voters;
-        let others = voters.iter().filter(|id| **id != self.raft.id);
-        others.filter_map(|id| self.peers.info(*id)).any(|peer| could_be_elected(&self.raft, peer))
     }
 
     /// Looks for a stuck call. A follower's clients could go to the leader, and a leader's to its

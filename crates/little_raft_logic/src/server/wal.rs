@@ -7,7 +7,7 @@ use super::io::{Action, Outbox};
 use crate::config::Timeouts;
 use crate::proto::log::{NodeRaft, RaftMessage};
 use crate::time::Interval;
-use little_raft::{Body, Index};
+use little_raft::{Body, Index, Term};
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -17,13 +17,19 @@ pub(super) struct Wal {
     snapshot: Index,
     /// The last time at which all committed entries were durable on this node.
     kept_up_at: Duration,
-    /// Set while this node leads, and no other one reaches a quorum. A slow leader is better than
-    /// none, so we then only go silent if the disk has stalled.
-    pub(super) must_stay_leader: bool,
+    /// Set if we have gone silent as the leader, and no other node has led since.
+    silence: Option<Silence>,
     /// The commit position that was last recorded.
     recorded: Index,
     records: Interval,
     timeouts: Timeouts,
+}
+
+/// When a leader went silent to make way for another node.
+#[derive(Debug)]
+struct Silence {
+    term: Term,
+    at: Duration,
 }
 
 /// An update that is being persisted.
@@ -43,7 +49,7 @@ impl Wal {
             in_flight: None,
             snapshot: 0,
             kept_up_at: Duration::ZERO,
-            must_stay_leader: false,
+            silence: None,
             recorded: 0,
             records,
             timeouts,
@@ -66,9 +72,15 @@ impl Wal {
     /// disk can also keep them from committing anything. For example, we ignore a restarted
     /// follower until we have persisted its new incarnation, and that write is queued behind the
     /// one that hangs. So we also go silent if a single write takes longer than `stalled_disk`.
-    pub(super) fn is_lagging(&self, now: Duration) -> bool {
+    ///
+    /// If we have tried that recently and were elected again, it seems that nobody else can win. A slow
+    /// leader is better than none, so then we only go silent for a stalled disk.
+    fn is_lagging(&self, now: Duration, raft: &NodeRaft) -> bool {
+        let must_stay_leader = self.silence.as_ref().is_some_and(|silence| {
+            raft.term > silence.term && now - silence.at < self.timeouts.patience_after_hand_over
+        });
         self.in_flight.as_ref().is_some_and(|write| {
-            (now - self.kept_up_at > self.timeouts.max_disk_lag && !self.must_stay_leader)
+            (now - self.kept_up_at > self.timeouts.max_disk_lag && !must_stay_leader)
                 || now - write.began > self.timeouts.stalled_disk
         })
     }
@@ -94,6 +106,9 @@ impl Wal {
         if raft.commit <= raft.log.durable {
             self.kept_up_at = now;
         }
+        if raft.leader.is_some_and(|leader| leader != raft.id) {
+            self.silence = None;
+        }
         // The core stamps each heartbeat with the time, and only lets it confirm reads that started
         // strictly earlier. A read may have started in this very poll, so make sure that the core's
         // clock advances.
@@ -102,7 +117,10 @@ impl Wal {
         // That makes a silent leader step down for lack of a quorum, instead of holding on to its
         // clients until it hears of a successor. Dropping `ready` only loses messages: a write is
         // in flight, so the core has not handed us another update.
-        if self.is_lagging(now) {
+        if self.is_lagging(now, raft) {
+            if raft.leader == Some(raft.id) {
+                self.silence = Some(Silence { term: raft.term, at: now });
+            }
             return None;
         }
         if let Some(update) = ready.update {

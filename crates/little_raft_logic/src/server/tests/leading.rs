@@ -247,13 +247,17 @@ fn a_slow_leader_stays_if_no_other_node_reaches_a_quorum() {
         }
     }
     rig.advance(20 * SECOND);
+    // It makes way once, and is elected again.
+    for stays in [false, true] {
+        let session = rig.open_session(1);
+        rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
+        rig.begin_write(1, session, 1);
+        rig.advance(8 * SECOND);
+        assert_eq!(rig.leads(1), stays);
+        rig.host(1).release();
+        rig.advance(30 * SECOND);
+    }
     let term = rig.status(1).term;
-    let session = rig.open_session(1);
-    rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
-    rig.begin_write(1, session, 1);
-    rig.advance(8 * SECOND);
-    assert!(rig.leads(1));
-    rig.host(1).release();
     rig.host(1).hang_in_checkpoint();
     rig.advance(8 * SECOND);
     assert!(rig.leads(1));
