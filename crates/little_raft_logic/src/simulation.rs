@@ -3,6 +3,7 @@
 pub use crate::budget::Reservation;
 pub use crate::config::{Config, Timeouts};
 pub use crate::fsm::applier::{Applier, Reporter, Watch};
+pub use crate::fsm::context::at_leader_time;
 pub use crate::fsm::migration::{migrate, migrate_on_trial};
 pub use crate::fsm::program::Program;
 pub use crate::fsm::shared::Shared;

@@ -5,7 +5,7 @@
 
 use super::held::Held;
 use little_raft::Term;
-use little_raft_logic::simulation::{Program, system_time};
+use little_raft_logic::simulation::{Program, at_leader_time, system_time};
 use little_raft_node::macros::Kind;
 use little_raft_node::service::{Capture, Migrate, NoResult, State, Storable, answer};
 use little_raft_node::testing::{at, at_term};
@@ -291,9 +291,9 @@ where
 
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
         let time = self.begin_reply(reply);
-        at_term(term_at(time), || {
-            self.state.state.borrow().query(method, split_id(arguments).1, reply)
-        })
+        let query = || self.state.state.borrow().query(method, split_id(arguments).1, reply);
+        // Like the term, the leader's time has to follow from `time`, so that we can repeat the call.
+        at_term(term_at(time), || at_leader_time(system_time(time), query))
     }
 
     fn next_timer(&self, is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {

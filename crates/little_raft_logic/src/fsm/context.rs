@@ -72,7 +72,8 @@ pub fn leader_time() -> SystemTime {
     LEADER_TIME.get().max(now())
 }
 
-pub(crate) fn at_leader_time<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
+/// Runs a function with [`leader_time`] set to the given one.
+pub fn at_leader_time<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
     with(&LEADER_TIME, time, run)
 }
 
