@@ -54,7 +54,8 @@ const MAX_CLOCK_GAIN: Duration = Duration::from_millis(200);
 /// How long the leader waits for a member that has not started, before it tries the next one. The
 /// number is arbitrary.
 const ADD_ATTEMPT: Duration = Duration::from_secs(2);
-const BEHIND: &str = "this node is far behind the others, or cannot reach the leader";
+const BEHIND: &str =
+    "this node is far behind the others, has a slow disk, or cannot reach the leader";
 
 /// A running node with its store.
 pub struct Database {

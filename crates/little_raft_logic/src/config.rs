@@ -176,9 +176,9 @@ pub struct Timeouts {
     /// A leader that cannot write snapshots tries to hand over the leadership at most this often. The
     /// same limit applies to resigning.
     pub hand_over_again: Duration,
-    /// If a leader that has made way for another node is back in office within this time, the others
-    /// evidently did no better. So until then, it does not make way again just because its disk is slow.
-    pub patience_after_hand_over: Duration,
+    /// For this long after a leader has made way for another node, a slow disk does not make it do so
+    /// again. If it is back in office that soon, the others may well be no faster.
+    pub hand_over_backoff: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,
     /// How long the leader waits for a quorum to confirm the results in an export before it offers
@@ -273,7 +273,7 @@ impl Timeouts {
         // Long enough for each leader to make several attempts at a snapshot.
         hand_over_again: Duration::from_secs(30),
         // Several times as long as an election takes on the slowest disks.
-        patience_after_hand_over: Duration::from_secs(180),
+        hand_over_backoff: Duration::from_secs(180),
         compare: Duration::from_secs(1),
         // Five times `compare`, so that several markers get a chance to confirm the results.
         export_confirmation: Duration::from_secs(5),

@@ -291,7 +291,8 @@ where
 
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
         let time = self.begin_reply(reply);
-        let query = || self.state.state.borrow().query(method, split_id(arguments).1, reply);
+        let (_, arguments) = split_id(arguments);
+        let query = || self.state.state.borrow().query(method, arguments, reply);
         // Like the term, the leader's time has to follow from `time`, so that we can repeat the call.
         at_term(term_at(time), || at_leader_time(system_time(time), query))
     }

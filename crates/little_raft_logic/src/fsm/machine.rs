@@ -139,10 +139,9 @@ impl Machine {
         take(&mut self.has_changed)
     }
 
-    /// Whether this is a new or restored cluster that has not enabled any methods yet. Its data may
-    /// still need a migration, so none of the user's reads must see it.
+    /// See [`StateHeader::is_new`].
     pub(super) fn is_new(&self) -> bool {
-        self.system.header.enabled.is_empty()
+        self.system.header.is_new()
     }
 
     /// The state of the divergence check.
@@ -627,7 +626,7 @@ impl Machine {
         // If nothing is enabled yet, the cluster is new, and another trial would not hold up any
         // calls. So we forget the attempt instead of marking it as failed, which lets the new
         // leader retry without an operator.
-        if header.enabled.is_empty() && header.pending_migration().is_some() {
+        if header.is_new() && header.pending_migration().is_some() {
             header.migration = None;
             self.has_upgraded = true;
         }

@@ -50,6 +50,12 @@ pub struct StateHeader {
 }
 
 impl StateHeader {
+    /// Whether this is a new or restored cluster that has not enabled any methods yet. Its data may
+    /// still need a migration, so none of the user's reads must see it.
+    pub(crate) fn is_new(&self) -> bool {
+        self.enabled.is_empty()
+    }
+
     /// The migration attempt that is waiting for the verdict of its trial, if any. No calls or
     /// timers run while there is one.
     pub(crate) fn pending_migration(&self) -> Option<&Attempt> {

@@ -62,6 +62,8 @@ pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
     /// The node's address, according to its own list.
     pub(crate) address: String,
+    /// The counter of the incarnation in which `address` last changed.
+    pub(crate) address_changed_in: u64,
     /// The members, according to the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
     /// The term and the index of the node's last log entry, from which its peers can tell whose
@@ -132,16 +134,29 @@ impl PeerInfo {
         self.leader == Some(self.identity.replica)
     }
 
-    /// Whether the node has dialed `address`, which its roster has for `process`, and got an answer from
-    /// that very process. That includes a process which turned out to be an old copy.
+    /// Whether the node's roster has `address` for `process`, and the node has found that very process
+    /// there.
+    pub(crate) fn finds_at(&self, process: &Identity, address: &str) -> bool {
+        let replica = process.replica;
+        self.lists(replica, address)
+            && self.found.get(&replica) == Some(&process.incarnation())
+            && !self.found_elsewhere.contains_key(&replica)
+    }
+
+    /// Like [`Self::finds_at`], but a process that turned out to be an old copy counts too.
     pub(crate) fn reaches(&self, process: &Identity, address: &str) -> bool {
-        let replica = &process.replica;
-        if self.members.get(replica).is_none_or(|entry| entry.address != address) {
-            return false;
-        }
-        let has_found = self.found.get(replica) == Some(&process.incarnation());
-        let has_found_there = has_found && !self.found_elsewhere.contains_key(replica);
-        has_found_there || self.refused.contains(&process.incarnation())
+        let has_refused = self.refused.contains(&process.incarnation());
+        self.finds_at(process, address) || (has_refused && self.lists(process.replica, address))
+    }
+
+    fn lists(&self, replica: ReplicaID, address: &str) -> bool {
+        self.members.get(&replica).is_some_and(|entry| entry.address == address)
+    }
+
+    /// Whether the node may have moved since the cluster accepted `incarnation` of it at `address`,
+    /// because its own list has given it a different address since then.
+    pub(crate) fn may_have_left(&self, address: &str, incarnation: Incarnation) -> bool {
+        self.address != address && self.address_changed_in > incarnation.counter
     }
 
     /// The node's entry in its own roster, if it is a member there.
@@ -196,13 +211,15 @@ pub(crate) struct Sighting {
     pub(crate) address_index: Index,
 }
 
-/// An address that no roster has, but at which we accept a peer because of a roll call.
+/// An address at which we accept a peer because of a roll call, rather than a roster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AgreedAddress {
     pub(crate) address: String,
     /// The log index that gave the peer its address in the roster, as far as we knew during the
     /// roll call. Once a later entry moves or removes the peer, we forget this address.
     pub(crate) address_index: Index,
+    /// The incarnation that took part in the roll call.
+    pub(crate) incarnation: Incarnation,
 }
 
 /// What a data directory stores apart from the log and the snapshots.
@@ -221,6 +238,10 @@ pub struct Metadata {
     /// A commit position that covers all the moves that we have applied. The file `commit` is not
     /// fsynced, and without this, a power loss could put old addresses back in force.
     pub commit: LogId,
+    /// The address that the replica's own list had for it at its latest start.
+    pub(crate) address: String,
+    /// The counter of the incarnation in which `address` last changed.
+    pub(crate) address_changed_in: u64,
 }
 
 impl Metadata {

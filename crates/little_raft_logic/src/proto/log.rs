@@ -95,6 +95,13 @@ pub(crate) struct RosterEntry {
     pub(crate) incarnation: Incarnation,
 }
 
+impl RosterEntry {
+    /// Whether both entries put the same incarnation at the same address. Any other change is a move.
+    pub(crate) fn has_location_of(&self, other: &RosterEntry) -> bool {
+        self.address == other.address && self.incarnation == other.incarnation
+    }
+}
+
 /// One start of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Incarnation {

@@ -25,7 +25,7 @@ use super::upgrade::Upgrade;
 use crate::config::{Config, NodeID};
 use crate::fsm::service::version_of;
 use crate::proto::frame::Code;
-use crate::proto::handshake::{Identity, Join, PeerInfo};
+use crate::proto::handshake::{Join, PeerInfo};
 use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
 use crate::proto::status::MOVING;
@@ -191,30 +191,50 @@ impl Admin<'_> {
         obstacle
     }
 
-    /// Records the new address of a member, once a quorum no longer finds it at the old one and
-    /// does find it where it says it is. After that, nobody dials the old machine if it boots
-    /// again.
+    /// Records the move of each member that a quorum has found in its new place. After that, nobody
+    /// listens to the old machine if it boots again.
     ///
     /// The member's previous address must be committed first, because `Rosters::listing` falls back
     /// to that one until the new one is committed too.
     fn record_moves(&mut self) {
         for (replica, entry) in self.rosters.members(self.raft) {
-            let Some(PeerInfo { address, identity, .. }) = self.peers.found(replica) else {
-                continue;
-            };
-            let agrees = |voter| {
-                let found = self.peers.found(voter).and_then(|it| it.found_elsewhere.get(&replica));
-                found == Some(address)
-            };
-            if *address != entry.address
-                && check_address(address).is_ok()
+            if let Some(member) = self.peers.found(replica)
                 && entry.since <= self.raft.commit
-                && self.raft.log.membership().reached_by_quorum(agrees)
+                && let Some(address) = self.address_after_move(member, &entry)
             {
-                let moved = self.entry_for(identity, address, entry.should_vote);
+                let moved = self.entry_for(member, address, entry.should_vote);
                 self.rosters.propose(self.raft, replica, moved);
             }
         }
+    }
+
+    /// If `member` has moved since `entry`, the address at which a quorum finds it now. That is the one
+    /// in its own list or, if the old address has followed it, still the one in `entry`.
+    fn address_after_move<'p>(
+        &self, member: &'p PeerInfo, entry: &'p RosterEntry,
+    ) -> Option<&'p str> {
+        let PeerInfo { address, identity, .. } = member;
+        let membership = self.raft.log.membership();
+        let finds_at_new_address = |voter| {
+            let voter = self.peers.found(voter);
+            voter.and_then(|it| it.found_elsewhere.get(&identity.replica)) == Some(address)
+        };
+        if *address != entry.address
+            && check_address(address).is_ok()
+            && membership.reached_by_quorum(finds_at_new_address)
+        {
+            return Some(address);
+        }
+        let finds_at_old_address = |voter| match voter == identity.replica {
+            // The only voter always takes the address in its list. See `lone_move.rs`.
+            true => !is_only_voter(self.raft),
+            false => {
+                self.peers.found(voter).is_some_and(|it| it.finds_at(identity, &entry.address))
+            }
+        };
+        let is_forwarded = member.may_have_left(&entry.address, entry.incarnation)
+            && membership.reached_by_quorum(finds_at_old_address);
+        is_forwarded.then_some(&entry.address)
     }
 
     /// Checks that we may be the only voter with `address` in the roster. If our own list had a
@@ -315,7 +335,7 @@ impl Admin<'_> {
             (voter, RosterEntry { should_vote, ..listed.clone() })
         } else {
             let found = self.identify(node, address, should_vote, member)?;
-            (found.replica, self.entry_for(&found, address, should_vote))
+            (found.identity.replica, self.entry_for(&found, address, should_vote))
         };
         if !membership.members().contains(&replica) {
             self.admit(replica, entry, member)
@@ -403,18 +423,21 @@ impl Admin<'_> {
     }
 
     /// The roster entry for the replica that we have `found` at `address`.
-    fn entry_for(&self, found: &Identity, address: &str, should_vote: bool) -> RosterEntry {
-        match self.rosters.get(found.replica) {
-            Some(listed) if listed.address == address => {
+    fn entry_for(&self, found: &PeerInfo, address: &str, should_vote: bool) -> RosterEntry {
+        match self.rosters.get(found.identity.replica) {
+            Some(listed)
+                if listed.address == address
+                    && !found.may_have_left(address, listed.incarnation) =>
+            {
                 RosterEntry { should_vote, ..listed.clone() }
             }
             _ => RosterEntry {
-                node: found.node,
+                node: found.identity.node,
                 address: address.into(),
                 should_vote,
                 // `Rosters::propose` fills this in.
                 since: 0,
-                incarnation: found.incarnation(),
+                incarnation: found.identity.incarnation(),
             },
         }
     }
@@ -423,7 +446,7 @@ impl Admin<'_> {
     /// the replica that currently has this node ID, if any.
     fn identify(
         &mut self, node: NodeID, address: &str, should_vote: bool, member: Option<ReplicaID>,
-    ) -> Result<Identity, Incomplete> {
+    ) -> Result<PeerInfo, Incomplete> {
         check_address(address).map_err(Refused)?;
         if !self.peers.begin_probe(self.now, node, address) {
             return Err(Blocked("too many other nodes are being added".into()));
@@ -453,7 +476,7 @@ impl Admin<'_> {
         }
         match self.upgrade.lack_of(peer) {
             Some(lack) if should_vote => Err(Blocked(format!("node {node} {lack}"))),
-            _ => Ok(peer.identity.clone()),
+            _ => Ok(peer.clone()),
         }
     }
 

@@ -361,7 +361,7 @@ impl Server {
         let now = self.now.monotonic;
         let alternative = if !self.leads() {
             self.leader().and_then(|leader| self.peers.info(leader))
-        } else if now < self.schedule.patient_until {
+        } else if now < self.schedule.backs_off_until {
             None
         } else {
             successor(&self.raft, &self.peers)
@@ -369,7 +369,7 @@ impl Server {
         let timeouts = &self.config.timeouts;
         self.watchdog.tick(now, alternative, &self.shared, timeouts, &mut self.io);
         if self.leads() && self.watchdog.stuck_in().is_some() {
-            self.schedule.patient_until = now + timeouts.patience_after_hand_over;
+            self.schedule.backs_off_until = now + timeouts.hand_over_backoff;
         }
     }
 

@@ -74,6 +74,8 @@ impl Stored {
                 has_joined: false,
                 agreed: BTreeMap::new(),
                 commit: LogId::default(),
+                address: String::new(),
+                address_changed_in: 0,
             });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
@@ -92,6 +94,10 @@ impl Stored {
         let counter = history.last().map_or(1, |latest| latest.counter.saturating_add(1));
         history.push(Incarnation { counter, token: random.random() });
         history.drain(..history.len().saturating_sub(MAX_HISTORY));
+        if metadata.address != config.address() {
+            metadata.address = config.address().into();
+            metadata.address_changed_in = counter;
+        }
         Ok(first_update)
     }
 }
@@ -159,6 +165,11 @@ impl MetadataKeeper {
         &self.durable.identity
     }
 
+    /// See [`Metadata::address_changed_in`].
+    pub(super) fn address_changed_in(&self) -> u64 {
+        self.durable.address_changed_in
+    }
+
     /// The cluster to which this replica belongs, even if that is not durable yet.
     pub(super) fn cluster(&self) -> Option<ClusterID> {
         self.next.identity.cluster
@@ -216,9 +227,11 @@ impl MetadataKeeper {
     }
 
     /// The address at which a roll call has found a peer, until the log has a newer one.
-    pub(super) fn agreed_address(&self, peer: ReplicaID, listing: &Listing) -> Option<&String> {
+    pub(super) fn agreed_address(
+        &self, peer: ReplicaID, listing: &Listing,
+    ) -> Option<&AgreedAddress> {
         let agreed = self.next.agreed.get(&peer)?;
-        (!listing.has_replaced(peer, agreed.address_index)).then_some(&agreed.address)
+        (!listing.has_replaced(peer, agreed.address_index)).then_some(agreed)
     }
 
     /// Whether we have completed a roll call whose result is not in the log yet.

@@ -189,8 +189,8 @@ struct Schedule {
     handovers: Interval,
     /// On the leader, whether the last tick found that it cannot serve writes, and should hand over.
     cannot_serve: bool,
-    /// See `Timeouts::patience_after_hand_over`.
-    patient_until: Duration,
+    /// See `Timeouts::hand_over_backoff`.
+    backs_off_until: Duration,
     resignation: Resignation,
     /// When we were asked to shut down.
     shutdown_at: Option<Duration>,

@@ -40,6 +40,16 @@
 //! The price is that a cluster cannot hold a roll call while a member is down. If that member is
 //! lost for good, the operator restores the cluster from a data directory instead, which is safe
 //! because it gets a new cluster ID.
+//!
+//! # When the old address still works
+//!
+//! A proxy or a DNS record may lead from the old address to the new machine, so reaching a node at its
+//! usual address does not prove that it has stayed. But the node knows when the address in its own list
+//! last changed, and says so in its handshake. If that was after the cluster accepted it, we treat it as
+//! a move like any other, except that the new roster keeps the address and only names a new incarnation.
+//!
+//! A node behind NAT also has another address in its list than in the roster. That is no move, as long
+//! as it does not change.
 
 use super::replication::is_request;
 use crate::proto::handshake::PeerInfo;
@@ -105,6 +115,11 @@ pub(super) fn is_only_voter(raft: &NodeRaft) -> bool {
     raft.log.membership().reached_by_quorum(|voter| voter == raft.id)
 }
 
+/// Whether a node's own list has given it a new address that its own roster knows nothing about.
+pub(super) fn has_unrecorded_address(node: &PeerInfo) -> bool {
+    node.entry().is_some_and(|entry| node.may_have_left(&entry.address, entry.incarnation))
+}
+
 /// Whether a move may have separated the log of `peer`, which is not a member, from our own.
 ///
 /// A move leaves two copies of the cluster, and both can go on to write different entries under the
@@ -155,8 +170,7 @@ impl<'a> RollCall<'a> {
         &newest.unwrap_or(self.own).members
     }
 
-    /// Step 2: whether we may remember `peer`, which we have found at an address that we don't
-    /// accept.
+    /// Step 2: whether we may remember `peer`, which we have found but not accepted.
     pub(super) fn may_remember(&self, peer: &PeerInfo) -> bool {
         self.is_joining(peer)
             || self.is_unanimous(peer, |member, replica| member.found.get(&replica).copied())
@@ -173,11 +187,14 @@ impl<'a> RollCall<'a> {
     ///
     /// Changing our list of nodes takes a restart, so the address at which we found `peer` cannot
     /// come from a move that began after we were added. It is just another way to reach `peer`, and
-    /// behind NAT it may be the only one.
+    /// behind NAT it may be the only one. But if `peer` itself says that it has moved, that address may
+    /// have followed it.
     fn is_joining(&self, peer: &PeerInfo) -> bool {
         let own = &self.own.identity;
         let added = peer.members.get(&own.replica).map(|entry| entry.incarnation);
-        self.own.members.is_empty() && added == Some(own.incarnation())
+        self.own.members.is_empty()
+            && added == Some(own.incarnation())
+            && !has_unrecorded_address(peer)
     }
 
     /// Whether we have found everybody on the roll, and they all agree with us about each other's

@@ -32,12 +32,13 @@
 //! * We have *met* an incarnation once our metadata has recorded it.
 //! * An address is *listed* if our roster, or the replica's own newer one, has it for the replica.
 //! * An address is *agreed* if a roll call has put the replica there. Our metadata records it.
-//! * A replica is *accepted* if we found it at a listed or agreed address, so we take its messages.
+//! * A replica is *accepted* if we found it at a listed or agreed address, and its own list does not
+//!   suggest that it has moved since. We only take messages from accepted replicas.
 
 use super::forks;
 use super::identity::MetadataKeeper;
 use super::io::Outbox;
-use super::moves::{Listing, RollCall};
+use super::moves::{Listing, RollCall, has_unrecorded_address};
 use crate::config::{Config, NodeID, Timeouts};
 use crate::proto::frame::{ConnectionID, Kind, write_value};
 use crate::proto::handshake::{AgreedAddress, Handshake, PeerInfo};
@@ -158,7 +159,7 @@ impl Found {
 enum Standing {
     /// We do, because a roster or a roll call has put it at this address.
     Accepted,
-    /// We will once a roll call is complete.
+    /// We will once its move is committed, or a roll call is complete.
     Moved,
     /// We only know of it from a third node's roster. It counts in a roll call, but we have nothing
     /// to say to it until our log has caught up.
@@ -579,7 +580,12 @@ impl Peers {
                          directory than the one this node last saw"
                     )
                 }
-                Probe::Found(_) if self.may_have_moved() => {
+                Probe::Found(peer) if has_unrecorded_address(peer) => format!(
+                    "node {node} at {address} now has {} in its own list, and the cluster has not \
+                     accepted that move yet",
+                    peer.address
+                ),
+                Probe::Found(_) if has_unrecorded_address(&self.own) || self.may_have_moved() => {
                     format!(
                         "node {node} at {address} has not accepted this node at {}",
                         self.own.address
@@ -630,7 +636,8 @@ impl Peers {
             addresses.push(entry.address.clone());
         }
         for (replica, (node, addresses)) in &mut candidates {
-            addresses.extend(metadata.agreed_address(*replica, &self.listing).cloned());
+            let agreed = metadata.agreed_address(*replica, &self.listing);
+            addresses.extend(agreed.map(|it| it.address.clone()));
             addresses.extend(config.seeds.get(node).cloned());
         }
         candidates.remove(&self.own.identity.replica);
@@ -752,18 +759,22 @@ impl Peers {
         if has_stayed_behind || metadata.finds_stale(identity, address_index) {
             return None;
         }
-        let is_listed = newer.into_iter().chain(listed).any(|entry| entry.address == address);
-        let is_agreed =
-            metadata.agreed_address(replica, &self.listing).is_some_and(|agreed| agreed == address);
+        let entries = || newer.into_iter().chain(listed);
+        let agreed = metadata.agreed_address(replica, &self.listing);
+        let is_listed = entries().any(|entry| entry.address == address);
+        let is_agreed = agreed.is_some_and(|agreed| agreed.address == address);
+        // The address alone proves nothing, because it may be forwarded to a new machine.
+        let may_have_left = entries().all(|it| peer.may_have_left(&it.address, it.incarnation))
+            && agreed.is_none_or(|it| peer.may_have_left(&it.address, it.incarnation));
         let standing = match newer.or(listed) {
-            Some(_) if is_listed || is_agreed => Standing::Accepted,
+            Some(_) if (is_listed || is_agreed) && !may_have_left => Standing::Accepted,
             Some(_) => Standing::Moved,
             None => Standing::Hearsay,
         };
         Some(Found { address: address.into(), address_index, standing })
     }
 
-    /// Takes the next step for each replica that we have found at an address that we don't accept.
+    /// Takes the next step for each replica that we have found, but not accepted.
     fn advance_roll_call(&mut self, metadata: &mut MetadataKeeper) {
         let roll_call = self.roll_call();
         let mut accepted = Vec::new();
@@ -778,10 +789,12 @@ impl Peers {
             let has_moved = *standing == Standing::Moved
                 && !self.listing.has_replaced(*replica, *address_index);
             if has_moved && roll_call.may_accept(peer) {
-                metadata.agree(
-                    *replica,
-                    AgreedAddress { address: address.clone(), address_index: *address_index },
-                );
+                let agreed = AgreedAddress {
+                    address: address.clone(),
+                    address_index: *address_index,
+                    incarnation: peer.identity.incarnation(),
+                };
+                metadata.agree(*replica, agreed);
                 accepted.push(*replica);
             }
         }

@@ -123,12 +123,12 @@ impl Rosters {
         &mut self, raft: &mut NodeRaft, replica: ReplicaID, mut entry: RosterEntry,
     ) {
         let Some(latest) = self.latest() else { return };
-        if latest.replicas.get(&replica).is_none_or(|old| old.address != entry.address) {
+        if latest.replicas.get(&replica).is_none_or(|old| !old.has_location_of(&entry)) {
             entry.since = raft.log.last().index + 1;
         }
         let mut roster = Roster { replicas: self.members(raft), ..Roster::clone(latest) };
-        if roster.replicas.get(&replica).is_some_and(|old| old.address != entry.address) {
-            info!("node {} has moved to {}", entry.node, entry.address);
+        if roster.replicas.get(&replica).is_some_and(|old| !old.has_location_of(&entry)) {
+            info!("node {} has moved, and is reached at {}", entry.node, entry.address);
             roster.moves = roster.moves.saturating_add(1);
         }
         roster.replicas.insert(replica, entry);

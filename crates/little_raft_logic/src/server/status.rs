@@ -2,6 +2,7 @@
 
 use super::catch_up::CatchUp;
 use super::io::{Action, Outbox};
+use super::moves::has_unrecorded_address;
 use super::peers::Peers;
 use super::rosters::Rosters;
 use super::{Phase, Server, bootstrap, forks};
@@ -294,6 +295,7 @@ impl Server {
             && members.get(&self.raft.id).is_some_and(|entry| entry.should_vote);
         let own = PeerInfo {
             address: self.config.address().into(),
+            address_changed_in: self.metadata.address_changed_in(),
             members,
             members_as_of,
             predecessors: latest.predecessors.clone(),
@@ -423,8 +425,12 @@ impl Server {
     /// it.
     fn move_notice(&self) -> Option<String> {
         let own = self.peers.own();
-        let address = own.found_elsewhere.get(&self.raft.id)?;
+        let address = &own.address;
         let RosterEntry { address: listed, should_vote, .. } = own.entry()?;
+        let is_elsewhere = own.found_elsewhere.contains_key(&self.raft.id);
+        if !is_elsewhere && !has_unrecorded_address(own) {
+            return None;
+        }
         let situation = format!("is at {address}, but the cluster has it on record at {listed}");
         let mut found = self.peers.all_found();
         if let Some(witness) = found.find(|peer| forks::proves_stale(peer, own)) {
@@ -435,6 +441,13 @@ impl Server {
             ));
         }
         let obstacle = self.peers.roll_call().obstacle()?;
+        if !is_elsewhere {
+            return Some(format!(
+                "{situation}. To accept that move, the other nodes need a leader, or all members must \
+                 be running, but {obstacle}. If the node has not moved, restart it with {listed} in \
+                 its list, and use --listen for its local address"
+            ));
+        }
         let add = if *should_vote { "add" } else { "add-learner" };
         Some(format!(
             "{situation}. If the other nodes have a leader, run `{add} {}={address}`. Otherwise, \

@@ -146,7 +146,7 @@ impl Upgrade {
 
     /// Whether any method can be called. The first leader of a cluster enables them.
     pub(super) fn has_enabled_capabilities(&self) -> bool {
-        !self.state.enabled.is_empty()
+        !self.state.is_new()
     }
 
     /// Whether a new or restored cluster failed the migration that precedes its first call. Such
@@ -296,7 +296,7 @@ impl Upgrade {
         let own = &self.program.capabilities;
         // A new cluster must be able to start while a founder is down. Until it has, we assume that such
         // a node still has what all founders had.
-        let founding = rosters.latest().filter(|_| self.state.enabled.is_empty());
+        let founding = rosters.latest().filter(|_| self.state.is_new());
         let capabilities_of = |id| match peers.info(id) {
             _ if id == raft.id => Some(own),
             Some(peer) => Some(&peer.capabilities),

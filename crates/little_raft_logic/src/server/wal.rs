@@ -77,7 +77,7 @@ impl Wal {
     /// leader is better than none, so then we only go silent for a stalled disk.
     fn is_lagging(&self, now: Duration, raft: &NodeRaft) -> bool {
         let must_stay_leader = self.silence.as_ref().is_some_and(|silence| {
-            raft.term > silence.term && now - silence.at < self.timeouts.patience_after_hand_over
+            raft.term > silence.term && now - silence.at < self.timeouts.hand_over_backoff
         });
         self.in_flight.as_ref().is_some_and(|write| {
             (now - self.kept_up_at > self.timeouts.max_disk_lag && !must_stay_leader)

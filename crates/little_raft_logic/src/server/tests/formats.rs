@@ -164,6 +164,7 @@ fn handshakes(samples: &mut Samples) {
     let peer = PeerInfo {
         identity: identity(),
         address: "host:1".into(),
+        address_changed_in: 102,
         members: roster().replicas.clone(),
         members_as_of: (97, 98),
         predecessors: vec![41],
@@ -180,11 +181,11 @@ fn handshakes(samples: &mut Samples) {
         loading: Some(PROGRESS),
         is_current: true,
         is_stuck: false,
-        checkpoint_seconds: None,
+        checkpoint_seconds: Some(104),
         join: Some(Join::New),
-        committed_members: None,
-        cannot_compact: false,
-        applied_as_learner: None,
+        committed_members: Some([105].into()),
+        cannot_compact: true,
+        applied_as_learner: Some(106),
     };
     for handshake in [Handshake::Client, Handshake::Server(server), Handshake::Peer(peer.into())] {
         let mut frame = Vec::new();
@@ -335,12 +336,16 @@ fn values(samples: &mut Samples) {
 }
 
 fn files(samples: &mut Samples) {
+    let agreed =
+        AgreedAddress { address: "host:3".into(), address_index: 87, incarnation: INCARNATION };
     let metadata = Metadata {
         identity: identity(),
         stale: Some("proof".into()),
         has_joined: true,
-        agreed: [(33, AgreedAddress { address: "host:3".into(), address_index: 87 })].into(),
+        agreed: [(33, agreed)].into(),
         commit: LogId { term: 100, index: 101 },
+        address: "host:4".into(),
+        address_changed_in: 103,
     };
     samples.values("Metadata", [metadata]);
     samples.values("CallSite", [call_site()]);

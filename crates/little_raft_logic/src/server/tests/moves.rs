@@ -34,6 +34,12 @@ fn hears(rig: &Rig, host: usize, other: usize) -> bool {
     rig.server(host).peers.address(rig.server(other).raft().id) == Some(&address(other))
 }
 
+fn finds_but_ignores(rig: &Rig, host: usize, other: usize) -> bool {
+    let peers = &rig.server(host).peers;
+    let replica = rig.server(other).raft().id;
+    peers.found(replica).is_some() && peers.info(replica).is_none()
+}
+
 #[test]
 fn a_quorum_that_has_moved_waits_for_the_last_member_and_says_so() {
     let mut rig = stopped_cluster();
@@ -415,6 +421,7 @@ fn a_node_behind_nat_only_becomes_the_only_voter_with_its_public_address_in_its_
     until_ready(&mut rig, &[1, 2]);
     rig.advance(3 * SECOND);
     assert!(!rig.server(1).peers.may_have_moved());
+    let moves = rig.status(1).lineage.moves;
     assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Unavailable);
 
     rig.host(1).config.seeds.insert(NodeID(1), address(1));
@@ -425,7 +432,87 @@ fn a_node_behind_nat_only_becomes_the_only_voter_with_its_public_address_in_its_
     rig.restart(1);
     until_ready(&mut rig, &[1]);
     assert_eq!(rig.write(1, 1), 1);
-    assert_eq!(rig.status(1).lineage.moves, 0);
+    assert_eq!(rig.status(1).lineage.moves, moves);
+}
+
+#[test]
+fn a_copy_behind_a_forwarded_address_waits_for_the_last_member() {
+    let mut rig = stopped_cluster();
+    rig.aliases.insert(3, 13);
+    move_nodes(&mut rig, &[3]);
+    rig.start(1);
+    // A second start must not make the new address look like an old one.
+    for _ in 0..2 {
+        rig.restart(13);
+        rig.advance(8 * SECOND);
+        assert_eq!(rig.status(1).leader, None);
+        assert!(rig.status(13).health().unwrap_err().contains("has not found node 2"));
+    }
+    rig.start(2);
+    until_ready(&mut rig, &[1, 2, 13]);
+    assert_eq!(rig.write(13, 1), 2);
+}
+
+#[test]
+fn the_others_record_a_move_behind_a_forwarded_address_while_a_member_is_down() {
+    let mut rig = Rig::cluster(5);
+    rig.crash(4);
+    rig.crash(5);
+    rig.aliases.insert(5, 15);
+    move_nodes(&mut rig, &[5]);
+    until_ready(&mut rig, &[15]);
+    assert_eq!(rig.status(1).members[&NodeID(5)].address, address(5));
+
+    // From now on it is just a node behind NAT, so it can restart while the quorum depends on it.
+    rig.crash(3);
+    rig.restart(15);
+    until_ready(&mut rig, &[1, 2, 15]);
+    assert_eq!(rig.write(15, 1), 1);
+    assert_eq!(rig.status(1).lineage.moves, 1);
+}
+
+#[test]
+fn a_node_whose_list_was_changed_by_mistake_is_accepted_once_that_is_undone() {
+    let mut rig = stopped_cluster();
+    rig.start(1);
+    update_list(&mut rig, 3, &[3]);
+    rig.start(3);
+    rig.advance(8 * SECOND);
+    assert!(rig.status(3).health().unwrap_err().contains("If the node has not moved"));
+    rig.host(3).config.seeds.insert(NodeID(3), address(3));
+    rig.restart(3);
+    until_ready(&mut rig, &[1, 3]);
+}
+
+#[test]
+fn a_roll_call_does_not_cover_a_second_move_behind_the_agreed_address() {
+    let mut rig = stopped_cluster();
+    rig.hold_frames(|_, _, frame| frame.kind == Kind::Raft);
+    move_nodes(&mut rig, &[1, 2, 3]);
+    rig.until(|rig| hears(rig, 11, 13));
+    rig.crash(12);
+    rig.crash(13);
+    rig.release_frames();
+    let disk = rig.host(13).disk.clone();
+    rig.add_host(23, 3, &[(1, 11), (2, 12), (3, 23)]).disk = disk;
+    rig.aliases.insert(13, 23);
+    rig.start(23);
+    rig.advance(8 * SECOND);
+    assert!(finds_but_ignores(&rig, 11, 23));
+}
+
+#[test]
+fn a_newcomer_does_not_skip_the_roll_call_for_a_copy_behind_a_forwarded_address() {
+    let mut rig = Rig::cluster(3);
+    rig.hold_frames(|_, to, frame| to == 4 && frame.kind == Kind::Raft);
+    start_new(&mut rig, 4);
+    rig.until(|rig| rig.admin_once(1, &add(4, 4)).code == Code::InProgress);
+    rig.advance(SECOND);
+    (1..=3).for_each(|host| rig.crash(host));
+    rig.aliases.insert(1, 11);
+    move_nodes(&mut rig, &[1]);
+    rig.advance(3 * SECOND);
+    assert!(finds_but_ignores(&rig, 4, 11));
 }
 
 #[test]
@@ -814,5 +901,5 @@ fn an_address_that_only_its_own_node_believes_in_is_not_recorded() {
     rig.restart(3);
     rig.cut(3, 3);
     rig.advance(5 * SECOND);
-    assert_eq!(rig.server(1).rosters.latest().unwrap().moves, 0);
+    assert_eq!(rig.status(1).members[&NodeID(3)].address, address(3));
 }
