@@ -369,7 +369,7 @@ impl Machine {
             Err(NoResult::NotYet) => Ok(Code::Refused.with(&format!("`{method}` must not wait"))),
             Err(NoResult::Method) => Err(incompatible(format!(
                 "the cluster uses the method `{method}`, which this program does not have: run a \
-                 newer version of it on this node"
+                 newer version of it on this node, or an older one if you have removed the method"
             ))),
         }
     }

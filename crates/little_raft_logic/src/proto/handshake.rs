@@ -62,8 +62,6 @@ pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
     /// The node's address, according to its own list.
     pub(crate) address: String,
-    /// The counter of the incarnation in which `address` last changed.
-    pub(crate) address_changed_in: u64,
     /// The members, according to the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
     /// The term and the index of the node's last log entry, from which its peers can tell whose
@@ -153,12 +151,6 @@ impl PeerInfo {
         self.members.get(&replica).is_some_and(|entry| entry.address == address)
     }
 
-    /// Whether the node may have moved since the cluster accepted `incarnation` of it at `address`,
-    /// because its own list has given it a different address since then.
-    pub(crate) fn may_have_left(&self, address: &str, incarnation: Incarnation) -> bool {
-        self.address != address && self.address_changed_in > incarnation.counter
-    }
-
     /// The node's entry in its own roster, if it is a member there.
     pub(crate) fn entry(&self) -> Option<&RosterEntry> {
         self.members.get(&self.identity.replica)
@@ -218,8 +210,8 @@ pub(crate) struct AgreedAddress {
     /// The log index that gave the peer its address in the roster, as far as we knew during the
     /// roll call. Once a later entry moves or removes the peer, we forget this address.
     pub(crate) address_index: Index,
-    /// The incarnation that took part in the roll call.
-    pub(crate) incarnation: Incarnation,
+    /// See [`RosterEntry::own_address`].
+    pub(crate) own_address: String,
 }
 
 /// What a data directory stores apart from the log and the snapshots.
@@ -235,13 +227,10 @@ pub struct Metadata {
     /// The addresses that were agreed in a roll call but are not in the log yet. If we forgot them
     /// in a restart, we would need another roll call, for which every member has to be up.
     pub(crate) agreed: BTreeMap<ReplicaID, AgreedAddress>,
-    /// A commit position that covers all the moves that we have applied. The file `commit` is not
-    /// fsynced, and without this, a power loss could put old addresses back in force.
+    /// A commit position that covers all the moves and membership changes that we have applied. The
+    /// file `commit` is not fsynced. Without this, a power loss could put old addresses back in force, or
+    /// make a roll call wait for a node that has been removed.
     pub commit: LogId,
-    /// The address that the replica's own list had for it at its latest start.
-    pub(crate) address: String,
-    /// The counter of the incarnation in which `address` last changed.
-    pub(crate) address_changed_in: u64,
 }
 
 impl Metadata {

@@ -93,12 +93,15 @@ pub(crate) struct RosterEntry {
     /// The incarnation that answered there at the time. A copy of the data directory that stayed
     /// behind at an earlier address does not have it in its history.
     pub(crate) incarnation: Incarnation,
+    /// The address that the node's own list had for it at the time. Behind NAT or a proxy, it may differ
+    /// from `address`. If the node reports any other one, it has moved.
+    pub(crate) own_address: String,
 }
 
 impl RosterEntry {
-    /// Whether both entries put the same incarnation at the same address. Any other change is a move.
+    /// Whether both entries put the replica in the same place. If not, it has moved.
     pub(crate) fn has_location_of(&self, other: &RosterEntry) -> bool {
-        self.address == other.address && self.incarnation == other.incarnation
+        self.address == other.address && self.own_address == other.own_address
     }
 }
 

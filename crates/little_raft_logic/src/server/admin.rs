@@ -215,9 +215,11 @@ impl Admin<'_> {
     ) -> Option<&'p str> {
         let PeerInfo { address, identity, .. } = member;
         let membership = self.raft.log.membership();
+        // Only voters that we have accepted count. A quorum that relies on the node that is moving could
+        // not commit the move, and the operator could no longer abandon it either.
         let finds_at_new_address = |voter| {
-            let voter = self.peers.found(voter);
-            voter.and_then(|it| it.found_elsewhere.get(&identity.replica)) == Some(address)
+            self.info(voter).and_then(|it| it.found_elsewhere.get(&identity.replica))
+                == Some(address)
         };
         if *address != entry.address
             && check_address(address).is_ok()
@@ -225,15 +227,14 @@ impl Admin<'_> {
         {
             return Some(address);
         }
-        let finds_at_old_address = |voter| match voter == identity.replica {
+        let finds_at_old_address = |voter| match self.info(voter) {
             // The only voter always takes the address in its list. See `lone_move.rs`.
-            true => !is_only_voter(self.raft),
-            false => {
-                self.peers.found(voter).is_some_and(|it| it.finds_at(identity, &entry.address))
-            }
+            Some(_) if voter == identity.replica => !is_only_voter(self.raft),
+            Some(other) => other.finds_at(identity, &entry.address),
+            None => false,
         };
-        let is_forwarded = member.may_have_left(&entry.address, entry.incarnation)
-            && membership.reached_by_quorum(finds_at_old_address);
+        let is_forwarded =
+            *address != entry.own_address && membership.reached_by_quorum(finds_at_old_address);
         is_forwarded.then_some(&entry.address)
     }
 
@@ -296,7 +297,7 @@ impl Admin<'_> {
         let votes = match member {
             // If the member had the same address, we could be sure that it is gone. At another
             // address, it may just be partitioned.
-            Some(member) if member.address != *address => {
+            Some(member) if member.address != *address && member.own_address != *address => {
                 return Err(format!(
                     "node {node} at {address} is asking to join, but a member with that ID is at \
                      {}. If that one is lost, run `add {node}={address}`",
@@ -307,6 +308,7 @@ impl Admin<'_> {
             None if peer.join == Some(Join::Returning) => return Ok(None),
             None => true,
         };
+        let address = member.map_or(address, |member| &member.address);
         Ok(Some(AdminRequest::Add { node, address: address.clone(), votes }))
     }
 
@@ -425,10 +427,7 @@ impl Admin<'_> {
     /// The roster entry for the replica that we have `found` at `address`.
     fn entry_for(&self, found: &PeerInfo, address: &str, should_vote: bool) -> RosterEntry {
         match self.rosters.get(found.identity.replica) {
-            Some(listed)
-                if listed.address == address
-                    && !found.may_have_left(address, listed.incarnation) =>
-            {
+            Some(listed) if listed.address == address && listed.own_address == found.address => {
                 RosterEntry { should_vote, ..listed.clone() }
             }
             _ => RosterEntry {
@@ -438,6 +437,7 @@ impl Admin<'_> {
                 // `Rosters::propose` fills this in.
                 since: 0,
                 incarnation: found.identity.incarnation(),
+                own_address: found.address.clone(),
             },
         }
     }

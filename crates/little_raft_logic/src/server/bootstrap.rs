@@ -219,6 +219,7 @@ fn first_roster(
             should_vote: true,
             since: FOUNDING.index,
             incarnation: peer.identity.incarnation(),
+            own_address: peer.address.clone(),
         };
         roster.replicas.insert(peer.identity.replica, entry);
         roster.capabilities.extend(peer.capabilities.iter().cloned());

@@ -299,6 +299,7 @@ impl Server {
         }
         compaction.is_overdue = now - compaction.had_room_at > config.timeouts.stalled_disk;
         shared.metrics.log_bytes.set(compaction.bytes as f64);
+        shared.metrics.first_index.set((archive.base(raft) + 1) as f64);
         // Only a newer checkpoint can replace a corrupt file, so on an idle cluster we have to
         // append an entry first.
         if self.leads()

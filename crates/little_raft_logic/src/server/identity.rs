@@ -74,8 +74,6 @@ impl Stored {
                 has_joined: false,
                 agreed: BTreeMap::new(),
                 commit: LogId::default(),
-                address: String::new(),
-                address_changed_in: 0,
             });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
@@ -94,10 +92,6 @@ impl Stored {
         let counter = history.last().map_or(1, |latest| latest.counter.saturating_add(1));
         history.push(Incarnation { counter, token: random.random() });
         history.drain(..history.len().saturating_sub(MAX_HISTORY));
-        if metadata.address != config.address() {
-            metadata.address = config.address().into();
-            metadata.address_changed_in = counter;
-        }
         Ok(first_update)
     }
 }
@@ -163,11 +157,6 @@ impl MetadataKeeper {
 
     pub(super) fn identity(&self) -> &Identity {
         &self.durable.identity
-    }
-
-    /// See [`Metadata::address_changed_in`].
-    pub(super) fn address_changed_in(&self) -> u64 {
-        self.durable.address_changed_in
     }
 
     /// The cluster to which this replica belongs, even if that is not durable yet.
@@ -244,10 +233,16 @@ impl MetadataKeeper {
         self.is_dirty = true;
     }
 
-    /// Stores the applied position if it has passed a move (see [`Metadata::commit`]), and forgets
-    /// the agreed addresses that the log has replaced up to there. Both go into the same write, so
-    /// after a crash we find each new address either here or in the committed part of our log.
-    pub(super) fn record_committed_moves(&mut self, raft: &NodeRaft, rosters: &Rosters) {
+    /// Whether we would still know after a crash that the committed membership is committed.
+    pub(super) fn has_recorded_membership(&self, raft: &NodeRaft) -> bool {
+        !has_membership_change(raft, self.durable.commit.index, raft.commit)
+    }
+
+    /// Stores the applied position if it has passed a move or a membership change (see
+    /// [`Metadata::commit`]), and forgets the agreed addresses that the log has replaced up to there.
+    /// Both go into the same write, so after a crash we find each new address either here or in the
+    /// committed part of our log.
+    pub(super) fn record_committed_changes(&mut self, raft: &NodeRaft, rosters: &Rosters) {
         let Some(position) = raft.log.id(raft.applied) else { return };
         let Metadata { agreed, commit, .. } = &mut self.next;
         if position.index < commit.index {
@@ -263,7 +258,8 @@ impl MetadataKeeper {
             && rosters.at(position.index).is_some_and(|roster| {
                 roster.moves > 0 && roster.replicas.values().any(|entry| entry.since > commit.index)
             });
-        if has_passed_a_move || agreed.len() < agreed_before {
+        let has_new_members = has_membership_change(raft, commit.index, position.index);
+        if has_passed_a_move || has_new_members || agreed.len() < agreed_before {
             *commit = position;
             self.is_dirty = true;
         }
@@ -296,4 +292,10 @@ impl MetadataKeeper {
             self.durable = metadata;
         }
     }
+}
+
+/// Whether the membership changes between two indices. We leave out a change that the snapshot covers,
+/// because a snapshot is known to be committed.
+fn has_membership_change(raft: &NodeRaft, after: Index, up_to: Index) -> bool {
+    raft.log.membership_index(up_to) > after.max(raft.log.snapshot_last().index)
 }

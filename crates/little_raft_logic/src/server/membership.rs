@@ -83,7 +83,7 @@ impl Server {
         if let Some(node) = self.peers.poll(now, &self.config, &mut self.metadata, &mut self.io) {
             return self.stop_as_stale(&format!("node {node} has seen a later incarnation of it"));
         }
-        self.metadata.record_committed_moves(&self.raft, &self.rosters);
+        self.metadata.record_committed_changes(&self.raft, &self.rosters);
         self.metadata.persist(&mut self.io);
     }
 
@@ -308,6 +308,13 @@ impl Server {
         match result {
             Ok(()) if matches!(request, AdminRequest::Bootstrap(_)) => {
                 self.io.reply(origin, Code::Done, packed_unit());
+            }
+            // The operator is about to discard the node, so a crash must not make us count on it again.
+            Ok(())
+                if matches!(request, AdminRequest::Remove { .. })
+                    && !self.metadata.has_recorded_membership(&self.raft) =>
+            {
+                self.io.reply(origin, Code::InProgress, "the leader is still storing the change");
             }
             // Concluding that there is nothing left to do is a read, and could be stale. For
             // example, we may have been deposed, and the new leader may have added the node that we

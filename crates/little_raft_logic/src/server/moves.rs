@@ -44,12 +44,9 @@
 //! # When the old address still works
 //!
 //! A proxy or a DNS record may lead from the old address to the new machine, so reaching a node at its
-//! usual address does not prove that it has stayed. But the node knows when the address in its own list
-//! last changed, and says so in its handshake. If that was after the cluster accepted it, we treat it as
-//! a move like any other, except that the new roster keeps the address and only names a new incarnation.
-//!
-//! A node behind NAT also has another address in its list than in the roster. That is no move, as long
-//! as it does not change.
+//! usual address does not prove that it has stayed. So rosters and roll calls also record the address that
+//! the node has for itself in its own list. If that one changes, it is a move like any other, even though
+//! the other nodes may keep dialing the old address afterwards.
 
 use super::replication::is_request;
 use crate::proto::handshake::PeerInfo;
@@ -117,7 +114,7 @@ pub(super) fn is_only_voter(raft: &NodeRaft) -> bool {
 
 /// Whether a node's own list has given it a new address that its own roster knows nothing about.
 pub(super) fn has_unrecorded_address(node: &PeerInfo) -> bool {
-    node.entry().is_some_and(|entry| node.may_have_left(&entry.address, entry.incarnation))
+    node.entry().is_some_and(|entry| entry.own_address != node.address)
 }
 
 /// Whether a move may have separated the log of `peer`, which is not a member, from our own.

@@ -32,8 +32,8 @@
 //! * We have *met* an incarnation once our metadata has recorded it.
 //! * An address is *listed* if our roster, or the replica's own newer one, has it for the replica.
 //! * An address is *agreed* if a roll call has put the replica there. Our metadata records it.
-//! * A replica is *accepted* if we found it at a listed or agreed address, and its own list does not
-//!   suggest that it has moved since. We only take messages from accepted replicas.
+//! * A replica is *accepted* if we found it at a listed or agreed address, and the address in its own
+//!   list has not changed since. We only take messages from accepted replicas.
 
 use super::forks;
 use super::identity::MetadataKeeper;
@@ -764,10 +764,10 @@ impl Peers {
         let is_listed = entries().any(|entry| entry.address == address);
         let is_agreed = agreed.is_some_and(|agreed| agreed.address == address);
         // The address alone proves nothing, because it may be forwarded to a new machine.
-        let may_have_left = entries().all(|it| peer.may_have_left(&it.address, it.incarnation))
-            && agreed.is_none_or(|it| peer.may_have_left(&it.address, it.incarnation));
+        let is_same_machine = entries().any(|entry| entry.own_address == peer.address)
+            || agreed.is_some_and(|agreed| agreed.own_address == peer.address);
         let standing = match newer.or(listed) {
-            Some(_) if (is_listed || is_agreed) && !may_have_left => Standing::Accepted,
+            Some(_) if (is_listed || is_agreed) && is_same_machine => Standing::Accepted,
             Some(_) => Standing::Moved,
             None => Standing::Hearsay,
         };
@@ -792,7 +792,7 @@ impl Peers {
                 let agreed = AgreedAddress {
                     address: address.clone(),
                     address_index: *address_index,
-                    incarnation: peer.identity.incarnation(),
+                    own_address: peer.address.clone(),
                 };
                 metadata.agree(*replica, agreed);
                 accepted.push(*replica);

@@ -295,7 +295,6 @@ impl Server {
             && members.get(&self.raft.id).is_some_and(|entry| entry.should_vote);
         let own = PeerInfo {
             address: self.config.address().into(),
-            address_changed_in: self.metadata.address_changed_in(),
             members,
             members_as_of,
             predecessors: latest.predecessors.clone(),
@@ -426,12 +425,15 @@ impl Server {
     fn move_notice(&self) -> Option<String> {
         let own = self.peers.own();
         let address = &own.address;
-        let RosterEntry { address: listed, should_vote, .. } = own.entry()?;
+        let RosterEntry { address: listed, own_address, should_vote, .. } = own.entry()?;
         let is_elsewhere = own.found_elsewhere.contains_key(&self.raft.id);
         if !is_elsewhere && !has_unrecorded_address(own) {
             return None;
         }
-        let situation = format!("is at {address}, but the cluster has it on record at {listed}");
+        let situation = match is_elsewhere {
+            true => format!("is at {address}, but the cluster has it on record at {listed}"),
+            false => format!("has changed its address in its list from {own_address} to {address}"),
+        };
         let mut found = self.peers.all_found();
         if let Some(witness) = found.find(|peer| forks::proves_stale(peer, own)) {
             return Some(format!(
@@ -444,8 +446,8 @@ impl Server {
         if !is_elsewhere {
             return Some(format!(
                 "{situation}. To accept that move, the other nodes need a leader, or all members must \
-                 be running, but {obstacle}. If the node has not moved, restart it with {listed} in \
-                 its list, and use --listen for its local address"
+                 be running, but {obstacle}. If the node has not moved, change that address back, \
+                 and use --listen if it has to listen elsewhere"
             ));
         }
         let add = if *should_vote { "add" } else { "add-learner" };

@@ -85,6 +85,7 @@ fn roster() -> Arc<Roster> {
         should_vote: true,
         since: 85,
         incarnation: INCARNATION,
+        own_address: "host:5".into(),
     };
     Arc::new(Roster {
         cluster: 24,
@@ -164,7 +165,6 @@ fn handshakes(samples: &mut Samples) {
     let peer = PeerInfo {
         identity: identity(),
         address: "host:1".into(),
-        address_changed_in: 102,
         members: roster().replicas.clone(),
         members_as_of: (97, 98),
         predecessors: vec![41],
@@ -337,15 +337,13 @@ fn values(samples: &mut Samples) {
 
 fn files(samples: &mut Samples) {
     let agreed =
-        AgreedAddress { address: "host:3".into(), address_index: 87, incarnation: INCARNATION };
+        AgreedAddress { address: "host:3".into(), address_index: 87, own_address: "host:4".into() };
     let metadata = Metadata {
         identity: identity(),
         stale: Some("proof".into()),
         has_joined: true,
         agreed: [(33, agreed)].into(),
         commit: LogId { term: 100, index: 101 },
-        address: "host:4".into(),
-        address_changed_in: 103,
     };
     samples.values("Metadata", [metadata]);
     samples.values("CallSite", [call_site()]);

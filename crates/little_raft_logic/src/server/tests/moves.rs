@@ -162,6 +162,25 @@ fn a_new_voter_that_has_lost_its_commit_index_accepts_a_member_that_moved_before
 }
 
 #[test]
+fn a_power_loss_right_after_a_removal_does_not_hold_up_a_roll_call() {
+    let mut rig = Rig::cluster(3);
+    let remove = AdminRequest::Remove { node: NodeID(3) };
+    rig.host(1).hold(|action| matches!(action, Action::PersistMetadata(_)));
+    for _ in 0..10 {
+        assert_ne!(rig.admin_once(1, &remove).code, Code::Done);
+        rig.advance(SECOND / 20);
+    }
+    rig.host(1).release();
+    assert_eq!(rig.admin(1, &remove).code, Code::Done);
+    for host in 1..=3 {
+        rig.crash(host);
+        rig.host(host).disk.stored.commit = LogId::default();
+    }
+    move_nodes(&mut rig, &[1, 2]);
+    until_ready(&mut rig, &[11, 12]);
+}
+
+#[test]
 fn a_member_that_has_missed_a_removal_does_not_hold_up_a_roll_call() {
     let mut rig = Rig::cluster(4);
     rig.crash(3);
@@ -421,7 +440,6 @@ fn a_node_behind_nat_only_becomes_the_only_voter_with_its_public_address_in_its_
     until_ready(&mut rig, &[1, 2]);
     rig.advance(3 * SECOND);
     assert!(!rig.server(1).peers.may_have_moved());
-    let moves = rig.status(1).lineage.moves;
     assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Unavailable);
 
     rig.host(1).config.seeds.insert(NodeID(1), address(1));
@@ -432,7 +450,7 @@ fn a_node_behind_nat_only_becomes_the_only_voter_with_its_public_address_in_its_
     rig.restart(1);
     until_ready(&mut rig, &[1]);
     assert_eq!(rig.write(1, 1), 1);
-    assert_eq!(rig.status(1).lineage.moves, moves);
+    assert_eq!(rig.status(1).lineage.moves, 2, "one for each change of its list");
 }
 
 #[test]
@@ -441,13 +459,9 @@ fn a_copy_behind_a_forwarded_address_waits_for_the_last_member() {
     rig.aliases.insert(3, 13);
     move_nodes(&mut rig, &[3]);
     rig.start(1);
-    // A second start must not make the new address look like an old one.
-    for _ in 0..2 {
-        rig.restart(13);
-        rig.advance(8 * SECOND);
-        assert_eq!(rig.status(1).leader, None);
-        assert!(rig.status(13).health().unwrap_err().contains("has not found node 2"));
-    }
+    rig.advance(8 * SECOND);
+    assert_eq!(rig.status(1).leader, None);
+    assert!(rig.status(13).health().unwrap_err().contains("has not found node 2"));
     rig.start(2);
     until_ready(&mut rig, &[1, 2, 13]);
     assert_eq!(rig.write(13, 1), 2);
@@ -469,6 +483,48 @@ fn the_others_record_a_move_behind_a_forwarded_address_while_a_member_is_down() 
     until_ready(&mut rig, &[1, 2, 15]);
     assert_eq!(rig.write(15, 1), 1);
     assert_eq!(rig.status(1).lineage.moves, 1);
+}
+
+#[test]
+fn a_copy_that_takes_over_a_forwarded_address_has_moved_too() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(2);
+    rig.aliases.insert(13, 3);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+    rig.crash(3);
+    rig.aliases.clear();
+    move_nodes(&mut rig, &[3]);
+    rig.advance(3 * SECOND);
+    assert!(finds_but_ignores(&rig, 1, 13));
+}
+
+#[test]
+fn a_node_behind_a_forwarded_address_rejoins_after_losing_its_disk() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    rig.aliases.insert(3, 13);
+    move_nodes(&mut rig, &[3]);
+    until_ready(&mut rig, &[13]);
+    rig.crash(13);
+    rig.aliases.insert(3, 23);
+    rig.add_host(23, 3, &[(1, 1), (2, 2), (3, 13)]).config.auto_joins = true;
+    rig.start(23);
+    until_ready(&mut rig, &[23]);
+    assert_eq!(rig.status(1).members[&NodeID(3)].address, address(3));
+}
+
+#[test]
+fn a_leader_records_no_move_that_it_could_not_commit() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(2);
+    rig.crash(3);
+    rig.aliases.insert(3, 13);
+    move_nodes(&mut rig, &[3]);
+    rig.advance(3 * SECOND);
+    rig.crash(13);
+    rig.aliases.clear();
+    rig.start(3);
+    until_ready(&mut rig, &[1, 3]);
 }
 
 #[test]

@@ -66,6 +66,7 @@ fn a_follower_reads_only_when_it_has_what_the_leader_had_committed() {
 #[test]
 fn a_read_does_not_share_a_request_that_left_before_it_arrived() {
     let mut rig = Rig::cluster(3);
+    rig.until(|rig| rig.server(3).raft().commit == rig.server(1).raft().log.last().index);
     rig.hold_frames(|_, to, frame| to == 3 && matches!(frame.kind, Kind::Raft | Kind::Reply));
     let early = rig.begin_read(3, Consistency::Local);
     rig.write(1, 1);
