@@ -132,23 +132,22 @@ impl PeerInfo {
         self.leader == Some(self.identity.replica)
     }
 
-    /// Whether the node's roster has `address` for `process`, and the node has found that very process
-    /// there.
-    pub(crate) fn finds_at(&self, process: &Identity, address: &str) -> bool {
-        let replica = process.replica;
-        self.lists(replica, address)
-            && self.found.get(&replica) == Some(&process.incarnation())
-            && !self.found_elsewhere.contains_key(&replica)
+    /// The address at which the node has found that very `process`, if it is one of its peers.
+    pub(crate) fn address_of(&self, process: &Identity) -> Option<&String> {
+        let replica = &process.replica;
+        let listed = &self.members.get(replica)?.address;
+        let has_found = self.found.get(replica) == Some(&process.incarnation());
+        has_found.then(|| self.found_elsewhere.get(replica).unwrap_or(listed))
     }
 
-    /// Like [`Self::finds_at`], but a process that turned out to be an old copy counts too.
+    /// Whether the node has dialed `address`, which its roster has for `process`, and got an answer from
+    /// that very process. That includes a process which turned out to be an old copy.
     pub(crate) fn reaches(&self, process: &Identity, address: &str) -> bool {
-        let has_refused = self.refused.contains(&process.incarnation());
-        self.finds_at(process, address) || (has_refused && self.lists(process.replica, address))
-    }
-
-    fn lists(&self, replica: ReplicaID, address: &str) -> bool {
-        self.members.get(&replica).is_some_and(|entry| entry.address == address)
+        if self.members.get(&process.replica).is_none_or(|entry| entry.address != address) {
+            return false;
+        }
+        let has_found_there = self.address_of(process).is_some_and(|found| found == address);
+        has_found_there || self.refused.contains(&process.incarnation())
     }
 
     /// The node's entry in its own roster, if it is a member there.

@@ -201,6 +201,7 @@ impl Admin<'_> {
             if let Some(member) = self.peers.found(replica)
                 && entry.since <= self.raft.commit
                 && let Some(address) = self.address_after_move(member, &entry)
+                && check_address(address).is_ok()
             {
                 let moved = self.entry_for(member, address, entry.should_vote);
                 self.rosters.propose(self.raft, replica, moved);
@@ -208,34 +209,34 @@ impl Admin<'_> {
         }
     }
 
-    /// If `member` has moved since `entry`, the address at which a quorum finds it now. That is the one
-    /// in its own list or, if the old address has followed it, still the one in `entry`.
+    /// If `member` has moved since `entry`, the address at which a quorum finds it now.
+    ///
+    /// Only voters that we have accepted count. A quorum that relies on the node that is moving could
+    /// not commit the move, and the operator could no longer abandon it either.
     fn address_after_move<'p>(
-        &self, member: &'p PeerInfo, entry: &'p RosterEntry,
-    ) -> Option<&'p str> {
+        &'p self, member: &'p PeerInfo, entry: &RosterEntry,
+    ) -> Option<&'p String> {
         let PeerInfo { address, identity, .. } = member;
         let membership = self.raft.log.membership();
-        // Only voters that we have accepted count. A quorum that relies on the node that is moving could
-        // not commit the move, and the operator could no longer abandon it either.
-        let finds_at_new_address = |voter| {
+        let finds_at_own_address = |voter| {
             self.info(voter).and_then(|it| it.found_elsewhere.get(&identity.replica))
                 == Some(address)
         };
-        if *address != entry.address
-            && check_address(address).is_ok()
-            && membership.reached_by_quorum(finds_at_new_address)
-        {
+        if *address != entry.address && membership.reached_by_quorum(finds_at_own_address) {
             return Some(address);
         }
-        let finds_at_old_address = |voter| match self.info(voter) {
-            // The only voter always takes the address in its list. See `lone_move.rs`.
-            Some(_) if voter == identity.replica => !is_only_voter(self.raft),
-            Some(other) => other.finds_at(identity, &entry.address),
-            None => false,
+        if *address == entry.own_address {
+            return None;
+        }
+        // The others may know the new machine by another name, or its old address may be forwarded to
+        // it. The member cannot tell, so it goes along with them.
+        let reported_by = |voter| self.info(voter)?.address_of(identity);
+        let agrees = |voter, address| match voter == identity.replica {
+            true => self.info(voter).is_some(),
+            false => reported_by(voter) == Some(address),
         };
-        let is_forwarded =
-            *address != entry.own_address && membership.reached_by_quorum(finds_at_old_address);
-        is_forwarded.then_some(&entry.address)
+        let mut reported = membership.voters.iter().filter_map(|voter| reported_by(*voter));
+        reported.find(|address| membership.reached_by_quorum(|voter| agrees(voter, *address)))
     }
 
     /// Checks that we may be the only voter with `address` in the roster. If our own list had a

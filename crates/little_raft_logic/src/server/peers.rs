@@ -563,6 +563,7 @@ impl Peers {
     }
 
     fn warn_of_outages(&mut self, now: Duration, metadata: &MetadataKeeper) {
+        let is_waiting = |replica| self.found.get(replica).is_some_and(|it| !it.is_accepted());
         for (replica, RosterEntry { node, address, .. }) in &self.own.members {
             let Some(since) = self.down_since(*replica) else { continue };
             let text = match self.probe(*node, address) {
@@ -580,9 +581,9 @@ impl Peers {
                          directory than the one this node last saw"
                     )
                 }
-                Probe::Found(peer) if has_unrecorded_address(peer) => format!(
+                Probe::Found(peer) if is_waiting(replica) => format!(
                     "node {node} at {address} now has {} in its own list, and the cluster has not \
-                     accepted that move yet",
+                     accepted that move yet. It may need all members to be running",
                     peer.address
                 ),
                 Probe::Found(_) if has_unrecorded_address(&self.own) || self.may_have_moved() => {
@@ -759,13 +760,17 @@ impl Peers {
         if has_stayed_behind || metadata.finds_stale(identity, address_index) {
             return None;
         }
-        let entries = || newer.into_iter().chain(listed);
         let agreed = metadata.agreed_address(replica, &self.listing);
-        let is_listed = entries().any(|entry| entry.address == address);
+        let is_listed = newer.into_iter().chain(listed).any(|entry| entry.address == address);
         let is_agreed = agreed.is_some_and(|agreed| agreed.address == address);
-        // The address alone proves nothing, because it may be forwarded to a new machine.
-        let is_same_machine = entries().any(|entry| entry.own_address == peer.address)
-            || agreed.is_some_and(|agreed| agreed.own_address == peer.address);
+        // The address alone proves nothing, because it may be forwarded to a new machine. We only
+        // compare with the newest record, since going back to an earlier machine is a move too.
+        let is_same_machine = match agreed {
+            Some(agreed) if agreed.address_index >= address_index => {
+                agreed.own_address == peer.address
+            }
+            _ => best.own_address == peer.address,
+        };
         let standing = match newer.or(listed) {
             Some(_) if (is_listed || is_agreed) && is_same_machine => Standing::Accepted,
             Some(_) => Standing::Moved,

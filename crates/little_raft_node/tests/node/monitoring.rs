@@ -128,6 +128,10 @@ fn the_page_explains_all_metrics() {
         text.contains("little_raft_reads_total{cluster=\"little-raft\",node=\"7\"} 1"),
         "{text}"
     );
+    assert!(
+        text.contains("little_raft_first_index{cluster=\"little-raft\",node=\"7\"} 1\n"),
+        "{text}"
+    );
 
     let page = include_str!("../../docs/monitoring.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `"));

@@ -540,8 +540,8 @@ fn a_node_whose_list_was_changed_by_mistake_is_accepted_once_that_is_undone() {
     until_ready(&mut rig, &[1, 3]);
 }
 
-#[test]
-fn a_roll_call_does_not_cover_a_second_move_behind_the_agreed_address() {
+/// All three nodes have moved by a roll call that is not in the log. Only node 1 is still running.
+fn cluster_with_an_unrecorded_roll_call() -> Rig {
     let mut rig = stopped_cluster();
     rig.hold_frames(|_, _, frame| frame.kind == Kind::Raft);
     move_nodes(&mut rig, &[1, 2, 3]);
@@ -549,6 +549,36 @@ fn a_roll_call_does_not_cover_a_second_move_behind_the_agreed_address() {
     rig.crash(12);
     rig.crash(13);
     rig.release_frames();
+    rig
+}
+
+#[test]
+fn moving_back_after_a_roll_call_takes_another_one() {
+    let mut rig = cluster_with_an_unrecorded_roll_call();
+    rig.host(3).disk = rig.host(13).disk.clone();
+    rig.start(3);
+    rig.advance(8 * SECOND);
+    assert!(finds_but_ignores(&rig, 11, 3));
+    rig.start(12);
+    until_ready(&mut rig, &[11, 12, 3]);
+}
+
+#[test]
+fn a_move_is_recorded_under_the_name_that_the_others_use() {
+    let mut rig = stopped_cluster();
+    rig.aliases.insert(23, 13);
+    for host in [1, 2] {
+        rig.host(host).config.seeds.insert(NodeID(3), address(23));
+        rig.start(host);
+    }
+    move_nodes(&mut rig, &[3]);
+    rig.until(|rig| rig.status(1).lineage.moves == 1);
+    assert_eq!(rig.server(1).peers.listed_address(rig.server(13).raft().id), Some(&address(23)));
+}
+
+#[test]
+fn a_roll_call_does_not_cover_a_second_move_behind_the_agreed_address() {
+    let mut rig = cluster_with_an_unrecorded_roll_call();
     let disk = rig.host(13).disk.clone();
     rig.add_host(23, 3, &[(1, 11), (2, 12), (3, 23)]).disk = disk;
     rig.aliases.insert(13, 23);
