@@ -733,7 +733,8 @@ async fn announce(database: Arc<Database>) {
         // ends the plan, so we wait until our address and our vote match the plan.
         let unstarted = known.as_ref().and_then(|known| known.unstarted.as_ref());
         let is_added = unstarted.is_none_or(|planned| {
-            planned.raft == member.address && (planned.is_learner || member.is_voter)
+            planned.raft == member.address
+                && (planned.is_move || planned.is_learner || member.is_voter)
         });
         let record = NodeRecord {
             id,
@@ -880,14 +881,17 @@ async fn add_unstarted_members(database: Arc<Database>) {
                 continue;
             }
             let Some(member) = unstarted(id) else { continue };
-            let UnstartedMember { raft, is_learner } = &member;
+            let UnstartedMember { raft, is_learner, is_move } = &member;
             let mut changes = database.follow();
             // The plan goes away when the new member announces itself, or if an operator changes or
             // cancels it.
             let plan_is_gone = async {
                 while unstarted(id).as_ref() == Some(&member) && changes.changed().await.is_ok() {}
             };
-            let adding = cluster.add_in_term(id, raft, !is_learner, term as usize);
+            let adding = match is_move {
+                true => cluster.move_in_term(id, raft, term as usize),
+                false => cluster.add_in_term(id, raft, !is_learner, term as usize),
+            };
             // If the call succeeds, we still wait for the plan to go away, or we would repeat the
             // call at every tick. That wait is longer than the call's own timeout, so that we get
             // to see its error.

@@ -58,10 +58,13 @@ impl Server {
         }
         let Ok(store) = self.database.store() else { return members };
         for (&id, node) in store.nodes() {
-            let Some(UnstartedMember { raft, is_learner }) = &node.unstarted else { continue };
+            let Some(UnstartedMember { raft, is_learner, is_move }) = &node.unstarted else {
+                continue;
+            };
             let peer_ur_ls = vec![format!("{raft_scheme}://{raft}")];
             match members.iter_mut().find(|member| member.id == id) {
                 Some(moving) => moving.peer_ur_ls = peer_ur_ls,
+                None if *is_move => {}
                 None => {
                     // etcd's tools treat a member without a name as one that has not started.
                     let is_learner = *is_learner;
@@ -139,8 +142,10 @@ impl Server {
     /// Adds a running node, or changes its address or whether it votes.
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
         let raft = address(urls)?;
-        let wanted = UnstartedMember { raft: raft.clone(), is_learner };
-        if self.planned(id)?.is_some_and(|planned| planned != wanted) {
+        let conflicts = |plan: UnstartedMember| {
+            plan.raft != raft || (!plan.is_move && plan.is_learner != is_learner)
+        };
+        if self.planned(id)?.is_some_and(conflicts) {
             // Drop the old plan, or the leader would keep looking for the member at its address, or
             // give it the planned role again after we have reported success.
             self.database.write(&own_command(Action::Forget(id)), None).await?;
@@ -248,7 +253,8 @@ impl Cluster for Arc<Server> {
         // already running. etcd's tools leave it at 0, and start the node afterwards.
         if id == 0 {
             let raft = address(&peer_ur_ls)?;
-            id = self.plan_member(&client, UnstartedMember { raft, is_learner }).await?;
+            let plan = UnstartedMember { raft, is_learner, is_move: false };
+            id = self.plan_member(&client, plan).await?;
         } else {
             self.set_member(id, &peer_ur_ls, is_learner).await?;
         }
@@ -268,14 +274,10 @@ impl Cluster for Arc<Server> {
         let client = client_of(&request)?;
         self.store_for_root(&client.caller).await?;
         let MemberChange { id, peer_ur_ls } = request.into_inner();
-        let is_learner = self.member(id)?.is_learner;
+        self.member(id)?;
         let raft = address(&peer_ur_ls)?;
         self.check_unused(&raft, Some(id))?;
-        // A new voter is a learner until it has caught up. If it moves during that time, it must
-        // still get its vote in the end.
-        let status = self.database.node_status().unwrap_or_default();
-        let awaits_vote = status.members.get(&NodeID(id)).is_some_and(|it| it.awaits_vote);
-        let unstarted = Some(UnstartedMember { raft, is_learner: is_learner && !awaits_vote });
+        let unstarted = Some(UnstartedMember { raft, is_learner: false, is_move: true });
         let known = self.database.store()?.nodes().get(&id).cloned().unwrap_or_default();
         self.change_only(&client, Action::Announce(NodeRecord { id, unstarted, ..known })).await?;
         self.read_back_change().await?;

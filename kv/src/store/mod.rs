@@ -50,7 +50,9 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as CommandResult;
-use crate::proto::kv::{Caller, Command, Import, NodeRecord, Refusal, SpaceReport};
+use crate::proto::kv::{
+    Caller, Command, Import, NodeRecord, Refusal, SpaceReport, UnstartedMember,
+};
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use index::Keys;
@@ -208,6 +210,13 @@ fn revision_after_restore(revision: i64, term: u64) -> i64 {
     if by_time > revision { by_time } else { revision.saturating_add(FALLBACK_REVISION_JUMP) }
 }
 
+impl NodeRecord {
+    /// Whether there is a plan to add this node, as opposed to moving it.
+    fn is_being_added(&self) -> bool {
+        self.unstarted.as_ref().is_some_and(|plan| !plan.is_move)
+    }
+}
+
 impl Store {
     fn new(history: History) -> Store {
         Store {
@@ -330,17 +339,24 @@ impl Store {
             // Overwrites a node's record. A running node sends this to publish its name and client
             // address. `MemberUpdate` sends it too, with a plan to move the member in `unstarted`.
             Action::Announce(mut node) => {
-                // The node may not have seen the latest plan when it sent this, so a plan only ends
-                // once the node announces itself from the planned address.
                 let plan = self.nodes.remove(&node.id).and_then(|known| known.unstarted);
-                node.unstarted = node.unstarted.or(plan.filter(|plan| plan.raft != node.raft));
+                node.unstarted = match (plan, node.unstarted) {
+                    // An update only changes the address of a plan, which may be to add the node.
+                    (Some(plan), Some(update)) => {
+                        Some(UnstartedMember { raft: update.raft, ..plan })
+                    }
+                    // The node may not have seen the latest plan when it sent this, so a plan only ends
+                    // once the node announces itself from the planned address.
+                    (Some(plan), None) => (plan.raft != node.raft).then_some(plan),
+                    (None, update) => update,
+                };
                 self.nodes.insert(node.id, node);
             }
             // This only records a plan to add a node that is not running yet, which the leader
             // carries out later (see `api/cluster.rs`). Two concurrent requests may have picked the
             // same ID, so we refuse to overwrite another plan.
             Action::AddMember(node) => {
-                if self.nodes.get(&node.id).is_some_and(|known| known.unstarted.is_some()) {
+                if self.nodes.get(&node.id).is_some_and(NodeRecord::is_being_added) {
                     return refuse(Code::AlreadyExists, "etcdserver: member ID already exist")?;
                 }
                 self.nodes.insert(node.id, node);
@@ -352,7 +368,7 @@ impl Store {
             }
             // The leader may have decided on this cleanup before an operator added the ID again.
             Action::ForgetFormer(id) => {
-                if self.nodes.get(&id).is_some_and(|node| node.unstarted.is_none()) {
+                if self.nodes.get(&id).is_some_and(|node| !node.is_being_added()) {
                     self.nodes.remove(&id);
                 }
                 self.space.remove(&id);
@@ -584,7 +600,7 @@ impl Store {
     /// The IDs of the nodes that have announced themselves or reported on their disks. An ID may
     /// appear twice.
     pub(crate) fn members_heard_from(&self) -> impl Iterator<Item = u64> {
-        let announced = self.nodes.values().filter(|node| node.unstarted.is_none());
+        let announced = self.nodes.values().filter(|node| !node.is_being_added());
         announced.map(|node| node.id).chain(self.space.keys().copied())
     }
 

@@ -648,7 +648,7 @@ fn a_late_announcement_from_the_old_address_does_not_cancel_a_planned_move() {
         apply(&mut store, Command { action: Some(Action::Announce(record)), ..Command::default() });
         store.nodes()[&3].unstarted.clone()
     };
-    let plan = Some(UnstartedMember { raft: "new:1".into(), is_learner: false });
+    let plan = Some(UnstartedMember { raft: "new:1".into(), is_learner: false, is_move: true });
     assert_eq!(announce("", plan.clone()), plan);
     assert_eq!(announce("old:1", None), plan);
     assert_eq!(announce("new:1", None), None);
@@ -899,6 +899,22 @@ fn a_late_cleanup_after_a_removal_keeps_the_plan_for_a_new_member() {
     act(&mut store, Action::ForgetFormer(3));
     assert!(store.alarms().is_empty());
     assert!(store.nodes()[&3].unstarted.is_some());
+}
+
+#[test]
+fn an_update_redirects_a_planned_addition_but_does_not_revive_a_cancelled_one() {
+    let record = |raft: &str, is_move| {
+        let unstarted = Some(UnstartedMember { raft: raft.into(), is_learner: false, is_move });
+        NodeRecord { id: 3, unstarted, ..NodeRecord::default() }
+    };
+    let mut store = Replica::new();
+    act(&mut store, Action::AddMember(record("old:1", false)));
+    act(&mut store, Action::Announce(record("new:1", true)));
+    assert_eq!(store.nodes()[&3], record("new:1", false));
+    act(&mut store, Action::Forget(3));
+    act(&mut store, Action::Announce(record("new:1", true)));
+    act(&mut store, Action::ForgetFormer(3));
+    assert!(store.nodes().is_empty());
 }
 
 #[test]

@@ -87,6 +87,9 @@ pub enum AdminRequest {
     Bootstrap(BootstrapRequest),
     /// Like `Add`, but only the leader of `term` takes any steps.
     AddInTerm { node: NodeID, address: String, votes: bool, term: Term },
+    /// This member is at this address, in the role that it already had. Only the leader of `term` takes
+    /// any steps.
+    MoveInTerm { node: NodeID, address: String, term: Term },
 }
 
 /// Describes a cluster to create.

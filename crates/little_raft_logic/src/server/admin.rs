@@ -108,14 +108,15 @@ impl Admin<'_> {
         }
         match request {
             AdminRequest::Add { node, address, votes } => self.add(*node, address, *votes),
-            &AdminRequest::AddInTerm { node, ref address, votes, term } => {
-                if term != self.raft.term {
-                    return Err(Refused(format!(
-                        "the request was meant for the leader of term {term}"
-                    )));
-                }
+            AdminRequest::AddInTerm { term, .. } | AdminRequest::MoveInTerm { term, .. }
+                if *term != self.raft.term =>
+            {
+                Err(Refused(format!("the request was meant for the leader of term {term}")))
+            }
+            &AdminRequest::AddInTerm { node, ref address, votes, .. } => {
                 self.handle(&AdminRequest::Add { node, address: address.clone(), votes })
             }
+            AdminRequest::MoveInTerm { node, address, .. } => self.move_member(*node, address),
             AdminRequest::Bootstrap(_) => Err(Refused("the cluster already exists".into())),
             AdminRequest::Remove { node } => self.remove(*node),
             AdminRequest::Transfer { to } => self.transfer(*to),
@@ -235,8 +236,9 @@ impl Admin<'_> {
             true => self.info(voter).is_some(),
             false => reported_by(voter) == Some(address),
         };
-        let mut reported = membership.voters.iter().filter_map(|voter| reported_by(*voter));
-        reported.find(|address| membership.reached_by_quorum(|voter| agrees(voter, *address)))
+        let reported = membership.voters.iter().filter_map(|voter| reported_by(*voter));
+        let mut candidates = [address].into_iter().chain(reported);
+        candidates.find(|address| membership.reached_by_quorum(|voter| agrees(voter, *address)))
     }
 
     /// Checks that we may be the only voter with `address` in the roster. If our own list had a
@@ -349,6 +351,14 @@ impl Admin<'_> {
         } else {
             self.finish_adding(replica, &entry)
         }
+    }
+
+    fn move_member(&mut self, node: NodeID, address: &str) -> Result<(), Incomplete> {
+        let Some(replica) = self.rosters.replica_of(self.raft, node) else {
+            return Err(Refused(format!("node {node} is not a member")));
+        };
+        let votes = self.rosters.get(replica).is_some_and(|entry| entry.should_vote);
+        self.handle(&AdminRequest::Add { node, address: address.into(), votes })
     }
 
     /// Appends a roster with `entry`, unless the latest one has it. Returns true if it did.

@@ -373,6 +373,15 @@ impl Client {
         self.call(Request::Admin(request), LONG_TIMEOUT)
     }
 
+    /// Like [`add_in_term`](Self::add_in_term), but only gives a member a new address. The member keeps
+    /// its role, and the call fails if it has been removed.
+    pub fn move_in_term(
+        &self, id: impl Into<NodeID>, address: impl Into<String>, term: usize,
+    ) -> Call<()> {
+        let request = AdminRequest::MoveInTerm { node: id.into(), address: address.into(), term };
+        self.call(Request::Admin(request), LONG_TIMEOUT)
+    }
+
     /// Removes a node from the cluster for good. The call completes once the cluster has forgotten
     /// the node. If the remaining nodes could not form a quorum, it fails with `NotDone` within a
     /// second or two.

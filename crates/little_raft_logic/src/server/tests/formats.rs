@@ -285,6 +285,7 @@ fn requests(samples: &mut Samples) {
             votes: true,
             term: 99,
         },
+        AdminRequest::MoveInTerm { node: NodeID(2), address: "host:1".into(), term: 102 },
     ];
     samples.values("AdminRequest", requests);
     samples.values("Chunk", [Chunk { file: file(), bytes: b"chunk" }]);

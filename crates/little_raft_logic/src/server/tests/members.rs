@@ -473,3 +473,18 @@ fn a_change_that_was_meant_for_an_earlier_leader_is_refused() {
     assert_eq!(rig.admin(1, &demote(current)).code, Code::Done);
     assert_eq!(rig.status(2).voters().len(), 2);
 }
+
+#[test]
+fn a_move_undoes_neither_a_demotion_nor_a_removal() {
+    let mut rig = Rig::cluster(3);
+    rig.aliases.insert(13, 3);
+    let node = NodeID(3);
+    let moving = AdminRequest::MoveInTerm { node, address: address(13), term: rig.status(1).term };
+    let demotion = AdminRequest::Add { node, address: address(3), votes: false };
+    assert_eq!(rig.admin(1, &demotion).code, Code::Done);
+    assert_eq!(rig.admin(1, &moving).code, Code::Done);
+    assert_eq!(rig.status(1).members[&node].address, address(13));
+    assert_eq!(rig.status(1).voters().len(), 2);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node }).code, Code::Done);
+    assert_eq!(rig.admin(1, &moving).code, Code::Refused);
+}
