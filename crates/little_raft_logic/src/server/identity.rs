@@ -258,8 +258,8 @@ impl MetadataKeeper {
             && rosters.at(position.index).is_some_and(|roster| {
                 roster.moves > 0 && roster.replicas.values().any(|entry| entry.since > commit.index)
             });
-        let has_new_members = has_membership_change(raft, commit.index, position.index);
-        if has_passed_a_move || has_new_members || agreed.len() < agreed_before {
+        let has_other_members = has_membership_change(raft, commit.index, position.index);
+        if has_passed_a_move || has_other_members || agreed.len() < agreed_before {
             *commit = position;
             self.is_dirty = true;
         }

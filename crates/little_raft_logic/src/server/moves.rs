@@ -44,8 +44,8 @@
 //! # When the old address still works
 //!
 //! A proxy or a DNS record may lead from the old address to the new machine, so reaching a node at its
-//! usual address does not prove that it has stayed. So rosters and roll calls also record the address that
-//! the node has for itself in its own list. If that one changes, it is a move like any other, even though
+//! usual address does not prove that it has stayed. That is why rosters and roll calls also record the
+//! address that the node has in its own list. If that one changes, it is a move like any other, even though
 //! the other nodes may keep dialing the old address afterwards.
 
 use super::replication::is_request;

@@ -420,8 +420,7 @@ impl Server {
         }
     }
 
-    /// If this node has no leader because it is not at its listed address, says what to do about
-    /// it.
+    /// If this node has no leader because its move has not been accepted, says what to do about it.
     fn move_notice(&self) -> Option<String> {
         let own = self.peers.own();
         let address = &own.address;
