@@ -187,7 +187,19 @@ fn handshakes(samples: &mut Samples) {
         cannot_compact: true,
         applied_as_learner: Some(106),
     };
-    for handshake in [Handshake::Client, Handshake::Server(server), Handshake::Peer(peer.into())] {
+    let without_optional_fields = PeerInfo {
+        checkpoint_seconds: None,
+        committed_members: None,
+        cannot_compact: false,
+        applied_as_learner: None,
+        ..peer.clone()
+    };
+    for handshake in [
+        Handshake::Client,
+        Handshake::Server(server),
+        Handshake::Peer(peer.into()),
+        Handshake::Peer(without_optional_fields.into()),
+    ] {
         let mut frame = Vec::new();
         handshake.write(&mut frame);
         samples.bytes("Handshake", &frame);
