@@ -437,19 +437,20 @@ impl Admin<'_> {
 
     /// The roster entry for the replica that we have `found` at `address`.
     fn entry_for(&self, found: &PeerInfo, address: &str, should_vote: bool) -> RosterEntry {
+        let entry = RosterEntry {
+            node: found.identity.node,
+            address: address.into(),
+            should_vote,
+            // `Rosters::propose` fills this in.
+            since: 0,
+            incarnation: found.identity.incarnation(),
+            own_address: found.address.clone(),
+        };
         match self.rosters.get(found.identity.replica) {
-            Some(listed) if listed.address == address && listed.own_address == found.address => {
+            Some(listed) if listed.has_location_of(&entry) => {
                 RosterEntry { should_vote, ..listed.clone() }
             }
-            _ => RosterEntry {
-                node: found.identity.node,
-                address: address.into(),
-                should_vote,
-                // `Rosters::propose` fills this in.
-                since: 0,
-                incarnation: found.identity.incarnation(),
-                own_address: found.address.clone(),
-            },
+            _ => entry,
         }
     }
 

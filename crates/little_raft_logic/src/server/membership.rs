@@ -305,15 +305,20 @@ impl Server {
             _ if self.leads() => self.admin().handle(request),
             _ => return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io),
         };
+        // Adding or moving a node removes its previous replica if a different one answers for it now.
+        let may_remove = matches!(
+            request,
+            AdminRequest::Remove { .. }
+                | AdminRequest::Add { .. }
+                | AdminRequest::AddInTerm { .. }
+                | AdminRequest::MoveInTerm { .. }
+        );
         match result {
             Ok(()) if matches!(request, AdminRequest::Bootstrap(_)) => {
                 self.io.reply(origin, Code::Done, packed_unit());
             }
-            // The operator is about to discard the node, so a crash must not make us count on it again.
-            Ok(())
-                if matches!(request, AdminRequest::Remove { .. })
-                    && !self.metadata.has_recorded_membership(&self.raft) =>
-            {
+            // The operator is about to discard the replica, so a crash must not make us count on it again.
+            Ok(()) if may_remove && !self.metadata.has_recorded_membership(&self.raft) => {
                 self.io.reply(origin, Code::InProgress, "the leader is still storing the change");
             }
             // Concluding that there is nothing left to do is a read, and could be stale. For

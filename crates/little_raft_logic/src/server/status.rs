@@ -446,7 +446,7 @@ impl Server {
             return Some(format!(
                 "{situation}. To accept that move, the other nodes need a leader, or all members must \
                  be running, but {obstacle}. If the node has not moved, change that address back, \
-                 and use --listen if it has to listen elsewhere"
+                 and use the `listen` option if it has to listen elsewhere"
             ));
         }
         let add = if *should_vote { "add" } else { "add-learner" };

@@ -296,7 +296,7 @@ impl Upgrade {
         let own = &self.program.capabilities;
         // A new cluster must be able to start while a founder is down. Until it has, we assume that such
         // a node still has what all founders had.
-        let founding = rosters.latest().filter(|_| self.state.is_new());
+        let founding = if self.state.is_new() { rosters.latest() } else { None };
         let capabilities_of = |id| match peers.info(id) {
             _ if id == raft.id => Some(own),
             Some(peer) => Some(&peer.capabilities),

@@ -10,7 +10,7 @@ use crate::proto::log::Command;
 use crate::proto::message::{AdminRequest, BootstrapRequest, Consistency};
 use crate::proto::status::{ClusterStatus, MemberState};
 use crate::server::io::Action;
-use little_raft::LogId;
+use little_raft::{Index, LogId};
 
 const ORDERS: [[usize; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
 
@@ -161,6 +161,14 @@ fn a_new_voter_that_has_lost_its_commit_index_accepts_a_member_that_moved_before
     rig.until(|rig| rig.leads(4));
 }
 
+/// Crashes hosts 1 to 3. They lose their `commit` files, which are not fsynced.
+fn cut_the_power(rig: &mut Rig) {
+    for host in 1..=3 {
+        rig.crash(host);
+        rig.host(host).disk.stored.commit = LogId::default();
+    }
+}
+
 #[test]
 fn a_power_loss_right_after_a_removal_does_not_hold_up_a_roll_call() {
     let mut rig = Rig::cluster(3);
@@ -172,12 +180,36 @@ fn a_power_loss_right_after_a_removal_does_not_hold_up_a_roll_call() {
     }
     rig.host(1).release();
     assert_eq!(rig.admin(1, &remove).code, Code::Done);
-    for host in 1..=3 {
-        rig.crash(host);
-        rig.host(host).disk.stored.commit = LogId::default();
-    }
+    cut_the_power(&mut rig);
     move_nodes(&mut rig, &[1, 2]);
     until_ready(&mut rig, &[11, 12]);
+}
+
+#[test]
+fn a_power_loss_right_after_a_replacement_does_not_hold_up_a_roll_call() {
+    // An index between the founding and the replacement. We let the metadata writes with an earlier
+    // commit index through, because the nodes need them to accept the new replica.
+    const BEFORE_REPLACEMENT: Index = 20;
+    let mut rig = Rig::cluster(3);
+    while rig.server(1).raft().commit < BEFORE_REPLACEMENT {
+        rig.write(1, 1);
+    }
+    rig.wipe(3);
+    rig.advance(SECOND);
+    for host in 1..=3 {
+        rig.host(host).hold(|action| {
+            matches!(action, Action::PersistMetadata(it) if it.commit.index > BEFORE_REPLACEMENT)
+        });
+    }
+    for _ in 0..30 {
+        assert_ne!(rig.admin_once(1, &add(3, 3)).code, Code::Done);
+        rig.advance(SECOND / 20);
+    }
+    rig.host(1).release();
+    assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Done);
+    cut_the_power(&mut rig);
+    move_nodes(&mut rig, &[1, 2, 3]);
+    until_ready(&mut rig, &[11, 12, 13]);
 }
 
 #[test]
@@ -987,5 +1019,6 @@ fn an_address_that_only_its_own_node_believes_in_is_not_recorded() {
     rig.restart(3);
     rig.cut(3, 3);
     rig.advance(5 * SECOND);
-    assert_eq!(rig.status(1).members[&NodeID(3)].address, address(3));
+    let entry = rig.server(1).rosters.get(rig.server(3).raft().id).unwrap();
+    assert_eq!(entry.address, address(3));
 }
