@@ -302,3 +302,18 @@ fn founders_must_have_the_same_migrations() {
     assert_eq!(rig.admin(1, &request(1)).code, Code::Refused);
     assert!(is_empty(&rig, 1));
 }
+
+#[test]
+fn a_new_cluster_accepts_writes_although_a_founder_has_gone_down() {
+    let mut rig = Rig::empty(3);
+    rig.host(1).hold(|action| matches!(action, Action::Apply(_)));
+    rig.until(|rig| {
+        rig.admin_once(1, &request(1));
+        rig.leads(1)
+    });
+    rig.crash(3);
+    rig.settle();
+    rig.host(1).release();
+    rig.until(|rig| rig.is_ready(1));
+    assert_eq!(rig.write(1, 1), 1);
+}
