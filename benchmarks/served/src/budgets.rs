@@ -3,7 +3,8 @@
 //! Throughput varies too much between runs to show a regression of ten percent, but on an idle
 //! machine these counts are much steadier. We run the three real servers under callgrind,
 //! with one write in flight, so that nothing depends on how writes happen to be batched. We do that
-//! twice, once briefly, and divide the differences, which cancels out starting and stopping.
+//! twice for the same length of time, but in the first run the servers are mostly idle. Taking the
+//! difference cancels out starting, stopping and timers.
 
 use crate::load::{Load, Result};
 use crate::process::{Process, under_callgrind};
@@ -15,11 +16,11 @@ use std::path::Path;
 use std::time::Duration;
 
 const BUDGETS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../write-budgets.json");
-/// How far a count may be above its budget. Heartbeats and timers are counted too, and a slower
-/// machine has more of them per write.
+/// How far a count may be above its budget. The counts depend a little on how the threads happen
+/// to be scheduled.
 const TOLERANCE: f64 = 0.10;
-const SHORT_RUN: Duration = Duration::from_secs(1);
-const LONG_RUN: Duration = Duration::from_secs(15);
+const WARM_UP: Duration = Duration::from_secs(1);
+const RUN: Duration = Duration::from_secs(15);
 /// The functions through which Rust's allocations enter the C library.
 const C_ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
@@ -68,20 +69,22 @@ pub fn check(is_update: bool) -> Result<()> {
 }
 
 fn cost_per_write(system: &System) -> Result<Cost> {
-    let short = sample(system, SHORT_RUN)?;
-    let long = sample(system, LONG_RUN)?;
-    let writes = long.writes - short.writes;
+    let idle = sample(system, WARM_UP)?;
+    let busy = sample(system, RUN)?;
+    let writes = busy.writes - idle.writes;
     Ok(Cost {
-        instructions: (long.cost.instructions - short.cost.instructions) / writes,
-        allocations: (long.cost.allocations - short.cost.allocations) / writes,
+        instructions: (busy.cost.instructions - idle.cost.instructions) / writes,
+        allocations: (busy.cost.allocations - idle.cost.allocations) / writes,
     })
 }
 
+/// Writes for `duration`, and leaves the servers idle for the rest of the run.
 fn sample(system: &System, duration: Duration) -> Result<Sample> {
     let data = tempfile::tempdir()?;
     let profiles = tempfile::tempdir()?;
     let servers = under_callgrind(profiles.path(), || (system.start)(data.path()))?;
     let run = (system.write)(&Load { clients: 1, in_flight: 1, duration })?;
+    std::thread::sleep(RUN - duration);
     servers.into_iter().try_for_each(Process::terminate)?;
     let mut cost = Cost::default();
     for profile in fs::read_dir(profiles.path())? {
