@@ -4,7 +4,7 @@
 mod with_redb;
 
 use little_raft_cli::serve_with;
-use little_raft_logic::simulation::{Command, SessionCall, arguments};
+use little_raft_logic::simulation::{Command, HEADER, SessionCall, arguments, fill_checksums};
 use little_raft_node::{Client, Connect, Consistency, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -115,7 +115,12 @@ fn client() -> Client {
 }
 
 fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
-    [&(9 + body.len() as u32).to_le_bytes()[..], &[kind], &1_u64.to_le_bytes(), body].concat()
+    let length = (HEADER - 4 + body.len()) as u32;
+    let mut frame = [&length.to_le_bytes()[..], &[kind], &1_u64.to_le_bytes()].concat();
+    frame.resize(HEADER, 0);
+    frame.extend(body);
+    fill_checksums(&mut frame);
+    frame
 }
 
 fn read_frame(from: &mut TcpStream) -> Result<Vec<u8>> {
@@ -134,7 +139,7 @@ fn misbehave(node: usize, count: usize, bytes: impl Fn(u64) -> Result<Vec<u8>>) 
         connection.write_all(&frame(1, b"\x01\x01\xa6Client"))?;
         connection.write_all(&frame(3, &postcard::to_stdvec(&Command::Open)?))?;
         read_frame(&mut connection)?;
-        let session = postcard::from_bytes(&read_frame(&mut connection)?[18..])?;
+        let session = postcard::from_bytes(&read_frame(&mut connection)?[26..])?;
         connections.push((connection, bytes(session)?));
     }
     thread::scope(|scope| {

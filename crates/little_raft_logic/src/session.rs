@@ -33,7 +33,7 @@ use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::{Command, IdempotencyKey, SessionCall, SnapshotFile};
 use crate::proto::message::{AdminRequest, Chunk, Consistency, Fetch, Query};
 use crate::proto::status::Lineage;
-use crate::time::{Interval, Now};
+use crate::time::{Interval, Now, Warning};
 use little_raft::Index;
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -218,6 +218,7 @@ pub struct Session<T> {
     /// When to poll the calls next. `None` if no call is in flight.
     due: Option<Duration>,
     progress_logs: Interval,
+    malformed: Warning,
     timeouts: Timeouts,
 }
 
@@ -415,6 +416,7 @@ impl<T: Clone> Session<T> {
             sent: 0,
             due: None,
             progress_logs: Interval::default(),
+            malformed: Warning::default(),
             timeouts,
         }
     }
@@ -590,6 +592,8 @@ impl<T: Clone> Session<T> {
         self.heard_at = now;
         let mut used = 0;
         if let Err(Malformed(what)) = self.handle_frames(now, input, &mut used) {
+            let node = &self.addresses.current;
+            self.malformed.warn(now, &format!("closed a connection with {node} that sent {what}"));
             self.disconnected(now, &format!("the node sent {what}"));
         }
         used
@@ -1107,6 +1111,21 @@ mod tests {
         client.poll(millis(200));
         let reason = format!("no leader could be reached; two:1: {ACCEPTS_NO_CALLS}");
         assert_eq!(outcomes(&mut client), [Err(CallError::NotDone(reason))]);
+    }
+
+    #[test]
+    fn a_corrupt_reply_is_not_believed_and_its_call_is_sent_again() {
+        let mut client = client();
+        connect(&mut client, ZERO);
+        let tag = command(&mut client, 0);
+        let mut reply = Vec::new();
+        write_value(&mut reply, Kind::Reply, tag, &[Code::Done as u8, 100]);
+        *reply.last_mut().unwrap() ^= 1;
+        client.receive(ZERO, &reply);
+        assert_eq!(outcomes(&mut client), []);
+        assert!(!client.is_connected());
+        connect(&mut client, ZERO);
+        assert_eq!(sent(&mut client), [tag]);
     }
 
     #[test]

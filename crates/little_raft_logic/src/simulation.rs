@@ -9,7 +9,7 @@ pub use crate::fsm::program::Program;
 pub use crate::fsm::shared::Shared;
 pub use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
 pub use crate::fsm::timers::try_timers;
-pub use crate::proto::frame::{Code, Origin};
+pub use crate::proto::frame::{Code, HEADER, Origin, fill_checksums};
 pub use crate::proto::handshake::Metadata;
 pub use crate::proto::log::{
     Batch, Command, FOUNDING, IdempotencyKey, NodeEntry, NodeRaft, NodeSnapshot, NodeUpdate,

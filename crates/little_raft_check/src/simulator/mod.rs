@@ -59,6 +59,7 @@ use little_raft_node::transport::ConnectionID;
 use little_raft_node::{CallError, Consistency, NodeID};
 use network::{Network, Packet, Place, Socket};
 use operator::{Operator, Role};
+use rand::seq::IndexedMutRandom;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -187,6 +188,7 @@ pub struct Cluster<'w> {
     counter: u64,
     network: Network,
     misroutes_until: Duration,
+    flips_bits_until: Duration,
     tamper: Tamper,
     hosts: Vec<Host>,
     clients: Vec<Client>,
@@ -225,6 +227,7 @@ impl<'w> Cluster<'w> {
             counter: 0,
             network: Network::new(scenario.max_latency, scenario.bandwidth),
             misroutes_until: Duration::ZERO,
+            flips_bits_until: Duration::ZERO,
             tamper: Box::new(|_| {}),
             hosts: Vec::new(),
             clients: Vec::new(),
@@ -249,8 +252,9 @@ impl<'w> Cluster<'w> {
         cluster
     }
 
-    /// Lets a function change the bytes of each packet. Raft does not survive that: invariants may
-    /// be violated then, and only a panic is a defect.
+    /// Lets a function change the bytes of each packet. If it corrects the checksums too, it forges
+    /// messages, which Raft does not survive: invariants may be violated, and only a panic is a
+    /// defect.
     pub fn tamper(&mut self, change: impl FnMut(&mut Vec<u8>) + 'static) {
         self.tamper = Box::new(change);
     }
@@ -429,6 +433,12 @@ impl<'w> Cluster<'w> {
     fn send(&mut self, from: Socket, mut packet: Packet) {
         if let Packet::Bytes(bytes) = &mut packet {
             (self.tamper)(bytes);
+            // Rare enough for a connection to get some work done before it is hit.
+            let is_hit = self.now < self.flips_bits_until && self.random.random_ratio(1, 20);
+            if is_hit && let Some(byte) = bytes.choose_mut(&mut self.random) {
+                *byte ^= 1 << self.random.random_range(0..8);
+                self.coverage.count("bits flipped");
+            }
         }
         self.network.send(self.now, from, packet, &mut self.random);
         self.report_unsent(from);

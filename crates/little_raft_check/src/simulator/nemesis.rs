@@ -52,6 +52,7 @@ impl Cluster<'_> {
             }
             Fault::Partition => self.partition(number, until),
             Fault::Misrouting => self.misroutes_until = until,
+            Fault::FlippedBits => self.flips_bits_until = until,
             Fault::SlowNode => {
                 host.max_fsync = Duration::from_millis(pick(&[1, 200, 2_000], &mut self.random));
                 host.max_apply = Duration::from_millis(pick(&[1, 100, 2_000], &mut self.random));
@@ -112,6 +113,7 @@ impl Cluster<'_> {
         self.note(format_args!("the faults end"));
         self.network.heal(self.now);
         self.misroutes_until = self.now;
+        self.flips_bits_until = self.now;
         self.first_calm_call = Some(self.history.len());
         self.upgrade_new_node();
         self.keep_a_node_down();

@@ -18,6 +18,8 @@ pub enum Fault {
     Partition,
     /// For a while, connections may lead to another node than the one that was dialed.
     Misrouting,
+    /// For a while, some packets arrive with a flipped bit.
+    FlippedBits,
     /// Fsyncs and methods become slow on one node.
     SlowNode,
     /// The disk of a node hangs for a while.
@@ -88,12 +90,13 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds.
-    pub const ALL: [Fault; 35] = {
+    pub const ALL: [Fault; 36] = {
         use Fault::*;
         [
             Reset,
             Partition,
             Misrouting,
+            FlippedBits,
             SlowNode,
             HangingDisk,
             FullDisk,

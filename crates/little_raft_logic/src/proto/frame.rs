@@ -1,11 +1,16 @@
 //! Frames, which carry everything that nodes and clients send to each other.
 //!
 //! ```text
-//! length: u32 | kind: u8 | tag: u64 | body
+//! length: u32 | kind: u8 | tag: u64 | body checksum: u32 | header checksum: u32 | body
 //! ```
 //!
 //! Numbers are little-endian, and `length` counts the bytes that follow it. The tag is the ID of a
 //! request, and the reply echoes it. `docs/formats.md` in the repository describes the bodies.
+//!
+//! TCP's own checksum is weak, and a faulty network card or proxy can corrupt bytes where it does
+//! not look. A follower would then store a value that nobody wrote, so we verify every frame. The
+//! header has a checksum of its own, because we act on it before the body has arrived: with a
+//! corrupt length, we would wait for bytes that never come, or skip the frames that follow.
 
 use crate::codec::encoding::encode;
 use bytes::Bytes;
@@ -20,8 +25,12 @@ pub(crate) const MAX_ARGUMENTS: usize = 4 << 20;
 /// Every connection may buffer this many bytes of input without being charged to the budget. The
 /// value is arbitrary, except that a handshake has to fit.
 pub const FREE_INPUT: usize = 64 << 10;
-/// The size of the length, kind and tag together.
-pub(crate) const HEADER: usize = 4 + 1 + 8;
+/// Where the checksum of the body is: after the length, the kind and the tag.
+const BODY_CHECKSUM: usize = 4 + 1 + 8;
+/// Where the checksum of the header is. It covers all the bytes before it.
+const HEADER_CHECKSUM: usize = BODY_CHECKSUM + 4;
+/// The size of everything that comes before the body.
+pub const HEADER: usize = HEADER_CHECKSUM + 4;
 /// A result must be shorter than this to fit into a frame, along with its log index and its code.
 pub(crate) const MAX_RESULT: usize = MAX_FRAME - HEADER - size_of::<u64>();
 
@@ -125,7 +134,7 @@ pub(crate) struct Frame<'a> {
 /// The header of a frame whose body may not have arrived yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Header {
-    pub(crate) kind: Option<Kind>,
+    pub(crate) kind: Kind,
     pub(crate) tag: u64,
     pub(crate) body_length: usize,
 }
@@ -174,22 +183,9 @@ impl Code {
 }
 
 impl Header {
-    /// Parses the header at the start of a buffer. Returns `None` if it is incomplete, or if its
-    /// length is impossibly small.
-    pub(crate) fn read(buffer: &[u8]) -> Option<Header> {
-        let header = buffer.get(..HEADER)?;
-        let length = u32::from_le_bytes(*header.first_chunk()?) as usize;
-        Some(Header {
-            kind: Kind::of(header[4]),
-            tag: u64::from_le_bytes(*header.last_chunk()?),
-            body_length: length.checked_sub(HEADER - 4)?,
-        })
-    }
-}
-
-impl<'a> Frame<'a> {
-    /// Parses the first frame in a buffer. Returns `None` if it is not complete yet.
-    pub(crate) fn read(buffer: &'a [u8]) -> Result<Option<Frame<'a>>, Malformed> {
+    /// Parses and verifies the header at the start of a buffer. Returns `None` if it is not
+    /// complete yet.
+    pub(crate) fn read(buffer: &[u8]) -> Result<Option<Header>, Malformed> {
         let Some(length) = buffer.first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
         if !(HEADER - 4..=MAX_FRAME).contains(&length) {
@@ -197,14 +193,29 @@ impl<'a> Frame<'a> {
             if methods.iter().any(|method| buffer.starts_with(method)) {
                 return Err(Malformed("an HTTP request".into()));
             }
-            return Err(Malformed(format!("a frame of {length} bytes")));
+            let what = format!("a frame of {length} bytes, which is corrupt or not our protocol");
+            return Err(Malformed(what));
         }
-        let Some(header) = Header::read(buffer) else { return Ok(None) };
-        let Some(kind) = header.kind else {
-            return Err(Malformed(format!("a frame of unknown kind {}", buffer[4])));
+        let Some(header) = buffer.first_chunk::<HEADER>() else { return Ok(None) };
+        verify_checksum(&header[..HEADER_CHECKSUM], &header[HEADER_CHECKSUM..])?;
+        let Some(kind) = Kind::of(header[4]) else {
+            return Err(Malformed(format!("a frame of unknown kind {}", header[4])));
         };
-        let body = buffer.get(HEADER..HEADER + header.body_length);
-        Ok(body.map(|body| Frame { kind, tag: header.tag, body }))
+        let mut tag = [0; 8];
+        tag.copy_from_slice(&header[5..BODY_CHECKSUM]);
+        Ok(Some(Header { kind, tag: u64::from_le_bytes(tag), body_length: length - (HEADER - 4) }))
+    }
+}
+
+impl<'a> Frame<'a> {
+    /// Parses and verifies the first frame in a buffer. Returns `None` if it is not complete yet.
+    pub(crate) fn read(buffer: &'a [u8]) -> Result<Option<Frame<'a>>, Malformed> {
+        let Some(Header { kind, tag, body_length }) = Header::read(buffer)? else {
+            return Ok(None);
+        };
+        let Some(body) = buffer.get(HEADER..HEADER + body_length) else { return Ok(None) };
+        verify_checksum(body, &buffer[BODY_CHECKSUM..HEADER_CHECKSUM])?;
+        Ok(Some(Frame { kind, tag, body }))
     }
 
     /// How many bytes the frame takes up, including its header.
@@ -258,9 +269,33 @@ pub(crate) fn write_frame(to: &mut Vec<u8>, kind: Kind, tag: u64, body: impl FnO
     to.extend([0; 4]);
     to.push(kind as u8);
     to.extend(tag.to_le_bytes());
+    to.extend([0; HEADER - BODY_CHECKSUM]);
     body(to);
     let length = (to.len() - start - 4) as u32;
     to[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    fill_checksums(&mut to[start..]);
+}
+
+/// Fills in both checksums of a frame that is otherwise complete.
+///
+/// # Panics
+/// If `frame` is shorter than a header.
+pub fn fill_checksums(frame: &mut [u8]) {
+    let of_body = checksum(&frame[HEADER..]);
+    frame[BODY_CHECKSUM..HEADER_CHECKSUM].copy_from_slice(&of_body);
+    let of_header = checksum(&frame[..HEADER_CHECKSUM]);
+    frame[HEADER_CHECKSUM..HEADER].copy_from_slice(&of_header);
+}
+
+fn checksum(bytes: &[u8]) -> [u8; 4] {
+    crc32fast::hash(bytes).to_le_bytes()
+}
+
+fn verify_checksum(bytes: &[u8], expected: &[u8]) -> Result<(), Malformed> {
+    if checksum(bytes) != expected {
+        return Err(Malformed("a frame with a wrong checksum, so check the network".into()));
+    }
+    Ok(())
 }
 
 /// Appends a frame with `value` as its body.
@@ -274,5 +309,23 @@ pub fn append(to: &mut Vec<u8>, bytes: Vec<u8>) {
         *to = bytes;
     } else {
         to.extend(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// In particular, a length that has grown must not make us wait for more bytes.
+    #[test]
+    fn a_frame_is_rejected_whichever_of_its_bits_is_flipped() {
+        let mut frame = Vec::new();
+        write_value(&mut frame, Kind::Command, 7, &"deposit 100");
+        assert_eq!(Frame::read(&frame).unwrap().unwrap().tag, 7);
+        for bit in 0..8 * frame.len() {
+            let mut corrupt = frame.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(Frame::read(&corrupt).is_err(), "bit {bit}");
+        }
     }
 }

@@ -119,7 +119,7 @@ impl Server {
         &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
     ) -> Result<usize, Unhandled> {
         let now = self.now.monotonic;
-        let Some(Header { kind, tag, body_length }) = Header::read(&input[*used..]) else {
+        let Some(Header { kind, tag, body_length }) = Header::read(&input[*used..])? else {
             return Ok(FREE_INPUT);
         };
         let length = HEADER + body_length;
@@ -140,13 +140,13 @@ impl Server {
         } else if length > FREE_INPUT && !self.peers.is_member_connection(connection) {
             return malformed(format!("a frame of {length} bytes, although it is not a member"));
         }
-        if kind == Some(Kind::Reply) {
+        if kind == Kind::Reply {
             self.download.heard(now, connection);
         }
         // Heartbeats queue up behind a long Append, so its bytes have to count as a sign of life,
         // both for us and for the leader. We cannot decode it yet, which is why the sender puts the
         // term into the frame's tag.
-        if kind == Some(Kind::Raft)
+        if kind == Kind::Raft
             && tag == self.raft.term as u64
             && let Some(leader) = self.peers.sender(connection)
             && self.schedule.receiving.fire_if_due(now, self.config.timeouts.heartbeat)

@@ -1,7 +1,7 @@
 //! What people do with a running cluster: watch it, back it up, restore it, change its members.
 
 use crate::support::{
-    Cluster, Tickets, TicketsClient, keep_warnings, restore, wait_for, warning_with,
+    Cluster, Tickets, TicketsClient, keep_warnings, restore, send_frame, wait_for, warning_with,
 };
 use little_raft_check::MemoryNetwork;
 use little_raft_cli::serve_with;
@@ -738,16 +738,6 @@ fn a_call_that_is_too_large_is_not_sent() {
 /// The handshake of a client: its oldest and its newest protocol version, and its variant.
 const CLIENT_HELLO: &[u8] = b"\x01\x01\xa6Client";
 
-/// Sends a frame: its length, kind and tag, and the body.
-fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
-    let tag = 5_u64;
-    let length = (1 + 8 + body.len()) as u32;
-    to.write_all(&length.to_le_bytes()).unwrap();
-    to.write_all(&[kind]).unwrap();
-    to.write_all(&tag.to_le_bytes()).unwrap();
-    to.write_all(body).unwrap();
-}
-
 fn read_until(stream: &mut TcpStream, text: &str) {
     let mut replies = Vec::new();
     wait_for(text, || {
@@ -797,9 +787,24 @@ fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
     let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
     // What follows the versions need not make sense to this node.
     send_frame(&mut stream, 1, &[2, 3, 0xff]);
-    assert_eq!(read_frame(&mut stream)[9..], CLIENT_HELLO[..2]);
+    assert_eq!(read_frame(&mut stream)[17..], CLIENT_HELLO[..2]);
     assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the connection is closed");
     wait_for("a warning", || warning_with("protocol versions 2 to 3, but"));
+    assert_eq!(cluster.client().draw("a").wait(), Ok(1));
+}
+
+#[test]
+fn a_corrupt_frame_closes_its_connection_with_a_warning() {
+    keep_warnings();
+    let cluster = Cluster::new(1, None);
+    let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
+    let mut hello = Vec::new();
+    send_frame(&mut hello, 1, CLIENT_HELLO);
+    // The newest version becomes 3, which the node would accept.
+    hello[22] ^= 2;
+    stream.write_all(&hello).unwrap();
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the connection is closed");
+    wait_for("a warning", || warning_with("a wrong checksum, so check the network"));
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
 }
 
@@ -1259,7 +1264,7 @@ fn a_client_cannot_queue_up_the_chunks_of_a_backup() {
 fn read_result(from: &mut TcpStream) -> Vec<u8> {
     let reply = iter::repeat_with(|| read_frame(from)).find(|frame| frame[0] != 1).unwrap();
     // A reply from the state begins with its log index.
-    let (code, result) = Code::read(&reply[if reply[0] == 11 { 17 } else { 9 }..]).unwrap();
+    let (code, result) = Code::read(&reply[if reply[0] == 11 { 25 } else { 17 }..]).unwrap();
     assert_eq!(code, Code::Done);
     result.to_vec()
 }

@@ -1,14 +1,14 @@
 //! How a node gets along with the limits, the umask and the metrics of its process. These belong to
 //! the whole process, so each test starts itself again in one of its own.
 
-use crate::support::{Cluster, keep_warnings, wait_for, warning_with};
+use crate::support::{Cluster, keep_warnings, send_frame, wait_for, warning_with};
 use little_raft_node::Connect;
 use little_raft_node::testing::NodeBuilderExt;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -71,7 +71,7 @@ fn a_connection_that_could_not_be_accepted_is_accepted_later() {
         drop(files);
 
         // A malformed handshake, which the node answers with its protocol versions.
-        stream.write_all(&[10, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap();
+        send_frame(&mut stream, 1, &[0]);
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream.read_exact(&mut [0]).unwrap();
     });

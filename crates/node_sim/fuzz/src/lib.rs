@@ -7,7 +7,9 @@ use little_raft::Storage;
 use little_raft_check::MemoryNetwork;
 use little_raft_check::simulator::{Cluster, Scenario};
 use little_raft_disk::DiskStorage;
-use little_raft_logic::simulation::{self, Batch, NodeUpdate, SnapshotHeader};
+use little_raft_logic::simulation::{
+    self, Batch, HEADER, NodeUpdate, SnapshotHeader, fill_checksums,
+};
 use little_raft_node::copy_dir;
 use little_raft_node::offline::{inspect, recover};
 use little_raft_node::replicated;
@@ -24,8 +26,6 @@ use tempfile::{TempDir, tempdir};
 
 /// `u64::MAX`, as postcard writes it.
 const MAX_VARINT: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-/// The length, the kind and the tag of a frame.
-const FRAME_HEADER: usize = 13;
 
 type Wal = DiskStorage<Batch, SnapshotHeader>;
 
@@ -64,17 +64,25 @@ impl Edit {
         bytes.splice(start..end, self.inserted.iter().copied());
     }
 
-    /// The same for frames. If it hits the body of one, that keeps a correct length.
+    /// The same for frames. The frame that it hits gets correct checksums, and a correct length
+    /// too unless the edit is in its header.
     fn apply_to_frames(&self, bytes: &mut Vec<u8>) {
         let offset = self.offset % (bytes.len() + 1);
         let mut start = 0;
         while let Some(length) = bytes.get(start..).and_then(<[u8]>::first_chunk) {
             let end = start + 4 + u32::from_le_bytes(*length) as usize;
-            if (start + FRAME_HEADER..end).contains(&offset) && end <= bytes.len() {
+            if (start..end).contains(&offset) && end <= bytes.len() {
                 let removed = self.removed.min(end - offset);
                 bytes.splice(offset..offset + removed, self.inserted.iter().copied());
-                let length = (end - start - 4 - removed + self.inserted.len()) as u32;
-                return bytes[start..start + 4].copy_from_slice(&length.to_le_bytes());
+                let frame = &mut bytes[start..end - removed + self.inserted.len()];
+                if offset >= start + HEADER {
+                    let length = (frame.len() - 4) as u32;
+                    frame[..4].copy_from_slice(&length.to_le_bytes());
+                }
+                if frame.len() >= HEADER {
+                    fill_checksums(frame);
+                }
+                return;
             }
             start = end;
         }

@@ -2,7 +2,7 @@
 
 use super::rig::{End, Rig, SECOND};
 use crate::config::NodeID;
-use crate::proto::frame::{Code, Kind};
+use crate::proto::frame::{Code, HEADER, Kind, write_frame};
 use crate::proto::handshake::{Handshake, PeerInfo};
 use crate::proto::log::{Command, IdempotencyKey, SessionCall};
 use crate::proto::message::{AdminRequest, PeerMessage};
@@ -48,8 +48,9 @@ fn a_stranger_that_claims_to_be_a_node_gets_no_service_and_little_memory() {
         assert_eq!(rig.wait(sent).code, Code::NoLeader);
     }
     let far = rig.far_end(stranger).unwrap();
-    let header = [&1_000_000_u32.to_le_bytes()[..], &[Kind::Raft as u8], &[0; 8]].concat();
-    rig.deliver(far, &header);
+    let mut large = Vec::new();
+    write_frame(&mut large, Kind::Raft, 0, |to| to.extend(vec![0; 1_000_000]));
+    rig.deliver(far, &large[..HEADER]);
     rig.settle();
     assert!(!is_open(&rig, 1, stranger));
 }

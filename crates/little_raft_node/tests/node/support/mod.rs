@@ -8,6 +8,7 @@ use little_raft_node::{Bootstrap, CallError, Error, Node, NodeBuilder, Service, 
 use log::{LevelFilter, Log, Metadata, Record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::task::Poll;
@@ -170,4 +171,17 @@ pub fn keep_warnings() {
 /// The first warning that contains this text.
 pub fn warning_with(text: &str) -> Option<String> {
     WARNINGS.0.lock().unwrap().iter().find(|warning| warning.contains(text)).cloned()
+}
+
+/// Sends a frame: its length, kind, tag and checksums, and the body.
+pub fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
+    let tag = 5_u64;
+    let length = (1 + 8 + 4 + 4 + body.len()) as u32;
+    let mut header = length.to_le_bytes().to_vec();
+    header.push(kind);
+    header.extend(tag.to_le_bytes());
+    header.extend(crc32fast::hash(body).to_le_bytes());
+    header.extend(crc32fast::hash(&header).to_le_bytes());
+    to.write_all(&header).unwrap();
+    to.write_all(body).unwrap();
 }
