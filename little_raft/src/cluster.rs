@@ -35,15 +35,16 @@ pub trait Cluster<T, D = Vec<u8>> {
     /// `recv_msg` channel of [`Replica::start`](crate::Replica::start).
     fn receive_messages(&mut self) -> Vec<Message<T, D>>;
 
-    /// Whether the replica should stop. Called at least once per heartbeat timeout.
+    /// Whether the replica should stop. Called before each iteration of its loop, which means at
+    /// least once every two heartbeat timeouts.
     fn halt(&self) -> bool;
 
     /// Called when the leader changes, with `None` if there is no leader at the moment. Only the
     /// leader accepts transitions.
     fn register_leader(&mut self, leader_id: Option<ReplicaID>);
 
-    /// Reports this replica's status after each iteration of its loop, which means at least several
-    /// times per heartbeat timeout.
+    /// Reports this replica's status at the end of each iteration of its loop, which means at least
+    /// once every two heartbeat timeouts.
     fn register_status(&mut self, _status: Status) {}
 
     /// Returns what the transport has learned about other replicas since the last call. Called

@@ -146,8 +146,8 @@
 //! Read the modules in this order, which goes from simple to hard:
 //!
 //! 1. [`message`]: what the log holds, and what replicas say to each other.
-//! 2. [`state_machine`], [`cluster`] and `storage`: the traits that you implement.
-//! 3. `log`: the log of one replica.
+//! 2. [`state_machine`] and [`cluster`]: the traits that you implement.
+//! 3. `log`: the log of one replica, and the trait that persists it.
 //! 4. `raft`: the state of one replica, and its inputs and outputs.
 //! 5. `election`: how a leader is elected.
 //! 6. `replication`: how the leader's log reaches the others, and when an entry is committed.
@@ -179,7 +179,6 @@ mod log;
 mod members;
 mod raft;
 mod replication;
-mod storage;
 
 pub mod cluster;
 pub mod message;
@@ -187,7 +186,7 @@ pub mod replica;
 pub mod state_machine;
 
 #[doc(inline)]
-pub use {cluster::*, message::*, replica::*, state_machine::*, storage::*};
+pub use crate::{cluster::*, log::Storage, message::*, replica::*, state_machine::*};
 
 /// **Not part of the public API.** `little_raft_protocol` and the simulators are built on these
 /// types, which may change in any release.

@@ -1,4 +1,4 @@
-//! The log of one replica.
+//! The log of one replica, and the trait that connects it to your disk.
 //!
 //! Entries are appended on the right, become durable, get covered by a snapshot, and are eventually
 //! dropped on the left. We keep the entries between the previous snapshot and the latest one, so
@@ -10,9 +10,12 @@
 //!  compacted  | kept for slow | in no snapshot | not durable |
 //!             | followers     | yet            | yet         |
 //! ```
+//!
+//! The replica loads its state from the [`Storage`] once at startup. After that, it persists
+//! everything that changed in an iteration of its loop with one atomic write.
 
-use crate::{Entry, Index, LogId, Membership, Snapshot};
-use std::{collections::BTreeMap, collections::VecDeque, sync::Arc};
+use crate::{Entry, Index, LogId, LogUpdate, Membership, Snapshot};
+use std::{collections::BTreeMap, collections::VecDeque, io, sync::Arc};
 
 /// The entries that a replica holds, and the latest snapshot of its state machine.
 #[derive(Clone, Debug)]
@@ -80,8 +83,7 @@ impl<T: Clone, D> Log<T, D> {
     /// Removes the entry at `first` and all entries after it.
     pub fn truncate(&mut self, first: Index) {
         self.entries.truncate(first - self.base.index - 1);
-        // `split_off` leaves the memberships before `first` in place.
-        self.memberships.split_off(&first);
+        self.memberships.retain(|since, _| *since < first);
         self.durable = self.durable.min(first - 1);
     }
 
@@ -133,4 +135,66 @@ impl<T: Clone, D> Log<T, D> {
         self.base = previous;
         self.snapshot = Some(snapshot);
     }
+}
+
+/// Stores what a replica must remember across a crash. `little_raft_disk` implements this as a
+/// write-ahead log.
+///
+/// Both methods are called on the thread that runs [`Replica::start`](crate::Replica::start), with
+/// no mutex held. If one of them fails, the replica stops, returns the error, and never uses the
+/// storage again.
+///
+/// A [`LogUpdate`] tells you to forget all entries up to `base`, and to replace all entries from
+/// `first` on with `entries`. The following storage does that in memory, and a real one does the
+/// same with a file:
+///
+/// ```
+/// use little_raft::{LogUpdate, Storage};
+/// use std::io;
+///
+/// struct MemoryStorage {
+///     merged: Option<LogUpdate<String>>,
+/// }
+///
+/// impl Storage<String> for MemoryStorage {
+///     fn load(&mut self) -> io::Result<Option<LogUpdate<String>>> {
+///         Ok(self.merged.clone())
+///     }
+///
+///     fn persist(&mut self, mut update: LogUpdate<String>) -> io::Result<()> {
+///         if let Some(earlier) = self.merged.take() {
+///             // Old entries stay if they are after the new base, and before the new entries.
+///             let mut entries = Vec::new();
+///             for (index, entry) in (earlier.first..).zip(earlier.entries) {
+///                 if update.base.index < index && index < update.first {
+///                     entries.push(entry);
+///                 }
+///             }
+///             entries.append(&mut update.entries);
+///             update.entries = entries;
+///             update.snapshot = update.snapshot.or(earlier.snapshot);
+///         }
+///         // All entries after the base are here now.
+///         update.first = update.base.index + 1;
+///         self.merged = Some(update);
+///         Ok(())
+///     }
+/// }
+/// ```
+pub trait Storage<T, D = Vec<u8>>: Send {
+    /// Returns all updates persisted so far, merged into a single update that would have the same
+    /// effect on an empty storage. It contains the latest term and vote, the latest `base` with all
+    /// entries after it, and the latest snapshot. Returns `None` if nothing was ever persisted.
+    /// Called once, before the first `persist`.
+    ///
+    /// # Errors
+    /// Fail if anything that was persisted is missing or corrupt. Never return just a part of it.
+    fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>>;
+
+    /// Makes the update durable before returning, which on a disk means an fsync. If the machine
+    /// crashes in the middle, either all of the update must survive or none of it.
+    ///
+    /// # Errors
+    /// Fail unless you are certain that the update is durable.
+    fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()>;
 }

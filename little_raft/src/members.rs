@@ -7,11 +7,10 @@
 //! old voters. A replica uses a membership as soon as it is in its log, without waiting for it to
 //! be committed.
 
-use crate::RejectionReason as Reason;
-use crate::{Entry, Membership, Progress, ReplicaID, Request, Role, raft::Raft};
+use crate::{Entry, Membership, Progress, RejectionReason as Reason, ReplicaID, Request, Role};
 use std::{collections::BTreeSet, sync::Arc};
 
-impl<T: Clone, D: Clone> Raft<T, D> {
+impl<T: Clone, D: Clone> crate::raft::Raft<T, D> {
     /// Starts a membership change or a leadership transfer.
     ///
     /// # Errors

@@ -85,6 +85,32 @@ impl Membership {
     }
 }
 
+/// An update of the persistent state, to be written atomically: the hard state (term and vote),
+/// entries to append, and how far the log is compacted.
+///
+/// This struct is exhaustive on purpose. A storage has to act on every field and give it back in
+/// [`Storage::load`](crate::Storage::load), so a new field must break its build rather than be lost
+/// in the next crash.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct LogUpdate<T, D = Vec<u8>> {
+    /// The current term.
+    pub term: Term,
+    /// The candidate that this replica voted for in `term`, if any.
+    pub voted_for: Option<ReplicaID>,
+    /// The last compacted entry. Remove it and all entries before it, but keep its term and index.
+    pub base: LogId,
+    /// The membership in effect at `base`.
+    pub membership: Arc<Membership>,
+    /// The index of the first entry in `entries`. Any stored entries from this index on are
+    /// replaced.
+    pub first: Index,
+    /// New entries.
+    pub entries: Vec<Entry<T>>,
+    /// A new snapshot, which replaces the stored one. `None` means that the stored one stays.
+    pub snapshot: Option<Snapshot<D>>,
+}
+
 /// What a [`Cluster`](crate::Cluster) carries from one replica to another.
 ///
 /// Later releases may add fields, so send the whole struct, either through a channel or, with the

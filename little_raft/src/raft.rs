@@ -43,6 +43,8 @@ pub struct ReadIndex {
 pub struct Raft<T, D = Vec<u8>> {
     /// The id of this replica.
     pub id: ReplicaID,
+    /// What this replica calls itself at the beginning of each log line.
+    pub name: String,
     /// The no-op that this replica appends whenever it is elected.
     pub noop: Arc<Vec<T>>,
     /// The interval between a leader's heartbeats.
@@ -109,6 +111,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
         Raft {
             id,
+            name: format!("replica {id}"),
             noop: Arc::new(vec![noop]),
             heartbeat_timeout,
             // The first timeout may be shorter than usual, because a new cluster has no leader to
@@ -197,13 +200,11 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Handles a message that belongs to the current term.
     fn dispatch(&mut self, from: ReplicaID, body: Body<T, D>) {
-        if let Body::Append { .. } | Body::InstallSnapshot { .. } = body {
-            if self.leader.is_some_and(|leader| leader != from) {
-                return log::warn!("ignored a second leader, {from}. Are two clusters mixed up?");
-            }
-            self.follow(Some(from));
-        }
+        let has_other_leader = self.leader.is_some_and(|leader| leader != from);
         match body {
+            Body::Append { .. } | Body::InstallSnapshot { .. } if has_other_leader => {
+                log::warn!("{} ignored a second leader, {from}. Are clusters mixed up?", self.name);
+            }
             Body::RequestVote { last, pre_vote, .. } => self.on_request_vote(from, last, pre_vote),
             Body::Vote { pre_vote } => self.on_vote(from, pre_vote),
             Body::Append { .. } => self.on_append(from, body),
@@ -217,6 +218,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // We cannot have sent a message in the future, so this response must be corrupt.
             Body::AppendResponse { sent_at, .. } if sent_at > self.now => {}
             Body::AppendResponse { .. } => self.on_append_response(from, body),
+            // A delayed handover may arrive after we have lost our vote. We could not win then, and
+            // our new term would only depose a healthy leader.
+            Body::TimeoutNow if !self.log.membership().voters.contains(&self.id) => {}
             // Our leader is handing over, so we skip the pre-vote and mark the election as early.
             Body::TimeoutNow if self.leader == Some(from) => self.start_election(true),
             // `NewerTerm` carries nothing but its term, which `step` has already adopted.
@@ -272,10 +276,11 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
     ///
-    /// Persist before you apply. Otherwise, a state machine that keeps its state on disk could be
-    /// ahead of the log after a crash.
+    /// An entry must be durable here as well as committed. Otherwise, a state machine that keeps
+    /// its state on disk could be ahead of the log after a crash.
     pub fn next_to_apply(&self) -> Option<&Entry<T>> {
-        if self.applied < self.commit { self.log.entry(self.applied + 1) } else { None }
+        let is_ready = self.applied < self.commit.min(self.log.durable);
+        if is_ready { self.log.entry(self.applied + 1) } else { None }
     }
 
     /// Reports that the next entry has been applied, and returns its term and index. Call this

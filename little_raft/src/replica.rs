@@ -7,20 +7,19 @@
 //! long backlog could hold up the heartbeats and cost us the leadership. To prevent that, we apply
 //! in short time slices, and go around the loop between them.
 
-use crate::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
-use crate::TransitionState::{self, Abandoned, Applied, Committed, Queued};
-use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition as Transition, Storage};
-use crate::{log::Log, raft::Raft, raft::ReadIndex};
-use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, never};
-use std::{collections::BTreeMap, mem::take, ops::RangeBounds, time::Duration, time::Instant};
-use std::{io::Error, io::Result, sync::Arc, sync::Mutex, sync::MutexGuard, thread};
+use crate::{Cluster, LogId, Role, StateMachine, Storage, TransitionState, raft::Raft};
+use crate::{
+    StateMachineTransition as Transition, TransitionAbandonedReason::*, TransitionState::*,
+};
+use crossbeam_channel::{Receiver, Select, TryRecvError, never};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, atomic::AtomicBool, atomic::Ordering::Relaxed};
+use std::{collections::BTreeMap, io::Error, io::Result, ops::RangeBounds, time::Duration};
 
 /// Identifies a replica in its cluster.
 pub type ReplicaID = usize;
 
-/// We divide the heartbeat timeout into this many time slices, and attend to the network after
-/// each. So a long backlog delays a heartbeat by a quarter of its timeout at most.
-const SLICES_PER_HEARTBEAT: u32 = 4;
+/// Ends the time slices. A timer takes two threads, so all replicas of a process share this one.
+static TIMER: LazyLock<timer::Timer> = LazyLock::new(timer::Timer::new);
 
 /// Runs one replica, keeping your state machine in sync with those of the other replicas.
 ///
@@ -55,28 +54,21 @@ const SLICES_PER_HEARTBEAT: u32 = 4;
 /// # }
 /// ```
 pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
-    raft: Raft<T, D>,
+    /// Not part of the public API. The simulator seeds it, sets its clock and inspects it.
+    #[doc(hidden)]
+    pub raft: Raft<T, D>,
     cluster: Arc<Mutex<C>>,
     state_machine: Arc<Mutex<S>>,
     storage: Option<Box<dyn Storage<T, D>>>,
     snapshot_delta: usize,
-    began: Instant,
     /// The transitions that were proposed here and are neither applied nor abandoned yet, by entry.
     proposals: BTreeMap<LogId, Arc<Vec<T>>>,
     /// The reads that were started here and are still waiting for an answer.
-    reads: BTreeMap<ReadIndex, Vec<T::TransitionID>>,
+    reads: BTreeMap<crate::raft::ReadIndex, Vec<T::TransitionID>>,
     /// How many transitions have been applied since the last snapshot.
     since_snapshot: usize,
     /// How many transitions of the next entry have been applied already.
     applied_in_entry: usize,
-    /// Tells `apply` when to pause: a timer thread puts a message into this channel when the time
-    /// slice is over. `apply` checks before every transition, and looking at a channel is far
-    /// cheaper than reading the clock.
-    ///
-    /// `run` sets a new alarm for each slice. A repeating one won't do, because the `timer` crate
-    /// follows the wall clock: it would fall silent when that clock is set back, and fire once for
-    /// every skipped slice when it is set ahead.
-    alarm: Receiver<()>,
 }
 
 impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S, T, C, D> {
@@ -86,32 +78,35 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// * `peer_ids` are the other replicas of a new cluster. On later starts, the members come from
     ///   the storage instead. To add a replica to an existing cluster, see
     ///   [`joining`](Self::joining).
-    /// * `noop_transition` is applied whenever a leader is elected. It must not change anything.
+    /// * `noop` is applied whenever a leader is elected. It must not change anything.
     /// * `heartbeat_timeout` is the interval between the leader's heartbeats. It must be longer
     ///   than it takes to deliver a message.
-    /// * The last argument is the range of the election timeout: the shortest and the longest time
-    ///   that a replica goes without a leader before it campaigns. A few heartbeat timeouts is a
-    ///   good choice.
+    /// * `(min, max)` is the range of the election timeout: the shortest and the longest time that
+    ///   a replica goes without a leader before it campaigns. A few heartbeat timeouts is a good
+    ///   choice.
     pub fn new(
-        id: ReplicaID, peer_ids: Vec<ReplicaID>, cluster: Arc<Mutex<C>>,
-        state_machine: Arc<Mutex<S>>, noop_transition: T, heartbeat_timeout: Duration,
-        (shortest, longest): (Duration, Duration),
+        id: ReplicaID, peer_ids: Vec<ReplicaID>, cluster: Arc<Mutex<C>>, machine: Arc<Mutex<S>>,
+        noop: T, heartbeat_timeout: Duration, (min, max): (Duration, Duration),
     ) -> Self {
         let voters = peer_ids.into_iter().chain([id]).collect();
-        let range = shortest..=longest;
         Replica {
-            raft: Raft::new(id, voters, noop_transition, heartbeat_timeout, range, rand::random()),
+            raft: Raft::new(id, voters, noop, heartbeat_timeout, min..=max, rand::random()),
             cluster,
-            state_machine,
+            state_machine: machine,
             storage: None,
             snapshot_delta: usize::MAX,
-            began: Instant::now(),
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             since_snapshot: 0,
             applied_in_entry: 0,
-            alarm: never(),
         }
+    }
+
+    /// Sets the name with which every log line of this replica begins. The default is
+    /// `replica {id}`, which is ambiguous if a process takes part in several clusters.
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        self.raft.name = name.into();
+        self
     }
 
     /// Persists everything that this replica must remember after a crash. Without a storage, a
@@ -141,7 +136,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// it to the real cluster, the two logs can get mixed up, and you lose data.
     pub fn joining(mut self) -> Self {
         // A replica that knows of no voters never campaigns.
-        self.raft.log = Log::new(LogId::default(), Arc::default(), None);
+        self.raft.log = crate::log::Log::new(LogId::default(), Arc::default(), None);
         self
     }
 
@@ -151,6 +146,20 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// Send a notification to `recv_msg` when the cluster has messages, hints or requests, and to
     /// `recv_transition` when the state machine has transitions or reads. One notification is
     /// enough for any number of them, so use channels of capacity one and `try_send`.
+    ///
+    /// The replica works in iterations, and runs at least one every two heartbeat timeouts. Each
+    /// takes these steps:
+    ///
+    /// 1. If `recv_msg` was notified, it takes the cluster's messages, hints and requests.
+    /// 2. A leader applies what has been committed, and answers the reads that are ready. So does a
+    ///    follower that had to leave a backlog in the previous iteration.
+    /// 3. If `recv_transition` was notified by now, it takes the pending transitions and reads.
+    /// 4. It sends its messages, and persists all changes with one write.
+    /// 5. It applies what is committed, answers reads, and asks for a finished snapshot. An entry
+    ///    is always durable on this replica before it is applied.
+    /// 6. It reports its status.
+    ///
+    /// The replica never holds both mutexes at once, so one object may implement both traits.
     ///
     /// # Errors
     /// The replica stops, logs the error and returns it in these cases:
@@ -162,61 +171,82 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// * The replica has been started before.
     pub fn start(&mut self, recv_msg: Receiver<()>, recv_transition: Receiver<()>) -> Result<()> {
         let result = self.load().and_then(|()| self.run(recv_msg, recv_transition));
-        result.inspect_err(|error| log::error!("replica {} stopped: {error}", self.raft.id))
+        result.inspect_err(|error| log::error!("{} stopped: {error}", self.raft.name))
     }
 
-    /// The main loop: waits for work, handles everything that has arrived, persists once, and
-    /// applies.
+    /// The main loop. It reads the clock, starts a time slice if necessary, runs an iteration, and
+    /// sleeps unless there is more to do.
     ///
-    /// Time slices follow one another whether or not there is anything to apply. This loop knows
-    /// the end of the current slice as `slice_ends_at`, while `apply` learns of it from `alarm`.
-    /// When a slice is over, we renew both just before we apply again.
-    ///
-    /// We wait for a notification, the protocol's next deadline or the end of the slice, whichever
-    /// comes first. So we don't sleep on a backlog: `apply` only leaves entries behind when the
-    /// slice is over, and then the wait returns at once.
+    /// The timer sets the flag `alarm` when a slice is over. `apply` checks it before every
+    /// transition, which is far cheaper than reading the clock. We only start a slice if the log has
+    /// entries that are not applied yet, so an idle replica never wakes the timer. And we go by our
+    /// own clock to decide when, because the `timer` crate follows the wall clock: an alarm rings
+    /// late if that clock is set back, and we must not wait for it.
     ///
     /// `Select` spins for a few microseconds before it sleeps, so we call `yield_now` first, in
     /// case the thread that picks up our messages is waiting for this core.
     fn run(&mut self, mut messages: Receiver<()>, mut transitions: Receiver<()>) -> Result<()> {
-        let slice = self.raft.heartbeat_timeout / SLICES_PER_HEARTBEAT;
+        let began = std::time::Instant::now();
+        // A heartbeat waits for two slices at most, which is half of its timeout.
+        let slice = self.raft.heartbeat_timeout / 4;
         let delay = chrono::Duration::from_std(slice).map_err(Error::other)?;
-        let timer = timer::Timer::new();
+        let mut alarm = Arc::new(AtomicBool::new(true));
         let mut slice_ends_at = Duration::ZERO;
         while !lock(&self.cluster)?.halt() {
-            if messages.is_empty() && transitions.is_empty() {
-                thread::yield_now();
+            self.raft.now = self.raft.now.max(began.elapsed());
+            if self.raft.now >= slice_ends_at && self.raft.applied < self.raft.log.last().index {
+                slice_ends_at = self.raft.now + slice;
+                alarm = Arc::new(AtomicBool::new(false));
+                let flag = alarm.clone();
+                TIMER.schedule_with_delay(delay, move || flag.store(true, Relaxed)).ignore();
+            }
+            let wake_at = self.iterate(&mut messages, &mut transitions, &alarm)?;
+            if self.raft.next_to_apply().is_none() && messages.len() + transitions.len() == 0 {
+                std::thread::yield_now();
                 let mut select = Select::new();
                 select.recv(&messages);
                 select.recv(&transitions);
-                let _ = select.ready_deadline(self.began + self.raft.deadline().min(slice_ends_at));
-            }
-            let woken_at = self.began.elapsed();
-            let earlier_leader = self.raft.leader;
-            if take_notifications(&mut messages) {
-                self.receive(&mut *lock(&self.cluster.clone())?, woken_at);
-            }
-            if take_notifications(&mut transitions) {
-                self.propose(&mut *lock(&self.state_machine.clone())?);
-            }
-            self.send_and_persist()?;
-            if self.raft.leader != earlier_leader {
-                lock(&self.cluster)?.register_leader(self.raft.leader);
-            }
-            if self.began.elapsed() >= slice_ends_at {
-                slice_ends_at = self.began.elapsed() + slice;
-                let (ring, alarm) = bounded(1);
-                timer.schedule_with_delay(delay, move || _ = ring.try_send(())).ignore();
-                self.alarm = alarm;
-            }
-            self.update_state_machine(&mut *lock(&self.state_machine.clone())?);
-            lock(&self.cluster)?.register_status(self.raft.status());
-            let took = self.began.elapsed() - woken_at;
-            if took > self.raft.heartbeat_timeout {
-                log::warn!("a slow disk, method or mutex delayed heartbeats by {took:?}");
+                let _ = select.ready_deadline(began + wake_at);
             }
         }
         Ok(())
+    }
+
+    /// Runs one iteration at the time `raft.now`, and returns when the next one is due if no
+    /// notification comes first. Not part of the public API: only the simulator calls this.
+    #[doc(hidden)]
+    pub fn iterate(
+        &mut self, messages: &mut Receiver<()>, transitions: &mut Receiver<()>, alarm: &AtomicBool,
+    ) -> Result<Duration> {
+        let Raft { leader: earlier_leader, commit: earlier_commit, .. } = self.raft;
+        if take_notifications(messages) {
+            let mut cluster = lock(&self.cluster)?;
+            for message in cluster.receive_messages() {
+                self.raft.step(message);
+            }
+            for hint in cluster.get_pending_hints() {
+                self.raft.hint(hint);
+            }
+            for request in cluster.get_pending_requests() {
+                cluster.register_request_result(self.raft.request(request));
+            }
+        }
+        // A leader applies first, so that its clients don't wait for the fsync of the next entry.
+        // A follower would rather respond first, but a slow disk must not use up all of its slices.
+        if self.raft.leader == Some(self.raft.id) || self.raft.applied < earlier_commit {
+            self.update_state_machine(&mut *lock(&self.state_machine.clone())?, alarm);
+        }
+        if take_notifications(transitions) {
+            self.propose(&mut *lock(&self.state_machine.clone())?);
+        }
+        self.send_and_persist()?;
+        if self.raft.leader != earlier_leader {
+            lock(&self.cluster)?.register_leader(self.raft.leader);
+        }
+        self.update_state_machine(&mut *lock(&self.state_machine.clone())?, alarm);
+        lock(&self.cluster)?.register_status(self.raft.status());
+        // Only polling notices a halt. With two timeouts, a follower's next heartbeat comes first.
+        Ok(self.raft.deadline().min(self.raft.now + 2 * self.raft.heartbeat_timeout))
     }
 
     /// Checks the timeouts, and resumes from what the storage and the state machine already hold.
@@ -228,7 +258,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
             // The protocol's clock stays at zero until the first call sets it, just below.
             return Err(Error::other("a replica can be started only once"));
         }
-        self.raft.now = self.began.elapsed();
+        self.raft.now = Duration::from_nanos(1);
         let stored = self.storage.as_mut().map_or(Ok(None), |storage| storage.load())?;
         let mut state_machine = lock(&self.state_machine)?;
         self.raft.load(stored, state_machine.get_applied_index())?;
@@ -244,31 +274,17 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         Ok(())
     }
 
-    /// Passes the cluster's messages, hints and requests to the protocol.
-    fn receive(&mut self, cluster: &mut C, now: Duration) {
-        self.raft.now = now;
-        for message in cluster.receive_messages() {
-            self.raft.step(message);
-        }
-        for hint in cluster.get_pending_hints() {
-            self.raft.hint(hint);
-        }
-        for request in cluster.get_pending_requests() {
-            cluster.register_request_result(self.raft.request(request));
-        }
-    }
-
     /// Passes the state machine's pending transitions and reads to the protocol.
     fn propose(&mut self, state_machine: &mut S) {
         let mut transitions = state_machine.get_pending_transitions().into_iter();
         while transitions.len() > 0 {
             let batch = Arc::new(Vec::from_iter(transitions.by_ref().take(self.raft.max_batch)));
-            if let Some(id) = self.raft.propose(batch.clone()) {
-                Self::register(state_machine, &batch, Queued);
-                self.proposals.insert(id, batch);
-            } else {
-                Self::register(state_machine, &batch, Abandoned(NotLeader));
+            let id = self.raft.propose(batch.clone());
+            let state = if id.is_some() { Queued } else { Abandoned(NotLeader) };
+            for transition in batch.iter() {
+                state_machine.register_transition_state(transition.get_id(), state.clone());
             }
+            self.proposals.extend(id.map(|id| (id, batch)));
         }
         // Only a message that we send after a read has started may confirm the read. We don't need
         // a fresh clock reading to ensure that: the read is stamped with `raft.now`, confirming it
@@ -280,14 +296,15 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
 
     /// Sends the messages that need not wait for the disk, persists the update, and sends the rest.
     fn send_and_persist(&mut self) -> Result<()> {
-        // We read the clock again, because only a message that is newer than a read confirms it.
-        self.raft.now = self.began.elapsed();
+        // Only a message that is newer than a read confirms it, so the clock has to advance.
+        self.raft.now += Duration::from_nanos(1);
         self.raft.tick();
         for message in self.raft.before_persist.drain(..) {
             lock(&self.cluster)?.send_message(message.to_id, message);
         }
-        if let Some((storage, update)) = self.storage.as_mut().zip(self.raft.take_update()) {
-            storage.persist(update)?;
+        match &mut self.storage {
+            Some(storage) => self.raft.take_update().map_or(Ok(()), |new| storage.persist(new))?,
+            None => self.raft.new_snapshot = None,
         }
         for message in self.raft.after_persist.drain(..) {
             lock(&self.cluster)?.send_message(message.to_id, message);
@@ -297,13 +314,13 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     }
 
     /// Brings the state machine up to date, answers its reads, and takes its snapshots.
-    fn update_state_machine(&mut self, state_machine: &mut S) {
+    fn update_state_machine(&mut self, state_machine: &mut S, alarm: &AtomicBool) {
         if let Some(snapshot) = self.raft.take_restore() {
             self.applied_in_entry = 0;
             self.abandon(..=snapshot.last(), Abandoned(OutcomeUnknown), state_machine);
             state_machine.set_snapshot(snapshot);
         }
-        self.apply(state_machine);
+        self.apply(state_machine, alarm);
         if self.raft.next_to_apply().is_none() && matches!(self.raft.role, Role::Candidate { .. }) {
             // We have applied all that we know to be committed, so only a leader could settle the
             // remaining proposals. Being a candidate means that we have given up waiting for one.
@@ -323,10 +340,10 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
 
     /// Applies committed entries, but pauses when the slice is over, even in the middle of an
     /// entry, so that heartbeats leave on time.
-    fn apply(&mut self, state_machine: &mut S) {
+    fn apply(&mut self, state_machine: &mut S, alarm: &AtomicBool) {
         while let Some(entry) = self.raft.next_to_apply() {
             for transition in &entry.transitions[self.applied_in_entry..] {
-                if !self.alarm.is_empty() {
+                if alarm.load(Relaxed) {
                     return;
                 }
                 state_machine.register_transition_state(transition.get_id(), Committed);
@@ -334,7 +351,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 state_machine.register_transition_state(transition.get_id(), Applied);
                 self.applied_in_entry += 1;
             }
-            self.since_snapshot += take(&mut self.applied_in_entry);
+            self.since_snapshot += std::mem::take(&mut self.applied_in_entry);
             let last = self.raft.entry_applied();
             state_machine.register_applied_index(last.index, last.term);
             self.proposals.remove(&last);
@@ -352,14 +369,9 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// Gives up on all proposals in `range`, and reports them as `state`.
     fn abandon(&mut self, range: impl RangeBounds<LogId>, state: TransitionState, machine: &mut S) {
         for (_, transitions) in self.proposals.extract_if(range, |_, _| true) {
-            Self::register(machine, &transitions, state.clone());
-        }
-    }
-
-    /// Reports the same state for each of these transitions.
-    fn register(state_machine: &mut S, transitions: &[T], state: TransitionState) {
-        for transition in transitions {
-            state_machine.register_transition_state(transition.get_id(), state.clone());
+            for transition in transitions.iter() {
+                machine.register_transition_state(transition.get_id(), state.clone());
+            }
         }
     }
 }
@@ -372,9 +384,8 @@ fn take_notifications(channel: &mut Receiver<()>) -> bool {
         *channel = never();
     }
     // We only take those that are there now, or a busy sender could keep us here forever.
-    let others = channel.try_iter().take(channel.len()).count();
-    // Even if the channel was empty at first, we may have taken one that arrived just afterwards.
-    first.is_ok() || others > 0
+    // Even if the channel was empty at first, we may take one that has arrived just afterwards.
+    channel.try_iter().take(channel.len()).count() > 0 || first.is_ok()
 }
 
 /// Locks one of the user's mutexes. A poisoned mutex is an error, because the thread that panicked

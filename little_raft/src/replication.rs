@@ -32,7 +32,7 @@ const SNAPSHOT_HEARTBEATS: u32 = 100;
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Takes over as leader, and appends the first entry of the new term.
     pub(crate) fn become_leader(&mut self) {
-        log::info!("replica {} is the leader for term {}", self.id, self.term);
+        log::info!("{} is the leader for term {}", self.name, self.term);
         self.leader = Some(self.id);
         let since = self.log.last().index + 1;
         self.role = Role::Leader { since, peers: BTreeMap::new(), transferee: None };
@@ -99,7 +99,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // thesis §6.2).
         let silence = self.now - self.quorum(self.now, |peer| peer.active_at);
         if silence / CHECK_QUORUM_TIMEOUTS > *self.election_timeout.end() {
-            log::warn!("replica {} is stepping down: it cannot reach a quorum", self.id);
+            log::warn!("{} is stepping down: it cannot reach a quorum", self.name);
             return self.follow(None);
         }
         self.send_appends(true);
@@ -149,6 +149,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Appends the leader's entries, provided that our log contains the entry just before them.
     pub(crate) fn on_append(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::Append { prev, entries, commit, sent_at } = body else { return };
+        self.follow(Some(from));
         // A compacted `prev` counts as a match: it was committed, so the leader has the same entry.
         if !self.log.contains_or_compacted(prev) {
             let last = self.log.last();
@@ -165,7 +166,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 // A correct leader never replaces a committed entry (§5.4), and has no entries from
                 // a term later than its own. This message is corrupt, or from another cluster.
                 if last.index <= self.commit || entry.term > self.term {
-                    return log::warn!("ignored leader {from}: its log conflicts with ours");
+                    return log::warn!("{} ignored leader {from}: their logs conflict", self.name);
                 }
                 // This removes nothing if the entry is simply the next one.
                 self.log.truncate(last.index);
@@ -204,7 +205,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 return;
             }
             if last.index < peer.matched {
-                log::warn!("replica {from} has lost its data: add it again with a new id");
+                log::warn!("{} sees that replica {from} lost its data: use a new id", self.name);
                 peer.matched = 0;
             }
             // Assume the third case for now. The `min` only matters for a corrupt response.
@@ -247,7 +248,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let last = snapshot.last();
         let is_applied = last.index <= self.applied && self.log.contains(last);
         if !is_applied || last <= self.log.snapshot_last() {
-            return log::warn!("ignored an outdated or mismatched snapshot at {last:?}");
+            return log::warn!("{} ignored an outdated or foreign snapshot at {last:?}", self.name);
         }
         self.new_snapshot = Some(snapshot.clone());
         self.log.compact(snapshot);

@@ -107,7 +107,7 @@ impl<D> Snapshot<D> {
 ///
 /// All methods are called on the thread that runs [`Replica::start`](crate::Replica::start), which
 /// holds the state machine's mutex and no other. The replica cannot send heartbeats while one of
-/// them is running, and logs a warning if that makes a heartbeat late.
+/// them is running.
 ///
 /// `D` is what a snapshot holds: the state itself, or a handle to it.
 pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
@@ -174,7 +174,8 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// [`register_applied_index`](Self::register_applied_index), which is the only time at which
     /// you can be sure that no entry is half applied. Write the copy on a thread of your own. When
     /// that is done, return the snapshot from here once, labelled with the index and term of the
-    /// copy. Called several times per heartbeat timeout.
+    /// copy. Called in each iteration of the replica's loop, and the next iteration persists the
+    /// snapshot at the latest. Even an idle replica runs one every two heartbeat timeouts.
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }
@@ -196,6 +197,7 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     }
 
     /// Answers a read that [`get_pending_reads`](Self::get_pending_reads) returned. Each read is
-    /// answered exactly once, unless the replica stops first.
+    /// answered exactly once, in the order in which you returned them, unless the replica stops
+    /// first.
     fn register_read_state(&mut self, _read_id: T::TransitionID, _state: ReadState) {}
 }

@@ -243,8 +243,7 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
     pub fn next_to_apply(&self) -> Option<&Entry<T>> {
         // The others may commit an entry while we are still writing it. It has to wait for that,
         // or a state machine that keeps its state on disk could be newer than the log after a crash.
-        let is_durable = self.raft.applied < self.raft.log.durable;
-        if is_durable { self.raft.next_to_apply() } else { None }
+        self.raft.next_to_apply()
     }
 
     /// Reports that the next entry has been applied, and returns its term and index. Call this

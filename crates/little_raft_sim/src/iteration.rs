@@ -128,7 +128,7 @@ impl<S: Subject> Simulation<S> {
             let detail = format!("{id} is not the leader, but still has pending reads");
             return violation(PROPOSAL_OUTCOMES, detail);
         }
-        // `Replica` runs several iterations per heartbeat timeout, and one at the deadline.
+        // We run several iterations per heartbeat timeout, and one at the deadline.
         let until_deadline = replica.raft.deadline().saturating_sub(replica.raft.now);
         let wait = until_deadline.max(MIN_WAIT).min(self.faults.heartbeat_timeout / 4);
         let mut next_iteration = self.now + nanos(wait);

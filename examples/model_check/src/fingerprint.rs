@@ -253,6 +253,7 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
     let little_raft::__private::Raft {
         // These never change.
         id: _,
+        name: _,
         noop: _,
         heartbeat_timeout: _,
         election_timeout: _,

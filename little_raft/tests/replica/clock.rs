@@ -91,10 +91,10 @@ fn run_while_the_clock_stands_still() {
 #[ignore = "runs in a process of its own"]
 fn run_while_the_clock_jumps() {
     let replica = Running::leader();
-    replica.wait_until("some time", |user| user.count("register_status") >= 400);
-    let iterations = replica.user().count("register_status");
-    // A timer that tried to make up for the missed year would read the clock nonstop.
+    replica.wait_until("some time", |user| user.count("register_status") >= 100);
+    // A timer that tried to make up for the missed year would read the clock nonstop. And each
+    // alarm takes a few readings, so this also shows that an idle replica sets none.
     let readings = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().subsec_nanos() as usize;
     assert!(readings > 3, "the clock has jumped");
-    assert!(readings < 20 * iterations, "{readings} readings in {iterations} iterations");
+    assert!(readings < 50, "{readings} readings in 100 iterations");
 }

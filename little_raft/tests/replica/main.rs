@@ -8,6 +8,7 @@ mod common;
 
 mod clock;
 mod clusters;
+mod logging;
 mod notifications;
 mod outcomes;
 mod published;
