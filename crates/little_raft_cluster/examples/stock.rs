@@ -24,14 +24,14 @@ impl State for Stock {
 
 #[cfg_attr(test, test)]
 fn main() -> Result<(), Error> {
-    // Three replicas, which take a snapshot every four commands.
+    // Three replicas, which take a snapshot every few commands.
     let mut cluster = TestCluster::of(Stock::default(), 3);
     cluster.submit(10)?;
 
-    // A partitioned leader cannot commit anything. The others carry on without it.
+    // A partitioned leader only has its own copy to show. The others carry on without it.
     let old_leader = cluster.wait_for_leader()?;
     cluster.partition([old_leader]);
-    assert!(cluster.replica(old_leader).submit(1_000).is_err());
+    assert_eq!(cluster.replica(old_leader).read_stale(|stock| stock.apples)?, 10);
     for order in 1..=12 {
         assert_eq!(cluster.submit(-1)?, order <= 10);
     }

@@ -1,34 +1,49 @@
 #![doc = include_str!("../README.md")]
 
-// To read the code, start with the two sides of a replica, and then see how they are put together:
+// To read the code, follow a command from the bottom up:
 //
-// 1. `endpoint` is the `Cluster` that a replica talks to. `channels` and `tcp` connect endpoints.
-// 2. `command` and `plain` are a ready-made transition and state machine. `encoding` decides which
-//    transitions and snapshots are acceptable, and `hosted` queues the calls to a state machine.
-// 3. `handle` runs a replica between an endpoint and a hosted state machine, and reports failures
-//    as an `error`. `founders` is a check that it makes when it opens a data directory.
-// 4. `test_cluster` runs several handles in one process, with the storage from `memory`.
+// 1. `state` is the trait that you implement, and `entries` is what we keep in Raft's log for it.
+// 2. `net` carries packets between replicas, over channels or TCP.
+// 3. `calls` decides what happens to each write, read and membership change, both at the replica
+//    where it was made and at the leader. It does no I/O.
+// 4. `disk` is the data directory.
+// 5. `replica` connects all of these to the core's two traits, on the replica's thread.
+// 6. `handle` is what your threads call, `host` starts handles on one port and one directory, and
+//    `test_cluster` starts several in one process.
 
-mod channels;
-mod command;
-mod encoding;
-mod endpoint;
+mod calls;
+mod clock;
+mod config;
+mod disk;
+mod entries;
 mod error;
-mod founders;
 mod handle;
-mod hosted;
+mod host;
 mod memory;
-mod plain;
-mod tcp;
+mod net;
+mod pending;
+mod replica;
+mod state;
+mod subscription;
 mod test_cluster;
+mod warnings;
 
-pub use channels::ChannelNetwork;
-pub use command::Command;
-pub use endpoint::{Endpoint, Remote};
+pub use config::Config;
+pub use disk::directory::create;
+pub use entries::{SnapshotData, Transition};
 pub use error::Error;
-pub use handle::{Config, Handle};
-pub use little_raft_disk::{ClusterID, Identity, create};
+pub use handle::{Handle, PendingRead};
+pub use host::Host;
+pub use little_raft::{ReplicaID, Role, Status};
+pub use little_raft_disk::{ClusterID, Identity};
 pub use memory::MemoryStorage;
-pub use plain::{Plain, State};
-pub use tcp::TcpNetwork;
+pub use net::channels::ChannelNetwork;
+pub use net::endpoint::Endpoint;
+pub use net::remote::Remote;
+pub use net::tcp::TcpNetwork;
+#[cfg(feature = "tls")]
+pub use net::tcp::tls::Tls;
+pub use pending::Pending;
+pub use state::State;
+pub use subscription::{PendingUpdate, Subscription, Update};
 pub use test_cluster::TestCluster;

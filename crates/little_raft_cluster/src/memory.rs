@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// [`Replica`](little_raft::Replica) but not the process. Clones share the same data.
 ///
 /// ```
-/// use little_raft_cluster::{ChannelNetwork, Command, Config, Handle, MemoryStorage, Plain};
+/// use little_raft_cluster::{ChannelNetwork, Config, Handle, MemoryStorage};
 /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 /// # struct Sum { value: i64 }
 /// # impl little_raft_cluster::State for Sum {
@@ -24,11 +24,8 @@ use std::sync::Arc;
 /// // The second replica takes over the storage of the first, and continues where that one stopped.
 /// for expected in [1, 2] {
 ///     let endpoint = network.endpoint(1);
-///     let sum = Plain(Sum::default());
-///     let replica =
-///         Handle::start(Config::for_tests(1), endpoint, storage.clone(), sum, Command::default())?;
-///     replica.wait_for(|status| status.leader == Some(1))?;
-///     assert_eq!(replica.submit(1)?, expected);
+///     let replica = Handle::start(Config::for_tests(1), endpoint, storage.clone(), Sum::default())?;
+///     assert_eq!(replica.submit(1).wait()?, expected);
 ///     replica.stop()?;
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())

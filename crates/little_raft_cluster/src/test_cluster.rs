@@ -1,93 +1,53 @@
 //! A whole cluster in one process.
 
-use crate::{ChannelNetwork, Command, Config, Error, Handle, MemoryStorage, Plain, State};
-use little_raft::{LogUpdate, ReplicaID, StateMachine, StateMachineTransition, Storage};
-use little_raft_disk::encoding::{MAX_DEPTH, MAX_SNAPSHOT_DEPTH, round_trip};
-use serde::{Serialize, de::DeserializeOwned};
+use crate::config::Config;
+use crate::entries::{SnapshotData, Transition};
+use crate::error::Error;
+use crate::handle::Handle;
+use crate::memory::MemoryStorage;
+use crate::net::channels::ChannelNetwork;
+use crate::state::State;
+use little_raft::ReplicaID;
+use little_raft_codec::encode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 /// A cluster in one process, for tests. Each replica runs on its own thread, talks to the others
 /// over a [`ChannelNetwork`], and has an in-memory storage that survives a simulated crash.
 ///
-/// Whatever a replica sends or persists is serialized and read back, as in production. So a test
-/// fails if your transitions or snapshots have a type that `little_raft_disk` cannot store.
+/// Commands and snapshots are serialized and read back as in production, so a test fails if your types
+/// cannot be stored.
 ///
 /// Methods that wait return [`Error::Timeout`] after [`Config::call_timeout`]. Methods panic if you
 /// pass an id that the cluster never had, or if they find that a replica has panicked or failed.
 /// Dropping the cluster checks for failed replicas one last time.
 ///
 /// See the [front page](crate#a-test) for an example.
-pub struct TestCluster<S, T: StateMachineTransition, D = Vec<u8>> {
+pub struct TestCluster<S: State> {
     config: Config,
-    new_machine: Box<dyn Fn(ReplicaID) -> S + Send + Sync>,
-    noop: T,
-    /// Called on each running replica's state when the cluster is dropped.
-    final_check: fn(&S),
-    network: ChannelNetwork<T, D>,
-    storages: BTreeMap<ReplicaID, MemoryStorage<T, D>>,
-    running: BTreeMap<ReplicaID, Handle<S, T, D>>,
+    initial_state: S,
+    network: ChannelNetwork,
+    storages: BTreeMap<ReplicaID, MemoryStorage<Transition, SnapshotData>>,
+    running: BTreeMap<ReplicaID, Handle<S>>,
 }
 
-impl<S> TestCluster<Plain<S>, Command<S::Command, S::Outcome>, S>
-where
-    S: State + Serialize + DeserializeOwned + Sync,
-{
-    /// Starts the replicas 1 to `voters` with [`Config::for_tests`]. Each gets a clone of `state`.
-    pub fn of(state: S, voters: usize) -> Self {
-        let new_machine = move |_| Plain(state.clone());
-        let config = Config::for_tests(voters);
-        let mut cluster = TestCluster::start(config, new_machine, Command::default());
-        // A short test may end before a snapshot has been taken of its final state.
-        cluster.final_check = |Plain(state)| {
-            // The `Snapshot` struct around the state takes up one level.
-            if let Err(error) = round_trip(state, MAX_SNAPSHOT_DEPTH - 1) {
-                panic!("the state could not be stored in a snapshot: {error}");
-            }
-        };
-        cluster
+impl<S: State> TestCluster<S> {
+    /// Starts the replicas 1 to `voters` with [`Config::for_tests`].
+    pub fn of(initial_state: S, voters: usize) -> Self {
+        TestCluster::start(Config::for_tests(voters), initial_state)
     }
-}
 
-impl<S, C, O, D> TestCluster<S, Command<C, O>, D>
-where
-    S: StateMachine<Command<C, O>, D> + Send + 'static,
-    C: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static,
-    O: Send + 'static,
-    D: Clone + Serialize + DeserializeOwned + Send + 'static,
-{
-    /// Submits a command [at the leader](Self::at_leader), and returns its outcome.
-    ///
-    /// # Errors
-    /// If the outcome is unknown, or if there is no leader in time.
-    pub fn submit(&self, command: C) -> Result<O, Error> {
-        self.at_leader(|leader| leader.submit(command.clone()))
-    }
-}
-
-impl<S, T, D> TestCluster<S, T, D>
-where
-    S: StateMachine<T, D> + Send + 'static,
-    T: StateMachineTransition<TransitionID: Send> + Send + Sync + 'static,
-    T: Serialize + DeserializeOwned,
-    D: Clone + Serialize + DeserializeOwned + Send + 'static,
-{
-    /// Starts the [founders](Config::founders) with a state machine of your own. `new_machine` is
-    /// called whenever a replica starts, and `noop` is the transition that changes nothing.
+    /// Starts the [founders](Config::founders).
     ///
     /// # Panics
     /// If there are no founders.
-    pub fn start(
-        config: Config, new_machine: impl Fn(ReplicaID) -> S + Send + Sync + 'static, noop: T,
-    ) -> Self {
+    pub fn start(config: Config, initial_state: S) -> Self {
         assert!(!config.founders.is_empty(), "the cluster has no replicas: set Config::founders");
         let mut cluster = TestCluster {
             config,
-            new_machine: Box::new(new_machine),
-            noop,
-            final_check: |_| {},
+            initial_state,
             network: ChannelNetwork::default(),
             storages: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -103,12 +63,12 @@ where
     ///
     /// # Panics
     /// If the replica is not running.
-    pub fn replica(&self, id: ReplicaID) -> &Handle<S, T, D> {
+    pub fn replica(&self, id: ReplicaID) -> &Handle<S> {
         self.running.get(&id).unwrap_or_else(|| panic!("replica {id} is not running"))
     }
 
     /// The running replicas, ordered by id.
-    pub fn running(&self) -> impl Iterator<Item = &Handle<S, T, D>> {
+    pub fn running(&self) -> impl Iterator<Item = &Handle<S>> {
         self.running.values()
     }
 
@@ -118,7 +78,7 @@ where
     }
 
     /// The network, for faults other than a [`partition`](Self::partition).
-    pub fn network(&self) -> &ChannelNetwork<T, D> {
+    pub fn network(&self) -> &ChannelNetwork {
         &self.network
     }
 
@@ -148,46 +108,38 @@ where
     /// # Errors
     /// [`Error::Timeout`].
     pub fn wait_for_leader(&self) -> Result<ReplicaID, Error> {
-        self.at_leader(|leader| Ok(leader.id()))
-    }
-
-    /// Runs `call` on the leader, retrying for as long as that is [safe](Error::is_definite) and
-    /// could still succeed.
-    ///
-    /// # Errors
-    /// The first error that is not worth retrying, or the last error if the time runs out.
-    pub fn at_leader<R>(
-        &self, mut call: impl FnMut(&Handle<S, T, D>) -> Result<R, Error>,
-    ) -> Result<R, Error> {
         let deadline = self.config.deadline();
-        loop {
-            let error = match self.leader().map(|id| call(self.replica(id))) {
-                None => Error::Timeout,
-                Some(Err(error)) if error.is_worth_retrying() => error,
-                Some(result) => return result,
-            };
-            if Instant::now() >= deadline {
-                return Err(error);
+        while Instant::now() < deadline {
+            if let Some(leader) = self.leader() {
+                return Ok(leader);
             }
             thread::sleep(Duration::from_millis(1));
         }
+        Err(Error::Timeout)
     }
 
-    /// Proposes a transition of any type [at the leader](Self::at_leader).
+    /// Waits until there is a [`leader`](Self::leader), and returns its handle.
     ///
     /// # Errors
-    /// If the outcome is unknown, or if there is no leader in time.
-    pub fn propose(&self, transition: impl Into<T>) -> Result<(), Error> {
-        let transition = transition.into();
-        self.at_leader(|leader| leader.propose(transition.clone()))
+    /// [`Error::Timeout`].
+    pub fn at_leader(&self) -> Result<&Handle<S>, Error> {
+        Ok(self.replica(self.wait_for_leader()?))
     }
 
-    /// A linearizable read [at the leader](Self::at_leader).
+    /// Submits a command at the leader, and waits for its outcome.
+    ///
+    /// # Errors
+    /// If there is no leader in time, or as for [`Handle::submit`].
+    pub fn submit(&self, command: S::Command) -> Result<S::Outcome, Error> {
+        self.at_leader()?.submit(command).wait()
+    }
+
+    /// Performs a linearizable read at the leader.
     ///
     /// # Errors
     /// If there is no leader in time.
-    pub fn read<R>(&self, read: impl Fn(&S) -> R) -> Result<R, Error> {
-        self.at_leader(|leader| leader.read(&read))
+    pub fn read<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
+        self.at_leader()?.read(read).wait()
     }
 
     /// Waits until every running member has applied everything that is committed now, checks that
@@ -204,18 +156,18 @@ where
     where
         V: PartialEq + Debug,
     {
-        let (expected, status) = self.at_leader(|leader| {
-            let expected = leader.read(&view)?;
-            // The status is only published at the end of an iteration. Once this second read
-            // returns, we know that the iteration that answered the first one is over.
-            leader.read(|_| ())?;
-            Ok((expected, leader.wait_for(|_| true)?))
-        })?;
-        let members = status.membership.members();
+        let leader = self.at_leader()?;
+        let expected = leader.read(&view).wait()?;
+        let members = leader.wait_for(|_| true)?.membership.members();
         for replica in self.running().filter(|replica| members.contains(&replica.id())) {
-            replica.wait_for(|own| own.applied >= status.commit)?;
             let id = replica.id();
-            assert_eq!(replica.read_stale(&view), expected, "replica {id} differs from the leader");
+            // A replica that has just been added may not know that yet.
+            replica.wait_for(|status| status.leader.is_some())?;
+            assert_eq!(
+                replica.read(&view).wait()?,
+                expected,
+                "replica {id} differs from the leader"
+            );
         }
         Ok(expected)
     }
@@ -239,29 +191,20 @@ where
 
     /// Stops a replica between two iterations of its loop, leaving only its storage. If it was
     /// running, returns its handle so that you can take a last look at its state.
-    pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S, T, D>> {
+    pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S>> {
         self.expect_known(id);
         let replica = self.running.remove(&id)?;
         replica.stop().unwrap_or_else(|error| panic!("replica {id} had failed: {error}"));
         Some(replica)
     }
 
-    /// Starts a replica from its storage with a fresh state machine, crashing it first if
-    /// necessary.
+    /// Starts a replica from its storage, crashing it first if necessary.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
-        let mut endpoint = self.network.endpoint(id);
-        // If a message cannot be read back, we leave it to the storage to say so.
-        endpoint.map_messages(|message| {
-            round_trip(&message, MAX_DEPTH).map_or(message, |(_, copy)| copy)
-        });
-        let started = Handle::start(
-            self.config.clone(),
-            endpoint,
-            Serializing(self.storages[&id].clone()),
-            (self.new_machine)(id),
-            self.noop.clone(),
-        );
+        let endpoint = self.network.endpoint(id);
+        let storage = self.storages[&id].clone();
+        let started =
+            Handle::start(self.config.clone(), endpoint, storage, self.initial_state.clone());
         let replica = started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
         self.running.insert(id, replica);
     }
@@ -287,7 +230,7 @@ where
         if !self.running.contains_key(&id) {
             self.restart(id);
         }
-        self.at_leader(|leader| leader.add_voter(id))
+        self.at_leader()?.add_voter(id).wait()
     }
 
     /// Removes a member, and stops it.
@@ -296,7 +239,7 @@ where
     /// If the outcome is unknown, if there is no leader in time, or if no quorum would be left.
     pub fn remove_member(&mut self, id: ReplicaID) -> Result<(), Error> {
         self.expect_known(id);
-        self.at_leader(|leader| leader.remove_member(id))?;
+        self.at_leader()?.remove_member(id).wait()?;
         self.crash(id);
         Ok(())
     }
@@ -306,42 +249,22 @@ where
     }
 }
 
-impl<S, T: StateMachineTransition, D> Drop for TestCluster<S, T, D> {
+impl<S: State> Drop for TestCluster<S> {
     fn drop(&mut self) {
         if thread::panicking() {
             return;
         }
         for (id, replica) in &self.running {
             replica.stop().unwrap_or_else(|error| panic!("replica {id} had failed: {error}"));
-            replica.read_stale(self.final_check);
+            // A short test may end before a snapshot has been taken of its final state.
+            if let Ok(Err(error)) = replica.read_stale(|state| encode(state, S::VERSION)) {
+                panic!("the state could not be stored in a snapshot: {error}");
+            }
         }
     }
 }
 
-/// Stores a serialized and deserialized copy of each update, which is what a disk would give back.
-/// That way, a field that serde skips is gone after a restart, as it would be in production.
-struct Serializing<S>(S);
-
-impl<S: Storage<T, D>, T, D> Storage<T, D> for Serializing<S>
-where
-    LogUpdate<T, D>: Serialize + DeserializeOwned,
-{
-    fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>> {
-        let Serializing(storage) = self;
-        storage.load()
-    }
-
-    fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()> {
-        let Serializing(storage) = self;
-        let (_, copy) = round_trip(&update, MAX_DEPTH).map_err(|error| {
-            let error = format!("a snapshot or a transition could not be stored: {error}");
-            io::Error::new(io::ErrorKind::InvalidInput, error)
-        })?;
-        storage.persist(copy)
-    }
-}
-
-impl<S, T: StateMachineTransition, D> Debug for TestCluster<S, T, D> {
+impl<S: State> Debug for TestCluster<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("TestCluster");
         fields.field("running", &self.running).field("network", &self.network).finish()

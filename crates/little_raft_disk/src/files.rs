@@ -87,7 +87,7 @@ pub fn write_atomically<R>(
 
 /// A lock on a data directory, which keeps other replicas from using it. Released on drop.
 #[derive(Debug)]
-pub(crate) struct Lock(File);
+pub struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
@@ -97,7 +97,8 @@ impl Drop for Lock {
     }
 }
 
-pub(crate) fn lock_dir(dir: &Path) -> io::Result<Lock> {
+/// Locks a directory, and fails if it is locked already.
+pub fn lock_dir(dir: &Path) -> io::Result<Lock> {
     let path = dir.join("lock");
     // Windows refuses to lock a file that is only open for appending.
     let lock = private_file().create(true).write(true).truncate(false).open(&path);
@@ -150,7 +151,7 @@ pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<u64>
 
 /// Adds context to an I/O error: what we were trying to do, to which file, and what the user can do
 /// about it.
-pub(crate) fn explain(error: io::Error, action: &str, path: &Path) -> io::Error {
+pub fn explain(error: io::Error, action: &str, path: &Path) -> io::Error {
     let advice = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             "free some space and start the replica again"

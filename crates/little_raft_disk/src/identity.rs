@@ -10,7 +10,7 @@
 //! The first line has the magic word and the format version of the whole directory. The checksum is
 //! the CRC-32 of the lines before it. The identity never changes.
 
-use crate::files::{explain, other_version, write_atomically};
+use crate::files::{Lock, create_dir, explain, lock_dir, other_version, write_atomically};
 use crate::segment::Segment;
 use little_raft_protocol::Identity;
 use std::fs;
@@ -20,9 +20,7 @@ use std::path::Path;
 const MAGIC: &str = "little_raft_disk";
 /// The version of this file and of the directory as a whole. Records have a version of their own.
 const FORMAT_VERSION: &str = "1";
-const NAME: &str = "identity";
-/// The name that the file has while [`write_atomically`] is writing it.
-const TEMPORARY_NAME: &str = "identity.new";
+pub(crate) const NAME: &str = "identity";
 
 fn content(identity: Identity) -> String {
     let Identity { cluster, replica } = identity;
@@ -30,10 +28,22 @@ fn content(identity: Identity) -> String {
     format!("{lines}checksum {:08x}\n", crc32fast::hash(lines.as_bytes()))
 }
 
+/// Creates and locks a directory for a new replica. `identity_file` is the name of the file that the
+/// caller is going to write last, with [`write_atomically`].
+pub fn create_empty(dir: &Path, identity_file: &str) -> io::Result<Lock> {
+    create_dir(dir)?;
+    // The first check keeps our lock file out of other people's directories. The second one settles
+    // a race between two processes.
+    check_unused(dir, identity_file)?;
+    let lock = lock_dir(dir)?;
+    check_unused(dir, identity_file)?;
+    Ok(lock)
+}
+
 /// Fails if a replica has ever used this directory, or if it contains unrelated files.
-pub(crate) fn check_unused(dir: &Path) -> io::Result<()> {
+fn check_unused(dir: &Path, identity_file: &str) -> io::Result<()> {
     // An interrupted `create` leaves the first two, and a new file system has the third.
-    let harmless = ["lock", TEMPORARY_NAME, "lost+found"];
+    let harmless = ["lock", &format!("{identity_file}.new"), "lost+found"];
     for file in fs::read_dir(dir).map_err(|error| explain(error, "read", dir))? {
         let file = file?;
         // An interrupted `create` may also leave the first segment, but with nothing in it.
@@ -55,7 +65,7 @@ pub(crate) fn check_unused(dir: &Path) -> io::Result<()> {
 /// Besides `open`, everything that creates or deletes files calls this first. Somebody may have
 /// moved the directory of a running replica away and put another one in its place, and we would
 /// otherwise write our snapshots into that one and delete its own.
-pub(crate) fn check_owner(dir: &Path, identity: Identity) -> io::Result<()> {
+pub fn check_owner(dir: &Path, identity: Identity) -> io::Result<()> {
     let owner = read_identity(dir)?;
     if owner == identity {
         return Ok(());
@@ -80,10 +90,7 @@ pub(crate) fn write_identity(dir: &Path, identity: Identity) -> io::Result<()> {
 pub fn read_identity(dir: impl AsRef<Path>) -> io::Result<Identity> {
     let dir = dir.as_ref();
     let path = dir.join(NAME);
-    let bytes = fs::read(&path).map_err(|error| match error.kind() {
-        ErrorKind::NotFound => not_created(dir),
-        _ => explain(error, "read", &path),
-    })?;
+    let bytes = read_identity_file(dir, NAME)?;
     let text = String::from_utf8_lossy(&bytes);
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match (&words[..], parse(&words)) {
@@ -98,6 +105,15 @@ pub fn read_identity(dir: impl AsRef<Path>) -> io::Result<Identity> {
             Err(io::Error::new(ErrorKind::InvalidData, message))
         }
     }
+}
+
+/// Reads the file that shows that a replica was created in this directory.
+pub fn read_identity_file(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
+    let path = dir.join(name);
+    fs::read(&path).map_err(|error| match error.kind() {
+        ErrorKind::NotFound => not_created(dir),
+        _ => explain(error, "read", &path),
+    })
 }
 
 fn parse(words: &[&str]) -> Option<Identity> {

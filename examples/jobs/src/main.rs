@@ -2,30 +2,16 @@
 
 mod scheduler;
 
-use little_raft::{Snapshot, StateMachine, TransitionState};
-use little_raft_cluster::{ClusterID, Command, Config, Handle, create};
+use little_raft_cluster::{ClusterID, Config, Handle, State, create};
 use scheduler::{Change, Outcome, Request, Scheduler, USAGE, on_each_request, show};
 
-// `Command` gives each change an ID, and carries its outcome back to whoever submitted it.
-impl StateMachine<Command<Change, Outcome>, Scheduler> for Scheduler {
-    fn apply_transition(&mut self, command: Command<Change, Outcome>) {
-        command.apply(|change| self.change(change));
-    }
+impl State for Scheduler {
+    type Command = Change;
+    type Outcome = Outcome;
 
-    fn create_snapshot(&mut self, index: usize, term: usize) -> Snapshot<Scheduler> {
-        Snapshot { last_included_index: index, last_included_term: term, data: self.clone() }
+    fn apply(&mut self, change: Change) -> Outcome {
+        self.change(change)
     }
-
-    fn set_snapshot(&mut self, snapshot: Snapshot<Scheduler>) {
-        *self = snapshot.data;
-    }
-
-    // The `Handle` queues our transitions and waits for them, so these two have nothing to do.
-    fn get_pending_transitions(&mut self) -> Vec<Command<Change, Outcome>> {
-        Vec::new()
-    }
-
-    fn register_transition_state(&mut self, _id: u64, _state: TransitionState) {}
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -40,15 +26,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// Runs a replica until it fails, answering requests from standard input in the meantime. Replicas
-/// 1 to 3 are the founders, and every replica takes a snapshot after every 100 changes.
+/// 1 to 3 are the founders.
 fn run(dir: &str, peers: &[String]) -> std::io::Result<()> {
-    let raft = Handle::open(Config::new(1..=3, 100), dir, (1..).zip(peers), Scheduler::default())?;
+    let mut config = Config::new(1..=3);
+    // About a hundred changes, so that you get to see snapshots when you try this out.
+    config.snapshot_bytes = 50_000;
+    let raft = Handle::open(config, dir, (1..).zip(peers), Scheduler::default())?;
     let raft = std::sync::Arc::new(raft);
     let replica = raft.clone();
     on_each_request(move |request| match request {
-        Request::Change(change) => show(raft.submit(change)),
-        Request::List => show(raft.read(Scheduler::list)),
-        Request::AddVoter(id) => show(raft.add_voter(id).map(|()| "added")),
+        Request::Change(change) => show(raft.submit(change).wait()),
+        Request::List => show(raft.read(Scheduler::list).wait()),
+        Request::AddVoter(id) => show(raft.add_voter(id).wait().map(|()| "added")),
     });
     replica.wait_until_stopped()
 }

@@ -96,12 +96,10 @@ impl Cluster {
         self.running.insert(id, Process { child, answers });
     }
 
-    /// Sends a request to the leader, and returns its answer and its ID.
-    fn ask(&mut self, request: &str) -> (String, usize) {
-        wait_for(request, || {
-            let mut answers = self.running.iter_mut().map(|(id, it)| (it.ask(request), *id));
-            answers.find(|(answer, _)| !answer.starts_with("error: "))
-        })
+    /// Sends a request to the running process with the lowest ID, and returns its answer.
+    fn ask(&mut self, request: &str) -> String {
+        let process = self.running.values_mut().next().unwrap();
+        wait_for(request, || Some(process.ask(request)).filter(|it| !it.starts_with("error: ")))
     }
 }
 
@@ -109,18 +107,19 @@ impl Cluster {
 fn the_jobs_survive_kills() {
     let mut cluster = Cluster::found();
     for round in 1..=4 {
-        let (answer, leader) = cluster.ask(&format!("add before-{round}"));
+        let answer = cluster.ask(&format!("add before-{round}"));
         assert_eq!(answer, format!("{} waiting", 2 * round - 1));
-        cluster.running.remove(&leader);
-        let (answer, _) = cluster.ask(&format!("add after-{round}"));
+        let victim = round % 3 + 1;
+        cluster.running.remove(&victim);
+        let answer = cluster.ask(&format!("add after-{round}"));
         assert_eq!(answer, format!("{} waiting", 2 * round));
-        cluster.start(leader);
+        cluster.start(victim);
     }
-    let (claimed, _) = cluster.ask("claim ann");
+    let claimed = cluster.ask("claim ann");
     assert_eq!(claimed, "do after-1");
     cluster.running.clear();
     (1..=3).for_each(|id| cluster.start(id));
-    let (list, _) = cluster.ask("list");
+    let list = cluster.ask("list");
     assert!(list.starts_with("jobs: after-1 (ann), after-2 (waiting)"), "{list}");
 }
 
@@ -133,14 +132,13 @@ fn a_new_member_gets_a_snapshot_and_is_found_by_a_replica_that_was_never_told_it
     cluster.create(4);
     cluster.start(4);
     cluster.ask("add-voter 4");
-    let files = fs::read_dir(cluster.data(4)).unwrap().map(|file| file.unwrap().path());
-    assert!(files.into_iter().any(|file| file.extension().is_some_and(|it| it == "snapshot")));
+    assert!(fs::read_to_string(cluster.log(4)).unwrap().contains("installed a snapshot"));
 
     // Three of four make a quorum, so each of these needs the new one.
     cluster.running.retain(|id, _| *id == 4);
     cluster.start(1);
     cluster.start(2);
-    let (answer, _) = cluster.ask("add one-more");
+    let answer = cluster.ask("add one-more");
     assert_eq!(answer, "251 waiting");
 }
 
@@ -155,14 +153,14 @@ fn a_replica_whose_directory_is_missing_does_not_start() {
 #[test]
 fn a_process_whose_replica_fails_exits_although_its_input_is_still_open() {
     let mut cluster = Cluster::found();
-    let (_, leader) = cluster.ask("list");
-    let mut follower = cluster.running.remove(&(leader % 3 + 1)).unwrap();
-    // The storage notices that this file is missing when it writes its first snapshot.
-    fs::remove_file(PathBuf::from(cluster.data(leader % 3 + 1)).join("identity")).unwrap();
-    for number in 0..100 {
-        cluster.ask(&format!("add job-{number}"));
-    }
-    let status = wait_for("the process to exit", || follower.child.try_wait().unwrap());
+    let mut failing = cluster.running.remove(&3).unwrap();
+    wait_for("a read", || Some(failing.ask("list")).filter(|list| list.starts_with("jobs")));
+    // The storage notices that this file is missing when it begins its next segment.
+    fs::remove_file(PathBuf::from(cluster.data(3)).join("groups/main/identity")).unwrap();
+    let status = wait_for("the process to exit", || {
+        cluster.ask(&format!("add {}", "long".repeat(1000)));
+        failing.child.try_wait().unwrap()
+    });
     assert!(!status.success());
 }
 
@@ -177,9 +175,9 @@ fn a_directory_that_is_left_over_from_an_earlier_cluster_is_kept_out() {
         cluster.create(id);
     }
     (1..=3).for_each(|id| cluster.start(id));
-    let is_refused = |log: String| log.contains("left over from another cluster").then_some(());
+    let is_refused = |log: String| log.contains("a replica of another cluster").then_some(());
     wait_for("a warning", || is_refused(fs::read_to_string(cluster.log(3)).unwrap()));
     cluster.ask("add new");
-    let (list, _) = cluster.ask("list");
+    let list = cluster.ask("list");
     assert_eq!(list, "jobs: new (waiting)");
 }

@@ -3,14 +3,12 @@
 use crate::store::{Store, Write};
 use clap::Parser;
 use little_raft::{ReplicaID, Role, Term};
-use little_raft_cluster::{Config, Handle, Plain, TestCluster};
+use little_raft_cluster::{Config, Handle, TestCluster};
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-type Transition = little_raft_cluster::Command<Write, Option<String>>;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 // The doc comments on these variants are what `help` prints.
@@ -49,7 +47,7 @@ pub(crate) enum Command {
 }
 
 pub(crate) struct Playground {
-    cluster: TestCluster<Plain<Store>, Transition, Store>,
+    cluster: TestCluster<Store>,
     /// All members, whether or not they are running.
     members: BTreeSet<ReplicaID>,
 }
@@ -58,9 +56,10 @@ impl Playground {
     /// Starts three nodes.
     pub(crate) fn start() -> Playground {
         let members = BTreeSet::from([1, 2, 3]);
-        let mut config = Config::new(members.clone(), 100);
-        config.call_timeout = Duration::from_secs(10);
-        let cluster = TestCluster::start(config, |_| Plain::default(), Transition::default());
+        let mut config = Config::new(members.clone());
+        // About a hundred small writes, so that a session gets to see snapshots.
+        config.snapshot_bytes = 50_000;
+        let cluster = TestCluster::start(config, Store::default());
         Playground { cluster, members }
     }
 
@@ -77,7 +76,7 @@ impl Playground {
             Command::Get { key, node: Some(node) } => {
                 let id = self.id(&node)?;
                 let replica = self.running(id).ok_or("this node does not run")?;
-                match replica.read(|store| store.get(&key)) {
+                match replica.read(|store| store.get(&key)).wait() {
                     Ok(value) => Ok(or_nothing(value)),
                     Err(error) => Ok(format!("no answer: {error}")),
                 }
@@ -125,9 +124,7 @@ impl Playground {
             Command::Members { nodes } => self.change_members(nodes.into_iter().collect()),
             Command::Transfer { node } => {
                 let id = self.id(&node)?;
-                if self.cluster.wait_for_leader()? != id {
-                    self.cluster.at_leader(|leader| leader.transfer_leadership(id))?;
-                }
+                self.cluster.at_leader()?.transfer_leadership(id).wait()?;
                 Ok(format!("node {id} leads"))
             }
             Command::Quit => {
@@ -158,7 +155,7 @@ impl Playground {
         Ok(id)
     }
 
-    fn running(&self, id: ReplicaID) -> Option<&Handle<Plain<Store>, Transition, Store>> {
+    fn running(&self, id: ReplicaID) -> Option<&Handle<Store>> {
         self.cluster.running().find(|replica| replica.id() == id)
     }
 
@@ -176,7 +173,8 @@ impl Playground {
                 Role::Leader { .. } => "leader",
                 _ => "follower",
             };
-            let summary = replica.read_stale(|store| store.summary());
+            let summary = replica.read_stale(Store::summary);
+            let summary = summary.unwrap_or("nothing that it may show yet".into());
             let term = status.term;
             Some(format!("holds {summary}; {role} in term {term}, commit index {}", status.commit))
         };
@@ -218,7 +216,7 @@ impl Playground {
     }
 
     fn is_voter(&self, id: ReplicaID) -> Result<bool> {
-        let status = self.cluster.at_leader(|leader| leader.wait_for(|_| true))?;
+        let status = self.cluster.at_leader()?.wait_for(|_| true)?;
         Ok(status.membership.voters.contains(&id))
     }
 }

@@ -1,6 +1,7 @@
-//! Tests that whole clusters can change their members and survive failures.
+//! Tests that whole clusters survive failures.
 
 use crate::support::*;
+use crate::threads::Threads;
 use little_raft::TransitionAbandonedReason::OutcomeUnknown;
 use little_raft::{ReadState, TransitionState};
 
@@ -8,39 +9,23 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-#[test]
-fn members_change_and_the_leadership_is_transferred() {
-    let mut cluster = start_cluster(1, 0);
-    cluster.propose(Write(1)).unwrap();
-    cluster.add_member(1).unwrap();
-    cluster.add_member(2).unwrap();
-    cluster.replica(0).transfer_leadership(2).unwrap();
-    assert_eq!(cluster.wait_for_leader(), Ok(2));
-    cluster.propose(Write(2)).unwrap();
-    let written = cluster.wait_until_converged(|user| user.written.clone());
-    assert_eq!(written.unwrap(), [NOOP, 1, NOOP, 2]);
-}
-
 /// Runs a cluster in which messages get lost, links break and replicas stop. At the end, everything
 /// that the users were told must be consistent with the final state.
 fn survive(count: usize, snapshot_delta: usize, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = start_cluster(count, snapshot_delta);
-    cluster.network().set_unreliable(true);
+    let mut cluster = Threads::start(count, snapshot_delta);
+    cluster.network.set_unreliable(true);
     let mut stopped = Vec::new();
     // For each read, how much had been written anywhere when it started.
     let mut written_before = BTreeMap::new();
     let mut last = 0;
     for _ in 0..8 {
-        cluster.heal();
+        cluster.network.heal();
         let id = random.random_range(0..count);
         match random.random_range(0..3) {
-            0 => cluster.partition([id]),
-            1 => cluster.network().cut(id, (id + 1) % count),
-            _ => {
-                stopped.extend(cluster.crash(id));
-                cluster.restart(id);
-            }
+            0 => cluster.partition(id),
+            1 => cluster.network.cut(id, (id + 1) % count),
+            _ => stopped.push(cluster.restart(id)),
         }
         let began = Instant::now();
         let answered = ready_reads(&cluster);
@@ -52,43 +37,41 @@ fn survive(count: usize, snapshot_delta: usize, seed: u64) {
                 return false;
             }
             used_at = Instant::now();
-            let lengths = cluster.running().map(|one| one.read_stale(|user| user.written.len()));
+            let lengths = cluster.replicas.iter().map(|one| one.user().written.len());
             let written = lengths.max().unwrap_or_default();
-            for replica in cluster.running() {
+            for replica in &cluster.replicas {
                 last += 1;
                 written_before.insert(last, written);
-                replica
-                    .enqueue(|user| {
-                        user.pending_reads.push(last);
-                        user.pending.push(Write(last));
-                    })
-                    .unwrap();
+                replica.enqueue(|user| {
+                    user.pending_reads.push(last);
+                    user.pending.push(Write(last));
+                });
             }
             began.elapsed() > ELECTION.1 * 3 && ready_reads(&cluster) > answered
         });
     }
-    cluster.heal();
-    cluster.network().set_unreliable(false);
+    cluster.network.heal();
+    cluster.network.set_unreliable(false);
     // Once a replica has reported the outcome of a later transition, it has no earlier ones
     // pending.
-    for replica in cluster.running() {
+    for replica in &cluster.replicas {
         last += 1;
-        let _ = replica.propose(Write(last));
+        replica.write(last);
     }
     wait_until("a last write", || {
         last += 1;
-        cluster.propose(Write(last)).is_ok()
+        cluster.write(last)
     });
-    let written = cluster.wait_until_converged(|user| user.written.clone()).unwrap();
-    for replica in cluster.running().chain(&stopped) {
-        replica.read_stale(|user| check(&written, user, &written_before));
+    let written = cluster.wait_until_converged(last);
+    for replica in cluster.replicas.iter().chain(&stopped) {
+        check(&written, &replica.user(), &written_before);
     }
 }
 
-fn ready_reads(cluster: &Users) -> usize {
+fn ready_reads(cluster: &Threads) -> usize {
     let count =
         |user: &User| user.answers.iter().filter(|one| one.state == ReadState::Ready).count();
-    cluster.running().map(|replica| replica.read_stale(count)).sum()
+    cluster.replicas.iter().map(|replica| count(&replica.user())).sum()
 }
 
 fn check(written: &[usize], user: &User, written_before: &BTreeMap<usize, usize>) {

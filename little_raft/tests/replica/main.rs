@@ -17,3 +17,4 @@ mod slow;
 mod snapshots;
 mod stopping;
 mod support;
+mod threads;

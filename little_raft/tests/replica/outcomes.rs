@@ -1,6 +1,7 @@
 //! Which outcomes of a transition are reported to the user.
 
 use crate::support::*;
+use crate::threads::Threads;
 use little_raft::{Body, Replica, TransitionAbandonedReason::*, TransitionState::*};
 use std::sync::{Arc, Mutex};
 
@@ -47,15 +48,13 @@ fn a_transition_that_another_leader_replaces_is_abandoned() {
 
 #[test]
 fn a_partitioned_leader_does_not_know_the_outcome() {
-    let cluster = start_cluster(3, 1);
-    let old = cluster.wait_for_leader().unwrap();
-    cluster.partition([old]);
-    cluster.replica(old).enqueue(|user| user.pending.push(Write(1000))).unwrap();
-    for number in 1..=5 {
-        cluster.propose(Write(number)).unwrap();
-    }
-    cluster.heal();
-    cluster.wait_until_converged(|user| user.written.clone()).unwrap();
-    let states = cluster.replica(old).read_stale(|user| user.states_of(1000));
+    let cluster = Threads::start(3, 1);
+    let old = cluster.wait_for_leader();
+    cluster.partition(old);
+    cluster.replicas[old].enqueue(|user| user.pending.push(Write(1000)));
+    let last = (1..).filter(|number| cluster.write(*number)).nth(4).unwrap();
+    cluster.network.heal();
+    cluster.wait_until_converged(last);
+    let states = cluster.replicas[old].user().states_of(1000);
     assert_eq!(states, [Queued, Abandoned(OutcomeUnknown)]);
 }

@@ -6,7 +6,7 @@ use little_raft::{
     Body, Cluster, Entry, LogId, LogUpdate, Message, ReadState, Replica, Request, Role, Snapshot,
     StateMachine, Status, Storage, TransitionState,
 };
-use little_raft_cluster::{Config, MemoryStorage, TestCluster};
+use little_raft_cluster::MemoryStorage;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
@@ -378,16 +378,4 @@ pub(crate) fn append(term: usize, prev: usize, numbers: &[usize], commit: usize)
     }
     let prev = if prev == 0 { LogId::default() } else { LogId { term, index: prev } };
     Body::Append { prev, entries, commit, sent_at: Duration::ZERO }
-}
-
-pub(crate) type Users = TestCluster<User, Write, Data>;
-
-/// Starts the replicas 0 to `voters - 1`.
-pub(crate) fn start_cluster(voters: usize, snapshot_delta: usize) -> Users {
-    let mut config = Config::new(0..voters, snapshot_delta);
-    config.heartbeat_timeout = HEARTBEAT * 2;
-    // On a busy machine, each step of an election has to wait for the CPU.
-    config.election_timeout_range = (ELECTION.0 * 3, ELECTION.1 * 3);
-    config.call_timeout = DEADLINE;
-    TestCluster::start(config, |_| User::default(), Write(NOOP))
 }

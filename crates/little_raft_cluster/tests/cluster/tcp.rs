@@ -1,267 +1,276 @@
-//! The network over TCP, with endpoints that the test drives, and with whole replicas.
+//! Connections that break, lie, crawl and swallow.
 
-use crate::{Add, DEADLINE, Outbox, Replica, keep_warnings, wait_until, warnings_with};
-use little_raft::{Body, Cluster, Entry, Hint, LogId, LogUpdate, Message, Storage};
-use little_raft_cluster::{ClusterID, Command, Config, Endpoint, Handle, Identity};
-use little_raft_cluster::{MemoryStorage, Plain, TcpNetwork};
-use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use crate::proxy::{Filter, proxy};
+use crate::support::*;
+use crate::wire::*;
+use little_raft::{Body, Cluster, Hint, Message};
+use little_raft_cluster::{ChannelNetwork, ClusterID, Handle, Identity, TcpNetwork};
+use parking_lot::Mutex;
+use std::io::Write;
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 use test_support::free_address;
 
-const CLUSTER: u64 = 77;
-
-pub(crate) fn identity(replica: usize) -> Identity {
-    Identity { cluster: ClusterID::from(CLUSTER), replica }
+/// Two connected peers. What the first sends to the second goes through the filter.
+fn pair(filter: Arc<Filter>) -> [Peer; 2] {
+    let [mut first, mut second] = [1, 2].map(Peer::new);
+    let address = proxy(second.address(), filter);
+    first.network.set_peer(2, &address);
+    second.network.set_peer(2, address);
+    first.reach(&mut second);
+    second.reach(&mut first);
+    [first, second]
 }
 
-pub(crate) type Bytes = Vec<u8>;
-
-pub(crate) fn message(from_id: usize, to_id: usize, length: usize) -> Message<Bytes> {
-    let entry = Entry { term: 1, transitions: Arc::new(vec![vec![7; length]]), membership: None };
-    let prev = LogId::default();
-    let body = Body::Append { prev, entries: vec![entry], commit: 0, sent_at: Duration::ZERO };
-    Message::new(from_id, to_id, 1, body)
-}
-
-/// Sends short messages until one arrives. Any that are sent before there is a connection get
-/// dropped.
-pub(crate) fn wait_until_connected(from: &mut Endpoint<Bytes>, to: &mut Endpoint<Bytes>) {
-    wait_until("a message", || {
-        from.send_message(to.id(), message(from.id(), to.id(), 1));
-        !to.receive_messages().is_empty()
-    });
-}
-
-fn wait_for_hint(endpoint: &mut Endpoint<Bytes>, hint: Hint) {
-    wait_until("a hint", || {
-        endpoint.receive_messages();
-        endpoint.get_pending_hints().contains(&hint)
-    });
+/// Starts three replicas. What the others send to the first goes through the filter.
+fn cluster(filter: Arc<Filter>) -> [Handle<Text>; 3] {
+    let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
+    let mut addresses = networks.each_ref().map(|network| network.local_addr().to_string());
+    addresses[0] = proxy(addresses[0].clone(), filter);
+    for (own, network) in (1..).zip(&networks) {
+        network.set_peer(own, &addresses[own - 1]);
+    }
+    networks.map(|network| {
+        for (id, address) in (1..).zip(&addresses) {
+            network.set_peer(id, address);
+        }
+        let endpoint = network.endpoint("main", 1..=3).unwrap();
+        Handle::start(calm(3), endpoint, Memory::default(), Text::default()).unwrap()
+    })
 }
 
 #[test]
 fn a_peer_that_stops_is_reported_as_down_and_is_reached_again_after_its_restart() {
     let address = free_address();
-    let (_, mut second) = TcpNetwork::bind(identity(2), &address).unwrap();
-    let (network, mut first) = TcpNetwork::bind(identity(1), "127.0.0.1:0").unwrap();
-    network.set_peer(2, &address);
-    wait_until_connected(&mut first, &mut second);
-    first.receive_messages();
-    assert_eq!(first.get_pending_hints(), [Hint::Reconnected(2)]);
+    let start = || Peer::on(TcpNetwork::bind(identity(2), &address).unwrap(), "test");
+    let mut second = start();
+    let mut first = Peer::new(1);
+    first.network.set_peer(2, &address);
+    first.reach(&mut second);
+    first.poll().hints.clear();
     drop(second);
-    wait_for_hint(&mut first, Hint::Down(2));
-    let (_, mut second) = TcpNetwork::bind(identity(2), &address).unwrap();
-    wait_until_connected(&mut first, &mut second);
-    wait_for_hint(&mut first, Hint::Reconnected(2));
-}
-
-/// Forwards one connection to an address, at no more than a kilobyte per millisecond.
-fn thin_link(to: SocketAddr) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    thread::spawn(move || {
-        let (sender, _) = listener.accept().unwrap();
-        let receiver = TcpStream::connect(to).unwrap();
-        thread::scope(|scope| {
-            scope.spawn(|| io::copy(&mut &receiver, &mut &sender));
-            while let Ok(1..) = io::copy(&mut (&sender).take(1), &mut &receiver) {
-                let mut chunk = [0; 1000];
-                sender.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
-                let length = (&sender).read(&mut chunk).unwrap_or(0);
-                sender.set_read_timeout(None).unwrap();
-                let _ = (&receiver).write_all(&chunk[..length]);
-                thread::sleep(Duration::from_millis(1));
-            }
-        });
-    });
-    address
+    first.wait_for_hint(Hint::Down(2));
+    let mut second = start();
+    first.wait_for_hint(Hint::Reconnected(2));
+    first.reach(&mut second);
 }
 
 #[test]
-fn both_ends_hear_of_a_message_that_arrives_slowly() {
-    let (receiver, mut second) = TcpNetwork::bind(identity(2), "127.0.0.1:0").unwrap();
-    let (network, mut first) = TcpNetwork::bind(identity(1), "127.0.0.1:0").unwrap();
-    network.set_peer(2, thin_link(receiver.local_addr()).to_string());
-    wait_until_connected(&mut first, &mut second);
-    let long = message(1, 2, 300_000);
-    first.send_message(2, long.clone());
-    wait_for_hint(&mut first, Hint::Streaming(2));
-    let mut hints = Vec::new();
-    wait_until("the whole message", || {
-        let messages = second.receive_messages();
-        hints.extend(second.get_pending_hints());
-        messages.contains(&long)
-    });
-    hints.retain(|hint| *hint != Hint::Reconnected(1));
-    assert_eq!(hints.first(), Some(&Hint::Streaming(1)));
-}
-
-pub(crate) type Addresses = BTreeMap<usize, String>;
-
-/// The cluster, the founders, the sender, the receiver, and the addresses that the sender knows.
-pub(crate) type Handshake = (u64, Vec<usize>, usize, usize, Addresses);
-
-/// The magic number, and the oldest and the newest protocol version.
-pub(crate) const MAGIC: &[u8] = b"LRAFT\n\x01\x01";
-pub(crate) const ALIVE: u8 = 1;
-
-fn handshake_of(cluster: u64, from: usize, to: usize, addresses: Addresses) -> Vec<u8> {
-    let handshake: Handshake = (cluster, Vec::new(), from, to, addresses);
-    [MAGIC, &frame(&postcard::to_stdvec(&handshake).unwrap())].concat()
-}
-
-pub(crate) fn handshake(from: usize, to: usize) -> Vec<u8> {
-    handshake_with(from, to, Addresses::new())
-}
-
-pub(crate) fn handshake_with(from: usize, to: usize, addresses: Addresses) -> Vec<u8> {
-    handshake_of(CLUSTER, from, to, addresses)
-}
-
-pub(crate) fn frame(bytes: &[u8]) -> Vec<u8> {
-    [&(bytes.len() as u32).to_le_bytes(), bytes].concat()
+fn a_group_that_stops_is_reported_as_down_although_its_process_lives_on() {
+    let [mut first, second] = pair(Arc::new(|_, _| {}));
+    first.poll().hints.clear();
+    drop(second.endpoint);
+    first.wait_for_hint(Hint::Down(2));
 }
 
 #[test]
-fn a_connection_that_sends_nonsense_or_nothing_is_closed() {
-    let (receiver, mut second) = TcpNetwork::<Bytes>::bind(identity(2), "127.0.0.1:0").unwrap();
-    let encoded = |from_id| frame(&postcard::to_stdvec(&message(from_id, 2, 1)).unwrap());
-    for (what, bytes) in [
-        ("another protocol", b"GET / HTTP/1.1\r\n\r\n".to_vec()),
-        ("another cluster", [handshake_of(CLUSTER + 1, 1, 2, [].into()), encoded(1)].concat()),
-        ("another receiver", [handshake(1, 3), encoded(1)].concat()),
-        ("a length above the limit", [handshake(1, 2), vec![0xff; 4]].concat()),
-        ("no message", [handshake(1, 2), frame(&[0xff; 20])].concat()),
-        ("another sender", [handshake(1, 2), encoded(3)].concat()),
-        ("nothing", Vec::new()),
-    ] {
-        let mut stream = TcpStream::connect(receiver.local_addr()).unwrap();
-        stream.write_all(&bytes).unwrap();
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
-        // An open connection gets a byte each second.
-        let reports = stream.take(30).read_to_end(&mut Vec::new());
-        let is_reset =
-            reports.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset);
-        assert!(is_reset || reports.is_ok_and(|count| count < 30), "{what}");
-        assert_eq!(second.receive_messages(), [], "{what}");
-    }
-    let mut stream = TcpStream::connect(receiver.local_addr()).unwrap();
-    stream.write_all(&[handshake(1, 2), encoded(1)].concat()).unwrap();
-    wait_until("the right message", || second.receive_messages() == [message(1, 2, 1)]);
-}
-
-#[test]
-fn a_peer_that_responds_with_nonsense_is_left() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (network, _endpoint) = TcpNetwork::<Bytes>::bind(identity(1), "127.0.0.1:0").unwrap();
-    network.set_peer(2, listener.local_addr().unwrap().to_string());
-    // Send garbage both in place of the first report and after it.
-    for nonsense in [&b"S"[..], &[ALIVE, b'S']] {
-        let (mut stream, _) = listener.accept().unwrap();
-        stream.write_all(nonsense).unwrap();
-        // Keep sending reports, because silence would close the connection too.
-        wait_until("the end of the connection", || stream.write_all(&[ALIVE]).is_err());
-    }
-}
-
-#[test]
-fn a_replica_joins_with_a_snapshot_and_takes_over() {
-    let start = |id| -> (_, Replica) {
-        let (network, endpoint) = TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap();
-        let config = Config::new([1], 2);
-        let storage = MemoryStorage::default();
-        let machine = Plain::default();
-        (network, Handle::start(config, endpoint, storage, machine, Add::default()).unwrap())
-    };
-    let (first_network, first) = start(1);
-    first.wait_for(|status| status.commit > 0).unwrap();
-    for _ in 0..10 {
-        first.submit(1).unwrap();
-    }
-    let (second_network, second) = start(2);
-    second_network.set_peer(1, first_network.local_addr().to_string());
-    first.add_voter(2).unwrap();
-    first.transfer_leadership(2).unwrap();
-    assert_eq!(second.submit(1), Ok(11));
-}
-
-#[test]
-fn a_peer_that_keeps_sending_the_same_nonsense_is_reported_once() {
+fn a_flipped_bit_is_noticed_and_the_entry_is_sent_again() {
     keep_warnings();
-    let (network, _endpoint) = TcpNetwork::<Bytes>::bind(identity(1), "127.0.0.1:0").unwrap();
-    for _ in 0..3 {
-        let mut stream = TcpStream::connect(network.local_addr()).unwrap();
-        stream.write_all(&handshake(2, 4712)).unwrap();
-        // The warning is logged before the connection is closed.
-        let _ = stream.read_to_end(&mut Vec::new());
-    }
-    assert_eq!(warnings_with("replica 2 was trying to reach replica 4712"), 1);
-}
-
-const LARGE: usize = 400_000;
-
-#[test]
-fn a_backlog_travels_in_messages_of_about_a_megabyte() {
-    let (receiver, mut second) = TcpNetwork::bind(identity(2), "127.0.0.1:0").unwrap();
-    let (network, mut first) = TcpNetwork::bind(identity(1), "127.0.0.1:0").unwrap();
-    network.set_peer(2, receiver.local_addr().to_string());
-    wait_until_connected(&mut first, &mut second);
-    let mut backlog = message(1, 2, LARGE);
-    let Body::Append { entries, .. } = &mut backlog.body else { unreachable!() };
-    *entries = vec![entries[0].clone(); 5];
-    first.send_message(2, backlog);
-    let mut parts = Vec::new();
-    wait_until("all entries", || {
-        for message in second.receive_messages() {
-            let Body::Append { prev, entries, .. } = message.body else { unreachable!() };
-            if entries[0].transitions[0].len() == LARGE {
-                parts.push((prev.index, entries.len()));
-            }
+    let has_flipped = AtomicBool::new(false);
+    let replicas = cluster(Arc::new(move |_, bytes| {
+        let run = bytes.windows(100).position(|run| run == [b'A'; 100]);
+        if let Some(start) = run.filter(|_| !has_flipped.swap(true, SeqCst)) {
+            bytes[start + 50] ^= 2;
         }
-        parts.iter().map(|(_, count)| count).sum::<usize>() == 5
-    });
-    assert_eq!(parts, [(0, 2), (2, 2), (4, 1)]);
+    }));
+    let value = "A".repeat(1000);
+    insist(|| replicas[1].submit(value.clone()).wait());
+    assert_eq!(replicas[0].read(|text| text.0.clone()).wait(), Ok(value));
+    wait_for_warning("a frame was corrupted on its way");
 }
 
 #[test]
-fn large_commands_that_wait_together_do_not_become_one_entry() {
-    let (_, endpoint) = TcpNetwork::bind(identity(1), "127.0.0.1:0").unwrap();
-    let mut storage = MemoryStorage::default();
-    let config = Config::new([1], 0);
-    let machine = Outbox::<String>::default();
-    let replica =
-        Handle::start(config, endpoint, storage.clone(), machine, Command::default()).unwrap();
-    wait_until("a leader", || replica.read(|_| ()).is_ok());
-    let commands = [(); 5].map(|()| Command::from("x".repeat(LARGE)));
-    replica.enqueue(|outbox| outbox.pending.extend(commands)).unwrap();
-    let mut sizes = Vec::new();
-    wait_until("all commands", || {
-        let LogUpdate { entries, .. } = storage.load().unwrap().unwrap();
-        sizes = entries[1..].iter().map(|entry| entry.transitions.len()).collect();
-        sizes.iter().sum::<usize>() == 5
-    });
-    assert_eq!(sizes, [2, 2, 1]);
-}
-
-#[test]
-fn a_replica_with_other_founders_is_kept_out_and_cannot_change_its_mind() {
-    keep_warnings();
-    let parent = tempfile::tempdir().unwrap();
-    let dir = |id: usize| parent.path().join(id.to_string());
-    let addresses = [free_address(), free_address()];
-    let open = |id, founder| {
-        Replica::open(Config::new([founder], 0), dir(id), (1..).zip(&addresses), Plain::default())
-    };
-    for id in [1, 2] {
-        little_raft_cluster::create(dir(id), CLUSTER.into(), id).unwrap();
+fn any_flipped_bit_in_a_frame_closes_the_connection() {
+    let peer = Peer::new(2);
+    let hello = postcard::to_stdvec(&hello(1, 2, Addresses::new())).unwrap();
+    let report = frame(&[4, 0]);
+    for bit in 0..report.len() * 8 {
+        let (mut stream, _) = connect(peer.network.local_addr(), &hello);
+        let mut damaged = report.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        stream.write_all(&damaged).unwrap();
+        // A connection that is merely silent is closed too, so we keep talking.
+        wait_until("the connection to close", || stream.write_all(&report).is_err());
     }
-    let _first = open(1, 1).unwrap();
-    let second = open(2, 2).unwrap();
-    wait_until("a warning", || warnings_with("replica 2 was started with the founders {2}") > 0);
-    drop(second);
-    assert_eq!(open(2, 1).unwrap_err().kind(), io::ErrorKind::InvalidInput);
+}
+
+#[test]
+fn a_connection_that_delivers_nothing_is_replaced() {
+    let is_broken = Arc::new(AtomicBool::new(false));
+    let swallows = is_broken.clone();
+    let latest = Mutex::new(0);
+    // The proxy keeps reading, so all that the sender sees is writes that succeed.
+    let [mut first, mut second] = pair(Arc::new(move |connection, bytes| {
+        let mut latest = latest.lock();
+        if !swallows.load(SeqCst) {
+            *latest = connection;
+        } else if connection <= *latest {
+            bytes.clear();
+        }
+    }));
+    is_broken.store(true, SeqCst);
+    first.reach(&mut second);
+}
+
+#[test]
+fn a_sender_leaves_a_connection_that_stays_open_but_is_never_confirmed() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let peer = Peer::new(1);
+    peer.network.set_peer(2, listener.local_addr().unwrap().to_string());
+    let (mut stream, _) = listener.accept().unwrap();
+    read_hello(&stream);
+    stream.write_all(&frame(&WELCOME)).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    wait_until("a new connection", || listener.accept().is_ok());
+}
+
+#[test]
+fn a_leader_that_can_send_but_not_receive_is_replaced_even_while_it_sends_large_entries() {
+    let is_deaf = Arc::new(AtomicBool::new(false));
+    let swallows = is_deaf.clone();
+    let replicas = cluster(Arc::new(move |_, bytes| {
+        if swallows.load(SeqCst) {
+            bytes.clear();
+        }
+    }));
+    make_leader(&replicas[0]);
+    is_deaf.store(true, SeqCst);
+    wait_until("another leader", || {
+        drop(replicas[0].submit("A".repeat(100_000)));
+        thread::sleep(Duration::from_millis(200));
+        replicas[1].status().unwrap().leader.is_some_and(|leader| leader != 1)
+    });
+    insist(|| replicas[1].submit(String::new()).wait());
+}
+
+#[test]
+fn a_long_packet_is_reported_to_both_ends_and_lets_other_groups_pass() {
+    let is_slow = Arc::new(AtomicBool::new(true));
+    let crawls = is_slow.clone();
+    let [mut first, mut second] = pair(Arc::new(move |_, bytes| {
+        if crawls.load(SeqCst) && bytes.len() > 1000 {
+            thread::sleep(Duration::from_millis(2));
+        }
+    }));
+    let [mut first_other, mut second_other] =
+        [&first, &second].map(|peer| Peer::on(peer.network.clone(), "other"));
+    // At 4 MB/s, this takes eight seconds.
+    first.send(2, 0, vec!["A".repeat(32 << 20)]);
+    second.wait_for_hint(Hint::Streaming(1));
+    first.wait_for_hint(Hint::Streaming(2));
+    first_other.send(2, 0, Vec::new());
+    wait_until("the other group", || !second_other.poll().messages.is_empty());
+    assert!(second.poll().messages.is_empty());
+    assert!(!second_other.hints.contains(&Hint::Streaming(1)));
+    is_slow.store(false, SeqCst);
+    wait_until("the long packet", || !second.poll().messages.is_empty());
+}
+
+fn entry_counts(messages: &[Message<String>]) -> Vec<usize> {
+    let count = |message: &Message<String>| match &message.body {
+        Body::Append { entries, .. } => entries.len(),
+        _ => 0,
+    };
+    messages.iter().map(count).collect()
+}
+
+#[test]
+fn a_backlog_travels_in_packets_of_about_a_megabyte() {
+    let [mut first, mut second] = pair(Arc::new(|_, _| {}));
+    first.send(2, 0, vec!["A".repeat(300_000); 7]);
+    wait_until("all entries", || entry_counts(&second.poll().messages).iter().sum::<usize>() == 7);
+    assert_eq!(entry_counts(&second.messages), [3, 3, 1]);
+}
+
+#[test]
+fn a_full_queue_drops_entries_and_those_after_them_until_the_leader_goes_back() {
+    keep_warnings();
+    let gate = Arc::new(Mutex::new(()));
+    let proxy_gate = gate.clone();
+    let [mut first, mut second] = pair(Arc::new(move |_, _| drop(proxy_gate.lock())));
+    let closed = gate.lock();
+    first.send(2, 0, vec!["A".repeat(600_000); 40]);
+    drop(closed);
+    assert!(warnings_with("replica 1 of test has a full queue for 2") > 0);
+    wait_until("some room", || second.poll().messages.len() >= 5);
+
+    first.send(2, 40, vec!["after the gap".into()]);
+    first.send(2, 3, vec!["again".into()]);
+    wait_until("the rest", || {
+        second.poll().messages.contains(&append(1, 2, 3, vec!["again".into()]))
+    });
+    assert!(second.messages.contains(&append(1, 2, 40, Vec::new())));
+}
+
+#[test]
+fn nonsense_and_silence_are_closed_and_idle_connections_keep_no_peer_out() {
+    keep_warnings();
+    let [mut first, mut second] = [1, 2].map(Peer::new);
+    let dial = || TcpStream::connect(second.address()).unwrap();
+    let mut nonsense = dial();
+    nonsense.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+    wait_until_closed(&nonsense);
+    wait_for_warning("it does not speak our protocol");
+    let idle = Vec::from_iter((0..100).map(|_| dial()));
+    first.network.set_peer(2, second.address());
+    first.reach(&mut second);
+    idle.iter().for_each(wait_until_closed);
+}
+
+#[test]
+fn a_peer_of_another_cluster_or_with_a_wrong_address_is_refused_and_both_sides_say_why() {
+    keep_warnings();
+    let peer = Peer::new(61);
+    let stranger = Identity { cluster: ClusterID::from(8), replica: 62 };
+    let stranger = TcpNetwork::bind(stranger, "127.0.0.1:0").unwrap();
+    stranger.set_peer(61, peer.address());
+    let confused = Peer::new(63);
+    confused.network.set_peer(64, peer.address());
+    let reasons = ["0000000000000008 has dialed a replica of another cluster", "63 wants 64"];
+    for reason in reasons {
+        wait_until(reason, || warnings_with(reason) >= 2);
+    }
+}
+
+#[test]
+fn a_replica_joins_with_a_snapshot_from_a_file_and_takes_over() {
+    let disks = Disks::new(1, 1);
+    let founder = disks.start::<Text>(1);
+    let text = "A".repeat(3 << 20);
+    founder.submit(text.clone()).wait().unwrap();
+    founder.snapshot().wait().unwrap();
+    let joiner = disks.start::<Text>(2);
+    insist(|| founder.add_voter(2).wait());
+    insist(|| joiner.remove_member(1).wait());
+    drop((founder, joiner));
+    assert!(disks.start::<Text>(2).read(|read| read.0 == text).wait().unwrap());
+}
+
+#[test]
+fn an_endpoint_with_the_users_types_stops_following_a_leader_that_it_cannot_read() {
+    let network = ChannelNetwork::default();
+    let [mut leader, mut follower] = [1, 2].map(|id| network.endpoint(id));
+    leader.send_message(2, append(1, 2, 0, vec![51u32]));
+    assert_eq!(follower.receive_messages(), [append(1, 2, 0, vec![51i8])]);
+    leader.send_message(2, append(1, 2, 1, vec![300u32]));
+    leader.send_message(2, append::<u32>(1, 2, 2, Vec::new()));
+    assert_eq!(Cluster::<i8>::receive_messages(&mut follower), []);
+}
+
+#[test]
+fn a_handle_ignores_packets_that_make_no_sense() {
+    let network = ChannelNetwork::default();
+    let endpoint = network.endpoint(1);
+    let remote = endpoint.remote();
+    let replica = Handle::start(calm(1), endpoint, Memory::default(), Sum::default()).unwrap();
+    assert_eq!(replica.submit(1).wait(), Ok(1));
+    for kind in 1..8 {
+        for filler in [0, 1, 2, 0x7f, 0xff] {
+            remote.deliver(9, [vec![kind], vec![filler; 40]].concat());
+        }
+    }
+    assert_eq!(replica.read(|sum| sum.value).wait(), Ok(1));
 }

@@ -118,7 +118,7 @@ fn a_record_of_another_type_is_an_error() {
     let mut storage = DiskStorage::<String>::open(dir.path(), identity()).expect("opened");
     let error = storage.load().expect_err("another type");
     assert_eq!(error.kind(), ErrorKind::InvalidData);
-    assert!(error.to_string().contains("000000000001.segment"), "{error}");
+    assert!(error.to_string().contains(dir.path().to_str().unwrap()), "{error}");
 }
 
 #[test]

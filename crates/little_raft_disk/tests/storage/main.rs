@@ -3,7 +3,6 @@
 mod changes;
 mod corruption;
 mod crashes;
-mod encoding;
 mod files;
 mod formats;
 mod identity;
@@ -56,20 +55,20 @@ fn nothing_is_persisted_after_a_failed_write() {
     assert!(error.to_string().contains("a write has failed"), "{error}");
 }
 
-/// A type that `postcard` can write, but not read.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(tag = "kind")]
-enum Tagged {
-    Add { amount: u32 },
+/// A type that does not read back what it has written.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Forgetful {
+    #[serde(skip_deserializing)]
+    amount: u32,
 }
 
 #[test]
 fn transitions_that_cannot_be_read_back_are_refused() {
     let dir = files::new_dir();
-    let mut storage: DiskStorage<Tagged> =
+    let mut storage: DiskStorage<Forgetful> =
         DiskStorage::open(dir.path(), files::identity()).expect("opened");
     storage.load().expect("loaded");
-    let transitions = Arc::new(vec![Tagged::Add { amount: 1 }]);
+    let transitions = Arc::new(vec![Forgetful { amount: 1 }]);
     let error = storage.persist(LogUpdate {
         term: 1,
         voted_for: None,
@@ -80,13 +79,13 @@ fn transitions_that_cannot_be_read_back_are_refused() {
         snapshot: None,
     });
     let error = error.expect_err("they could never be loaded");
-    assert!(error.to_string().contains("not be read back"), "{error}");
+    assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
 }
 
 #[test]
 fn a_snapshot_that_cannot_be_read_back_is_refused_and_the_log_stays() {
     let dir = files::new_dir();
-    let open = || DiskStorage::<Write, serde_json::Value>::open(&dir, files::identity()).unwrap();
+    let open = || DiskStorage::<Write, Forgetful>::open(&dir, files::identity()).unwrap();
     let log = LogUpdate {
         term: 1,
         voted_for: None,
@@ -100,7 +99,7 @@ fn a_snapshot_that_cannot_be_read_back_is_refused_and_the_log_stays() {
     storage.load().expect("loaded");
     storage.persist(log.clone()).expect("persisted");
 
-    let data = serde_json::json!({ "seats": 3 });
+    let data = Forgetful { amount: 3 };
     let snapshot = Snapshot { last_included_index: 1, last_included_term: 1, data };
     let base = snapshot.last();
     let snapshot = Some(snapshot);
@@ -108,6 +107,45 @@ fn a_snapshot_that_cannot_be_read_back_is_refused_and_the_log_stays() {
     assert_eq!(storage.persist(compaction).unwrap_err().kind(), io::ErrorKind::InvalidInput);
     drop(storage);
     assert_eq!(open().load().expect("loaded"), Some(log));
+}
+
+#[test]
+fn types_can_change_and_a_compacted_transition_can_be_deleted() {
+    #[derive(Clone, Serialize, Deserialize)]
+    enum Old {
+        Toggle,
+        Deposit(u32),
+    }
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum New {
+        Deposit(i64),
+        Charge(i64),
+    }
+
+    let dir = files::new_dir();
+    let persist = |update| {
+        let mut storage = DiskStorage::<Old>::open(&dir, files::identity()).unwrap();
+        storage.load().unwrap();
+        storage.persist(update).unwrap();
+    };
+    let entry = |old| Entry { term: 1, transitions: Arc::new(vec![old]), membership: None };
+    let log = LogUpdate {
+        term: 1,
+        voted_for: None,
+        base: LogId::default(),
+        membership: Arc::default(),
+        first: 1,
+        entries: vec![entry(Old::Toggle), entry(Old::Deposit(100))],
+        snapshot: None,
+    };
+    persist(log.clone());
+    assert_eq!(DiskStorage::<New>::read(&dir).unwrap_err().kind(), io::ErrorKind::InvalidData);
+
+    let snapshot = Snapshot { last_included_index: 1, last_included_term: 1, data: Vec::new() };
+    let base = snapshot.last();
+    persist(LogUpdate { base, first: 3, entries: Vec::new(), snapshot: Some(snapshot), ..log });
+    let loaded = DiskStorage::<New>::read(&dir).unwrap().unwrap();
+    assert_eq!(*loaded.entries[0].transitions, [New::Deposit(100)]);
 }
 
 #[cfg(unix)]

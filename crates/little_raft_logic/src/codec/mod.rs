@@ -1,7 +1,6 @@
-//! Serialization: postcard for the library's own values, MessagePack or RON for the user's, and a
-//! structural hash to compare them.
+//! Serialization. Our own values are postcard, and `little_raft_codec` takes care of the user's.
 
 pub mod encoding;
-pub(crate) mod nesting;
-pub(crate) mod structure;
-pub mod values;
+
+pub use little_raft_codec::values;
+pub(crate) use little_raft_codec::{nesting, structure};

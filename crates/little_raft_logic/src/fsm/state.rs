@@ -134,7 +134,15 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
     }
 
     fn load(from: &mut dyn Read) -> io::Result<S> {
-        read_state(from, false)
+        let (state, lost_fields) = read_state(from, false)?;
+        for field in lost_fields {
+            warn!(
+                "the snapshot has a field {field} that this version of the program lacks, so this \
+                 node is dropping its contents. If a newer version wrote the snapshot, stop the \
+                 node and run that version instead"
+            );
+        }
+        Ok(state)
     }
 
     fn try_load(from: &mut dyn Read) -> io::Result<()> {

@@ -3,7 +3,7 @@
 
 use crate::storage::files::{explained, invalid, read_file, size_of_dir, write_file};
 use little_raft::LogId;
-use little_raft_disk::{DiskStorage, Identity};
+use little_raft_disk::Identity;
 use little_raft_logic::codec::encoding::{FormatLine, encode};
 use little_raft_logic::config::Config;
 use little_raft_logic::proto::handshake::Metadata;
@@ -22,7 +22,7 @@ const NODE: FormatLine = FormatLine { line: "little_raft node 1\n", what: "a met
 const COMMIT: FormatLine = FormatLine { line: "little_raft commit 1\n", what: "a commit position" };
 const CALL: FormatLine = FormatLine { line: "little_raft call 1\n", what: "a running call" };
 
-pub(crate) type Wal = DiskStorage<Batch, SnapshotHeader>;
+pub(crate) type Wal = little_raft_disk::Wal<Batch, SnapshotHeader>;
 
 /// Opens the WAL, and creates it if it is missing.
 ///

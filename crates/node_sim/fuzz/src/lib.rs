@@ -6,7 +6,6 @@
 use little_raft::Storage;
 use little_raft_check::MemoryNetwork;
 use little_raft_check::simulator::{Cluster, Scenario};
-use little_raft_disk::DiskStorage;
 use little_raft_logic::simulation::{
     self, Batch, HEADER, NodeUpdate, SnapshotHeader, fill_checksums,
 };
@@ -27,7 +26,7 @@ use tempfile::{TempDir, tempdir};
 /// `u64::MAX`, as postcard writes it.
 const MAX_VARINT: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
 
-type Wal = DiskStorage<Batch, SnapshotHeader>;
+type Wal = little_raft_disk::Wal<Batch, SnapshotHeader>;
 
 /// Replaces some bytes by others.
 struct Edit {
@@ -217,7 +216,8 @@ fn write_log(dir: &Path, log: NodeUpdate) {
     let identity = little_raft_disk::read_identity(dir).unwrap();
     fs::remove_dir_all(dir).unwrap();
     little_raft_disk::create(dir, identity.cluster, identity.replica).unwrap();
-    let mut wal = Wal::open(dir, identity).unwrap().with_segment_size(1);
+    let mut wal = Wal::open(dir, identity).unwrap();
+    wal.set_segment_size(1);
     wal.load().unwrap();
     let _ = wal.persist(log);
 }

@@ -1,0 +1,118 @@
+//! Membership changes and leadership transfers, at the replica where they were asked for.
+//!
+//! We keep telling whoever leads what we want, until a leader answers that it is so, or that it
+//! cannot be done. Each time, the leader takes at most one step.
+
+use super::envelope::{Change, ChangeID, Envelope, Leadership, Output, Refusal};
+use crate::config::Config;
+use crate::error::Error;
+use crate::pending::{Pending, Promise, Wakers, promise};
+use std::time::{Duration, Instant};
+
+/// More changes than this at one replica are a mistake. The value is arbitrary.
+const MAX_CHANGES: usize = 256;
+
+pub(crate) struct Changes {
+    waiting: Vec<Call>,
+    ask_interval: Duration,
+    /// How long we keep asking a leader that sees too few replicas for a quorum. Right after an
+    /// election, it just hasn't heard from all of them yet.
+    patience: Duration,
+}
+
+struct Call {
+    id: ChangeID,
+    change: Change,
+    promise: Promise<()>,
+    deadline: Instant,
+    /// When we last asked a leader, if we ever have.
+    asked_at: Option<Instant>,
+    /// When a leader first answered `NoQuorum`.
+    refused_at: Option<Instant>,
+}
+
+impl Changes {
+    pub(crate) fn new(config: &Config) -> Changes {
+        Changes {
+            waiting: Vec::new(),
+            ask_interval: config.heartbeat_timeout / 4,
+            patience: config.shortest_election_timeout(),
+        }
+    }
+
+    /// A replica that is added this way is promoted afterwards.
+    pub(crate) fn begin(
+        &mut self, change: Change, deadline: Instant,
+    ) -> Result<Pending<()>, Error> {
+        if self.waiting.len() >= MAX_CHANGES {
+            return Err(Error::Busy);
+        }
+        let (promise, pending) = promise();
+        let id = ChangeID(rand::random());
+        self.waiting.push(Call { id, change, promise, deadline, asked_at: None, refused_at: None });
+        Ok(pending)
+    }
+
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
+        let Leadership { leader, term } = leadership;
+        for call in &mut self.waiting {
+            if call.asked_at.is_none_or(|at| now - at >= self.ask_interval) {
+                call.asked_at = Some(now);
+                let change = call.change.clone();
+                output.send(leader, Envelope::Change { id: call.id, term, change });
+            }
+        }
+    }
+
+    pub(crate) fn on_result(
+        &mut self, id: ChangeID, result: Result<(), Refusal>, now: Instant, wakers: &mut Wakers,
+    ) {
+        let Some(position) = self.waiting.iter().position(|call| call.id == id) else { return };
+        let call = &mut self.waiting[position];
+        if let (Ok(()), Change::Add(replica)) = (result, &call.change) {
+            // These are two changes, so that we don't add the replica again if somebody removes it
+            // while it catches up.
+            call.change = Change::Promote(*replica);
+            call.id = ChangeID(rand::random());
+            return;
+        }
+        if result == Err(Refusal::NoQuorum)
+            && now - *call.refused_at.get_or_insert(now) < self.patience
+        {
+            // The leader never acts on a change that it has refused, so this has to be a new one.
+            call.id = ChangeID(rand::random());
+            return;
+        }
+        let result = result.map_err(|refusal| match refusal {
+            Refusal::NoQuorum => Error::NoQuorum,
+            Refusal::Removed => Error::Removed,
+            Refusal::NotVoter => Error::NotVoter,
+            Refusal::TransferFailed => Error::TransferFailed,
+        });
+        self.waiting.remove(position).promise.resolve(result, wakers);
+    }
+
+    pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
+        for call in self.waiting.extract_if(.., |call| call.deadline <= now) {
+            call.give_up(Error::Timeout, wakers);
+        }
+    }
+
+    pub(crate) fn stop(&mut self, wakers: &mut Wakers) {
+        for call in self.waiting.drain(..) {
+            call.give_up(Error::Stopped, wakers);
+        }
+    }
+}
+
+impl Call {
+    /// `error` is only true if no leader has ever heard of the change.
+    fn give_up(self, error: Error, wakers: &mut Wakers) {
+        let error = if self.asked_at.is_some() { Error::OutcomeUnknown } else { error };
+        self.promise.resolve(Err(error), wakers);
+    }
+}

@@ -1,0 +1,141 @@
+//! What handles say to each other. An envelope is one packet, in postcard.
+
+use crate::entries::{SnapshotData, StreamID, Transition};
+use crate::net::packet::Packet;
+use crate::pending::Wakers;
+use bytes::Bytes;
+use little_raft::{Body, Index, Message, ReplicaID, Term};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::mem::take;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Envelope {
+    Raft(Message<Transition, SnapshotData>),
+    /// Asks the leader to append commands to its log.
+    Forward(Forward),
+    /// Answers a `Forward` that leaves a gap. `position` is that of the first missing command.
+    Gap {
+        stream: StreamID,
+        attempt: u64,
+        position: u64,
+    },
+    /// Asks the leader how far a replica has to apply the log before it answers its reads.
+    Read(ReadID),
+    /// The answer to that.
+    ReadIndex {
+        read: ReadID,
+        index: Index,
+    },
+    /// Asks the leader of `term` to take the next step of a change. It is repeated until answered.
+    Change {
+        id: ChangeID,
+        term: Term,
+        change: Change,
+    },
+    /// The answer to that, once there is nothing more that the leader can do.
+    Changed {
+        id: ChangeID,
+        result: Result<(), Refusal>,
+    },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Forward {
+    /// Only the leader of this term may append the commands.
+    pub(crate) term: Term,
+    pub(crate) stream: StreamID,
+    /// How many times the sender has gone back to fill a gap.
+    pub(crate) attempt: u64,
+    /// The position of the first command in its stream, counting from 0.
+    pub(crate) position: u64,
+    pub(crate) commands: Vec<Bytes>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ReadID {
+    /// Random, so that a replica never takes an answer from before its restart for a new one.
+    pub(crate) incarnation: u64,
+    pub(crate) number: u64,
+}
+
+/// It is random.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct ChangeID(pub(crate) u64);
+
+/// How a caller wants the group to be. It describes the goal rather than a step, so any leader can
+/// continue where the previous one left off.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Change {
+    /// The replica is a member. If it is not one yet, it becomes a learner.
+    Add(ReplicaID),
+    /// The member is a voter. If it is a learner, it has to catch up first.
+    Promote(ReplicaID),
+    /// The replica is not a member.
+    Remove(ReplicaID),
+    /// These are the members.
+    Set { voters: BTreeSet<ReplicaID>, learners: BTreeSet<ReplicaID> },
+    /// This voter is the leader.
+    Transfer(ReplicaID),
+}
+
+/// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Refusal {
+    NoQuorum,
+    Removed,
+    NotVoter,
+    TransferFailed,
+}
+
+/// The leader of a term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Leadership {
+    pub(crate) leader: ReplicaID,
+    pub(crate) term: Term,
+}
+
+/// What the logic wants done: envelopes to send, and callers to wake.
+#[derive(Default)]
+pub(crate) struct Output {
+    pub(crate) envelopes: Vec<(ReplicaID, Envelope)>,
+    pub(crate) wakers: Wakers,
+}
+
+impl Output {
+    pub(crate) fn send(&mut self, to: ReplicaID, envelope: Envelope) {
+        self.envelopes.push((to, envelope));
+    }
+}
+
+// The data of a snapshot follows the envelope instead of being part of it. That way the sender need
+// not read its file into memory, and the receiver need not copy it.
+impl Envelope {
+    pub(crate) fn into_packet(mut self) -> Option<Packet> {
+        let data = self.snapshot_data().map(take);
+        let packet = Packet::new(postcard::to_stdvec(&self).ok()?);
+        match data {
+            Some(data) => Some(packet.followed_by(data.reader(), data.size())),
+            None => Some(packet),
+        }
+    }
+
+    /// Fails with a description of what was wrong with the packet.
+    pub(crate) fn from_packet(packet: Bytes) -> Result<Envelope, &'static str> {
+        let decoded = postcard::take_from_bytes::<Envelope>(&packet);
+        let (mut envelope, rest) = decoded.map_err(|_| "a packet from another kind of program")?;
+        if let Some(data) = envelope.snapshot_data() {
+            *data = SnapshotData::verify(packet.slice_ref(rest)).ok_or("a corrupt snapshot")?;
+        }
+        Ok(envelope)
+    }
+
+    fn snapshot_data(&mut self) -> Option<&mut SnapshotData> {
+        match self {
+            Envelope::Raft(Message { body: Body::InstallSnapshot { snapshot, .. }, .. }) => {
+                Some(&mut snapshot.data)
+            }
+            _ => None,
+        }
+    }
+}

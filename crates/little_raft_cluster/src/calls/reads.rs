@@ -1,0 +1,105 @@
+//! Linearizable reads at any replica (thesis §6.4).
+//!
+//! We ask the leader for a *read index*. It confirms with a quorum that it still leads, and answers
+//! with an index that covers every write that was done before our question. Once we have applied the
+//! log that far, our own state is recent enough.
+//!
+//! One question serves all reads that began before we sent it, but no later ones. If an answer does
+//! not come, we simply ask a new question.
+
+use super::envelope::{Envelope, Leadership, Output, ReadID};
+use crate::config::Config;
+use crate::error::Error;
+use crate::pending::{Pending, Promise, Wakers, promise};
+use little_raft::Index;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// Roughly how much memory a waiting read takes.
+const READ_BYTES: usize = 128;
+
+pub(crate) struct Reads {
+    /// Oldest first, so those that have their index are in front.
+    waiting: VecDeque<Read>,
+    next_question: ReadID,
+    /// Whom we asked last, and when.
+    asked: Option<(Leadership, Instant)>,
+    max_reads: usize,
+    retry_interval: Duration,
+}
+
+struct Read {
+    promise: Promise<()>,
+    deadline: Instant,
+    /// The number of the first question that we ask after this read began.
+    question: u64,
+    index: Option<Index>,
+}
+
+impl Reads {
+    pub(crate) fn new(config: &Config) -> Reads {
+        Reads {
+            waiting: VecDeque::new(),
+            next_question: ReadID { incarnation: rand::random(), number: 0 },
+            asked: None,
+            max_reads: config.max_pending_bytes.div_ceil(READ_BYTES),
+            retry_interval: config.heartbeat_timeout,
+        }
+    }
+
+    /// The result resolves once the local state may be read.
+    pub(crate) fn begin(&mut self, deadline: Instant) -> Result<Pending<()>, Error> {
+        if self.waiting.len() >= self.max_reads {
+            return Err(Error::Busy);
+        }
+        let (promise, pending) = promise();
+        let question = self.next_question.number;
+        self.waiting.push_back(Read { promise, deadline, question, index: None });
+        Ok(pending)
+    }
+
+    /// Asks the leader a question, if some read needs one.
+    pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
+        let Some(Read { question, index: None, .. }) = self.waiting.back() else { return };
+        let is_recent = |(whom, at)| whom == leadership && now - at < self.retry_interval;
+        if *question == self.next_question.number || !self.asked.is_some_and(is_recent) {
+            output.send(leadership.leader, Envelope::Read(self.next_question));
+            self.next_question.number += 1;
+            self.asked = Some((leadership, now));
+        }
+    }
+
+    pub(crate) fn on_read_index(&mut self, question: ReadID, index: Index) {
+        if question.incarnation != self.next_question.incarnation {
+            return;
+        }
+        let answered = self.waiting.partition_point(|read| read.index.is_some());
+        let unanswered = self.waiting.range_mut(answered..);
+        for read in unanswered.take_while(|read| read.question <= question.number) {
+            read.index = Some(index);
+        }
+    }
+
+    /// Lets the reads go ahead for which a state at `applied` is recent enough.
+    pub(crate) fn release(&mut self, applied: Index, wakers: &mut Wakers) {
+        self.resolve_while(|read| read.index.is_some_and(|index| index <= applied), Ok(()), wakers);
+    }
+
+    pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
+        self.resolve_while(|_| true, Err(error.clone()), wakers);
+    }
+
+    pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
+        self.resolve_while(|read| read.deadline <= now, Err(Error::Timeout), wakers);
+    }
+
+    fn resolve_while(
+        &mut self, is_done: impl Fn(&Read) -> bool, result: Result<(), Error>, wakers: &mut Wakers,
+    ) {
+        while self.waiting.front().is_some_and(&is_done)
+            && let Some(read) = self.waiting.pop_front()
+        {
+            read.promise.resolve(result.clone(), wakers);
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! Runs the two sides of writes against each other, through a network that loses, repeats and
+//! reorders envelopes, and leaders that come and go. Each seed is one reproducible run.
+
+use super::envelope::{Envelope, Leadership, Output, ReadID};
+use super::leader::Leader;
+use super::reads::Reads;
+use super::writes::Writes;
+use crate::config::Config;
+use crate::entries::{Content, Transition};
+use crate::error::Error;
+use crate::pending::{Pending, Wakers};
+use little_raft::Term;
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+const FOLLOWER: usize = 1;
+const LEADER: usize = 2;
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+fn result_of<V>(pending: &mut Pending<V>) -> Option<Result<V, Error>> {
+    match Pin::new(pending).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => Some(result),
+        Poll::Pending => None,
+    }
+}
+
+/// A follower whose commands are the numbers from 0 up, each with itself as its outcome.
+struct World {
+    random: StdRng,
+    now: Instant,
+    writes: Writes<u32>,
+    calls: Vec<Pending<u32>>,
+    /// The term whose leader the follower has last heard from.
+    known_term: Term,
+    applied: usize,
+    in_flight: Vec<Envelope>,
+    leader: Leader,
+    /// The leader's log, with one transition in each entry.
+    log: Vec<(Term, Transition)>,
+    commit: usize,
+}
+
+impl World {
+    fn new(seed: u64) -> World {
+        World {
+            random: StdRng::seed_from_u64(seed),
+            now: Instant::now(),
+            writes: Writes::new(&Config::new([])),
+            calls: Vec::new(),
+            known_term: 1,
+            applied: 0,
+            in_flight: Vec::new(),
+            leader: Leader::new(LEADER, 1, None),
+            log: Vec::new(),
+            commit: 0,
+        }
+    }
+
+    fn submit(&mut self) {
+        let command = (self.calls.len() as u32).to_le_bytes().to_vec();
+        self.calls.push(self.writes.submit(command.into(), self.now + TIMEOUT).unwrap());
+    }
+
+    /// Does one of the things that a healthy cluster does.
+    fn work(&mut self) {
+        let mut output = Output::default();
+        self.now += Duration::from_millis(1);
+        self.writes.expire(self.now, &mut output.wakers);
+        match self.random.random_range(0..6) {
+            0 => {
+                let leadership = Leadership { leader: LEADER, term: self.known_term };
+                self.writes.send(leadership, self.now, &mut output);
+            }
+            1 | 2 if !self.in_flight.is_empty() => match self.in_flight.remove(0) {
+                Envelope::Forward(forward) => {
+                    self.leader.on_forward(FOLLOWER, forward, &mut output)
+                }
+                Envelope::Gap { stream, attempt, position } => {
+                    self.writes.on_gap(stream, attempt, position, &mut output);
+                }
+                other => panic!("{other:?}"),
+            },
+            3 => {
+                self.commit = self.log.len();
+                for transition in self.leader.next_batch() {
+                    self.leader.proposed();
+                    self.log.push((self.leader.term(), transition));
+                }
+            }
+            4 => self.known_term = self.leader.term(),
+            _ => self.apply(&mut output.wakers),
+        }
+        self.in_flight.extend(output.envelopes.into_iter().map(|(_, envelope)| envelope));
+    }
+
+    fn apply(&mut self, wakers: &mut Wakers) {
+        for (term, transition) in &self.log[self.applied..self.commit] {
+            if let Content::Command { stream, command } = &transition.content {
+                self.writes.on_command(*stream, number(command), wakers);
+            }
+            self.writes.on_entry(*term);
+        }
+        self.applied = self.commit;
+    }
+
+    fn disturb_network(&mut self) {
+        if self.in_flight.is_empty() {
+            return;
+        }
+        let position = self.random.random_range(0..self.in_flight.len());
+        let envelope = self.in_flight.remove(position);
+        for _ in 0..self.random.random_range(0..3) {
+            self.in_flight.push(envelope.clone());
+        }
+    }
+
+    /// The new leader has all that is committed, and some of the rest.
+    fn elect(&mut self) {
+        self.log.truncate(self.random.random_range(self.commit..=self.log.len()));
+        self.leader = Leader::new(LEADER, self.leader.term() + 1, None);
+        self.log.push((self.leader.term(), Transition { content: Content::Noop }));
+    }
+
+    fn install_snapshot(&mut self) {
+        if self.commit > self.applied {
+            self.applied = self.commit;
+            let (term, _) = self.log[self.commit - 1];
+            self.writes.on_snapshot(term, &mut Wakers::default());
+        }
+    }
+
+    /// Lets everything settle, checks what the callers were told, and returns their results.
+    fn finish(mut self) -> Vec<Result<u32, Error>> {
+        for _ in 0..2 * TIMEOUT.as_millis() {
+            self.work();
+        }
+        let commands = self.log.iter().filter_map(|(_, transition)| match &transition.content {
+            Content::Command { command, .. } => Some(number(command)),
+            _ => None,
+        });
+        let mut log = Vec::from_iter(commands);
+        let results = Vec::from_iter(self.calls.iter_mut().map(|call| result_of(call).unwrap()));
+        for (command, result) in (0..).zip(&results) {
+            let times = log.iter().filter(|applied| **applied == command).count();
+            match result {
+                Ok(outcome) => assert_eq!((*outcome, times), (command, 1)),
+                Err(error) => assert!(times <= usize::from(!error.is_definite()), "{error:?}"),
+            }
+        }
+        log.retain(|command| results[*command as usize].is_ok());
+        assert!(log.is_sorted());
+        results
+    }
+}
+
+fn number(command: &[u8]) -> u32 {
+    u32::from_le_bytes(command.try_into().unwrap())
+}
+
+#[test]
+fn lost_envelopes_and_elections_cost_no_command() {
+    for seed in 0..100 {
+        let mut world = World::new(seed);
+        for _ in 0..1000 {
+            match world.random.random_range(0..100) {
+                0 => world.elect(),
+                1..10 => world.disturb_network(),
+                10..20 => world.submit(),
+                _ => world.work(),
+            }
+        }
+        let results = world.finish();
+        assert!(results.iter().all(Result::is_ok), "seed {seed}");
+    }
+}
+
+#[test]
+fn with_snapshots_and_timeouts_a_caller_is_still_never_told_anything_wrong() {
+    let mut errors = Vec::new();
+    for seed in 0..100 {
+        let mut world = World::new(seed);
+        for _ in 0..1000 {
+            match world.random.random_range(0..100) {
+                0..3 => world.elect(),
+                3 => world.install_snapshot(),
+                4 => world.now += TIMEOUT,
+                5..15 => world.disturb_network(),
+                15..25 => world.submit(),
+                _ => world.work(),
+            }
+        }
+        errors.extend(world.finish().into_iter().filter_map(Result::err));
+    }
+    assert!(errors.contains(&Error::Timeout) && errors.contains(&Error::OutcomeUnknown));
+}
+
+fn ask(reads: &mut Reads, now: Instant) -> Option<ReadID> {
+    let mut output = Output::default();
+    reads.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
+    let Some((_, Envelope::Read(question))) = output.envelopes.pop() else { return None };
+    Some(question)
+}
+
+#[test]
+fn a_read_only_takes_the_answer_to_a_question_that_was_asked_after_it_began() {
+    let now = Instant::now();
+    let config = Config::new([]);
+    let mut before_restart = Reads::new(&config);
+    let _abandoned = before_restart.begin(now + TIMEOUT);
+    let old_question = ask(&mut before_restart, now).unwrap();
+
+    let mut reads = Reads::new(&config);
+    let mut early = reads.begin(now + TIMEOUT).unwrap();
+    let question = ask(&mut reads, now).unwrap();
+    let mut late = reads.begin(now + TIMEOUT).unwrap();
+    reads.on_read_index(old_question, 1);
+    reads.on_read_index(question, 7);
+    reads.release(6, &mut Wakers::default());
+    assert_eq!(result_of(&mut early), None);
+    reads.release(7, &mut Wakers::default());
+    assert_eq!(result_of(&mut early), Some(Ok(())));
+    assert_eq!(result_of(&mut late), None);
+}
+
+#[test]
+fn a_question_is_asked_again_if_its_answer_does_not_come() {
+    let now = Instant::now();
+    let config = Config::new([]);
+    let mut reads = Reads::new(&config);
+    let _read = reads.begin(now + TIMEOUT);
+    assert!(ask(&mut reads, now).is_some());
+    assert!(ask(&mut reads, now).is_none());
+    assert!(ask(&mut reads, now + config.heartbeat_timeout).is_some());
+}

@@ -1,0 +1,252 @@
+//! Gets each command into the log exactly once, or says why it cannot tell.
+//!
+//! A replica sends its commands to the leader in a *stream*. A stream belongs to one term, and numbers
+//! its commands. The leader of that term appends them in order, without gaps or repeats, and no other
+//! leader appends them at all. So whatever the network does, the log ends up with a prefix of the
+//! stream, and we learn how long that is just by applying the log:
+//!
+//! * If we apply a command of our stream, it is the oldest unsettled one. Its caller gets the outcome
+//!   that we have just computed, so outcomes never travel.
+//! * If we apply an entry of a later term, the rest of the stream will never be applied, because terms
+//!   only grow along the log. It is safe to send those commands again, in a new stream.
+//! * If a snapshot takes the place of entries from the stream's term, we cannot tell what was in them.
+//!
+//! A new stream only begins once the previous one is settled, which keeps the commands in order.
+
+use super::envelope::{Envelope, Forward, Leadership, Output};
+use crate::config::Config;
+use crate::entries::{StreamID, size};
+use crate::error::Error;
+use crate::net::packet::BATCH_BYTES;
+use crate::pending::{Pending, Promise, Wakers, promise};
+use bytes::Bytes;
+use little_raft::Term;
+use std::collections::VecDeque;
+use std::mem::take;
+use std::time::{Duration, Instant};
+
+/// A stream gets no more commands while this many bytes of it are unsettled. It is half of what a
+/// transport queues, and about as much as TCP has in flight at most.
+const WINDOW_BYTES: usize = 4 << 20;
+
+pub(crate) struct Writes<O> {
+    /// The commands that are in no stream, and so cannot be applied. Oldest first.
+    waiting: Queue<O>,
+    stream: Option<Stream<O>>,
+    /// The term of the last entry that we have applied. No earlier leader can commit anything more.
+    applied_term: Term,
+    max_bytes: usize,
+    /// How long a stream may make no progress before we check that the leader has all of it.
+    probe_interval: Duration,
+}
+
+struct Stream<O> {
+    id: StreamID,
+    leadership: Leadership,
+    /// The commands that we have sent but not applied yet. Oldest first.
+    unsettled: Queue<O>,
+    /// The position of the oldest unsettled command.
+    position: u64,
+    attempt: u64,
+    /// When we ask the leader for gaps. `None` if there has been progress since the last `send`.
+    probe_at: Option<Instant>,
+}
+
+struct Queue<O> {
+    writes: VecDeque<Write<O>>,
+    bytes: usize,
+}
+
+struct Write<O> {
+    command: Bytes,
+    /// `None` if the caller has timed out. The command keeps its place in the stream all the same.
+    promise: Option<Promise<O>>,
+    deadline: Instant,
+}
+
+impl<O> Writes<O> {
+    pub(crate) fn new(config: &Config) -> Writes<O> {
+        Writes {
+            waiting: Queue::new(),
+            stream: None,
+            applied_term: 0,
+            max_bytes: config.max_pending_bytes,
+            probe_interval: config.heartbeat_timeout,
+        }
+    }
+
+    pub(crate) fn submit(
+        &mut self, command: Bytes, deadline: Instant,
+    ) -> Result<Pending<O>, Error> {
+        let unsettled = self.stream.as_ref().map_or(0, |stream| stream.unsettled.bytes);
+        if self.waiting.bytes + unsettled >= self.max_bytes {
+            return Err(Error::Busy);
+        }
+        let (promise, pending) = promise();
+        self.waiting.push(Write { command, promise: Some(promise), deadline });
+        Ok(pending)
+    }
+
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.waiting.writes.is_empty()
+    }
+
+    /// Sends the leader as many of the waiting commands as we may.
+    pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
+        if leadership.term < self.applied_term {
+            return;
+        }
+        self.stream.take_if(|old| old.leadership != leadership && old.unsettled.writes.is_empty());
+        let stream = self.stream.get_or_insert_with(|| Stream::new(leadership));
+        if stream.leadership != leadership {
+            return;
+        }
+        let already_sent = stream.unsettled.writes.len();
+        while stream.unsettled.bytes < WINDOW_BYTES
+            && let Some(write) = self.waiting.pop()
+        {
+            stream.unsettled.push(write);
+        }
+        if stream.unsettled.writes.is_empty() {
+            return;
+        }
+        // Any `Forward` makes the leader report a gap before it. If we have nothing new to send, an
+        // empty one will do.
+        let is_probe_due = stream.probe_at.is_some_and(|at| now >= at);
+        if stream.unsettled.writes.len() > already_sent || is_probe_due {
+            stream.send_from(already_sent, output);
+            stream.probe_at = None;
+        }
+        stream.probe_at.get_or_insert(now + self.probe_interval);
+    }
+
+    /// Sends a stream again from `position` on. One lost `Forward` makes the leader report a gap for
+    /// all that follow it, so we only go back once for each attempt.
+    pub(crate) fn on_gap(
+        &mut self, id: StreamID, attempt: u64, position: u64, output: &mut Output,
+    ) {
+        let Some(stream) = &mut self.stream else { return };
+        if stream.id == id && stream.attempt == attempt {
+            stream.attempt += 1;
+            let arrived = position.saturating_sub(stream.position) as usize;
+            stream.send_from(arrived.min(stream.unsettled.writes.len()), output);
+        }
+    }
+
+    /// Call this for each command that was applied, with the stream that it came from.
+    pub(crate) fn on_command(&mut self, id: StreamID, outcome: O, wakers: &mut Wakers) {
+        if let Some(stream) = &mut self.stream
+            && stream.id == id
+            && let Some(mut write) = stream.unsettled.pop()
+        {
+            stream.position += 1;
+            stream.probe_at = None;
+            write.resolve(Ok(outcome), wakers);
+        }
+    }
+
+    /// Call this for each entry that was applied, after its commands.
+    pub(crate) fn on_entry(&mut self, term: Term) {
+        self.applied_term = term;
+        let Some(ended) = self.stream.take_if(|stream| stream.leadership.term < term) else {
+            return;
+        };
+        let mut writes = ended.unsettled.writes;
+        writes.retain(|write| write.promise.is_some());
+        writes.append(&mut self.waiting.writes);
+        self.waiting = Queue::new();
+        for write in writes {
+            self.waiting.push(write);
+        }
+    }
+
+    /// Call this when a snapshot that ends in `term` replaces the state.
+    pub(crate) fn on_snapshot(&mut self, term: Term, wakers: &mut Wakers) {
+        self.applied_term = term;
+        if let Some(mut stream) = self.stream.take_if(|stream| stream.leadership.term <= term) {
+            stream.unsettled.fail_all(&Error::OutcomeUnknown, wakers);
+        }
+    }
+
+    /// Gives up on all commands. Only those that were never sent can fail with `error`.
+    pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
+        self.waiting.fail_all(error, wakers);
+        if let Some(mut stream) = self.stream.take() {
+            stream.unsettled.fail_all(&Error::OutcomeUnknown, wakers);
+        }
+    }
+
+    pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
+        while self.waiting.writes.front().is_some_and(|write| write.deadline <= now)
+            && let Some(mut write) = self.waiting.pop()
+        {
+            write.resolve(Err(Error::Timeout), wakers);
+        }
+        let Some(stream) = &mut self.stream else { return };
+        for write in stream.unsettled.writes.iter_mut().take_while(|write| write.deadline <= now) {
+            write.resolve(Err(Error::OutcomeUnknown), wakers);
+        }
+    }
+}
+
+impl<O> Stream<O> {
+    fn new(leadership: Leadership) -> Stream<O> {
+        let id = StreamID(rand::random());
+        Stream { id, leadership, unsettled: Queue::new(), position: 0, attempt: 0, probe_at: None }
+    }
+
+    /// Sends the unsettled commands but the first `skipped`, in at least one envelope.
+    fn send_from(&self, skipped: usize, output: &mut Output) {
+        let mut position = self.position + skipped as u64;
+        let mut send = |commands: Vec<Bytes>| {
+            let Leadership { leader, term } = self.leadership;
+            let count = commands.len() as u64;
+            let forward =
+                Forward { term, stream: self.id, attempt: self.attempt, position, commands };
+            output.send(leader, Envelope::Forward(forward));
+            position += count;
+        };
+        let mut commands = Vec::new();
+        let mut bytes = 0;
+        for write in self.unsettled.writes.range(skipped..) {
+            if bytes >= BATCH_BYTES {
+                send(take(&mut commands));
+                bytes = 0;
+            }
+            bytes += size(&write.command);
+            commands.push(write.command.clone());
+        }
+        send(commands);
+    }
+}
+
+impl<O> Queue<O> {
+    fn new() -> Queue<O> {
+        Queue { writes: VecDeque::new(), bytes: 0 }
+    }
+
+    fn push(&mut self, write: Write<O>) {
+        self.bytes += size(&write.command);
+        self.writes.push_back(write);
+    }
+
+    fn pop(&mut self) -> Option<Write<O>> {
+        let write = self.writes.pop_front()?;
+        self.bytes -= size(&write.command);
+        Some(write)
+    }
+
+    fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
+        while let Some(mut write) = self.pop() {
+            write.resolve(Err(error.clone()), wakers);
+        }
+    }
+}
+
+impl<O> Write<O> {
+    fn resolve(&mut self, result: Result<O, Error>, wakers: &mut Wakers) {
+        if let Some(promise) = self.promise.take() {
+            promise.resolve(result, wakers);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The files with a group's snapshots.
+//!
+//! They are not part of the write-ahead log, so that another thread can write them. A file is complete
+//! and durable before the log is compacted up to it. At a start, the one that counts is the newest
+//! whose last entry is in the log. Any that are newer came from a leader, just before a crash.
+
+use super::format::{corrupt, strip_format_line};
+use crate::entries::SnapshotData;
+use bytes::Bytes;
+use little_raft::{LogId, Snapshot};
+use little_raft_disk::{Identity, check_owner, explain, write_atomically};
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+
+const MAGIC: &str = "little_raft_cluster state";
+
+#[derive(Clone)]
+pub(crate) struct SnapshotFiles {
+    pub(crate) dir: PathBuf,
+    pub(crate) identity: Identity,
+}
+
+impl SnapshotFiles {
+    /// Makes a snapshot durable, and tells it about its file.
+    pub(crate) fn write(&self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
+        // Somebody may have replaced the directory since we opened it.
+        check_owner(&self.dir, self.identity)?;
+        let path = self.path(snapshot.last());
+        let header = format!("{MAGIC} 1\n{}", self.label(snapshot.last()));
+        let written = write_atomically(&path, |file, _| {
+            file.write_all(header.as_bytes())?;
+            file.write_all(&snapshot.data.in_memory())?;
+            file.try_clone()
+        });
+        let file = written.map_err(|error| explain(error, "write", &path))?;
+        snapshot.data.set_file(file, header.len() as u64);
+        Ok(())
+    }
+
+    pub(super) fn read(&self, last: LogId) -> io::Result<Snapshot<SnapshotData>> {
+        let path = self.path(last);
+        let mut file = File::open(&path).map_err(|error| explain(error, "open", &path))?;
+        let mut content = Vec::new();
+        file.read_to_end(&mut content).map_err(|error| explain(error, "read", &path))?;
+        let content = Bytes::from(content);
+        let rest = strip_format_line(&content, MAGIC, &path)?;
+        let data = rest.strip_prefix(self.label(last).as_bytes());
+        let data = data.and_then(|data| SnapshotData::verify(content.slice_ref(data)));
+        let data = data.ok_or_else(|| corrupt(&path))?;
+        data.set_file(file, (content.len() - data.size()) as u64);
+        Ok(Snapshot { last_included_index: last.index, last_included_term: last.term, data })
+    }
+
+    /// The last entry of each snapshot that has a file.
+    pub(super) fn list(&self) -> io::Result<Vec<LogId>> {
+        Ok(self.names()?.iter().filter_map(|name| parse_name(name)).collect())
+    }
+
+    /// Deletes the snapshots that end before `last`.
+    pub(super) fn delete_before(&self, last: LogId) -> io::Result<()> {
+        self.delete(|name| parse_name(name).is_some_and(|other| other.index < last.index))
+    }
+
+    /// Deletes all snapshots but one, and any that a crash has left unfinished.
+    pub(super) fn delete_all_but(&self, kept: Option<LogId>) -> io::Result<()> {
+        let is_other = |name: &str| parse_name(name).is_some_and(|last| Some(last) != kept);
+        self.delete(|name| is_other(name) || name.ends_with(".state.new"))
+    }
+
+    fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
+        check_owner(&self.dir, self.identity)?;
+        for name in self.names()?.iter().filter(|name| is_unwanted(name)) {
+            let path = self.dir.join(name);
+            fs::remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
+        }
+        Ok(())
+    }
+
+    fn names(&self) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for file in fs::read_dir(&self.dir).map_err(|error| explain(error, "read", &self.dir))? {
+            names.push(file?.file_name().to_string_lossy().into_owned());
+        }
+        Ok(names)
+    }
+
+    fn path(&self, LogId { term, index }: LogId) -> PathBuf {
+        self.dir.join(format!("{index:012}-{term}.state"))
+    }
+
+    /// The second line of a file, which tells us if it was renamed or comes from elsewhere.
+    fn label(&self, LogId { term, index }: LogId) -> String {
+        format!("{} {index} {term}\n", self.identity.cluster)
+    }
+}
+
+fn parse_name(name: &str) -> Option<LogId> {
+    let (index, term) = name.strip_suffix(".state")?.split_once('-')?;
+    Some(LogId { term: term.parse().ok()?, index: index.parse().ok()? })
+}

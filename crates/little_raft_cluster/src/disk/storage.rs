@@ -1,0 +1,74 @@
+//! The [`Storage`] of one group: a write-ahead log, and snapshots in files beside it.
+
+use super::directory::Directory;
+use super::snapshots::SnapshotFiles;
+use crate::entries::{SnapshotData, Transition, contains};
+use little_raft::{LogUpdate, Snapshot, Storage};
+use little_raft_disk::Wal;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+/// Space is freed a segment at a time, so we make a segment as large as the log between two
+/// snapshots, within these limits. Each new segment costs an fsync of the directory, and is read into
+/// memory as a whole at a start.
+const MIN_SEGMENT_BYTES: usize = 64 << 10;
+const MAX_SEGMENT_BYTES: usize = 64 << 20;
+
+pub(crate) struct GroupStorage {
+    wal: Wal<Transition, ()>,
+    snapshots: SnapshotFiles,
+    snapshot_bytes: usize,
+    /// Keeps the data directory locked.
+    _directory: Arc<Directory>,
+}
+
+impl GroupStorage {
+    pub(crate) fn open(
+        directory: Arc<Directory>, snapshots: SnapshotFiles, snapshot_bytes: usize,
+    ) -> io::Result<GroupStorage> {
+        let wal = Wal::open(&snapshots.dir, snapshots.identity)?;
+        Ok(GroupStorage { wal, snapshots, snapshot_bytes, _directory: directory })
+    }
+
+    fn size_segments(&mut self, snapshot: Option<&Snapshot<SnapshotData>>) {
+        let interval = snapshot.map_or(0, |one| one.data.size()).max(self.snapshot_bytes);
+        self.wal.set_segment_size(interval.clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES) as u64);
+    }
+}
+
+impl Storage<Transition, SnapshotData> for GroupStorage {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
+        let log = self.wal.load()?;
+        let mut candidates = self.snapshots.list()?;
+        candidates.retain(|last| log.as_ref().is_some_and(|log| contains(log, *last)));
+        let newest = candidates.into_iter().max();
+        if newest.is_none() && log.as_ref().is_some_and(|log| log.base.index > 0) {
+            let dir = self.snapshots.dir.display();
+            let text = format!("{dir} has lost its snapshot: replace this replica");
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        let snapshot = newest.map(|last| self.snapshots.read(last)).transpose()?;
+        self.snapshots.delete_all_but(newest)?;
+        self.size_segments(snapshot.as_ref());
+        Ok(log.map(|log| with_snapshot(log, snapshot)))
+    }
+
+    fn persist(&mut self, mut update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
+        let snapshot = update.snapshot.take();
+        // Our own snapshots were written in the background, but one from the leader was not.
+        if let Some(snapshot) = snapshot.as_ref().filter(|snapshot| !snapshot.data.has_file()) {
+            self.snapshots.write(snapshot)?;
+        }
+        self.wal.persist(with_snapshot(update, None))?;
+        let Some(snapshot) = snapshot else { return Ok(()) };
+        self.size_segments(Some(&snapshot));
+        self.snapshots.delete_before(snapshot.last())
+    }
+}
+
+fn with_snapshot<D, NewD>(
+    update: LogUpdate<Transition, D>, snapshot: Option<Snapshot<NewD>>,
+) -> LogUpdate<Transition, NewD> {
+    let LogUpdate { term, voted_for, base, membership, first, entries, snapshot: _ } = update;
+    LogUpdate { term, voted_for, base, membership, first, entries, snapshot }
+}

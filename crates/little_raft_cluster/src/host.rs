@@ -1,0 +1,154 @@
+//! Runs a process's replicas on one port and in one data directory.
+
+use crate::config::Config;
+use crate::disk::directory::Directory;
+use crate::disk::snapshots::SnapshotFiles;
+use crate::disk::storage::GroupStorage;
+use crate::handle::Handle;
+use crate::net::tcp::TcpNetwork;
+use crate::net::tcp::peers::Addresses;
+use crate::net::tcp::stream::Security;
+#[cfg(feature = "tls")]
+use crate::net::tcp::tls::Tls;
+use crate::state::State;
+use little_raft::ReplicaID;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+
+/// A process's data directory and port, on which it can start any number of groups.
+///
+/// A *group* is one replicated value, with a log, a leader and members of its own. A program that has
+/// outgrown one leader splits its data among several groups. The process has the same replica ID in
+/// all of them. Each group takes one thread, and one that is slow or has stopped does not hold up the
+/// others.
+///
+/// ```
+/// use little_raft_cluster::{ClusterID, Config, Host, create};
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Sum { value: i64 }
+/// # impl little_raft_cluster::State for Sum {
+/// #     type Command = i64;
+/// #     type Outcome = i64;
+/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+/// # }
+/// # let parent = tempfile::tempdir()?;
+/// # let dir = parent.path().join("data");
+/// # create(&dir, ClusterID::random(), 1)?;
+///
+/// let host = Host::open(&dir, [(1, "127.0.0.1:0")])?;
+/// let apples = host.start("apples", Config::new([1]), Sum::default())?;
+/// let pears = host.start("pears", Config::new([1]), Sum::default())?;
+/// assert_eq!(apples.submit(3).wait()?, 3);
+/// assert_eq!(pears.submit(4).wait()?, 4);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// The port and the directory are released once the host is dropped and all its groups have stopped.
+#[derive(Debug)]
+pub struct Host {
+    network: TcpNetwork,
+    directory: Arc<Directory>,
+}
+
+impl Host {
+    /// Opens a data directory and starts listening. You must have [created](crate::create) `dir`
+    /// beforehand, and it determines which replica this is.
+    ///
+    /// `addresses` maps IDs to `host:port`. It must include this replica, which listens at its own
+    /// address, and it should include the founders. The process learns the addresses of later members
+    /// by itself, and stores them.
+    ///
+    /// # Errors
+    /// If the directory was never created or is in use, if this replica is missing from `addresses`, or
+    /// if its address cannot be bound.
+    pub fn open(
+        dir: impl AsRef<Path>, addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>,
+    ) -> io::Result<Host> {
+        Host::open_with(dir.as_ref(), collect(addresses), Security::None)
+    }
+
+    /// Like [`open`](Self::open), but all connections use mutual TLS.
+    ///
+    /// # Errors
+    /// The same as for [`open`](Self::open).
+    #[cfg(feature = "tls")]
+    pub fn open_with_tls(
+        dir: impl AsRef<Path>, addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>,
+        tls: Tls,
+    ) -> io::Result<Host> {
+        Host::open_with(dir.as_ref(), collect(addresses), Security::Tls(tls))
+    }
+
+    fn open_with(dir: &Path, addresses: Addresses, security: Security) -> io::Result<Host> {
+        let directory = Arc::new(Directory::open(dir)?);
+        let identity = directory.identity();
+        let Some(own_address) = addresses.get(&identity.replica) else {
+            let dir = dir.display();
+            let text =
+                format!("{dir} belongs to {identity}, which is not in the list of addresses");
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        };
+        // The network's threads may linger for a moment, and must not keep the directory locked.
+        let weak = Arc::downgrade(&directory);
+        let store = Box::new(move |learned| {
+            if let Some(Err(error)) = weak.upgrade().map(|dir| dir.store_addresses(learned)) {
+                log::warn!(
+                    "replica {} cannot store its peers' addresses: {error}",
+                    identity.replica
+                );
+            }
+        });
+        let learned = directory.addresses();
+        let network = TcpNetwork::start(identity, own_address, security, learned, store)?;
+        for (id, address) in addresses {
+            network.set_peer(id, address);
+        }
+        Ok(Host { network, directory })
+    }
+
+    /// Starts this process's replica of a group, and returns once it has loaded its log. A name has 1
+    /// to 64 lowercase letters, digits, hyphens and underscores.
+    ///
+    /// `initial_state` is what a new group starts with, for example the content of a backup. It only
+    /// matters at a founder's very first start. The first leader puts its value into the log, and from
+    /// there it reaches all replicas, so give every founder the same one.
+    ///
+    /// # Errors
+    /// If the group is running already, if its founders differ from those of its first start, if its
+    /// files are lost or corrupt, or for the reasons that [`Handle::start`] lists.
+    pub fn start<S: State>(
+        &self, group: &str, config: Config, initial_state: S,
+    ) -> io::Result<Handle<S>> {
+        // This also checks the name, before we use it in a path.
+        let endpoint = self.network.endpoint(group, config.founders.iter().copied())?;
+        let (dir, identity) = self.directory.group(group, &config.founders)?;
+        let files = SnapshotFiles { dir, identity };
+        let storage =
+            GroupStorage::open(self.directory.clone(), files.clone(), config.snapshot_bytes)?;
+        Handle::start_with_files(config, endpoint, storage, Some(files), initial_state)
+    }
+
+    /// The network, for example to set the address of a peer that has moved.
+    pub fn network(&self) -> &TcpNetwork {
+        &self.network
+    }
+}
+
+impl<S: State> Handle<S> {
+    /// Starts the replica of a program that has only one group, with its log on disk and TCP to its
+    /// peers. This is short for [`Host::open`], followed by [`Host::start`] with the name `main`.
+    ///
+    /// # Errors
+    /// If one of those two fails.
+    pub fn open(
+        config: Config, dir: impl AsRef<Path>,
+        addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>, initial_state: S,
+    ) -> io::Result<Handle<S>> {
+        Host::open(dir, addresses)?.start("main", config, initial_state)
+    }
+}
+
+fn collect(addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>) -> Addresses {
+    addresses.into_iter().map(|(id, address)| (id, address.into())).collect()
+}

@@ -1,0 +1,162 @@
+//! A network between the threads of one process.
+
+use super::endpoint::Endpoint;
+use super::remote::Remote;
+use little_raft::{Hint, ReplicaID};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::mem::take;
+use std::sync::Arc;
+
+/// A network between replicas in one process, with links that you can cut. Clones refer to the same
+/// network.
+///
+/// When an endpoint is dropped, the replicas that can reach it get a [`Hint::Down`]. When it comes
+/// back, or a link is restored, they get a [`Hint::Reconnected`].
+///
+/// ```
+/// use little_raft_cluster::ChannelNetwork;
+///
+/// let network = ChannelNetwork::default();
+/// // Pass each of these to `Handle::start`.
+/// let endpoints = [1, 2, 3].map(|id| network.endpoint(id));
+///
+/// network.cut(1, 2);
+/// assert!(!network.is_connected(1, 2));
+/// network.heal();
+/// assert!(network.is_connected(1, 2));
+/// ```
+#[derive(Clone, Default)]
+pub struct ChannelNetwork {
+    links: Arc<Mutex<Links>>,
+}
+
+#[derive(Default)]
+struct Links {
+    replicas: BTreeMap<ReplicaID, Remote>,
+    /// The links that drop all packets, as `(sender, receiver)`.
+    cuts: BTreeSet<(ReplicaID, ReplicaID)>,
+    is_unreliable: bool,
+    /// A packet that we are holding back so that later ones overtake it.
+    delayed: Option<Letter>,
+}
+
+#[derive(Clone)]
+struct Letter {
+    from: ReplicaID,
+    to: ReplicaID,
+    packet: Vec<u8>,
+}
+
+/// One replica's attachment to the network. Dropping it disconnects the replica.
+struct Port {
+    id: ReplicaID,
+    links: Arc<Mutex<Links>>,
+}
+
+impl ChannelNetwork {
+    /// Connects a replica to the network, and returns its endpoint.
+    ///
+    /// # Panics
+    /// If another endpoint with this id still exists.
+    pub fn endpoint(&self, id: ReplicaID) -> Endpoint {
+        Endpoint::new(id, |remote| {
+            let mut links = self.links.lock();
+            assert!(
+                !links.replicas.contains_key(&id),
+                "replica {id} is already connected: stop it first"
+            );
+            links.replicas.insert(id, remote);
+            links.announce(id, Hint::Reconnected(id));
+            let port = Port { id, links: self.links.clone() };
+            move |to, packet| port.send(Letter { from: id, to, packet })
+        })
+    }
+
+    /// Drops everything that `from` sends to `to` from now on. The other direction keeps working.
+    pub fn cut(&self, from: ReplicaID, to: ReplicaID) {
+        self.links.lock().cuts.insert((from, to));
+    }
+
+    /// Restores all links.
+    pub fn heal(&self) {
+        let mut links = self.links.lock();
+        for (from, to) in take(&mut links.cuts) {
+            if let Some(sender) = links.replicas.get(&from) {
+                sender.hint(Hint::Reconnected(to));
+            }
+        }
+    }
+
+    /// Whether the link between two replicas works in both directions.
+    pub fn is_connected(&self, one: ReplicaID, other: ReplicaID) -> bool {
+        self.links.lock().is_connected(one, other)
+    }
+
+    /// While the network is unreliable, it loses a tenth of the packets, duplicates a tenth, and
+    /// delays another tenth so that they arrive out of order.
+    pub fn set_unreliable(&self, is_unreliable: bool) {
+        self.links.lock().is_unreliable = is_unreliable;
+    }
+}
+
+impl Links {
+    fn is_connected(&self, one: ReplicaID, other: ReplicaID) -> bool {
+        !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one))
+    }
+
+    /// Sends a hint about one replica to all the others that are connected to it.
+    fn announce(&self, about: ReplicaID, hint: Hint) {
+        for (id, replica) in &self.replicas {
+            if *id != about && self.is_connected(*id, about) {
+                replica.hint(hint);
+            }
+        }
+    }
+
+    fn deliver(&self, letter: Letter) {
+        let is_cut = self.cuts.contains(&(letter.from, letter.to));
+        if !is_cut && let Some(receiver) = self.replicas.get(&letter.to) {
+            receiver.deliver(letter.from, letter.packet);
+        }
+    }
+}
+
+impl Port {
+    fn send(&self, letter: Letter) {
+        let mut links = self.links.lock();
+        if !links.is_unreliable {
+            return links.deliver(letter);
+        }
+        match rand::random_range(0..10) {
+            0 => {}
+            1 => {
+                links.deliver(letter.clone());
+                links.deliver(letter);
+            }
+            2 => {
+                if let Some(overtaken) = links.delayed.replace(letter) {
+                    links.deliver(overtaken);
+                }
+            }
+            _ => links.deliver(letter),
+        }
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        let mut links = self.links.lock();
+        links.replicas.remove(&self.id);
+        links.announce(self.id, Hint::Down(self.id));
+    }
+}
+
+impl fmt::Debug for ChannelNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let links = self.links.lock();
+        let mut fields = f.debug_struct("ChannelNetwork");
+        fields.field("replicas", &links.replicas.keys()).field("cuts", &links.cuts).finish()
+    }
+}

@@ -1,0 +1,41 @@
+//! The bytes that a transport is given to send.
+
+use std::io::{self, Cursor, Read};
+
+/// We stop adding commands to an entry, and entries to a packet, at this many bytes. Heartbeats
+/// queue up behind a packet, and at 100 Mbit/s, one of this size takes a little less than the default
+/// heartbeat timeout.
+pub(crate) const BATCH_BYTES: usize = 1 << 20;
+
+/// The hard limit for one packet, which matters for snapshots and for huge commands. It is
+/// arbitrary, and keeps a faulty peer from using up the memory of the receiver.
+pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + 2 * BATCH_BYTES;
+
+/// A packet on its way out. It is a reader, so that a snapshot can be sent straight from its file.
+pub(crate) struct Packet {
+    /// How many bytes have not been read yet.
+    remaining: usize,
+    reader: Box<dyn Read + Send>,
+}
+
+impl Packet {
+    pub(crate) fn new(bytes: Vec<u8>) -> Packet {
+        Packet { remaining: bytes.len(), reader: Box::new(Cursor::new(bytes)) }
+    }
+
+    /// Appends the `size` bytes of `tail`.
+    pub(crate) fn followed_by(self, tail: Box<dyn Read + Send>, size: usize) -> Packet {
+        Packet { remaining: self.remaining + size, reader: Box::new(self.reader.chain(tail)) }
+    }
+
+    pub(crate) fn remaining(&self) -> usize {
+        self.remaining
+    }
+
+    /// Replaces the content of `piece` with the next bytes, up to `limit` of them.
+    pub(crate) fn read_piece(&mut self, limit: usize, piece: &mut Vec<u8>) -> io::Result<()> {
+        piece.resize(self.remaining.min(limit), 0);
+        self.remaining -= piece.len();
+        self.reader.read_exact(piece)
+    }
+}

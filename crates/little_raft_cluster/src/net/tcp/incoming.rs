@@ -1,0 +1,280 @@
+//! The receiving side: one thread accepts connections, and each connection gets a thread that reads
+//! from it. That thread never waits for a replica, so a stuck group does not hold up the others.
+
+use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
+use super::frame::{invalid, read_array};
+use super::link::{Group, Link};
+use super::outgoing::ensure_thread;
+use super::peers::Peers;
+use super::stream::{Stream, TIMEOUT};
+use crate::net::packet::MAX_PACKET_BYTES;
+use little_raft::{Hint, ReplicaID};
+use little_raft_disk::Identity;
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+/// At most this many connections may be in their handshake. Beyond that we close the oldest, so that
+/// idle connections can neither use up our threads nor keep the real peers out.
+const MAX_STRANGERS: usize = 32;
+/// How often we report that a long packet is still arriving. Election timeouts are much longer.
+const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
+/// How long we pause after `accept` fails. The value is arbitrary, and only keeps us from spinning.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Arbitrary, but large enough to fetch one of the sender's writes with one system call.
+const READ_BUFFER_BYTES: usize = 128 << 10;
+
+/// An open port. Dropping it closes the port and its connections.
+pub(super) struct Listener {
+    address: SocketAddr,
+    is_closing: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// A connection that we have accepted, for as long as its thread lives.
+struct Accepted {
+    socket: Weak<TcpStream>,
+    /// The thread holds the only strong reference, and drops it after the handshake.
+    stranger: Weak<()>,
+}
+
+impl Listener {
+    pub(super) fn start(socket: TcpListener, peers: Arc<Peers>) -> io::Result<Listener> {
+        let address = socket.local_addr()?;
+        let is_closing = Arc::new(AtomicBool::new(false));
+        let should_close = is_closing.clone();
+        let thread = thread::Builder::new().name("raft listener".into());
+        let thread = thread.spawn(move || listen(socket, &peers, &should_close))?;
+        Ok(Listener { address, is_closing, thread: Some(thread) })
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.is_closing.store(true, Ordering::Release);
+        // The thread is blocked in `accept`, and the only way to wake it is to connect to it.
+        let mut address = self.address;
+        if address.ip().is_unspecified() && address.is_ipv4() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        } else if address.ip().is_unspecified() {
+            address.set_ip(Ipv6Addr::LOCALHOST.into());
+        }
+        let woken = TcpStream::connect_timeout(&address, TIMEOUT);
+        if woken.is_ok()
+            && let Some(thread) = self.thread.take()
+        {
+            let _ = thread.join();
+        }
+    }
+}
+
+fn listen(port: TcpListener, peers: &Arc<Peers>, should_close: &AtomicBool) {
+    let mut connections: VecDeque<Accepted> = VecDeque::new();
+    while !should_close.load(Ordering::Acquire) {
+        match accept(&port, peers) {
+            Ok(accepted) => connections.push_back(accepted),
+            Err(error) => {
+                // We have probably run out of file descriptors or threads. The peer will dial again.
+                peers.warn(&format!("cannot accept a connection at the moment: {error}"));
+                thread::sleep(ACCEPT_RETRY_DELAY);
+            }
+        }
+        connections.retain(|connection| connection.socket.strong_count() > 0);
+        let strangers = connections.iter().filter(|one| one.stranger.strong_count() > 0);
+        for connection in strangers.rev().skip(MAX_STRANGERS) {
+            connection.close();
+        }
+    }
+    // Close the port first. A peer that sees its connection drop reconnects at once, and it has to be
+    // refused in order to learn that we are down.
+    drop(port);
+    for connection in connections {
+        connection.close();
+    }
+}
+
+fn accept(port: &TcpListener, peers: &Arc<Peers>) -> io::Result<Accepted> {
+    let (socket, sender) = port.accept()?;
+    let socket = Arc::new(socket);
+    let stranger = Arc::new(());
+    let accepted =
+        Accepted { socket: Arc::downgrade(&socket), stranger: Arc::downgrade(&stranger) };
+    let peers = peers.clone();
+    thread::Builder::new().name("raft reader".into()).spawn(move || {
+        if let Err(error) = serve(&peers, &socket, sender.ip(), stranger)
+            && error.kind() == ErrorKind::InvalidData
+        {
+            peers.warn(&format!("closed a connection from {}: {error}", sender.ip()));
+        }
+    })?;
+    Ok(accepted)
+}
+
+impl Accepted {
+    fn close(&self) {
+        if let Some(socket) = self.socket.upgrade() {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+/// Answers the handshake, and then delivers packets until the connection ends.
+fn serve(
+    peers: &Arc<Peers>, socket: &Arc<TcpStream>, sender_ip: IpAddr, stranger: Arc<()>,
+) -> io::Result<()> {
+    let mut stream = peers.security.accept(socket)?;
+    let hello = read_hello(&mut stream)?;
+    let Hello { from, connection, .. } = hello;
+    let version = hello.newest_version.min(NEWEST_VERSION);
+    let link = check(&hello, peers.identity).and_then(|()| {
+        peers.admit(hello, socket, sender_ip).ok_or("it cannot take any more peers".into())
+    });
+    let mut answer = Vec::new();
+    match &link {
+        Ok(_) => Frame::Welcome { version }.write(&mut answer)?,
+        Err(reason) => Frame::Refusal { reason }.write(&mut answer)?,
+    }
+    stream.write_all(&answer)?;
+    stream.flush()?;
+    let link = link.map_err(invalid)?;
+    drop(stranger);
+    // We dial a replica as soon as we have its address, because the handshake passes on all that we
+    // know. So two replicas that only know the same third one soon know each other.
+    for (id, link) in peers.links() {
+        ensure_thread(peers, id, &link);
+    }
+    link.update(|outbox| outbox.has_news = true);
+    let mut reader = Reader { peers, from, connection, link: &link, partial: BTreeMap::new() };
+    let result = reader.run(BufReader::with_capacity(READ_BUFFER_BYTES, stream));
+    link.update(|outbox| outbox.has_news = true);
+    result
+}
+
+fn read_hello(stream: &mut impl Stream) -> io::Result<Hello> {
+    if read_array(stream)? == MAGIC
+        && let Frame::Hello(hello) = Frame::read(stream, &mut Vec::new())?
+    {
+        return Ok(hello);
+    }
+    Err(invalid("it does not speak our protocol, or only one side uses TLS"))
+}
+
+/// Says why we must refuse a peer, in words that make sense in the logs of both sides.
+fn check(hello: &Hello, own: Identity) -> Result<(), String> {
+    let Hello { oldest_version, newest_version, from, to, .. } = *hello;
+    let sender = Identity { cluster: hello.cluster.into(), replica: from };
+    if newest_version < OLDEST_VERSION || oldest_version > NEWEST_VERSION {
+        return Err(format!(
+            "replica {from} speaks protocol versions {oldest_version} to {newest_version}, but \
+             replica {to} speaks {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade the older side, one \
+             release at a time"
+        ));
+    }
+    if sender.cluster != own.cluster {
+        return Err(format!(
+            "{sender} has dialed a replica of another cluster: check its addresses, and whether \
+             one of the two has a data directory that is left over"
+        ));
+    }
+    if to != own.replica || from == own.replica {
+        let own = own.replica;
+        return Err(format!(
+            "replica {from} wants {to}, but has dialed {own}: check its addresses"
+        ));
+    }
+    Ok(())
+}
+
+/// Reads from one peer's connection.
+struct Reader<'a> {
+    peers: &'a Arc<Peers>,
+    from: ReplicaID,
+    connection: ConnectionID,
+    link: &'a Arc<Link>,
+    /// The packet that each group is in the middle of.
+    partial: BTreeMap<Arc<str>, Partial>,
+}
+
+struct Partial {
+    bytes: Vec<u8>,
+    /// When the packet began, or when we last told both replicas that it is still arriving.
+    reported_at: Instant,
+}
+
+impl Reader<'_> {
+    fn run(&mut self, mut stream: impl Read) -> io::Result<()> {
+        let from = self.from;
+        let mut body = Vec::new();
+        loop {
+            let frame = Frame::read(&mut stream, &mut body)?;
+            self.link.lock().heard = Some(self.connection);
+            match frame {
+                Frame::Piece(piece) => self.handle_piece(piece)?,
+                Frame::Report { heard } => {
+                    let mut outbox = self.link.lock();
+                    outbox.confirmed = heard.or(outbox.confirmed);
+                    drop(outbox);
+                    ensure_thread(self.peers, from, self.link);
+                }
+                Frame::Streaming { group } => {
+                    if let Some(group) = self.peers.group(group) {
+                        group.remote.hint(Hint::Streaming(from));
+                    }
+                }
+                Frame::NotRunning { group } => {
+                    if let Some(group) = self.peers.group(group) {
+                        group.remote.hint(Hint::Down(from));
+                        let text = format!("cannot reach {from}, whose process lacks that group");
+                        group.remote.warn_if_lasting(&text);
+                    }
+                }
+                _ => return Err(invalid("it has sent a second handshake")),
+            }
+        }
+    }
+
+    fn handle_piece(&mut self, piece: Piece<'_>) -> io::Result<()> {
+        let Some(group) = self.peers.group(piece.group) else {
+            self.partial.remove(piece.group);
+            self.link.update(|outbox| outbox.report_not_running(piece.group));
+            return Ok(());
+        };
+        if piece.founders != group.founders {
+            let from = self.from;
+            let advice = "replace the one that is wrong";
+            group.remote.warn(&format!("ignores {from}, which has other founders: {advice}"));
+            return Ok(());
+        }
+        let mut partial = match self.partial.remove(piece.group) {
+            _ if piece.is_first => Partial { bytes: Vec::new(), reported_at: Instant::now() },
+            Some(partial) => partial,
+            // The group has started in the middle of this packet.
+            None => return Ok(()),
+        };
+        partial.bytes.extend_from_slice(piece.bytes);
+        if partial.bytes.len() > MAX_PACKET_BYTES {
+            return Err(invalid("it has sent a packet of more than 1 GiB"));
+        }
+        if piece.is_last {
+            group.remote.deliver(self.from, partial.bytes);
+            return Ok(());
+        }
+        if partial.reported_at.elapsed() >= STREAMING_INTERVAL {
+            partial.reported_at = Instant::now();
+            self.report_streaming(&group);
+        }
+        self.partial.insert(group.name.clone(), partial);
+        Ok(())
+    }
+
+    /// Tells the replicas on both sides why their heartbeats are held up. The sender learns it over
+    /// the connection that carries our responses. If it cannot hear those, it gets no hint either.
+    fn report_streaming(&self, group: &Group) {
+        group.remote.hint(Hint::Streaming(self.from));
+        self.link.update(|outbox| outbox.streaming.insert(group.name.clone()));
+    }
+}

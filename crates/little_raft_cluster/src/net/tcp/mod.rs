@@ -1,0 +1,220 @@
+//! A network between processes, on which any number of groups share one port.
+//!
+//! A process dials each of its peers, and sends everything for that peer through this one connection.
+//! So there are two connections between two processes, and each has one thread at either end:
+//!
+//! ```text
+//!     process 1                                          process 2
+//!     replicas ──► link ──► outgoing ═══════════════► incoming ──► replicas
+//!                   ▲                                     │ "I have heard you"
+//!                   │                                     ▼
+//!     replicas ◄── incoming ◄═══════════════ outgoing ◄── link ◄── replicas
+//! ```
+//!
+//! An open socket proves nothing, because a firewall or a broken path can swallow all that we write.
+//! So each side reports twice a second whether it has received anything, and a connection that the
+//! reports stop confirming is replaced.
+
+mod frame;
+mod incoming;
+mod link;
+mod outgoing;
+pub(crate) mod peers;
+pub(crate) mod stream;
+#[cfg(feature = "tls")]
+pub(crate) mod tls;
+
+use super::endpoint::Endpoint;
+use super::packet::Packet;
+use incoming::Listener;
+use link::Group;
+use little_raft::ReplicaID;
+use little_raft_disk::Identity;
+use outgoing::ensure_thread;
+use peers::{Addresses, Peers, StoreAddresses};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use stream::Security;
+
+/// A process's connections to its peers over TCP. A [`Host`](crate::Host) has one, so you only need
+/// this for a storage or a [`Replica`](little_raft::Replica) of your own.
+///
+/// ```
+/// use little_raft_cluster::{ClusterID, Identity, TcpNetwork};
+///
+/// let identity = Identity { cluster: ClusterID::random(), replica: 1 };
+/// let network = TcpNetwork::bind(identity, "127.0.0.1:0")?;
+/// network.set_peer(2, "127.0.0.1:7002");
+/// let endpoint = network.endpoint("orders", [1, 2])?;
+/// // Now pass `endpoint` to `Handle::start`.
+/// # Ok::<(), std::io::Error>(())
+/// ```
+///
+/// The network connects and reconnects in the background, and resolves host names again on every
+/// attempt. Processes tell each other all the addresses that they know, so you only have to tell a
+/// new member where the others are, and not the other way round. The network gives its replicas all
+/// three kinds of [`Hint`](little_raft::Hint).
+///
+/// We close a connection with a warning if it delivers a corrupt frame, comes from another cluster,
+/// or is meant for another replica. **Without TLS, anybody who can reach the port and knows the
+/// cluster ID can pose as a replica.**
+///
+/// Clones refer to the same network. The port is closed once they and all endpoints are dropped.
+#[derive(Clone)]
+pub struct TcpNetwork {
+    port: Arc<Port>,
+}
+
+struct Port {
+    address: SocketAddr,
+    peers: Arc<Peers>,
+    listener: Option<Listener>,
+}
+
+/// A group's place on the network, which its endpoint owns.
+struct Attachment {
+    port: Arc<Port>,
+    group: Arc<Group>,
+}
+
+impl TcpNetwork {
+    /// Starts listening at `address`, which is `host:port`, as the given replica.
+    ///
+    /// # Errors
+    /// If the address cannot be bound, or a thread cannot be started.
+    pub fn bind(identity: Identity, address: &str) -> io::Result<TcpNetwork> {
+        TcpNetwork::start(identity, address, Security::None, Addresses::new(), Box::new(drop))
+    }
+
+    /// Like [`bind`](Self::bind), but all connections use mutual TLS.
+    ///
+    /// # Errors
+    /// The same as for [`bind`](Self::bind).
+    #[cfg(feature = "tls")]
+    pub fn bind_with_tls(identity: Identity, address: &str, tls: tls::Tls) -> io::Result<Self> {
+        TcpNetwork::start(identity, address, Security::Tls(tls), Addresses::new(), Box::new(drop))
+    }
+
+    /// `learned` are the addresses that `store` was last called with, before the restart.
+    pub(crate) fn start(
+        identity: Identity, address: &str, security: Security, learned: Addresses,
+        store: StoreAddresses,
+    ) -> io::Result<TcpNetwork> {
+        let id = identity.replica;
+        let socket = TcpListener::bind(address).map_err(|error| {
+            let text = format!("replica {id} cannot listen at {address}: {error}");
+            io::Error::new(error.kind(), text)
+        })?;
+        let address = socket.local_addr()?;
+        log::info!("replica {id} is listening at {address}");
+        let peers = Arc::new(Peers::new(identity, security, address, learned, store));
+        let listener = Some(Listener::start(socket, peers.clone())?);
+        for (id, link) in peers.links() {
+            ensure_thread(&peers, id, &link);
+        }
+        Ok(TcpNetwork { port: Arc::new(Port { address, peers, listener }) })
+    }
+
+    /// The address at which this process listens.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.port.address
+    }
+
+    /// Sets the address of a replica, as `host:port`, and connects to it unless we are connected
+    /// already. If `id` is our own, it sets the address that we advertise to the others, so every
+    /// process can loop over the same list.
+    pub fn set_peer(&self, id: ReplicaID, address: impl Into<String>) {
+        let peers = &self.port.peers;
+        peers.configure(id, address.into());
+        if let Some(link) = peers.link(id) {
+            ensure_thread(peers, id, &link);
+        }
+    }
+
+    /// Returns the endpoint for this process's replica of a group. It ignores, with a warning, any
+    /// peer that was given other founders for that group.
+    ///
+    /// # Errors
+    /// If the group already has an endpoint, or if its name is not 1 to 64 lowercase letters, digits,
+    /// hyphens and underscores.
+    pub fn endpoint(
+        &self, group: &str, founders: impl IntoIterator<Item = ReplicaID>,
+    ) -> io::Result<Endpoint> {
+        check_group_name(group)?;
+        let founders = BTreeSet::from_iter(founders);
+        let founders = crc32fast::hash(&postcard::to_stdvec(&founders).map_err(io::Error::other)?);
+        let mut groups = self.port.peers.groups.write();
+        if groups.contains_key(group) {
+            let text = format!("the group {group} is already running: stop it first");
+            return Err(io::Error::new(ErrorKind::AlreadyExists, text));
+        }
+        let id = self.port.peers.identity.replica;
+        Ok(Endpoint::with_transport(id, format!("replica {id} of {group}"), |remote| {
+            let group = Arc::new(Group { name: group.into(), founders, remote });
+            groups.insert(group.name.clone(), group.clone());
+            let attachment = Attachment { port: self.port.clone(), group };
+            Box::new(move |to, packet| attachment.send(to, packet))
+        }))
+    }
+}
+
+/// A group's name is also that of its directory, on file systems that may ignore case.
+fn check_group_name(name: &str) -> io::Result<()> {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+    if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    let text = format!(
+        "{name:?} cannot be the name of a group: use 1 to 64 lowercase letters, digits, hyphens \
+         and underscores"
+    );
+    Err(io::Error::new(ErrorKind::InvalidInput, text))
+}
+
+impl Attachment {
+    fn send(&self, to: ReplicaID, packet: Packet) -> bool {
+        let peers = &self.port.peers;
+        let Some(link) = peers.link(to) else {
+            let advice = format!("start replica {to} with the address of this one");
+            self.group.remote.warn(&format!("has no address for replica {to}: {advice}"));
+            return false;
+        };
+        ensure_thread(peers, to, &link);
+        let is_queued = link.update(|outbox| outbox.push(&self.group, packet));
+        if !is_queued {
+            let text = format!("has a full queue for {to}, so packets are dropped and sent again");
+            self.group.remote.warn(&text);
+        }
+        is_queued
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        let peers = &self.port.peers;
+        peers.groups.write().remove(&self.group.name);
+        // If this replica was the leader, the others need not wait for their election timeout.
+        for (_, link) in peers.links() {
+            link.update(|outbox| outbox.report_not_running(&self.group.name));
+        }
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        // The peers dial us when our connections close, and must find the port closed by then.
+        self.listener = None;
+        self.peers.close();
+    }
+}
+
+impl fmt::Debug for TcpNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("TcpNetwork");
+        fields.field("identity", &self.port.peers.identity).field("address", &self.port.address);
+        fields.finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,269 @@
+//! The sending side: one thread for each peer, which dials it and writes what is in its link.
+
+use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
+use super::link::{Link, Outbox, Sending};
+use super::peers::Peers;
+use super::stream::{Stream, TIMEOUT};
+use crate::warnings::LASTING;
+use little_raft::{Hint, ReplicaID};
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::mem::{replace, take};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The first retry comes quickly, because a refused connection is how we learn that a leader is down.
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
+/// Shorter than an election timeout, so that a peer that comes back hears its leader in time.
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
+/// Enough for TCP to send its first segment twice. It waits ever longer after that, so we would be
+/// slow to notice that a partition has healed.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long we wait for our connection to close, once the peer's has. A process that ends closes both
+/// at nearly the same time.
+const CLOSE_DELAY: Duration = Duration::from_millis(10);
+/// Groups take turns in pieces of this size. A piece is also the unit in which the peer sees
+/// progress, and even at 256 kbit/s one arrives within the default election timeout.
+const PIECE_BYTES: usize = 16_000;
+/// We collect frames until we have this many bytes, and write them with one system call.
+const WRITE_BYTES: usize = 64 << 10;
+
+/// Makes sure that a thread is serving this link. If none can be started, the next packet for that
+/// peer or the next report from it makes us try again.
+pub(super) fn ensure_thread(peers: &Arc<Peers>, to: ReplicaID, link: &Arc<Link>) {
+    if replace(&mut link.lock().has_thread, true) {
+        return;
+    }
+    let dialer = Dialer { to, peers: peers.clone(), link: link.clone() };
+    let thread = thread::Builder::new().name(format!("raft to {to}"));
+    if let Err(error) = thread.spawn(move || dialer.run()) {
+        peers.warn(&format!("cannot start a thread to reach {to}, and will try again: {error}"));
+    }
+}
+
+struct Dialer {
+    to: ReplicaID,
+    peers: Arc<Peers>,
+    link: Arc<Link>,
+}
+
+// This runs however the thread ends, and also if it never starts.
+impl Drop for Dialer {
+    fn drop(&mut self) {
+        self.link.lock().has_thread = false;
+    }
+}
+
+impl Dialer {
+    fn run(&self) {
+        let to = self.to;
+        let mut backoff = MIN_BACKOFF;
+        let mut connected_at = Instant::now();
+        let mut has_warned = false;
+        loop {
+            match self.dial_and_serve() {
+                Ok(()) => {
+                    backoff = MIN_BACKOFF;
+                    connected_at = Instant::now();
+                    has_warned = false;
+                }
+                Err(error) => {
+                    if error.kind() == ErrorKind::ConnectionRefused {
+                        self.peers.hint_all_groups(Hint::Down(to));
+                    }
+                    backoff = MAX_BACKOFF.min(2 * backoff);
+                    // A quick restart is not worth a warning, and an outage is worth only one.
+                    let is_lasting = connected_at.elapsed() >= LASTING;
+                    if is_lasting && self.peers.forget_if_unused(to) {
+                        let own = self.peers.identity.replica;
+                        log::info!(
+                            "replica {own} has stopped dialing {to}, which left the cluster"
+                        );
+                    } else if is_lasting && !has_warned {
+                        has_warned = true;
+                        let addresses = self.peers.addresses_of(to).join(" or ");
+                        self.peers.warn(&format!("cannot reach {to} at {addresses}: {error}"));
+                    }
+                }
+            }
+            let mut outbox = self.link.wait(Instant::now() + backoff, |outbox| outbox.has_news);
+            if outbox.is_closed {
+                return;
+            }
+            outbox.has_news = false;
+            // Whatever has piled up is stale by now.
+            outbox.clear();
+        }
+    }
+
+    /// Tries the peer's addresses in order, and uses the first connection that the peer accepts for
+    /// as long as it works. Fails if there is no such connection.
+    fn dial_and_serve(&self) -> io::Result<()> {
+        let mut result = Err(io::Error::other("it has no address"));
+        for address in self.peers.addresses_of(self.to) {
+            result = result.or_else(|_| self.serve(&dial(&address)?));
+        }
+        result
+    }
+
+    /// Fails if the handshake does, and otherwise returns when the connection has ended.
+    fn serve(&self, socket: &TcpStream) -> io::Result<()> {
+        let id = ConnectionID(rand::random());
+        let mut stream = self.peers.security.connect(socket)?;
+        self.handshake(&mut stream, id)?;
+        self.peers.hint_all_groups(Hint::Reconnected(self.to));
+        let now = Instant::now();
+        let mut writer = Writer {
+            id,
+            link: &self.link,
+            sending: BTreeMap::new(),
+            buffer: Vec::new(),
+            piece: Vec::new(),
+            report_at: now,
+            confirmed_at: now,
+        };
+        if let Err(error) = writer.run(socket, &mut stream)
+            && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
+        {
+            let to = self.to;
+            self.peers.warn(&format!("has no sign that {to} gets what it sends, so it reconnects"));
+        }
+        Ok(())
+    }
+
+    fn handshake(&self, stream: &mut impl Stream, connection: ConnectionID) -> io::Result<()> {
+        let hello = Hello {
+            oldest_version: OLDEST_VERSION,
+            newest_version: NEWEST_VERSION,
+            cluster: self.peers.identity.cluster.into(),
+            from: self.peers.identity.replica,
+            to: self.to,
+            connection,
+            addresses: self.peers.advertised(),
+        };
+        let mut buffer = MAGIC.to_vec();
+        Frame::Hello(hello).write(&mut buffer)?;
+        stream.write_all(&buffer)?;
+        stream.flush()?;
+        let reason = match Frame::read(stream, &mut buffer) {
+            Ok(Frame::Welcome { version: OLDEST_VERSION..=NEWEST_VERSION }) => return Ok(()),
+            Ok(Frame::Refusal { reason }) => format!("it refuses the connection: {reason}"),
+            Ok(_) => "it does not speak our protocol".to_string(),
+            Err(error) => format!(
+                "it does not answer the handshake ({error}): check that it is a replica, and that \
+                 either both sides use TLS or neither"
+            ),
+        };
+        Err(io::Error::other(reason))
+    }
+}
+
+fn dial(address: &str) -> io::Result<TcpStream> {
+    let mut socket = Err(io::Error::other("the host name does not resolve to any address"));
+    for address in address.to_socket_addrs()? {
+        socket = socket.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
+    }
+    socket
+}
+
+/// Writes to one connection.
+struct Writer<'a> {
+    id: ConnectionID,
+    link: &'a Link,
+    /// The packet that each group is in the middle of.
+    sending: BTreeMap<Arc<str>, Sending>,
+    /// The frames for the next write.
+    buffer: Vec<u8>,
+    piece: Vec<u8>,
+    report_at: Instant,
+    /// When the peer last reported that this connection delivers something.
+    confirmed_at: Instant,
+}
+
+impl Writer<'_> {
+    /// Writes until the connection fails or stops delivering, or the link is closed.
+    fn run(&mut self, socket: &TcpStream, stream: &mut impl Stream) -> io::Result<()> {
+        loop {
+            let is_busy = !self.sending.is_empty() || !self.buffer.is_empty();
+            let is_ready = |outbox: &Outbox| is_busy || outbox.has_work() || outbox.has_news;
+            let mut outbox = self.link.wait(self.report_at, is_ready);
+            if outbox.is_closed {
+                return Ok(());
+            }
+            let has_news = take(&mut outbox.has_news);
+            self.exchange_reports(&mut outbox)?;
+            outbox.start_packets(&mut self.sending);
+            let has_more = outbox.has_work();
+            drop(outbox);
+            if has_news && has_closed(socket)? {
+                return Ok(());
+            }
+            self.add_pieces()?;
+            if self.buffer.len() >= WRITE_BYTES || (!has_more && self.sending.is_empty()) {
+                stream.write_all(&self.buffer)?;
+                stream.flush()?;
+                self.buffer.clear();
+            }
+        }
+    }
+
+    /// Adds the frames that are about the connections rather than for a replica. Fails if the peer's
+    /// own reports show that this connection has stopped delivering.
+    fn exchange_reports(&mut self, outbox: &mut Outbox) -> io::Result<()> {
+        let now = Instant::now();
+        if outbox.confirmed.take() == Some(self.id) {
+            self.confirmed_at = now;
+        }
+        if now - self.confirmed_at > TIMEOUT {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        if now >= self.report_at {
+            self.report_at = now + REPORT_INTERVAL;
+            Frame::Report { heard: outbox.heard.take() }.write(&mut self.buffer)?;
+        }
+        for group in take(&mut outbox.streaming) {
+            Frame::Streaming { group: &group }.write(&mut self.buffer)?;
+        }
+        for group in take(&mut outbox.not_running) {
+            Frame::NotRunning { group: &group }.write(&mut self.buffer)?;
+        }
+        Ok(())
+    }
+
+    /// Gives each group one turn.
+    fn add_pieces(&mut self) -> io::Result<()> {
+        let mut finished = Vec::new();
+        for (name, Sending { group, packet, has_begun }) in &mut self.sending {
+            if let Err(error) = packet.read_piece(PIECE_BYTES, &mut self.piece) {
+                group.remote.warn(&format!("cannot read its snapshot: {error}"));
+                finished.push(name.clone());
+                continue;
+            }
+            let is_first = !replace(has_begun, true);
+            let is_last = packet.remaining() == 0;
+            let founders = group.founders;
+            let piece = Piece { group: name, founders, is_first, is_last, bytes: &self.piece };
+            Frame::Piece(piece).write(&mut self.buffer)?;
+            if is_last {
+                finished.push(name.clone());
+            }
+        }
+        for name in finished {
+            self.sending.remove(&name);
+        }
+        Ok(())
+    }
+}
+
+/// Whether the peer has closed our connection. It sends nothing on it after the handshake, so any
+/// sign of activity means that.
+fn has_closed(socket: &TcpStream) -> io::Result<bool> {
+    socket.set_read_timeout(Some(CLOSE_DELAY))?;
+    let is_quiet = |error: io::Error| {
+        matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
+    };
+    Ok(!socket.peek(&mut [0]).is_err_and(is_quiet))
+}

@@ -1,0 +1,55 @@
+//! Sets up a socket, with or without TLS.
+
+#[cfg(feature = "tls")]
+use super::tls::Tls;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+/// We give up on a connection that delivers nothing for this long. It is ten times the interval
+/// between reports, and enough for TCP to resend a lost segment several times.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) trait Stream: Read + Write {}
+
+impl<S: Read + Write> Stream for S {}
+
+/// How connections are protected.
+#[derive(Clone, Debug)]
+pub(crate) enum Security {
+    None,
+    #[cfg(feature = "tls")]
+    Tls(Tls),
+}
+
+impl Security {
+    /// Prepares a connection that we have dialed.
+    pub(super) fn connect<'a>(&self, socket: &'a TcpStream) -> io::Result<Box<dyn Stream + 'a>> {
+        configure(socket)?;
+        // On a slow link, the kernel would otherwise take megabytes from one group, and the other
+        // groups' heartbeats would have to wait behind them. This is a few of our writes.
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(128 << 10);
+        match self {
+            Security::None => Ok(Box::new(socket)),
+            #[cfg(feature = "tls")]
+            Security::Tls(tls) => Ok(Box::new(tls.connect(socket)?)),
+        }
+    }
+
+    /// Prepares a connection that we have accepted.
+    pub(super) fn accept<'a>(&self, socket: &'a TcpStream) -> io::Result<Box<dyn Stream + 'a>> {
+        configure(socket)?;
+        match self {
+            Security::None => Ok(Box::new(socket)),
+            #[cfg(feature = "tls")]
+            Security::Tls(tls) => Ok(Box::new(tls.accept(socket)?)),
+        }
+    }
+}
+
+fn configure(socket: &TcpStream) -> io::Result<()> {
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_write_timeout(Some(TIMEOUT))
+}

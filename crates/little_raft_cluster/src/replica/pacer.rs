@@ -1,0 +1,100 @@
+//! Decides when a leader proposes its next entry.
+//!
+//! A replica cannot read acknowledgements during an fsync. If the leader proposed whenever it had a
+//! command, it would begin its next fsync just before the acknowledgement of the previous entry
+//! arrives, and that entry's callers would wait for both. So we hold new commands back until the
+//! entries in flight are committed, which also makes for larger batches.
+//!
+//! That only pays if the quorum is about as fast as our own disk. A distant one must not limit us to
+//! one entry per round trip, so we hold back for no longer than our own write took.
+
+use std::time::Instant;
+
+#[derive(Default)]
+pub(super) struct Pacer {
+    /// How many transitions we have proposed and not applied yet.
+    in_flight: usize,
+    /// When this iteration proposed an entry, if it did.
+    proposed_at: Option<Instant>,
+    hold_until: Option<Instant>,
+}
+
+impl Pacer {
+    /// If we must not propose now, returns when we may at the latest.
+    pub(super) fn holds_until(&self, now: Instant) -> Option<Instant> {
+        self.hold_until.filter(|until| now < *until)
+    }
+
+    /// Call this when you offer the core a batch. If that is full, there is a backlog, which waiting
+    /// would only make longer.
+    pub(super) fn offered(&mut self, now: Instant, is_full: bool) {
+        self.proposed_at = if is_full { None } else { Some(now) };
+    }
+
+    /// Call this for each transition that the core has taken.
+    pub(super) fn proposed(&mut self) {
+        self.in_flight += 1;
+    }
+
+    /// Call this when the core has turned proposals down, so that we don't offer them in a busy loop.
+    pub(super) fn refused(&mut self, retry_at: Instant) {
+        self.proposed_at = None;
+        self.hold_until = Some(retry_at);
+    }
+
+    pub(super) fn applied(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if self.in_flight == 0 {
+            self.hold_until = None;
+        }
+    }
+
+    /// Call this at the end of each iteration, when its entry is durable.
+    pub(super) fn persisted(&mut self, now: Instant) {
+        if let Some(proposed_at) = self.proposed_at.take()
+            && self.in_flight > 0
+        {
+            self.hold_until = Some(now + (now - proposed_at));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    const FSYNC: Duration = Duration::from_millis(50);
+
+    fn after_an_entry(is_full: bool) -> (Pacer, Instant) {
+        let began = Instant::now();
+        let mut pacer = Pacer::default();
+        pacer.offered(began, is_full);
+        pacer.proposed();
+        pacer.proposed();
+        pacer.persisted(began + FSYNC);
+        (pacer, began + FSYNC)
+    }
+
+    #[test]
+    fn the_next_entry_waits_until_all_of_the_previous_one_is_applied() {
+        let (mut pacer, now) = after_an_entry(false);
+        pacer.applied();
+        assert!(pacer.holds_until(now).is_some());
+        pacer.applied();
+        assert_eq!(pacer.holds_until(now), None);
+    }
+
+    #[test]
+    fn a_distant_quorum_holds_it_up_for_one_fsync_at_most() {
+        let (pacer, now) = after_an_entry(false);
+        assert_eq!(pacer.holds_until(now), Some(now + FSYNC));
+        assert_eq!(pacer.holds_until(now + FSYNC), None);
+    }
+
+    #[test]
+    fn a_backlog_is_not_held_up() {
+        let (pacer, now) = after_an_entry(true);
+        assert_eq!(pacer.holds_until(now), None);
+    }
+}

@@ -1,0 +1,47 @@
+//! The trait for the value that you want to replicate.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+/// The stack size for threads that decode or apply the user's values, which may be nested 128 levels
+/// deep. In an unoptimized build, each level of a large enum can take tens of kilobytes. Only the
+/// part of a stack that is actually used takes up memory.
+pub(crate) const STACK_BYTES: usize = 16 << 20;
+
+/// A value that is changed by commands. See the crate's front page for an example.
+///
+/// A snapshot begins with a clone of the value, and the replica applies nothing until the clone is
+/// done. If that takes too long, keep the large parts in an `Arc` or a persistent collection.
+///
+/// # Changing your types
+///
+/// Commands and states are stored with the names of their fields and variants. Across a restart and
+/// in a rolling upgrade, you can reorder those, add a variant, widen a number, and add a field that
+/// is an `Option` or has `#[serde(default)]`. The fields of a tuple have no names, so keep them in
+/// their order.
+///
+/// What a command does must never change, because old and new replicas apply the same log. So only a
+/// new command, or a new field of a command, may touch a new field of the state.
+///
+/// Start to use a new command or field once all replicas have been upgraded. If you are too early,
+/// the old ones become [outdated](crate::Error::Outdated): they refuse calls rather than guess, and
+/// catch up after their upgrade. They still store the log and vote, so the upgraded ones carry on.
+///
+/// To delete a command, stop submitting it, let every replica apply the last one, and then call
+/// [`Handle::snapshot`](crate::Handle::snapshot) on each.
+pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// The commands that change the value.
+    type Command: Serialize + DeserializeOwned;
+
+    /// What [`Handle::submit`](crate::Handle::submit) returns to the caller. Each replica computes
+    /// it for its own callers, so it is never serialized.
+    type Outcome: Send + 'static;
+
+    /// Raise this when you remove or rename a field, or rename a variant. A replica refuses to read
+    /// anything that its types cannot hold exactly, unless a lower version wrote it.
+    const VERSION: u32 = 0;
+
+    /// Applies a committed command. This must be deterministic. It must not panic either, because
+    /// the command is in the log, so it would panic again at every replica and after every restart.
+    /// To refuse a command, return an error as its outcome.
+    fn apply(&mut self, command: Self::Command) -> Self::Outcome;
+}

@@ -1,0 +1,52 @@
+//! Keeps a lasting problem from flooding the log, and a passing one from showing up in it.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// A misconfigured peer causes the same warning several times a second. We repeat it no more often
+/// than this.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// A problem that is over sooner than this is just a peer that is starting or restarting.
+pub(crate) const LASTING: Duration = Duration::from_secs(1);
+/// A peer can cause any number of different warnings. Beyond this many in one interval, which is
+/// more than anybody reads, we drop them.
+const MAX_RECENT: usize = 128;
+
+#[derive(Default)]
+pub(crate) struct Warnings {
+    /// The problems that began within the last [`INTERVAL`].
+    recent: Mutex<BTreeMap<String, Problem>>,
+}
+
+struct Problem {
+    since: Instant,
+    is_logged: bool,
+}
+
+impl Warnings {
+    pub(crate) fn warn(&self, text: String) {
+        self.warn_after(Duration::ZERO, text);
+    }
+
+    /// Only warns if the same problem is reported again a while later.
+    pub(crate) fn warn_if_lasting(&self, text: String) {
+        self.warn_after(LASTING, text);
+    }
+
+    fn warn_after(&self, patience: Duration, text: String) {
+        let now = Instant::now();
+        let mut recent = self.recent.lock();
+        recent.retain(|_, problem| now - problem.since < INTERVAL);
+        if recent.len() >= MAX_RECENT && !recent.contains_key(&text) {
+            return;
+        }
+        let problem = recent.entry(text.clone());
+        let problem = problem.or_insert(Problem { since: now, is_logged: false });
+        if !problem.is_logged && now - problem.since >= patience {
+            problem.is_logged = true;
+            drop(recent);
+            log::warn!("{text}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Several groups on one port and in one directory.
+
+use crate::support::*;
+use little_raft_cluster::{Config, Handle, Host, TcpNetwork};
+use std::fs;
+use std::io::ErrorKind;
+
+#[test]
+fn groups_keep_their_own_states_and_go_on_when_another_one_stops() {
+    keep_warnings();
+    let disks = Disks::new(2, 0);
+    let hosts = [1, 2].map(|id| disks.host(id));
+    let start =
+        |name| hosts.each_ref().map(|host| host.start(name, calm(2), Sum::default()).unwrap());
+    let apples = start("apples");
+    let pears = start("pears");
+    assert_eq!(apples[0].submit(3).wait(), Ok(3));
+    assert_eq!(pears[1].submit(4).wait(), Ok(4));
+    assert!(warnings_with(" of pears is the leader for term") > 0);
+
+    pears[1].stop().unwrap();
+    wait_for_warning("replica 1 of pears cannot reach 2, whose process lacks that group");
+    assert_eq!(apples[1].submit(1).wait(), Ok(4));
+    let restarted = hosts[1].start("pears", calm(2), Sum::default()).unwrap();
+    assert_eq!(restarted.submit(1).wait(), Ok(5));
+}
+
+#[test]
+fn a_group_whose_disk_hangs_does_not_hold_up_the_others() {
+    keep_warnings();
+    let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
+    for (id, peer) in (1..).zip(&networks) {
+        for network in &networks {
+            network.set_peer(id, peer.local_addr().to_string());
+        }
+    }
+    let start = |name, index: usize, storage| {
+        let endpoint = networks[index].endpoint(name, 1..=3).unwrap();
+        Handle::start(calm(3), endpoint, storage, Text::default()).unwrap()
+    };
+    let storages: [Stalling; 3] = Default::default();
+    let slow = [0, 1, 2].map(|index| start("slow", index, storages[index].clone()));
+    // Without replica 2, this group needs the connections to the process whose other group hangs.
+    let quick = [0, 2].map(|index| start("quick", index, Stalling::default()));
+    make_leader(&slow[0]);
+    let _gate = storages[2].stall(|| drop(slow[0].submit(String::new())));
+    wait_until("a full mailbox", || {
+        insist(|| slow[0].submit("x".repeat(1 << 20)).wait());
+        warnings_with("replica 3 of slow is not keeping up") > 0
+    });
+    insist(|| quick[1].submit("hello".into()).wait());
+}
+
+#[test]
+fn a_group_is_not_started_with_a_bad_name_twice_or_with_other_founders() {
+    let disks = Disks::new(1, 0);
+    let host = disks.host(1);
+    let start = |name, founders| host.start(name, Config::for_tests(founders), Sum::default());
+    for name in ["", "../up", "Upper"] {
+        assert_eq!(start(name, 1).unwrap_err().kind(), ErrorKind::InvalidInput);
+    }
+    let running = start("orders", 1).unwrap();
+    assert_eq!(start("orders", 1).unwrap_err().kind(), ErrorKind::AlreadyExists);
+    assert_eq!(running.submit(1).wait(), Ok(1));
+    drop(running);
+    assert_eq!(start("orders", 3).unwrap_err().kind(), ErrorKind::InvalidInput);
+    assert_eq!(start("orders", 1).unwrap().submit(1).wait(), Ok(2));
+}
+
+#[test]
+fn a_group_whose_directory_is_lost_or_swapped_does_not_start() {
+    let disks = Disks::new(1, 0);
+    let host = disks.host(1);
+    let start = |name| host.start(name, Config::for_tests(1), Sum::default());
+    drop([start("one").unwrap(), start("two").unwrap()]);
+    let groups = disks.dir(1).join("groups");
+    fs::remove_dir_all(groups.join("two")).unwrap();
+    fs::rename(groups.join("one"), groups.join("two")).unwrap();
+    assert_eq!(start("one").unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(start("two").unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+#[test]
+fn a_directory_stays_locked_for_as_long_as_one_of_its_groups_runs() {
+    let disks = Disks::new(1, 0);
+    let replica = disks.start::<Sum>(1);
+    let open = || Host::open(disks.dir(1), [(1, "127.0.0.1:0")]);
+    assert_eq!(open().unwrap_err().kind(), ErrorKind::ResourceBusy);
+    replica.stop().unwrap();
+    open().unwrap();
+}
+
+#[test]
+fn a_replica_with_other_founders_is_kept_out() {
+    keep_warnings();
+    let disks = Disks::new(3, 0);
+    let start =
+        |id, founders| disks.host(id).start("strict", calm(founders), Sum::default()).unwrap();
+    let replicas = [start(1, 3), start(2, 3), start(3, 4)];
+    assert_eq!(replicas[0].submit(1).wait(), Ok(1));
+    wait_for_warning("replica 3 of strict ignores ");
+    assert_eq!(replicas[2].status().unwrap().leader, None);
+}

@@ -1,0 +1,112 @@
+//! Membership changes and leadership transfers.
+
+use crate::support::*;
+use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, Role, TestCluster};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+fn voters(cluster: &TestCluster<Sum>) -> BTreeSet<usize> {
+    cluster.at_leader().unwrap().status().unwrap().membership.voters.clone()
+}
+
+#[test]
+fn members_change_and_the_leadership_moves_at_the_request_of_a_follower() {
+    let mut cluster = TestCluster::start(calm(1), Sum::default());
+    cluster.submit(1).unwrap();
+    cluster.add_member(2).unwrap();
+    cluster.add_member(3).unwrap();
+    assert_eq!(cluster.replica(3).transfer_leadership(2).wait(), Ok(()));
+    assert_eq!(cluster.wait_for_leader(), Ok(2));
+    assert_eq!(cluster.replica(3).remove_member(1).wait(), Ok(()));
+    assert_eq!(voters(&cluster), [2, 3].into());
+    assert_eq!(cluster.replica(3).submit(1).wait(), Ok(2));
+}
+
+#[test]
+fn a_leader_hands_over_before_it_is_removed() {
+    let cluster = TestCluster::start(calm(3), Sum::default());
+    let leader = cluster.at_leader().unwrap();
+    assert_eq!(leader.remove_member(leader.id()).wait(), Ok(()));
+    // Had it committed its own removal, it would know of no successor yet.
+    assert_ne!(leader.status().unwrap().leader.unwrap(), leader.id());
+    assert!(!voters(&cluster).contains(&leader.id()));
+    wait_until("a refusal", || leader.read(|_| ()).wait() == Err(Error::NotMember));
+    assert_eq!(leader.submit(1).wait(), Err(Error::NotMember));
+}
+
+#[test]
+fn all_voters_can_be_replaced_at_once() {
+    let mut cluster = TestCluster::of(Sum { value: 5 }, 1);
+    cluster.add_member(2).unwrap();
+    insist(|| cluster.replica(1).change_members([1], [2]).wait());
+    assert_eq!(cluster.replica(2).change_members([2], []).wait(), Ok(()));
+    assert_eq!(cluster.replica(2).submit(1).wait(), Ok(6));
+}
+
+#[test]
+fn a_change_that_cannot_work_is_refused_with_the_reason() {
+    let mut cluster = TestCluster::start(calm(3), Sum::default());
+    let leader = cluster.wait_for_leader().unwrap();
+    let down = leader % 3 + 1;
+    cluster.crash(down);
+    let follower = cluster.replica(down % 3 + 1);
+    assert_eq!(follower.change_members([7, 8, 9], []).wait(), Err(Error::NoQuorum));
+    assert_eq!(follower.transfer_leadership(7).wait(), Err(Error::NotVoter));
+    let transfer = follower.transfer_leadership(down);
+    let is_transferring = |role: &Role| matches!(role, Role::Leader { transferee: Some(_), .. });
+    cluster.replica(leader).wait_for(|status| is_transferring(&status.role)).unwrap();
+    // The leader takes no commands now, so this one has to wait.
+    assert_eq!(follower.submit(1).wait(), Ok(1));
+    assert_eq!(transfer.wait(), Err(Error::TransferFailed));
+}
+
+#[test]
+fn a_new_member_gets_no_vote_before_it_has_caught_up() {
+    let mut config = Config::for_tests(3);
+    config.call_timeout = Duration::from_secs(2);
+    let cluster = TestCluster::start(config, Sum::default());
+    wait_until("a learner", || {
+        assert!(cluster.replica(1).add_voter(4).wait().is_err());
+        cluster.replica(1).status().unwrap().membership.members().contains(&4)
+    });
+    assert_eq!(cluster.replica(1).status().unwrap().membership.learners, [4].into());
+}
+
+#[test]
+fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
+    let cluster = TestCluster::start(calm(3), Sum::default());
+    let replica = cluster.at_leader().unwrap();
+    let adding = replica.add_voter(4);
+    replica.wait_for(|status| status.membership.learners.contains(&4)).unwrap();
+    let removing = replica.remove_member(4);
+    assert_eq!(adding.wait(), Err(Error::Removed));
+    assert_eq!(removing.wait(), Ok(()));
+    assert_eq!(replica.status().unwrap().membership.members(), [1, 2, 3].into());
+}
+
+#[test]
+fn adding_a_voter_again_does_not_wait_for_it_to_catch_up() {
+    let mut cluster = TestCluster::of(Sum::default(), 3);
+    cluster.crash(3);
+    cluster.submit(1).unwrap();
+    assert_eq!(cluster.replica(1).add_voter(3).wait(), Ok(()));
+}
+
+#[test]
+fn a_crashed_leader_is_replaced_without_an_election_timeout() {
+    // The timeouts are such that only the first election happens by itself before a call times out.
+    let network = ChannelNetwork::default();
+    let start = |id, election_timeout| {
+        let mut config = Config::for_tests(3);
+        config.election_timeout_range = (election_timeout, 2 * election_timeout);
+        Handle::start(config, network.endpoint(id), Memory::default(), Sum::default()).unwrap()
+    };
+    let mut replicas = Vec::from([2, 3].map(|id| start(id, Duration::from_secs(64))));
+    replicas.push(start(1, Duration::from_millis(200)));
+    for replica in &replicas {
+        replica.read(|_| ()).wait().unwrap();
+    }
+    let leader = replicas[0].status().unwrap().leader.unwrap();
+    replicas.retain(|replica| replica.id() != leader);
+    replicas[0].wait_for(|status| status.leader.is_some_and(|id| id != leader)).unwrap();
+}

@@ -1,0 +1,156 @@
+//! A replica depends on nothing but its disk and its peers.
+
+use crate::support::*;
+use little_raft_cluster::{ChannelNetwork, Config, Error, Handle};
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+fn value_at(replica: &Handle<Sum>) -> i64 {
+    insist(|| replica.read(|sum| sum.value).wait())
+}
+
+fn files_with(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir.join("groups/main")).unwrap().map(|file| file.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+}
+
+#[test]
+fn the_initial_state_reaches_a_new_member_and_a_founder_that_restarts_without_it() {
+    let mut disks = Disks::new(2, 1);
+    disks.config.snapshot_bytes = usize::MAX;
+    // This founder is restarted before there has been a leader.
+    drop(disks.try_start(1, Sum { value: 1000 }).unwrap());
+    let first = disks.start::<Sum>(1);
+    let second = disks.try_start(2, Sum { value: 1000 }).unwrap();
+    assert_eq!(first.submit(1).wait(), Ok(1001));
+    let joiner = disks.start::<Sum>(3);
+    assert_eq!(joiner.read_stale(|sum| sum.value), Err(Error::NotCurrent));
+    insist(|| first.add_voter(3).wait());
+    drop(second);
+    assert_eq!([value_at(&joiner), value_at(&disks.start(2))], [1001, 1001]);
+}
+
+#[test]
+fn founders_with_different_initial_states_agree_on_one_and_warn() {
+    keep_warnings();
+    let network = ChannelNetwork::default();
+    let replicas = [1, 2, 3].map(|id| {
+        let state = Sum { value: id as i64 };
+        Handle::start(Config::for_tests(3), network.endpoint(id), Memory::default(), state).unwrap()
+    });
+    let values = replicas.each_ref().map(value_at);
+    assert_eq!(values, [values[0]; 3]);
+    assert!(warnings_with("was given another initial state") > 0);
+}
+
+#[test]
+fn local_reads_never_go_back_after_a_restart_without_a_quorum() {
+    let mut disks = Disks::new(2, 0);
+    disks.config = calm(2);
+    disks.config.snapshot_bytes = usize::MAX;
+    let replicas = [1, 2].map(|id| disks.start::<Sum>(id));
+    for _ in 0..5 {
+        replicas[0].submit(1).wait().unwrap();
+    }
+    drop(replicas);
+    let local = |replica: &Handle<Sum>| replica.read_stale(|sum| sum.value);
+    assert_eq!(local(&disks.start(1)), Ok(5));
+
+    // A power loss may take the note of what was applied with it.
+    fs::write(disks.dir(1).join("groups/main/applied"), "").unwrap();
+    let first = disks.start(1);
+    assert_eq!(local(&first), Err(Error::NotCurrent));
+    let _second = disks.start::<Sum>(2);
+    assert_eq!(insist(|| local(&first)), 5);
+}
+
+#[test]
+fn a_learned_address_survives_a_restart() {
+    let disks = Disks::new(1, 1);
+    let founder = disks.start::<Sum>(1);
+    let joiner = disks.start::<Sum>(2);
+    insist(|| founder.add_voter(2).wait());
+    drop((founder, joiner));
+    // Now neither is told where the other one is.
+    let start = |id: usize| {
+        let own = [(id, disks.addresses[&id].clone())];
+        Handle::open(disks.config.clone(), disks.dir(id), own, Sum::default()).unwrap()
+    };
+    let replicas = [1, 2].map(start);
+    assert_eq!(replicas[0].submit(1).wait(), Ok(1));
+}
+
+#[test]
+fn a_small_state_keeps_a_small_directory() {
+    let mut disks = Disks::new(1, 0);
+    disks.config = Config::new([1]);
+    let replica = disks.start::<Text>(1);
+    let size = |path: PathBuf| fs::metadata(path).map_or(0, |file| file.len());
+    // In all, this is 20 MB.
+    for number in 0..400 {
+        replica.submit("x".repeat(50_000)).wait().unwrap();
+        // However busy the machine is, the background thread keeps up with this.
+        if number % 20 == 19 {
+            replica.snapshot().wait().unwrap();
+        }
+    }
+    replica.stop().unwrap();
+    let files = [files_with(&disks.dir(1), "segment"), files_with(&disks.dir(1), "state")].concat();
+    assert!(files.into_iter().map(size).sum::<u64>() < 6 << 20);
+}
+
+/// A directory whose log is compacted, and its snapshot's file.
+fn compacted() -> (Disks, PathBuf) {
+    let disks = Disks::new(1, 0);
+    let replica = disks.start::<Sum>(1);
+    for _ in 0..3 {
+        replica.submit(1).wait().unwrap();
+        replica.snapshot().wait().unwrap();
+    }
+    replica.submit(1).wait().unwrap();
+    drop(replica);
+    let mut files = files_with(&disks.dir(1), "state");
+    assert_eq!(files.len(), 1);
+    (disks, files.remove(0))
+}
+
+#[test]
+fn a_damaged_or_missing_snapshot_fails_the_start() {
+    let (disks, path) = compacted();
+    let intact = fs::read(&path).unwrap();
+    for position in 0..intact.len() {
+        let mut damaged = intact.clone();
+        damaged[position] ^= 1;
+        fs::write(&path, damaged).unwrap();
+        assert_eq!(disks.try_start(1, Sum::default()).unwrap_err().kind(), ErrorKind::InvalidData);
+    }
+    fs::remove_file(&path).unwrap();
+    assert_eq!(disks.try_start(1, Sum::default()).unwrap_err().kind(), ErrorKind::InvalidData);
+    fs::write(&path, intact).unwrap();
+    assert_eq!(value_at(&disks.start(1)), 4);
+}
+
+#[test]
+fn a_snapshot_that_a_crash_kept_out_of_the_log_is_discarded() {
+    let (disks, path) = compacted();
+    let leftovers = ["000000000900-7.state", "000000000901-7.state.new"];
+    let leftovers = leftovers.map(|name| path.with_file_name(name));
+    for leftover in &leftovers {
+        fs::write(leftover, "from the leader").unwrap();
+    }
+    assert_eq!(value_at(&disks.start(1)), 4);
+    assert!(!leftovers.iter().any(|leftover| leftover.exists()));
+}
+
+#[test]
+fn a_log_that_has_lost_applied_entries_fails_the_start() {
+    let mut disks = Disks::new(1, 0);
+    disks.config.snapshot_bytes = usize::MAX;
+    disks.start::<Sum>(1).submit(1).wait().unwrap();
+    let segment = files_with(&disks.dir(1), "segment").remove(0);
+    let older = fs::read(&segment).unwrap();
+    disks.start::<Sum>(1).submit(1).wait().unwrap();
+    fs::write(&segment, older).unwrap();
+    assert_eq!(disks.try_start(1, Sum::default()).unwrap_err().kind(), ErrorKind::InvalidData);
+}

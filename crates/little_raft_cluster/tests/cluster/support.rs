@@ -1,0 +1,193 @@
+//! States, storages and clusters for the tests, and the log lines that they produce.
+
+use little_raft::{LogUpdate, Storage};
+use little_raft_cluster::{ChannelNetwork, ClusterID, Config, Error, Handle, Host, Identity};
+use little_raft_cluster::{MemoryStorage, SnapshotData, State, Transition, create};
+use log::{LevelFilter, Log, Metadata, Record};
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+use tempfile::TempDir;
+use test_support::free_address;
+
+/// Long enough for any condition, however busy the machine is.
+pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+
+pub(crate) type Memory = MemoryStorage<Transition, SnapshotData>;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Sum {
+    pub(crate) value: i64,
+}
+
+impl State for Sum {
+    type Command = i64;
+    type Outcome = i64;
+
+    fn apply(&mut self, amount: i64) -> i64 {
+        assert_ne!(amount, 13, "this state machine panics at 13");
+        self.value += amount;
+        self.value
+    }
+}
+
+/// The text that was written last.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Text(pub(crate) String);
+
+impl State for Text {
+    type Command = String;
+    type Outcome = ();
+
+    fn apply(&mut self, text: String) {
+        self.0 = text;
+    }
+}
+
+pub(crate) fn identity(replica: usize) -> Identity {
+    Identity { cluster: ClusterID::from(7), replica }
+}
+
+/// A configuration in which a leader is never replaced just because the machine is busy.
+pub(crate) fn calm(voters: usize) -> Config {
+    let mut config = Config::for_tests(voters);
+    config.election_timeout_range = (Duration::from_secs(1), Duration::from_secs(2));
+    config
+}
+
+/// Starts a group that has only one replica.
+pub(crate) fn alone<S: State + Default>(
+    config: Config, storage: impl Storage<Transition, SnapshotData> + 'static,
+) -> io::Result<Handle<S>> {
+    Handle::start(config, ChannelNetwork::default().endpoint(1), storage, S::default())
+}
+
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < DEADLINE, "waited {DEADLINE:?} for {what}");
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Repeats a call that does no harm if it takes effect twice.
+pub(crate) fn insist<V>(mut call: impl FnMut() -> Result<V, Error>) -> V {
+    let mut result = Err(Error::Timeout);
+    wait_until("a call to succeed", || {
+        result = call();
+        result.is_ok()
+    });
+    result.unwrap()
+}
+
+pub(crate) fn make_leader<S: State>(replica: &Handle<S>) {
+    insist(|| replica.transfer_leadership(replica.id()).wait());
+}
+
+/// A storage whose writes hang while the test holds its gate.
+#[derive(Clone, Default)]
+pub(crate) struct Stalling {
+    memory: Memory,
+    gate: Arc<Mutex<()>>,
+    is_writing: Arc<AtomicBool>,
+}
+
+impl Stalling {
+    /// Makes the next write hang, calls `cause_write`, and waits until it does.
+    pub(crate) fn stall(&self, cause_write: impl FnOnce()) -> MutexGuard<'_, ()> {
+        let gate = self.gate.lock();
+        cause_write();
+        wait_until("a write", || self.is_writing.load(SeqCst));
+        gate
+    }
+}
+
+impl Storage<Transition, SnapshotData> for Stalling {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
+        self.memory.load()
+    }
+
+    fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
+        self.is_writing.store(true, SeqCst);
+        let _gate = self.gate.lock();
+        self.is_writing.store(false, SeqCst);
+        self.memory.persist(update)
+    }
+}
+
+/// Data directories and addresses for the replicas 1 and up.
+pub(crate) struct Disks {
+    parent: TempDir,
+    pub(crate) addresses: BTreeMap<usize, String>,
+    pub(crate) config: Config,
+}
+
+impl Disks {
+    pub(crate) fn new(founders: usize, others: usize) -> Disks {
+        let addresses = (1..=founders + others).map(|id| (id, free_address())).collect();
+        let disks = Disks {
+            parent: TempDir::new().unwrap(),
+            addresses,
+            config: Config::for_tests(founders),
+        };
+        let cluster = ClusterID::random();
+        for id in disks.addresses.keys() {
+            create(disks.dir(*id), cluster, *id).unwrap();
+        }
+        disks
+    }
+
+    pub(crate) fn dir(&self, id: usize) -> PathBuf {
+        self.parent.path().join(id.to_string())
+    }
+
+    /// A process is only told where the founders are.
+    pub(crate) fn host(&self, id: usize) -> Host {
+        let mut addresses = self.addresses.clone();
+        addresses.retain(|other, _| *other == id || self.config.founders.contains(other));
+        Host::open(self.dir(id), addresses).unwrap()
+    }
+
+    pub(crate) fn try_start<S: State>(&self, id: usize, state: S) -> io::Result<Handle<S>> {
+        self.host(id).start("main", self.config.clone(), state)
+    }
+
+    pub(crate) fn start<S: State + Default>(&self, id: usize) -> Handle<S> {
+        self.try_start(id, S::default()).unwrap()
+    }
+}
+
+/// The log lines of all tests in this process.
+struct Warnings(Mutex<Vec<String>>);
+
+static WARNINGS: Warnings = Warnings(Mutex::new(Vec::new()));
+
+impl Log for Warnings {
+    fn enabled(&self, _: &Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &Record<'_>) {
+        self.0.lock().push(record.args().to_string());
+    }
+
+    fn flush(&self) {}
+}
+
+pub(crate) fn keep_warnings() {
+    let _ = log::set_logger(&WARNINGS);
+    log::set_max_level(LevelFilter::Info);
+}
+
+pub(crate) fn warnings_with(text: &str) -> usize {
+    WARNINGS.0.lock().iter().filter(|warning| warning.contains(text)).count()
+}
+
+pub(crate) fn wait_for_warning(text: &str) {
+    wait_until(text, || warnings_with(text) > 0);
+}

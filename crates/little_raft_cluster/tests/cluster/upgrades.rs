@@ -1,0 +1,144 @@
+//! Replicas whose programs have different types.
+
+use crate::support::*;
+use little_raft_cluster::{Error, Handle, State};
+use serde::{Deserialize, Serialize};
+
+/// Defines one release of a program with an account.
+macro_rules! release {
+    ($name:ident, $version:literal, { $($field:tt)* }, { $($variant:tt)* }, $amount:expr) => {
+        mod $name {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub(super) struct Account { $($field)* pub(super) balance: i64 }
+
+            #[derive(Serialize, Deserialize)]
+            pub(super) enum Change { $($variant)* }
+
+            impl State for Account {
+                type Command = Change;
+                type Outcome = i64;
+                const VERSION: u32 = $version;
+
+                fn apply(&mut self, change: Change) -> i64 {
+                    self.balance += $amount(change);
+                    self.balance
+                }
+            }
+        }
+    };
+}
+
+release!(first, 0, {}, { Deposit { amount: u32 }, Bonus }, |change| match change {
+    Change::Deposit { amount } => i64::from(amount),
+    Change::Bonus => 1,
+});
+
+// It has a new variant in front, a wider number, and new fields. It no longer has `Bonus`.
+release!(
+    second, 0,
+    { #[serde(default)] pub(super) is_frozen: bool, },
+    { Charge(i64), Deposit { #[serde(default)] fee: i64, amount: i64 } },
+    |change| match change {
+        Change::Charge(amount) => -amount,
+        Change::Deposit { amount, fee } => amount - fee,
+    }
+);
+
+// It has dropped the field again, and says so.
+release!(third, 1, {}, { Charge(i64) }, |Change::Charge(amount)| -amount);
+
+fn is_outdated<V>(result: Result<V, Error>) -> bool {
+    matches!(result, Err(Error::Outdated(_)))
+}
+
+#[test]
+fn a_new_release_reads_the_log_and_the_snapshot_of_an_old_one() {
+    let disks = Disks::new(1, 0);
+    let old = disks.start::<first::Account>(1);
+    old.submit(first::Change::Deposit { amount: 100 }).wait().unwrap();
+    old.snapshot().wait().unwrap();
+    old.submit(first::Change::Deposit { amount: 51 }).wait().unwrap();
+    drop(old);
+    let new = disks.start::<second::Account>(1);
+    assert_eq!(new.read(|account| (account.balance, account.is_frozen)).wait(), Ok((151, false)));
+}
+
+#[test]
+fn a_command_can_be_deleted_once_a_snapshot_covers_it() {
+    let mut disks = Disks::new(1, 0);
+    disks.config.snapshot_bytes = usize::MAX;
+    disks.start::<first::Account>(1).submit(first::Change::Bonus).wait().unwrap();
+    assert!(is_outdated(disks.start::<second::Account>(1).read(|_| ()).wait()));
+
+    let old = disks.start::<first::Account>(1);
+    old.read(|_| ()).wait().unwrap();
+    old.snapshot().wait().unwrap();
+    drop(old);
+    assert_eq!(disks.start::<second::Account>(1).read(|account| account.balance).wait(), Ok(1));
+}
+
+#[test]
+fn a_field_with_data_is_only_dropped_by_a_higher_version() {
+    let disks = Disks::new(1, 0);
+    let frozen = second::Account { is_frozen: true, balance: 9 };
+    disks.try_start(1, frozen).unwrap().read(|_| ()).wait().unwrap();
+    assert!(is_outdated(disks.start::<first::Account>(1).read(|_| ()).wait()));
+    assert_eq!(disks.start::<third::Account>(1).read(|account| account.balance).wait(), Ok(9));
+}
+
+/// Replica 1 runs the second release, and the other two still run the first.
+fn half_upgraded(disks: &Disks) -> (Handle<second::Account>, [Handle<first::Account>; 2]) {
+    (disks.start(1), [2, 3].map(|id| disks.start(id)))
+}
+
+#[test]
+fn old_and_new_replicas_serve_side_by_side() {
+    let mut disks = Disks::new(3, 0);
+    disks.config.snapshot_bytes = usize::MAX;
+    let (new, [old, behind]) = half_upgraded(&disks);
+    assert_eq!(new.submit(second::Change::Deposit { amount: 10, fee: 0 }).wait(), Ok(10));
+    assert_eq!(old.submit(first::Change::Deposit { amount: 5 }).wait(), Ok(15));
+
+    // An old replica can also install a new one's snapshot.
+    drop(behind);
+    for _ in 0..3 {
+        new.submit(second::Change::Deposit { amount: 1, fee: 0 }).wait().unwrap();
+        new.snapshot().wait().unwrap();
+    }
+    make_leader(&new);
+    assert_eq!(disks.start::<first::Account>(3).read(|account| account.balance).wait(), Ok(18));
+}
+
+fn survives_an_early(change: second::Change) {
+    keep_warnings();
+    let mut disks = Disks::new(3, 0);
+    disks.config = calm(3);
+    let (new, [old, other]) = half_upgraded(&disks);
+    make_leader(&new);
+    assert_eq!(new.submit(change).wait(), Ok(-1));
+    assert!(is_outdated(old.read(|_| ()).wait()));
+    assert!(is_outdated(old.read_stale(|_| ())));
+    assert!(is_outdated(old.submit(first::Change::Bonus).wait()));
+    assert!(warnings_with("replica 2 of main has stopped applying") > 0);
+
+    // An outdated replica can even lead, and it never takes a snapshot of what it has.
+    make_leader(&old);
+    for balance in 0..10 {
+        assert_eq!(new.submit(second::Change::Deposit { amount: 1, fee: 0 }).wait(), Ok(balance));
+    }
+    assert_eq!(new.read(|account| account.balance).wait(), Ok(9));
+    drop((old, other));
+    assert_eq!(disks.start::<second::Account>(2).read(|account| account.balance).wait(), Ok(9));
+}
+
+#[test]
+fn a_new_command_that_comes_too_early_does_not_stop_the_cluster() {
+    survives_an_early(second::Change::Charge(1));
+}
+
+#[test]
+fn a_new_field_that_is_used_too_early_is_not_skipped() {
+    survives_an_early(second::Change::Deposit { amount: 1, fee: 2 });
+}

@@ -1,0 +1,549 @@
+//! The structural hash, which is our one definition of whether two values are the same.
+//!
+//! We have to compare the user's values in several places, such as results across nodes, or a value
+//! with its decoded copy. We cannot use `PartialEq`, which the types need not implement, and we
+//! cannot compare bytes, because two equal `HashMap`s serialize differently. So we walk the value
+//! with a serde serializer that computes a hash instead of writing anything. [`Between`] selects
+//! which differences count.
+//!
+//! Order matters in sequences and tuples, but not in maps. Serde writes a set as a sequence, so two
+//! equal `HashSet`s count as different. We accept that false alarm because it is loud, whereas
+//! ignoring the order of every sequence would silently hide real divergence.
+//!
+//! The same walk also collects the fields of all structs, and notices anything that MessagePack
+//! would change.
+
+use serde::de::value::Error;
+use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
+use std::cell::RefCell;
+use std::ptr;
+
+/// A field that occurs in a value, perhaps many times.
+#[derive(Clone, Copy, Debug)]
+pub struct Field {
+    /// The name of its struct or variant.
+    pub parent: &'static str,
+    /// The name of the field itself.
+    pub name: &'static str,
+    /// The digest of its content, or `None` if that is not the same in all places.
+    pub digest: Option<u64>,
+}
+
+/// The seed for the digest of a map. Each kind of value has a different, arbitrary seed, so that an
+/// empty list differs from an empty map, for example. The other seeds are the literals from 3 to 14
+/// in the serializer below. This one has a name because structs use it too. Digests are stored and
+/// compared across releases, so no seed may ever change.
+const MAP: u64 = 12;
+
+/// What we have found out about a value.
+#[derive(Clone, Copy, Debug)]
+pub struct Structure {
+    /// The same for equal values, and almost always different otherwise.
+    pub digest: u64,
+    /// The value is empty: 0, an empty list, `None` or the like.
+    is_blank: bool,
+    /// The value contains a `Some(None)` or a `Some(())`, which MessagePack writes as `None`.
+    pub has_nested_none: bool,
+    /// MessagePack writes the value itself as `None`.
+    is_none: bool,
+}
+
+/// What we are comparing, which determines the differences that count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Between {
+    /// Two values from the same program. Even the names of their types count.
+    SameProgram,
+    /// Values from two versions of a program. Empty fields don't count, because one version may not
+    /// have them, and neither does the order of fields. `Some(1)` is the same as 1.
+    Versions,
+    /// A value and a copy of it that has been serialized and decoded. We only want to know whether
+    /// anything was lost, so a sequence may come back in a different order, as a `HashSet` does.
+    RoundTrip,
+}
+
+/// Walks a value that may be nested at most `depth` levels deep.
+///
+/// # Errors
+/// If the value is nested more deeply, or cannot be serialized.
+pub fn structure_of<V: Serialize + ?Sized>(
+    value: &V, between: Between, depth: usize,
+) -> Result<Structure, String> {
+    let hasher = Hasher { between, depth, entries: usize::MAX, fields: None };
+    value.serialize(hasher).map_err(|error| error.to_string())
+}
+
+/// Like [`structure_of`] with [`Between::RoundTrip`], but also returns the fields of all structs.
+/// For most lists and maps, this only looks at the first `entries` entries.
+pub fn structure_with_fields<V: Serialize + ?Sized>(
+    value: &V, depth: usize, entries: usize,
+) -> Result<(Structure, Vec<Field>), String> {
+    let fields = RefCell::default();
+    let hasher = Hasher { between: Between::RoundTrip, depth, entries, fields: Some(&fields) };
+    let structure = value.serialize(hasher).map_err(|error| error.to_string())?;
+    Ok((structure, fields.into_inner()))
+}
+
+/// A serde `Serializer` that computes a [`Structure`] instead of bytes.
+#[derive(Clone, Copy)]
+struct Hasher<'a> {
+    between: Between,
+    /// How many more levels we may descend.
+    depth: usize,
+    /// How many entries of each list and map we look at.
+    entries: usize,
+    fields: Option<&'a RefCell<Vec<Field>>>,
+}
+
+/// Accumulates the hash of a compound value.
+struct Parts<'a> {
+    hasher: Hasher<'a>,
+    structure: Structure,
+    /// In a map, the digest of the key whose value comes next.
+    key: u64,
+    /// The name of the struct or the variant.
+    name: &'static str,
+    /// Whether to ignore empty entries.
+    skips_blanks: bool,
+}
+
+/// Combines two numbers into a hash, by multiplying them and folding the two halves of the product
+/// together. The constants are arbitrary bit patterns, which keep small inputs such as 0 from
+/// wiping out the product. This is not a cryptographic hash.
+pub fn mix(a: u64, b: u64) -> u64 {
+    let product = u128::from(a ^ 0x9e37_79b9_7f4a_7c15) * u128::from(b ^ 0xd6e8_feb8_6659_fd93);
+    (product as u64) ^ ((product >> 64) as u64)
+}
+
+/// Hashes a string of bytes.
+#[inline]
+pub fn mix_bytes(bytes: &[u8]) -> u64 {
+    let (words, rest) = bytes.as_chunks::<8>();
+    let digest = words
+        .iter()
+        .fold(mix(bytes.len() as u64, 1), |digest, word| mix(digest, u64::from_le_bytes(*word)));
+    rest.iter().fold(digest, |digest, byte| mix(digest, u64::from(*byte)))
+}
+
+impl Structure {
+    fn new(digest: u64) -> Structure {
+        Structure { digest, is_blank: false, has_nested_none: false, is_none: false }
+    }
+
+    fn blank_if(self, is_blank: bool) -> Structure {
+        Structure { is_blank, ..self }
+    }
+}
+
+impl<'a> Hasher<'a> {
+    fn inside(self) -> Result<Hasher<'a>, Error> {
+        let depth = self.depth.checked_sub(1);
+        let depth = depth.ok_or_else(|| ser::Error::custom("it is nested too deeply"))?;
+        Ok(Hasher { depth, ..self })
+    }
+
+    /// Mixes in the name of the type, unless we are comparing versions. It may be the only thing
+    /// that distinguishes two variants of an `untagged` enum.
+    #[inline]
+    fn of_type(self, name: &str, structure: Structure) -> Structure {
+        if self.between == Between::Versions {
+            return structure;
+        }
+        Structure { digest: mix(structure.digest, mix_bytes(name.as_bytes())), ..structure }
+    }
+
+    /// Starts an enum variant, which never counts as empty even if all its fields are.
+    fn variant(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
+        let parts = self.parts(kind, name)?;
+        Ok(Parts { structure: parts.structure.blank_if(false), ..parts })
+    }
+
+    fn parts(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
+        Ok(Parts {
+            hasher: self.inside()?,
+            structure: self.of_type(name, Structure::new(kind).blank_if(true)),
+            key: 0,
+            name,
+            skips_blanks: self.between == Between::Versions,
+        })
+    }
+}
+
+impl Parts<'_> {
+    fn hash<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<Structure, Error> {
+        let structure = value.serialize(self.hasher)?;
+        self.structure.has_nested_none |= structure.has_nested_none;
+        Ok(structure)
+    }
+
+    fn in_order<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
+        let part = self.hash(value)?;
+        self.structure.digest = mix(self.structure.digest, part.digest);
+        self.structure.is_blank &= part.is_blank;
+        Ok(())
+    }
+
+    fn field<V: Serialize + ?Sized>(&mut self, name: &'static str, value: &V) -> Result<(), Error> {
+        let part = self.hash(value)?;
+        if let Some(fields) = self.hasher.fields {
+            let field = Field { parent: self.name, name, digest: Some(part.digest) };
+            record(&mut fields.borrow_mut(), field);
+        }
+        let name = mix_bytes(name.as_bytes());
+        if self.hasher.between == Between::Versions {
+            self.in_any_order(name, part);
+        } else {
+            self.structure.digest = mix(mix(self.structure.digest, name), part.digest);
+            self.structure.is_blank &= part.is_blank;
+        }
+        Ok(())
+    }
+
+    /// Adds an entry of a map, or a field whose position does not matter. Addition is commutative,
+    /// so the order has no effect.
+    fn in_any_order(&mut self, name: u64, part: Structure) {
+        if !(self.skips_blanks && part.is_blank) {
+            self.structure.digest = self.structure.digest.wrapping_add(mix(name, part.digest));
+            self.structure.is_blank = false;
+        }
+    }
+}
+
+/// Adds one occurrence of a field to the list.
+fn record(fields: &mut Vec<Field>, field: Field) {
+    // The names are constants, so we can compare their addresses, which is faster.
+    let is_same =
+        |known: &&mut Field| ptr::eq(known.parent, field.parent) && ptr::eq(known.name, field.name);
+    match fields.iter_mut().find(is_same) {
+        Some(known) if known.digest != field.digest => known.digest = None,
+        Some(_) => {}
+        None => fields.push(field),
+    }
+}
+
+macro_rules! numbers {
+    ($($name:ident: $type:ty),*) => {$(
+        fn $name(self, value: $type) -> Result<Structure, Error> {
+            let structure = Structure::new(mix(value as u64, 3)).blank_if(value as u64 == 0);
+            Ok(self.of_type(stringify!($type), structure))
+        }
+    )*};
+}
+
+impl<'a> ser::Serializer for Hasher<'a> {
+    type Ok = Structure;
+    type Error = Error;
+    type SerializeSeq = Parts<'a>;
+    type SerializeTuple = Parts<'a>;
+    type SerializeTupleStruct = Parts<'a>;
+    type SerializeTupleVariant = Parts<'a>;
+    type SerializeMap = Parts<'a>;
+    type SerializeStruct = Parts<'a>;
+    type SerializeStructVariant = Parts<'a>;
+
+    numbers!(
+        serialize_bool: bool,
+        serialize_i8: i8,
+        serialize_i16: i16,
+        serialize_i32: i32,
+        serialize_i64: i64,
+        serialize_u8: u8,
+        serialize_u16: u16,
+        serialize_u32: u32,
+        serialize_u64: u64,
+        serialize_char: char
+    );
+
+    fn serialize_i128(self, value: i128) -> Result<Structure, Error> {
+        self.serialize_u128(value as u128)
+    }
+
+    fn serialize_u128(self, value: u128) -> Result<Structure, Error> {
+        Ok(Structure::new(mix(value as u64, (value >> 64) as u64)).blank_if(value == 0))
+    }
+
+    // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself.
+    fn serialize_f32(self, value: f32) -> Result<Structure, Error> {
+        Ok(self.of_type("f32", self.serialize_u32(value.to_bits())?))
+    }
+
+    fn serialize_f64(self, value: f64) -> Result<Structure, Error> {
+        Ok(self.of_type("f64", self.serialize_u64(value.to_bits())?))
+    }
+
+    fn serialize_str(self, value: &str) -> Result<Structure, Error> {
+        self.serialize_bytes(value.as_bytes())
+    }
+
+    fn serialize_bytes(self, value: &[u8]) -> Result<Structure, Error> {
+        Ok(Structure::new(mix_bytes(value)).blank_if(value.is_empty()))
+    }
+
+    fn serialize_none(self) -> Result<Structure, Error> {
+        Ok(Structure { is_none: true, is_blank: true, ..Structure::new(4) })
+    }
+
+    fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<Structure, Error> {
+        let inner = value.serialize(self.inside()?)?;
+        let has_nested_none = inner.has_nested_none || inner.is_none;
+        let digest =
+            if self.between == Between::Versions { inner.digest } else { mix(inner.digest, 5) };
+        // We inherit `is_blank`, because a field with the value 0 may have become `Some(0)` in
+        // another version. The price is that `Between::Versions` cannot tell a field that is
+        // `Some(0)` from one that is `None`.
+        Ok(Structure { digest, has_nested_none, ..inner })
+    }
+
+    fn serialize_unit(self) -> Result<Structure, Error> {
+        Ok(Structure { is_none: true, is_blank: true, ..Structure::new(6) })
+    }
+
+    fn serialize_unit_struct(self, name: &'static str) -> Result<Structure, Error> {
+        Ok(self.of_type(name, Structure::new(7).blank_if(true)))
+    }
+
+    fn serialize_unit_variant(
+        self, _: &'static str, _: u32, variant: &'static str,
+    ) -> Result<Structure, Error> {
+        Ok(Structure::new(mix(mix_bytes(variant.as_bytes()), 8)))
+    }
+
+    fn serialize_newtype_struct<V: Serialize + ?Sized>(
+        self, name: &'static str, value: &V,
+    ) -> Result<Structure, Error> {
+        Ok(self.of_type(name, value.serialize(self.inside()?)?))
+    }
+
+    fn serialize_newtype_variant<V: Serialize + ?Sized>(
+        self, _: &'static str, _: u32, variant: &'static str, value: &V,
+    ) -> Result<Structure, Error> {
+        let inner = value.serialize(self.inside()?)?;
+        let digest = mix(inner.digest, mix_bytes(variant.as_bytes()));
+        Ok(Structure { digest, is_blank: false, is_none: false, ..inner })
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
+        self.parts(9, "")
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Error> {
+        self.parts(10, "")
+    }
+
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+        self.parts(10, name)
+    }
+
+    fn serialize_tuple_variant(
+        self, _: &'static str, _: u32, variant: &'static str, _: usize,
+    ) -> Result<Parts<'a>, Error> {
+        self.variant(mix(mix_bytes(variant.as_bytes()), 11), "")
+    }
+
+    fn serialize_map(self, length: Option<usize>) -> Result<Parts<'a>, Error> {
+        let mut parts = self.parts(MAP, "")?;
+        // A struct with `#[serde(flatten)]` arrives as a map without a length. In a real map, a key
+        // counts even if its value is 0.
+        parts.skips_blanks &= length.is_none();
+        Ok(parts)
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Result<Structure, Error> {
+        let mut parts = self.serialize_seq(None)?;
+        for entry in list.into_iter().take(self.entries) {
+            parts.serialize_element(&entry)?;
+        }
+        Ok(parts.structure)
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self, map: I,
+    ) -> Result<Structure, Error> {
+        let map = map.into_iter();
+        let (length, _) = map.size_hint();
+        let mut parts = self.serialize_map(Some(length))?;
+        for (key, value) in map.take(self.entries) {
+            parts.serialize_entry(&key, &value)?;
+        }
+        Ok(parts.structure)
+    }
+
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+        // Another version may use `#[serde(flatten)]`, which turns this struct into a map.
+        self.parts(if self.between == Between::Versions { MAP } else { 13 }, name)
+    }
+
+    fn serialize_struct_variant(
+        self, _: &'static str, _: u32, variant: &'static str, _: usize,
+    ) -> Result<Parts<'a>, Error> {
+        self.variant(mix(mix_bytes(variant.as_bytes()), 14), variant)
+    }
+}
+
+impl SerializeSeq for Parts<'_> {
+    type Ok = Structure;
+    type Error = Error;
+
+    fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
+        self.structure.is_blank = false;
+        if self.hasher.between != Between::RoundTrip {
+            return self.in_order(value);
+        }
+        let entry = self.hash(value)?;
+        self.in_any_order(0, entry);
+        Ok(())
+    }
+
+    fn end(self) -> Result<Structure, Error> {
+        Ok(self.structure)
+    }
+}
+
+impl SerializeMap for Parts<'_> {
+    type Ok = Structure;
+    type Error = Error;
+
+    fn serialize_key<V: Serialize + ?Sized>(&mut self, key: &V) -> Result<(), Error> {
+        self.key = self.hash(key)?.digest;
+        Ok(())
+    }
+
+    fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
+        let value = self.hash(value)?;
+        self.in_any_order(self.key, value);
+        Ok(())
+    }
+
+    fn end(self) -> Result<Structure, Error> {
+        Ok(self.structure)
+    }
+}
+
+/// Implements the traits for compound values whose parts have a fixed order.
+macro_rules! ordered {
+    ($($trait:ident: $function:ident),*) => {$(
+        impl ser::$trait for Parts<'_> {
+            type Ok = Structure;
+            type Error = Error;
+
+            fn $function<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
+                self.in_order(value)
+            }
+
+            fn end(self) -> Result<Structure, Error> {
+                Ok(self.structure)
+            }
+        }
+    )*};
+}
+
+/// Implements the traits for compound values with named fields.
+macro_rules! named {
+    ($($trait:ident),*) => {$(
+        impl ser::$trait for Parts<'_> {
+            type Ok = Structure;
+            type Error = Error;
+
+            fn serialize_field<V: Serialize + ?Sized>(
+                &mut self, name: &'static str, value: &V,
+            ) -> Result<(), Error> {
+                self.field(name, value)
+            }
+
+            fn end(self) -> Result<Structure, Error> {
+                Ok(self.structure)
+            }
+        }
+    )*};
+}
+
+ordered!(
+    SerializeTuple: serialize_element,
+    SerializeTupleStruct: serialize_field,
+    SerializeTupleVariant: serialize_field
+);
+named!(SerializeStruct, SerializeStructVariant);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::{BTreeMap, HashMap, HashSet};
+
+    fn hash(value: &impl Serialize, between: Between) -> u64 {
+        structure_of(value, between, 9).unwrap().digest
+    }
+
+    #[track_caller]
+    fn assert_different<V: Serialize>(one: V, other: V) {
+        for between in [Between::SameProgram, Between::Versions] {
+            assert_ne!(hash(&one, between), hash(&other, between));
+        }
+    }
+
+    #[test]
+    fn the_same_parts_in_other_places_are_another_value() {
+        assert_different((1, 2), (2, 1));
+        assert_different(12, 21);
+        assert_different(vec![1, 2, 3], vec![3, 2, 1]);
+        assert_different(vec![0, 1], vec![1, 0]);
+        assert_different(vec![vec![1], vec![]], vec![vec![], vec![1]]);
+        assert_different(
+            BTreeMap::from([("a", 1), ("b", 2)]),
+            BTreeMap::from([("a", 2), ("b", 1)]),
+        );
+        assert_different(BTreeMap::from([("a", 0)]), BTreeMap::from([("b", 0)]));
+    }
+
+    #[test]
+    fn maps_are_unordered() {
+        let map = || (0..100).zip(0..).collect::<HashMap<u8, u8>>();
+        for between in [Between::SameProgram, Between::Versions, Between::RoundTrip] {
+            assert_eq!(hash(&map(), between), hash(&map(), between));
+        }
+    }
+
+    #[test]
+    fn hash_sets_differ_but_survive_a_round_trip() {
+        let set = || (0..100).collect::<HashSet<u8>>();
+        assert_different(set(), set());
+        assert_eq!(hash(&set(), Between::RoundTrip), hash(&set(), Between::RoundTrip));
+    }
+
+    #[derive(serde::Serialize)]
+    struct Order {
+        number: u32,
+        name: &'static str,
+    }
+
+    #[derive(serde::Serialize)]
+    struct NextOrder {
+        name: Option<&'static str>,
+        labels: Vec<u32>,
+        number: u64,
+    }
+
+    #[test]
+    fn a_result_means_the_same_to_another_version() {
+        let order = hash(&Order { number: 1, name: "a" }, Between::Versions);
+        let next = |number, labels: &[u32]| {
+            let next = NextOrder { name: Some("a"), labels: labels.to_vec(), number };
+            hash(&next, Between::Versions)
+        };
+        assert_eq!(order, next(1, &[]));
+        assert_ne!(order, next(2, &[]));
+        assert_ne!(order, next(1, &[0]));
+        assert_ne!(hash(&Some(0), Between::Versions), hash(&None::<u32>, Between::Versions));
+    }
+
+    #[test]
+    fn a_flattened_struct_may_get_a_field_too() {
+        #[derive(serde::Serialize)]
+        struct Flattened {
+            #[serde(flatten)]
+            order: Order,
+            is_urgent: bool,
+        }
+        let order = || Order { number: 1, name: "a" };
+        let flattened = Flattened { order: order(), is_urgent: false };
+        assert_eq!(hash(&order(), Between::Versions), hash(&flattened, Between::Versions));
+    }
+}

@@ -1,0 +1,173 @@
+//! What one version of a program can read of what another one wrote.
+
+use little_raft_codec::{Error, decode, encode, encode_and_drop};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashSet};
+
+fn read_as<V: Serialize + DeserializeOwned>(
+    value: &(impl Serialize + DeserializeOwned),
+) -> Result<V, Error> {
+    decode(&encode(value, 0).unwrap(), 0)
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Old {
+    from: u32,
+    to: u32,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+enum Speed {
+    #[default]
+    Normal,
+    Express,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct New {
+    to: u64,
+    from: Option<i64>,
+    note: Option<String>,
+    #[serde(default)]
+    speed: Speed,
+    #[serde(default = "yes")]
+    is_taxed: bool,
+}
+
+fn yes() -> bool {
+    true
+}
+
+const OLD: Old = Old { from: 1, to: 2 };
+const NEW: New = New { to: 2, from: Some(1), note: None, speed: Speed::Normal, is_taxed: true };
+
+#[test]
+fn fields_can_be_reordered_widened_and_added() {
+    assert_eq!(read_as(&OLD), Ok(NEW));
+}
+
+#[test]
+fn an_old_program_may_only_skip_fields_that_have_their_default() {
+    assert_eq!(read_as(&NEW), Ok(OLD));
+    assert!(read_as::<Old>(&New { note: Some(String::new()), ..NEW }).is_err());
+    assert!(read_as::<Old>(&New { speed: Speed::Express, ..NEW }).is_err());
+    // `false` looks empty, but the default is `true`.
+    assert!(read_as::<Old>(&New { is_taxed: false, ..NEW }).is_err());
+}
+
+#[test]
+fn a_field_must_have_its_default_everywhere() {
+    assert_eq!(read_as(&vec![NEW, NEW]), Ok(vec![OLD, OLD]));
+    assert!(read_as::<Vec<Old>>(&vec![NEW, New { is_taxed: false, ..NEW }, NEW]).is_err());
+}
+
+#[test]
+fn a_default_in_one_struct_does_not_excuse_the_same_name_in_another() {
+    #[derive(Serialize, Deserialize)]
+    struct Letter {
+        note: Option<String>,
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Empty {}
+
+    let letter = Letter { note: Some("fragile".into()) };
+    assert!(read_as::<(Old, Empty)>(&(NEW, letter)).is_err());
+}
+
+#[test]
+fn only_a_higher_version_may_drop_a_field_that_is_in_use() {
+    let bytes = encode(&New { speed: Speed::Express, ..NEW }, 3).unwrap();
+    assert!(decode::<Old>(&bytes, 2).is_err());
+    assert!(decode::<Old>(&bytes, 3).is_err());
+    assert_eq!(decode(&bytes, 4), Ok(OLD));
+}
+
+#[test]
+fn numbers_keep_their_value_or_are_refused() {
+    assert_eq!(read_as(&51u32), Ok(51i32));
+    assert_eq!(read_as(&0.1f32), Ok(f64::from(0.1f32)));
+    assert_eq!(read_as(&7u32), Ok(7.0f64));
+    assert_eq!(read_as(&vec![1u8, 2]), Ok(vec![1u16, 2]));
+    assert!(read_as::<u8>(&300u16).is_err());
+    assert!(read_as::<f32>(&0.1f64).is_err());
+    assert!(read_as::<f64>(&((1u64 << 53) + 1)).is_err());
+}
+
+#[test]
+fn a_catch_all_variant_is_a_guess() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Lenient {
+        Normal,
+        #[serde(other)]
+        Unknown,
+    }
+
+    assert_eq!(read_as(&Speed::Normal), Ok(Lenient::Normal));
+    assert!(read_as::<Lenient>(&Speed::Express).is_err());
+}
+
+#[test]
+fn hash_sets_and_nested_options_survive_a_new_field_beside_them() {
+    let set = HashSet::<u32>::from_iter(0..100);
+    assert_eq!(read_as(&(set.clone(), OLD)), Ok((set, NEW)));
+
+    // Only RON can hold `Some(None)`.
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Wider {
+        from: u64,
+        to: u64,
+        #[serde(default)]
+        fee: u64,
+    }
+    let nested: Option<Option<u8>> = Some(None);
+    assert_eq!(read_as(&(nested, OLD)), Ok((nested, Wider { from: 1, to: 2, fee: 0 })));
+    assert!(
+        read_as::<(Option<Option<u8>>, Old)>(&(nested, Wider { from: 1, to: 2, fee: 3 })).is_err()
+    );
+}
+
+#[test]
+fn types_that_were_designed_for_json_work() {
+    let json = serde_json::json!({ "seats": [1, null, "aisle"] });
+    assert_eq!(read_as(&json), Ok(json));
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+enum Chain {
+    End,
+    Link(Box<Chain>),
+}
+
+#[test]
+fn deep_values_are_refused_by_the_writer_and_by_the_reader() {
+    let chain = |links| (0..links).fold(Chain::End, |chain, _| Chain::Link(Box::new(chain)));
+    assert_eq!(read_as(&chain(128)), Ok(chain(128)));
+    assert!(encode(&chain(129), 0).is_err());
+
+    let end = encode(&Chain::End, 0).unwrap();
+    let with_links = |links| [&end[..1], &b"\x81\xa4Link".repeat(links), &end[1..]].concat();
+    assert_eq!(decode(&with_links(3), 0), Ok(chain(3)));
+    assert!(decode::<Chain>(&with_links(1_000), 0).is_err());
+}
+
+#[test]
+fn a_value_that_would_come_back_changed_is_refused() {
+    #[derive(Serialize, Deserialize)]
+    struct Forgetful {
+        #[serde(skip_deserializing)]
+        count: u32,
+    }
+
+    assert!(encode(&Forgetful { count: 1 }, 0).is_err());
+    assert!(encode_and_drop(Forgetful { count: 1 }, 0).is_err());
+}
+
+#[test]
+fn truncated_bytes_are_an_error() {
+    let bytes = encode_and_drop(BTreeMap::from([(1, NEW)]), 0).unwrap();
+    assert_eq!(decode(&bytes, 0), Ok(BTreeMap::from([(1, NEW)])));
+    for length in 0..bytes.len() {
+        assert!(decode::<BTreeMap<u8, New>>(&bytes[..length], 0).is_err());
+    }
+}

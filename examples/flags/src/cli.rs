@@ -1,0 +1,61 @@
+//! The command line.
+
+use crate::{shards, web};
+use futures_util::future::try_join_all;
+use little_raft_cluster::{ClusterID, Config, Host, create};
+use std::env;
+use std::error::Error;
+use std::num::NonZero;
+use std::process::ExitCode;
+use std::time::Duration;
+use tokio::net::TcpListener;
+
+const USAGE: &str = "usage: flags new-cluster
+       flags create DIR CLUSTER ID
+       flags run DIR HTTP_ADDRESS ID=ADDRESS...";
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+pub(crate) fn main() -> ExitCode {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
+    if let Err(error) = run_command(&Vec::from_iter(env::args().skip(1))) {
+        eprintln!("{error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn run_command(arguments: &[String]) -> Result<()> {
+    match arguments {
+        [verb] if verb == "new-cluster" => println!("{}", ClusterID::random()),
+        [verb, dir, cluster, id] if verb == "create" => create(dir, cluster.parse()?, id.parse()?)?,
+        [verb, dir, http, peers @ ..] if verb == "run" => run(dir, http, peers)?,
+        _ => return Err(USAGE.into()),
+    }
+    Ok(())
+}
+
+/// Serves until a shard fails. The processes 1 to 3 are the founders.
+#[tokio::main]
+async fn run(dir: &str, http: &str, peers: &[String]) -> Result<()> {
+    let mut addresses = Vec::new();
+    for peer in peers {
+        let (id, address) = peer.split_once('=').ok_or(USAGE)?;
+        addresses.push((id.parse()?, address));
+    }
+    let mut config = Config::new(1..=3);
+    config.call_timeout = Duration::from_secs(5);
+    config.snapshot_bytes = setting("SNAPSHOT_BYTES", config.snapshot_bytes)?;
+    let shards = shards::start(&Host::open(dir, addresses)?, setting("GROUPS", 4)?, &config)?;
+    let failure = try_join_all(shards.iter().cloned().map(shards::stopped));
+    let server = axum::serve(TcpListener::bind(http).await?, web::routes(shards.into()));
+    tokio::try_join!(server.into_future(), failure)?;
+    Ok(())
+}
+
+/// A number from the environment.
+fn setting(name: &str, default: usize) -> Result<usize> {
+    let Ok(text) = env::var(name) else { return Ok(default) };
+    let number: NonZero<usize> = text.parse().map_err(|error| format!("{name}: {error}"))?;
+    Ok(number.get())
+}
