@@ -10,7 +10,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy
-      # Ubuntu forbids unprivileged user namespaces, in which one test mounts a small disk.
+      # Ubuntu forbids unprivileged user namespaces, which the fault test and one other test need.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
   other-systems:

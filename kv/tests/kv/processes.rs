@@ -1,9 +1,5 @@
-//! Runs clusters of real processes under load, while nodes are killed, paused, partitioned,
-//! replaced, or run out of disk. The history that the clients saw must be linearizable, and no
-//! acknowledged write may be lost.
-//!
-//! Set `SOAK_SECONDS` (default 10) and `SOAK_NODES` (default 3) for a longer or larger run, and
-//! `SOAK_SEED` to repeat the random choices of an earlier one.
+//! Runs clusters of real processes whose nodes are cut off, replaced, moved or cloned, or run out
+//! of disk. Each test sets up one such situation; `scripts/faults` injects faults at random.
 
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
@@ -13,7 +9,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::env;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -187,7 +182,7 @@ struct Load {
 }
 
 impl Load {
-    fn start(processes: &Processes, seed: u64) -> Load {
+    fn start(processes: &Processes) -> Load {
         let shared = Shared {
             started: Instant::now(),
             http: Arc::new(Mutex::new(processes.http.clone())),
@@ -196,7 +191,7 @@ impl Load {
         };
         let mut clients = Vec::new();
         for number in 0..CLIENTS as u64 {
-            let random = StdRng::seed_from_u64(seed ^ (number + 1));
+            let random = StdRng::seed_from_u64(number);
             let client = Client { shared: shared.clone(), random, number };
             clients.push(tokio::spawn(client.run()));
         }
@@ -242,84 +237,6 @@ impl Load {
     }
 }
 
-fn number(name: &str) -> Option<u64> {
-    env::var(name).ok()?.parse().ok()
-}
-
-fn seed() -> u64 {
-    let seed = number("SOAK_SEED").unwrap_or_else(rand::random);
-    eprintln!("SOAK_SEED={seed}");
-    seed
-}
-
-/// Injects one fault, and then heals it.
-async fn cause_fault(processes: &mut Processes, random: &mut StdRng) {
-    let nodes = processes.http.len();
-    let first = random.random_range(0..nodes);
-    let count = random.random_range(1..=(nodes - 1) / 2);
-    let victims: Vec<_> = (0..count).map(|number| (first + number) % nodes).collect();
-    let pause = Duration::from_millis(random.random_range(200..1500));
-    match random.random_range(0..14) {
-        0..4 => {
-            for index in &victims {
-                processes.kill(*index);
-            }
-            sleep(pause).await;
-            for index in &victims {
-                processes.spawn(*index);
-            }
-        }
-        4..7 => {
-            for index in &victims {
-                processes.signal(*index, "-STOP");
-            }
-            sleep(pause).await;
-            for index in &victims {
-                processes.signal(*index, "-CONT");
-            }
-        }
-        7..9 => {
-            let to = json!({ "targetID": random.random_range(1..=nodes) }).to_string();
-            let path = "/v3/maintenance/transfer-leadership";
-            // This may fail for many legitimate reasons.
-            let _ = try_send(&processes.http[first], "POST", path, &[], to, CALL_TIMEOUT).await;
-        }
-        9..13 => {
-            processes.cut(&victims, random.random_bool(0.7));
-            sleep(2 * pause).await;
-            processes.cut(&[], true);
-        }
-        _ => {
-            for index in 0..nodes {
-                processes.kill(index);
-            }
-            for index in 0..nodes {
-                processes.spawn(index);
-            }
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_cluster_stays_linearizable_under_faults() {
-    let seed = seed();
-    let mut random = StdRng::seed_from_u64(seed);
-    let nodes = number("SOAK_NODES").unwrap_or(3) as usize;
-    let duration = Duration::from_secs(number("SOAK_SECONDS").unwrap_or(10));
-    let mut processes = Processes::start_with_proxies(nodes, SETTINGS).await;
-    let load = Load::start(&processes, seed);
-    let started = Instant::now();
-    while started.elapsed() < duration {
-        cause_fault(&mut processes, &mut random).await;
-        sleep(Duration::from_millis(random.random_range(100..1000))).await;
-        processes.check_alive();
-    }
-    for index in 0..nodes {
-        processes.wait_until_writable(index).await;
-    }
-    load.finish(&processes).await;
-}
-
 #[tokio::test]
 async fn a_partitioned_leader_never_serves_stale_reads() {
     let processes = Processes::start_with_proxies(3, SETTINGS).await;
@@ -360,7 +277,7 @@ async fn a_lost_reply_from_the_leader_is_requested_again() {
 #[tokio::test]
 async fn every_process_is_replaced_under_load() {
     let mut processes = Processes::start(3, SETTINGS).await;
-    let load = Load::start(&processes, seed());
+    let load = Load::start(&processes);
     for round in 0..3 {
         let index = 3 + round;
         let id = 4 + round;

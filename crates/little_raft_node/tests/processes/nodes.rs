@@ -1,6 +1,5 @@
 //! The processes of a cluster.
 
-use crate::network::Proxy;
 use little_raft_node::{Bootstrap, Client};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
@@ -10,6 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
+use test_support::free_address;
 
 pub struct Nodes {
     directory: tempfile::TempDir,
@@ -18,7 +18,7 @@ pub struct Nodes {
 }
 
 pub struct NodeProcess {
-    pub proxy: Proxy,
+    pub address: String,
     pub process: Child,
 }
 
@@ -26,18 +26,17 @@ impl Nodes {
     pub fn start() -> Nodes {
         let directory = tempfile::tempdir().unwrap();
         let mut nodes = Nodes { directory, nodes: BTreeMap::new(), latest_id: 3 };
-        let proxies: BTreeMap<u64, Proxy> = (1..=3).map(|id| (id, Proxy::new())).collect();
-        let addresses = proxies.iter().map(|(id, proxy)| (*id, proxy.address.clone())).collect();
-        for (id, proxy) in proxies {
-            let process = nodes.run(id, &proxy, &addresses);
-            nodes.nodes.insert(id, NodeProcess { proxy, process });
+        let addresses: BTreeMap<u64, String> = (1..=3).map(|id| (id, free_address())).collect();
+        for (id, address) in addresses.clone() {
+            let process = nodes.run(id, &addresses);
+            nodes.nodes.insert(id, NodeProcess { address, process });
         }
         nodes.client().bootstrap(Bootstrap::new()).wait().unwrap();
         nodes
     }
 
     pub fn addresses(&self) -> BTreeMap<u64, String> {
-        self.nodes.iter().map(|(id, node)| (*id, node.proxy.address.clone())).collect()
+        self.nodes.iter().map(|(id, node)| (*id, node.address.clone())).collect()
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -53,18 +52,14 @@ impl Nodes {
         fs::read_to_string(self.directory.path().join(format!("{id}.log"))).unwrap()
     }
 
-    fn run(&self, id: u64, proxy: &Proxy, addresses: &BTreeMap<u64, String>) -> Child {
+    fn run(&self, id: u64, addresses: &BTreeMap<u64, String>) -> Child {
         let mut nodes = Vec::new();
         for (id, address) in addresses {
             nodes.push(format!("{id}={address}"));
         }
         let nodes = nodes.join(",");
         let data = self.data(id);
-        let arguments = format!(
-            "--id {id} --data {} --nodes {nodes} --listen {}",
-            data.display(),
-            proxy.listen
-        );
+        let arguments = format!("--id {id} --data {} --nodes {nodes}", data.display());
         let log = self.directory.path().join(format!("{id}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
         Command::new(env::current_exe().unwrap())
@@ -78,8 +73,7 @@ impl Nodes {
 
     /// Starts a node again that has ended.
     pub fn restart(&mut self, id: u64) {
-        let node = &self.nodes[&id];
-        let process = self.run(id, &node.proxy, &self.addresses());
+        let process = self.run(id, &self.addresses());
         self.nodes.get_mut(&id).unwrap().process = process;
     }
 
@@ -117,7 +111,7 @@ impl Nodes {
     pub fn wipe_and_add(&mut self, id: u64) {
         self.wipe(id);
         self.restart(id);
-        self.client().add_node(id, &self.nodes[&id].proxy.address).wait().unwrap();
+        self.client().add_node(id, &self.nodes[&id].address).wait().unwrap();
     }
 
     fn wipe(&mut self, id: u64) {
@@ -139,10 +133,9 @@ impl Nodes {
         self.nodes.remove(&id);
         self.latest_id += 1;
         let new = self.latest_id;
-        let proxy = Proxy::new();
-        let address = proxy.address.clone();
-        let process = self.run(new, &proxy, &BTreeMap::from([(new, address.clone())]));
-        self.nodes.insert(new, NodeProcess { proxy, process });
+        let address = free_address();
+        let process = self.run(new, &BTreeMap::from([(new, address.clone())]));
+        self.nodes.insert(new, NodeProcess { address: address.clone(), process });
         client.add_node(new, address).wait().unwrap();
     }
 }

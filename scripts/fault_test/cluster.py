@@ -1,0 +1,64 @@
+"""The processes of a cluster, and the machines that they run on."""
+
+import os
+import subprocess
+import time
+
+from .network import Machine
+from .subjects import FOUNDERS, Violation
+
+# How many seconds we wait for anything that should happen soon. It takes a few at most, unless the
+# machine is very busy.
+PATIENCE = 90
+
+
+class Stuck(Exception):
+    """Something did not happen in time. We cannot tell a bug from a slow machine here."""
+
+
+class Cluster:
+    def __init__(self, subject):
+        self.subject = subject
+        # The nodes that clients call. Their threads read this list, so we only ever replace it.
+        self.members = list(FOUNDERS)
+        self.machines = {node: Machine(node) for node in FOUNDERS}
+        # The nodes that should be running.
+        self.processes = {}
+        self.latest_node = max(FOUNDERS)
+
+    def add_machine(self):
+        """Returns the ID for a new node."""
+        self.latest_node += 1
+        self.machines[self.latest_node] = Machine(self.latest_node)
+        return self.latest_node
+
+    def start(self, node):
+        arguments, variables = self.subject.command(node, self.members)
+        command = self.machines[node].command(self.subject.program, *arguments)
+        environment = {**os.environ, "RUST_LOG": "info", **variables}
+        with open(self.subject.output / f"node-{node}.log", "a") as log:
+            process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
+        self.processes[node] = process
+
+    def signal(self, node, signal):
+        self.processes[node].send_signal(signal)
+
+    def kill(self, *nodes):
+        self.check_processes()
+        for node in nodes:
+            self.processes[node].kill()
+        for node in nodes:
+            self.processes.pop(node).wait()
+
+    def check_processes(self):
+        for node, process in self.processes.items():
+            if process.poll() is not None:
+                raise Violation(f"node {node} stopped by itself, with code {process.returncode}")
+
+    def wait_until(self, what, condition):
+        deadline = time.monotonic() + PATIENCE
+        while not condition():
+            self.check_processes()
+            if time.monotonic() > deadline:
+                raise Stuck(f"waited {PATIENCE} s until {what}")
+            time.sleep(0.1)
