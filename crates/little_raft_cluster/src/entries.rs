@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use std::fmt;
 use std::fs::File;
-use std::io::{self, Cursor, Read, Seek, SeekFrom};
+use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 
 /// What a [`Handle`](crate::Handle) puts into the log. You only need to name this type if you give
@@ -99,10 +99,21 @@ struct FileReader {
 const CHECKSUM_BYTES: usize = size_of::<u32>();
 
 impl SnapshotData {
-    pub(crate) fn new(mut state: Vec<u8>) -> SnapshotData {
-        let checksum = crc32fast::hash(&state);
-        state.extend(checksum.to_le_bytes());
-        SnapshotData::from_bytes(state.into())
+    /// Lets `write_state` write an encoded state, and keeps it in memory.
+    pub(crate) fn new(
+        write_state: impl FnOnce(&mut Cursor<Vec<u8>>) -> io::Result<()>,
+    ) -> io::Result<SnapshotData> {
+        let mut bytes = Cursor::default();
+        write_with_checksum(&mut bytes, write_state)?;
+        Ok(SnapshotData::from_bytes(bytes.into_inner().into()))
+    }
+
+    /// Refers to what [`write_with_checksum`] has put into a file, from `position` to its end.
+    pub(crate) fn from_file(file: File, position: u64) -> io::Result<SnapshotData> {
+        let size = (file.metadata()?.len() - position) as usize;
+        let data = SnapshotData { size, copies: Arc::default() };
+        data.set_file(file, position);
+        Ok(data)
     }
 
     /// Takes what another `SnapshotData`'s reader has produced. `None` if it is corrupt.
@@ -154,6 +165,21 @@ impl SnapshotData {
         let bytes = bytes.unwrap_or_default();
         bytes.slice(..bytes.len().saturating_sub(CHECKSUM_BYTES))
     }
+}
+
+/// Lets `write_state` write an encoded state, and adds its checksum.
+pub(crate) fn write_with_checksum<F: Read + Write + Seek>(
+    to: &mut F, write_state: impl FnOnce(&mut F) -> io::Result<()>,
+) -> io::Result<()> {
+    let start = to.stream_position()?;
+    write_state(to)?;
+    to.seek(SeekFrom::Start(start))?;
+    let mut hasher = crc32fast::Hasher::new();
+    let mut buffer = [0; 64 << 10];
+    while let count @ 1.. = to.read(&mut buffer)? {
+        hasher.update(&buffer[..count]);
+    }
+    to.write_all(&hasher.finalize().to_le_bytes())
 }
 
 impl Read for FileReader {

@@ -15,18 +15,21 @@
 //! itself. Without that exception, the first command from an upgraded replica would be too new for
 //! all the others.
 
+use crate::defaults::{has_default, is_default_unknown, learn_defaults};
 use crate::nesting::check_depth;
 use crate::structure::{Between, Field, Structure, structure_of, structure_with_fields};
 use crate::values::{Format, MAX_DEPTH, message, pack_with_structure};
-use crate::values::{read_back, unpack, write_value};
+use crate::values::{read_back, unpack, write_message_pack, write_value};
 use rmp_serde::config::BytesMode;
 use rmpv::Value;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::any::type_name;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+
+/// Serde reads and writes a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Why a value cannot be encoded or decoded. The text is the reason, such as "it is nested too
 /// deeply".
@@ -50,26 +53,54 @@ struct Footer {
 /// deep. Each struct, tuple, enum, collection and `Some` counts as a level.
 pub fn encode<V: Serialize + DeserializeOwned>(value: &V, version: u32) -> Result<Vec<u8>, Error> {
     let (structure, fields) = structure_with_fields(value, MAX_DEPTH, usize::MAX)?;
-    let bytes = pack_with_structure(value, structure, |bytes| read_back::<V>(bytes))?;
+    let mut bytes = pack_with_structure(value, structure, |bytes| read_back::<V>(bytes))?;
+    learn_defaults::<V>(&fields, &mut bytes);
     Ok(add_footer::<V>(bytes, version, structure, &fields))
 }
 
-/// Like [`encode`], but drops the value before the check, so that a large one is never in memory
-/// twice.
+/// Like [`encode`], but for a large value. It goes straight into `file`, from the current position
+/// on, and is dropped before the check, so that it is never in memory twice.
 ///
 /// # Errors
-/// The same as for [`encode`]. It also fails for a few unusual values that [`encode`] can handle,
-/// because there is no value left with which to try a second format.
+/// If the file fails, and otherwise as for [`encode`]. It also fails for a few unusual values that
+/// [`encode`] can handle, because there is no value left with which to try a second format.
 pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
-    value: V, version: u32,
-) -> Result<Vec<u8>, Error> {
-    let (structure, fields) = structure_with_fields(&value, MAX_DEPTH, usize::MAX)?;
-    let bytes = write_value(&value, Format::MessagePack, BytesMode::ForceIterables)?;
-    drop(value);
-    if read_back::<V>(&bytes)? != structure.digest {
-        return Err(Error("it would come back changed".into()));
+    value: V, version: u32, file: &mut (impl Read + Write + Seek),
+) -> io::Result<()> {
+    let (structure, fields) =
+        structure_with_fields(&value, MAX_DEPTH, usize::MAX).map_err(io::Error::other)?;
+    if structure.has_nested_none {
+        return file.write_all(&encode(&value, version).map_err(io::Error::other)?);
     }
-    Ok(add_footer::<V>(bytes, version, structure, &fields))
+    let start = file.stream_position()?;
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &mut *file);
+    writer.write_all(&[Format::MessagePack as u8])?;
+    write_message_pack(&value, BytesMode::ForceIterables, &mut writer).map_err(io::Error::other)?;
+    writer.into_inner().map_err(|error| error.into_error())?;
+    drop(value);
+
+    file.seek(SeekFrom::Start(start + 1))?;
+    let copy: V = read_message_pack(BufReader::with_capacity(BUFFER_BYTES, &mut *file))?;
+    if structure_of(&copy, Between::RoundTrip, MAX_DEPTH).map(|it| it.digest)
+        != Ok(structure.digest)
+    {
+        return Err(io::Error::other("it would come back changed"));
+    }
+    drop(copy);
+    if fields.iter().any(is_default_unknown::<V>) {
+        let mut written = Vec::new();
+        file.seek(SeekFrom::Start(start))?;
+        file.read_to_end(&mut written)?;
+        learn_defaults::<V>(&fields, &mut written);
+    }
+    file.seek(SeekFrom::End(0))?;
+    file.write_all(&add_footer::<V>(Vec::new(), version, structure, &fields))
+}
+
+fn read_message_pack<V: DeserializeOwned>(from: impl Read) -> io::Result<V> {
+    let mut from = rmp_serde::Deserializer::new(from).with_human_readable();
+    from.set_max_depth(MAX_DEPTH);
+    V::deserialize(&mut from).map_err(io::Error::other)
 }
 
 /// Decodes a value, and makes sure that nothing is lost in doing so.
@@ -84,8 +115,11 @@ pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
 pub fn decode<V: Serialize + DeserializeOwned>(bytes: &[u8], version: u32) -> Result<V, Error> {
     let (written, footer) =
         split_footer(bytes).ok_or(Error("it is not an encoded value".into()))?;
-    // RON's parser has a limit of its own.
-    if let Some(bytes) = written.strip_prefix(&[Format::MessagePack as u8]) {
+    // RON's parser has a limit of its own. Each level of an enum takes two bytes or more, so a short
+    // value needs no check either.
+    if let Some(bytes) = written.strip_prefix(&[Format::MessagePack as u8])
+        && bytes.len() > 4 * MAX_DEPTH
+    {
         check_depth(bytes, MAX_DEPTH).map_err(message)?;
     }
     let value: V = unpack(written)?;
@@ -94,21 +128,21 @@ pub fn decode<V: Serialize + DeserializeOwned>(bytes: &[u8], version: u32) -> Re
     {
         return Ok(value);
     }
-    let format = if is_ron(written) { Format::Ron } else { Format::MessagePack };
+    let format = if written.first() == Some(&(Format::Ron as u8)) {
+        Format::Ron
+    } else {
+        Format::MessagePack
+    };
     let reread = tree(&write_value(&value, format, BytesMode::ForceIterables)?)?;
     compare(&tree(written)?, &reread, &footer.defaulted)?;
     Ok(value)
 }
 
-fn add_footer<V: Serialize + DeserializeOwned>(
-    mut bytes: Vec<u8>, version: u32, structure: Structure, fields: &[Field],
-) -> Vec<u8> {
+fn add_footer<V>(bytes: Vec<u8>, version: u32, structure: Structure, fields: &[Field]) -> Vec<u8> {
     let mut defaulted = Vec::new();
     let mut others = Vec::new();
     for field in fields {
-        let has_default =
-            field.digest.is_some() && field.digest == default_digest::<V>(field, &mut bytes);
-        if has_default {
+        if has_default::<V>(field) {
             defaulted.push(field.name.to_string());
         } else {
             others.push(field.name);
@@ -129,49 +163,6 @@ fn split_footer(bytes: &[u8]) -> Option<(&[u8], Footer)> {
     let start = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
     let (value, footer) = rest.split_at(start);
     Some((value, postcard::from_bytes(footer).ok()?))
-}
-
-fn is_ron(written: &[u8]) -> bool {
-    written.first() == Some(&(Format::Ron as u8))
-}
-
-/// The digest of the value that a field gets if it is missing, or `None` if it has no default.
-/// `written` must be an encoded `V` that contains the field.
-fn default_digest<V: Serialize + DeserializeOwned>(
-    field: &Field, written: &mut [u8],
-) -> Option<u64> {
-    /// The names of a field, of its struct, and of the type in which we found it.
-    type Key = [&'static str; 3];
-    static KNOWN: Mutex<BTreeMap<Key, Option<u64>>> = Mutex::new(BTreeMap::new());
-    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    let key = [field.name, field.parent, type_name::<V>()];
-    if let Some(digest) = known().get(&key) {
-        return *digest;
-    }
-    if is_ron(written) {
-        return None;
-    }
-    let digest = find_default::<V>(field, written);
-    known().insert(key, digest);
-    digest
-}
-
-/// Serde has no way to ask for a field's default, so we find out by experiment: we misspell its name
-/// in the bytes, decode them, and see what takes its place.
-fn find_default<V: Serialize + DeserializeOwned>(field: &Field, written: &mut [u8]) -> Option<u64> {
-    let name = rmp_serde::to_vec(field.name).ok()?;
-    let starts = memchr::memmem::find_iter(written, &name);
-    let last_letters = Vec::from_iter(starts.map(|start| start + name.len() - 1));
-    for position in &last_letters {
-        written[*position] = 0;
-    }
-    let without_field = unpack::<V>(written);
-    for position in &last_letters {
-        written[*position] = name[name.len() - 1];
-    }
-    let (_, fields) = structure_with_fields(&without_field.ok()?, MAX_DEPTH, usize::MAX).ok()?;
-    let is_same = |other: &&Field| other.parent == field.parent && other.name == field.name;
-    fields.iter().find(is_same)?.digest
 }
 
 /// Decodes a value without knowing its type.

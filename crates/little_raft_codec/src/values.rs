@@ -56,7 +56,7 @@ pub(crate) fn message(error: impl ToString) -> String {
     error.to_string()
 }
 
-fn write_message_pack<V: Serialize + ?Sized>(
+pub(crate) fn write_message_pack<V: Serialize + ?Sized>(
     value: &V, mode: BytesMode, to: &mut impl Write,
 ) -> Result<(), String> {
     // Serde always decodes enums with a `tag` as human-readable, so we have to write them that way.

@@ -4,6 +4,7 @@ use little_raft_codec::{Error, decode, encode, encode_and_drop};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
+use std::io::Cursor;
 
 fn read_as<V: Serialize + DeserializeOwned>(
     value: &(impl Serialize + DeserializeOwned),
@@ -160,12 +161,14 @@ fn a_value_that_would_come_back_changed_is_refused() {
     }
 
     assert!(encode(&Forgetful { count: 1 }, 0).is_err());
-    assert!(encode_and_drop(Forgetful { count: 1 }, 0).is_err());
+    assert!(encode_and_drop(Forgetful { count: 1 }, 0, &mut Cursor::new(Vec::new())).is_err());
 }
 
 #[test]
 fn truncated_bytes_are_an_error() {
-    let bytes = encode_and_drop(BTreeMap::from([(1, NEW)]), 0).unwrap();
+    let mut bytes = Vec::new();
+    encode_and_drop(BTreeMap::from([(1, NEW)]), 0, &mut Cursor::new(&mut bytes)).unwrap();
+    assert_eq!(decode(&bytes, 0), Ok(BTreeMap::from([(1, OLD)])));
     assert_eq!(decode(&bytes, 0), Ok(BTreeMap::from([(1, NEW)])));
     for length in 0..bytes.len() {
         assert!(decode::<BTreeMap<u8, New>>(&bytes[..length], 0).is_err());

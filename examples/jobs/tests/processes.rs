@@ -88,7 +88,10 @@ impl Cluster {
 
     /// The founders are never told the address of replica 4.
     fn start(&mut self, id: usize) {
-        let mut command = Command::new(PROGRAM);
+        self.start_with(id, Command::new(PROGRAM));
+    }
+
+    fn start_with(&mut self, id: usize, mut command: Command) {
         command.args(["run", &self.data(id)]).args(&self.addresses[..id.max(3)]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(fs::File::create(self.log(id)).unwrap()).spawn().unwrap();
@@ -180,4 +183,40 @@ fn a_directory_that_is_left_over_from_an_earlier_cluster_is_kept_out() {
     cluster.ask("add new");
     let list = cluster.ask("list");
     assert_eq!(list, "jobs: new (waiting)");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_process_that_could_start_no_threads_for_a_while_takes_part_again() {
+    use std::os::unix::fs::MetadataExt;
+    use std::os::unix::process::CommandExt;
+
+    let mut cluster = Cluster::found();
+    cluster.running.remove(&1);
+    // The limit does not apply to root, so in that case replica 1 gets another user.
+    let user = match cluster.dir.path().metadata().unwrap().uid() {
+        0 => 65534,
+        own => own,
+    };
+    let program = cluster.dir.path().join("jobs");
+    let succeeds = |command: &mut Command| assert!(command.status().unwrap().success());
+    succeeds(Command::new("cp").arg(PROGRAM).arg(&program));
+    succeeds(Command::new("chown").args(["-R", &user.to_string()]).arg(cluster.dir.path()));
+    let mut command = Command::new(program);
+    command.uid(user);
+    cluster.start_with(1, command);
+    cluster.ask("add first");
+    let process = format!("--pid={}", cluster.running[&1].child.id());
+    let limit_threads = |count: usize| {
+        succeeds(Command::new("prlimit").args([&process, &format!("--nproc={count}:")]).uid(user));
+    };
+
+    limit_threads(1);
+    cluster.running.remove(&2);
+    cluster.start(2);
+    let has_failed = |log: String| log.contains("cannot accept a connection").then_some(());
+    wait_for("a warning", || has_failed(fs::read_to_string(cluster.log(1)).unwrap()));
+    limit_threads(4096);
+    cluster.running.remove(&3);
+    assert_eq!(cluster.ask("add second"), "2 waiting");
 }

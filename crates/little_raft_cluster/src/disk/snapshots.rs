@@ -5,7 +5,7 @@
 //! whose last entry is in the log. Any that are newer came from a leader, just before a crash.
 
 use super::format::{corrupt, strip_format_line};
-use crate::entries::SnapshotData;
+use crate::entries::{SnapshotData, write_with_checksum};
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
 use little_raft_disk::{Identity, check_owner, explain, write_atomically};
@@ -22,20 +22,36 @@ pub(crate) struct SnapshotFiles {
 }
 
 impl SnapshotFiles {
-    /// Makes a snapshot durable, and tells it about its file.
-    pub(crate) fn write(&self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
+    /// Lets `write_state` write the state after the entry `last` into a new file.
+    pub(crate) fn create(
+        &self, last: LogId, write_state: impl FnOnce(&mut File) -> io::Result<()>,
+    ) -> io::Result<SnapshotData> {
+        let (file, position) = self.write(last, |file| write_with_checksum(file, write_state))?;
+        SnapshotData::from_file(file, position)
+    }
+
+    /// Gives a file to a snapshot that is only in memory.
+    pub(super) fn store(&self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
+        let write_data = |file: &mut File| file.write_all(&snapshot.data.in_memory());
+        let (file, position) = self.write(snapshot.last(), write_data)?;
+        snapshot.data.set_file(file, position);
+        Ok(())
+    }
+
+    /// Returns the durable file, and the position at which its data begins.
+    fn write(
+        &self, last: LogId, write_data: impl FnOnce(&mut File) -> io::Result<()>,
+    ) -> io::Result<(File, u64)> {
         // Somebody may have replaced the directory since we opened it.
         check_owner(&self.dir, self.identity)?;
-        let path = self.path(snapshot.last());
-        let header = format!("{MAGIC} 1\n{}", self.label(snapshot.last()));
+        let path = self.path(last);
+        let header = format!("{MAGIC} 1\n{}", self.label(last));
         let written = write_atomically(&path, |file, _| {
             file.write_all(header.as_bytes())?;
-            file.write_all(&snapshot.data.in_memory())?;
+            write_data(file)?;
             file.try_clone()
         });
-        let file = written.map_err(|error| explain(error, "write", &path))?;
-        snapshot.data.set_file(file, header.len() as u64);
-        Ok(())
+        Ok((written.map_err(|error| explain(error, "write", &path))?, header.len() as u64))
     }
 
     pub(super) fn read(&self, last: LogId) -> io::Result<Snapshot<SnapshotData>> {

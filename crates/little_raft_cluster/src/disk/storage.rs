@@ -57,7 +57,7 @@ impl Storage<Transition, SnapshotData> for GroupStorage {
         let snapshot = update.snapshot.take();
         // Our own snapshots were written in the background, but one from the leader was not.
         if let Some(snapshot) = snapshot.as_ref().filter(|snapshot| !snapshot.data.has_file()) {
-            self.snapshots.write(snapshot)?;
+            self.snapshots.store(snapshot)?;
         }
         self.wal.persist(with_snapshot(update, None))?;
         let Some(snapshot) = snapshot else { return Ok(()) };

@@ -237,8 +237,7 @@ impl<S: State> Driver<S> {
         if applied == self.snapshots.latest() {
             return self.finish_snapshot_calls(Ok(()), wakers);
         }
-        let state = self.shared.local.read().state.clone();
-        self.snapshots.begin(state, applied);
+        self.snapshots.begin(self.shared.clone(), applied);
     }
 
     fn finish_snapshot_calls(&self, result: Result<(), Error>, wakers: &mut Wakers) {
@@ -375,9 +374,13 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
     }
 
     fn apply_transition(&mut self, transition: Transition) {
+        self.apply_borrowed(&transition);
+    }
+
+    fn apply_borrowed(&mut self, transition: &Transition) {
         self.snapshots.count_transition(transition.size());
         self.pacer.applied();
-        self.outcomes.extend(self.machine.apply(&transition));
+        self.outcomes.extend(self.machine.apply(transition));
     }
 
     fn register_applied_index(&mut self, index: usize, term: usize) {
@@ -401,7 +404,9 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
     }
 
     fn get_snapshot(&mut self) -> Option<Snapshot<SnapshotData>> {
-        self.first_snapshot.take()
+        let snapshot = self.first_snapshot.take()?;
+        self.machine.propose_own_state();
+        Some(snapshot)
     }
 
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<SnapshotData>> {

@@ -43,6 +43,8 @@ pub(super) struct Machine<S: State> {
 enum Origin {
     /// We have loaded nothing yet.
     Unknown,
+    /// It is the value that we were given, of which we have just made our first snapshot.
+    Given,
     /// It is this proposal for the initial state.
     Proposal(Bytes),
     /// It is the group's.
@@ -84,6 +86,11 @@ impl<S: State> Machine<S> {
         if let Origin::Proposal(state) = &self.origin { Some(state.clone()) } else { None }
     }
 
+    /// Call this when the core takes the value that we were given as its first snapshot.
+    pub(super) fn propose_own_state(&mut self) {
+        self.origin = Origin::Given;
+    }
+
     /// Returns the outcome of a command, along with the stream that it came from.
     pub(super) fn apply(&mut self, transition: &Transition) -> Option<(StreamID, S::Outcome)> {
         self.is_in_entry = true;
@@ -117,9 +124,11 @@ impl<S: State> Machine<S> {
 
     pub(super) fn restore(&mut self, snapshot: Snapshot<SnapshotData>) {
         let state = snapshot.data.take_state();
-        self.load(&state);
         // Only a founder's first snapshot is from term 0.
         let is_proposal = snapshot.last_included_term == 0;
+        if !(is_proposal && matches!(self.origin, Origin::Given)) {
+            self.load(&state);
+        }
         self.origin = if is_proposal { Origin::Proposal(state) } else { Origin::Log };
         self.finish_entry(snapshot.last());
     }

@@ -1,12 +1,14 @@
 //! Takes snapshots in the background (§7).
 //!
-//! The replica's thread only clones the state. Another thread encodes the clone, checks that it can be
-//! read back, and writes it to a file. Each snapshot gets a thread of its own, so that a large or stuck
-//! group does not keep the others from compacting their logs.
+//! Each snapshot gets a thread of its own, so that a large or stuck group does not keep the others
+//! from compacting their logs. That thread clones the state, which the replica has to wait for. Then
+//! it writes the clone to a file, drops it, and checks that the file can be read back. Allocators keep
+//! memory by thread, so making all copies on this one lets each reuse the memory of the one before.
 //!
 //! The next snapshot is due when the log has grown by the size of the last one, which keeps the cost
 //! of snapshots proportional to the cost of the log.
 
+use super::shared::Shared;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::SnapshotData;
 use crate::net::remote::Remote;
@@ -14,7 +16,9 @@ use crate::state::{STACK_BYTES, State};
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
 use little_raft::{LogId, Snapshot};
 use little_raft_codec::{encode, encode_and_drop};
-use std::io;
+use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::panic::resume_unwind;
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 /// What we count for an entry besides its commands. On disk, each takes at least a sector.
@@ -83,17 +87,22 @@ impl Snapshots {
         self.log_bytes >= self.min_interval.max(self.latest_size)
     }
 
-    /// Starts to write `state`, which must be the state right after the entry `last`.
-    pub(super) fn begin<S: State>(&mut self, state: S, last: LogId) {
+    /// Starts to write the state, which must be that right after the entry `last`. It does not change
+    /// before the other thread has its clone, because that thread has locked it when we return.
+    pub(super) fn begin<S: State>(&mut self, shared: Arc<Shared<S>>, last: LogId) {
         let (send_result, result) = bounded(1);
+        let (drop_when_locked, locked) = bounded::<()>(0);
         let files = self.files.clone();
-        let remote = self.remote.clone();
         let is_thorough = self.has_failed;
-        let thread = thread::Builder::new().name("raft snapshot".into()).stack_size(STACK_BYTES);
-        let thread = thread.spawn(move || {
+        let thread = thread_builder().spawn(move || {
+            let local = shared.local.read_recursive();
+            drop(drop_when_locked);
+            let state = local.state.clone();
+            drop(local);
             let _ = send_result.send(take_snapshot(state, last, is_thorough, files));
-            remote.notify();
+            shared.remote.notify();
         });
+        let _ = locked.recv();
         self.log_bytes = 0;
         self.job = Some(Job { result, thread });
     }
@@ -138,18 +147,42 @@ impl Drop for Snapshots {
     }
 }
 
+fn thread_builder() -> thread::Builder {
+    thread::Builder::new().name("raft snapshot".into()).stack_size(STACK_BYTES)
+}
+
 fn take_snapshot<S: State>(
     state: S, last: LogId, is_thorough: bool, files: Option<SnapshotFiles>,
 ) -> Taken {
-    let encoded =
-        if is_thorough { encode(&state, S::VERSION) } else { encode_and_drop(state, S::VERSION) };
-    let data = SnapshotData::new(encoded.map_err(io::Error::other)?);
-    let snapshot =
-        Snapshot { last_included_index: last.index, last_included_term: last.term, data };
-    if let Some(files) = files {
-        files.write(&snapshot)?;
-        // We never load a snapshot of our own, so the file is all we need.
-        snapshot.data.take_state();
+    let data = match files {
+        Some(files) => files.create(last, |file| write_state(state, is_thorough, file))?,
+        None => SnapshotData::new(|memory| write_state(state, is_thorough, memory))?,
+    };
+    Ok(Snapshot { last_included_index: last.index, last_included_term: last.term, data })
+}
+
+fn write_state<S: State>(
+    state: S, is_thorough: bool, to: &mut (impl Read + Write + Seek),
+) -> io::Result<()> {
+    if is_thorough {
+        to.write_all(&encode(&state, S::VERSION).map_err(io::Error::other)?)
+    } else {
+        encode_and_drop(state, S::VERSION, to)
     }
-    Ok(snapshot)
+}
+
+/// Turns the value that a founder was given into its first snapshot.
+pub(super) fn first_snapshot<S: State>(state: &S) -> Taken {
+    let encoded = thread::scope(|scope| {
+        let thread = thread_builder().spawn_scoped(scope, || encode(state, S::VERSION))?;
+        Ok::<_, io::Error>(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })?;
+    let encoded = encoded.map_err(|error| {
+        io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
+    })?;
+    let data = SnapshotData::new(|memory| {
+        *memory.get_mut() = encoded;
+        Ok(())
+    })?;
+    Ok(Snapshot { last_included_index: 0, last_included_term: 0, data })
 }

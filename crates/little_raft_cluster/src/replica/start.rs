@@ -2,7 +2,7 @@
 
 use super::driver::Driver;
 use super::shared::{Local, Shared};
-use super::snapshots::Snapshots;
+use super::snapshots::{Snapshots, first_snapshot};
 use crate::calls::Calls;
 use crate::clock::{self, Timed};
 use crate::config::Config;
@@ -14,8 +14,7 @@ use crate::net::endpoint::Endpoint;
 use crate::state::{STACK_BYTES, State};
 use crate::subscription::Publisher;
 use crossbeam_channel::{Receiver, bounded};
-use little_raft::{LogId, LogUpdate, Replica, Snapshot, StateMachine, Storage};
-use little_raft_codec::encode;
+use little_raft::{LogId, LogUpdate, Replica, StateMachine, Storage};
 use parking_lot::{Mutex, RwLock};
 use std::any::Any;
 use std::io::{self, ErrorKind};
@@ -68,8 +67,11 @@ fn run<S: State>(
     let is_founder = config.founders.contains(&id);
     let stored = storage.load()?;
     let last = stored.as_ref().map_or(LogId::default(), last_entry);
-    let first_snapshot =
-        if is_founder && last.index == 0 { Some(proposal(&shared)?) } else { None };
+    let first_snapshot = if is_founder && last.index == 0 {
+        Some(first_snapshot(&shared.local.read().state)?)
+    } else {
+        None
+    };
     let mut note = files.as_ref().map(|files| AppliedNote::open(&files.dir)).transpose()?;
     let applied = note.as_mut().and_then(AppliedNote::read).unwrap_or_default();
     // We only apply an entry once it is durable, and it is never removed from the end afterwards.
@@ -100,14 +102,6 @@ fn run<S: State>(
     replica.start(recv_msg, recv_transition)
 }
 
-/// Turns the value that a founder was given into its first snapshot.
-fn proposal<S: State>(shared: &Shared<S>) -> io::Result<Snapshot<SnapshotData>> {
-    let state = encode(&shared.local.read().state, S::VERSION).map_err(|error| {
-        io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
-    })?;
-    Ok(Snapshot { last_included_index: 0, last_included_term: 0, data: SnapshotData::new(state) })
-}
-
 /// Loads the snapshot, and applies the log up to an entry that is known to be committed.
 fn replay<S: State>(driver: &mut Driver<S>, stored: &Stored, committed: LogId) {
     let Some(snapshot) = &stored.snapshot else { return };
@@ -115,7 +109,7 @@ fn replay<S: State>(driver: &mut Driver<S>, stored: &Stored, committed: LogId) {
     for (index, entry) in (stored.first..=committed.index).zip(&stored.entries) {
         if index > snapshot.last_included_index {
             for transition in entry.transitions.iter() {
-                driver.apply_transition(transition.clone());
+                driver.apply_borrowed(transition);
             }
             driver.register_applied_index(index, entry.term);
         }
