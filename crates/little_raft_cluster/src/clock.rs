@@ -1,7 +1,7 @@
 //! The one thread per process that keeps time for all replicas.
 //!
-//! A replica's own thread can hang on its disk or in the user's code. Its calls must still time out,
-//! and a future has no thread that could notice that, so this thread does it.
+//! A replica's own thread can hang on its disk or in the user's code. Its calls must still time
+//! out, and a future has no thread that could notice that, so this thread does it.
 
 use crossbeam_channel::Sender;
 use parking_lot::{Condvar, Mutex, MutexGuard};

@@ -28,9 +28,9 @@ pub struct Config {
     pub heartbeat_timeout: Duration,
     /// The shortest and the longest election timeout. Default: 500 ms and 1 s.
     pub election_timeout_range: (Duration, Duration),
-    /// The replica takes a snapshot when the log has grown by this many bytes, or by the size of the
-    /// previous snapshot if that is more. It keeps about twice as much of the log in memory, and up
-    /// to five times as much on disk. Default: 1 MiB.
+    /// The replica takes a snapshot when the log has grown by this many bytes, or by the size of
+    /// the previous snapshot if that is more. It keeps about twice as much of the log in memory,
+    /// and up to five times as much on disk. Default: 1 MiB.
     pub snapshot_bytes: usize,
     /// How long a call may take, including any wait for an election. Default: 10 s.
     pub call_timeout: Duration,
@@ -52,9 +52,9 @@ impl Config {
         }
     }
 
-    /// Settings for a [`TestCluster`](crate::TestCluster) with the replicas 1 to `voters`. Elections
-    /// are quick, and a snapshot is taken every few commands, so that even a short test exercises
-    /// snapshots. Calls get 30 s, in case the machine is busy.
+    /// Settings for a [`TestCluster`](crate::TestCluster) with the replicas 1 to `voters`.
+    /// Elections are quick, and a snapshot is taken every few commands, so that even a short test
+    /// exercises snapshots. Calls get 30 s, in case the machine is busy.
     pub fn for_tests(voters: usize) -> Config {
         Config {
             heartbeat_timeout: Duration::from_millis(20),

@@ -75,8 +75,8 @@ pub(crate) fn last_entry<D>(log: &LogUpdate<Transition, D>) -> LogId {
 /// serde.
 //
 // The bytes end with their CRC-32, which stays with them from the replica that took the snapshot to
-// the one that loads it. Clones share their `Copies`, so that the core's clone need not keep a large
-// snapshot in memory once we have it in a file.
+// the one that loads it. Clones share their `Copies`, so that the core's clone need not keep a
+// large snapshot in memory once we have it in a file.
 #[derive(Clone, Default)]
 pub struct SnapshotData {
     size: usize,

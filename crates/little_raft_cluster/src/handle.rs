@@ -1,13 +1,13 @@
 //! What your threads and tasks call. Each call is queued, and the replica's thread does the rest.
 
+use crate::calls::Calls;
 use crate::calls::envelope::Change;
-use crate::calls::{Calls, SnapshotCall};
 use crate::config::Config;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::{SnapshotData, Transition};
 use crate::error::Error;
 use crate::net::endpoint::Endpoint;
-use crate::pending::{Pending, block_on, promise};
+use crate::pending::{Pending, block_on};
 use crate::replica::shared::Shared;
 use crate::replica::start::{Ending, start};
 use crate::state::State;
@@ -100,8 +100,8 @@ impl<S: State> Handle<S> {
         Ok(handle)
     }
 
-    /// Submits a command. It resolves with the outcome once the command is committed, and this replica
-    /// has applied it.
+    /// Submits a command. It resolves with the outcome once the command is committed, and this
+    /// replica has applied it.
     ///
     /// The command is applied at most once, even if the leader changes or a connection breaks. The
     /// commands that succeed at one handle are applied in the order in which you submitted them.
@@ -129,11 +129,12 @@ impl<S: State> Handle<S> {
         pending.unwrap_or_else(Pending::failed)
     }
 
-    /// Performs a linearizable read (thesis §6.4): `read` sees every command that was applied anywhere
-    /// before this call.
+    /// Performs a linearizable read (thesis §6.4): `read` sees every command that was applied
+    /// anywhere before this call.
     ///
-    /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter than an
-    /// election timeout. The replica cannot apply anything meanwhile, and that holds up its heartbeats.
+    /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter
+    /// than an election timeout. The replica cannot apply anything meanwhile, and that holds up its
+    /// heartbeats.
     ///
     /// # Errors
     /// A read is always safe to repeat.
@@ -146,12 +147,12 @@ impl<S: State> Handle<S> {
     }
 
     /// Reads the local state without asking anybody, so this also works without a quorum, and after
-    /// the replica has stopped. The state may lag behind the group's, but it is never older than what
-    /// this replica has shown before, not even after a restart.
+    /// the replica has stopped. The state may lag behind the group's, but it is never older than
+    /// what this replica has shown before, not even after a restart.
     ///
     /// # Errors
-    /// [`Error::NotCurrent`] shortly after a start, [`Error::Outdated`], [`Error::Stopped`] if `apply`
-    /// has panicked, and [`Error::Timeout`] if it hangs.
+    /// [`Error::NotCurrent`] shortly after a start, [`Error::Outdated`], [`Error::Stopped`] if
+    /// `apply` has panicked, and [`Error::Timeout`] if it hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         self.shared.read(self.shared.config.deadline(), read)
     }
@@ -161,18 +162,18 @@ impl<S: State> Handle<S> {
         self.shared.publisher.subscribe()
     }
 
-    /// Makes a replica a voter. A new one joins as a learner, and gets its vote only once it has caught
-    /// up (thesis §4.2.1). Start it first, with the same [`Config`] as the others.
+    /// Makes a replica a voter. A new one joins as a learner, and gets its vote only once it has
+    /// caught up (thesis §4.2.1). Start it first, with the same [`Config`] as the others.
     ///
     /// # Errors
-    /// [`Error::Removed`] if somebody removes it in the meantime. After any other error, it may have
-    /// become a learner already. The call is always safe to repeat.
+    /// [`Error::Removed`] if somebody removes it in the meantime. After any other error, it may
+    /// have become a learner already. The call is always safe to repeat.
     pub fn add_voter(&self, id: ReplicaID) -> Pending<()> {
         self.change(Change::Add(id))
     }
 
-    /// Removes a voter or a learner. If it is the leader, it hands over to another voter first. Stop it
-    /// afterwards, and never use its ID again.
+    /// Removes a voter or a learner. If it is the leader, it hands over to another voter first.
+    /// Stop it afterwards, and never use its ID again.
     ///
     /// # Errors
     /// [`Error::NoQuorum`] if too few voters would be left. The call is always safe to repeat.
@@ -201,17 +202,15 @@ impl<S: State> Handle<S> {
         self.change(Change::Transfer(to))
     }
 
-    /// Takes a snapshot of this replica's state now. The replica never decodes the commands before it
-    /// again.
+    /// Takes a snapshot of this replica's state now. The replica never decodes the commands before
+    /// it again.
     ///
     /// # Errors
     /// [`Error::SnapshotFailed`]. The call is always safe to repeat.
     pub fn snapshot(&self) -> Pending<()> {
         self.call(|calls, deadline| {
             calls.check_open()?;
-            let (promise, pending) = promise();
-            calls.snapshots.push(SnapshotCall { promise, deadline, is_covered: false });
-            Ok(pending)
+            calls.begin_snapshot(deadline)
         })
     }
 
@@ -239,8 +238,9 @@ impl<S: State> Handle<S> {
         self.id
     }
 
-    /// The replica's latest status, or `None` once it has stopped. If the replica has been stuck for an
-    /// election timeout, for example on its disk, the status shows a follower without a leader.
+    /// The replica's latest status, or `None` once it has stopped. If the replica has been stuck
+    /// for an election timeout, for example on its disk, the status shows a follower without a
+    /// leader.
     pub fn status(&self) -> Option<Status> {
         self.shared.remote.status()
     }
@@ -267,8 +267,8 @@ impl<S: State> Handle<S> {
     /// [subscription](Self::subscribe) to end instead.
     ///
     /// # Errors
-    /// If the replica stopped by itself, because its storage failed or `apply` panicked. The same error
-    /// was logged when it happened.
+    /// If the replica stopped by itself, because its storage failed or `apply` panicked. The same
+    /// error was logged when it happened.
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         match self.ending.wait() {
             Ok(()) => Ok(()),

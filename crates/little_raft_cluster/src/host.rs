@@ -18,10 +18,10 @@ use std::sync::Arc;
 
 /// A process's data directory and port, on which it can start any number of groups.
 ///
-/// A *group* is one replicated value, with a log, a leader and members of its own. A program that has
-/// outgrown one leader splits its data among several groups. The process has the same replica ID in
-/// all of them. Each group takes one thread, and one that is slow or has stopped does not hold up the
-/// others.
+/// A *group* is one replicated value, with a log, a leader and members of its own. A program that
+/// has outgrown one leader splits its data among several groups. The process has the same replica
+/// ID in all of them. Each group takes one thread, and one that is slow or has stopped does not
+/// hold up the others.
 ///
 /// ```
 /// use little_raft_cluster::{ClusterID, Config, Host, create};
@@ -44,7 +44,8 @@ use std::sync::Arc;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// The port and the directory are released once the host is dropped and all its groups have stopped.
+/// The port and the directory are released once the host is dropped and all its groups have
+/// stopped.
 #[derive(Debug)]
 pub struct Host {
     network: TcpNetwork,
@@ -56,12 +57,12 @@ impl Host {
     /// beforehand, and it determines which replica this is.
     ///
     /// `addresses` maps IDs to `host:port`. It must include this replica, which listens at its own
-    /// address, and it should include the founders. The process learns the addresses of later members
-    /// by itself, and stores them.
+    /// address, and it should include the founders. The process learns the addresses of later
+    /// members by itself, and stores them.
     ///
     /// # Errors
-    /// If the directory was never created or is in use, if this replica is missing from `addresses`, or
-    /// if its address cannot be bound.
+    /// If the directory was never created or is in use, if this replica is missing from
+    /// `addresses`, or if its address cannot be bound.
     pub fn open(
         dir: impl AsRef<Path>, addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>,
     ) -> io::Result<Host> {
@@ -107,16 +108,16 @@ impl Host {
         Ok(Host { network, directory })
     }
 
-    /// Starts this process's replica of a group, and returns once it has loaded its log. A name has 1
-    /// to 64 lowercase letters, digits, hyphens and underscores.
+    /// Starts this process's replica of a group, and returns once it has loaded its log. A name has
+    /// 1 to 64 lowercase letters, digits, hyphens and underscores.
     ///
-    /// `initial_state` is what a new group starts with, for example the content of a backup. It only
-    /// matters at a founder's very first start. The first leader puts its value into the log, and from
-    /// there it reaches all replicas, so give every founder the same one.
+    /// `initial_state` is what a new group starts with, for example the content of a backup. It
+    /// only matters at a founder's very first start. The first leader puts its value into the log,
+    /// and from there it reaches all replicas, so give every founder the same one.
     ///
     /// # Errors
-    /// If the group is running already, if its founders differ from those of its first start, if its
-    /// files are lost or corrupt, or for the reasons that [`Handle::start`] lists.
+    /// If the group is running already, if its founders differ from those of its first start, if
+    /// its files are lost or corrupt, or for the reasons that [`Handle::start`] lists.
     pub fn start<S: State>(
         &self, group: &str, config: Config, initial_state: S,
     ) -> io::Result<Handle<S>> {

@@ -2,9 +2,9 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The stack size for threads that decode or apply the user's values, which may be nested 128 levels
-/// deep. In an unoptimized build, each level of a large enum can take tens of kilobytes. Only the
-/// part of a stack that is actually used takes up memory.
+/// The stack size for threads that decode or apply the user's values, which may be nested 128
+/// levels deep. In an unoptimized build, each level of a large enum can take tens of kilobytes.
+/// Only the part of a stack that is actually used takes up memory.
 pub(crate) const STACK_BYTES: usize = 16 << 20;
 
 /// A value that is changed by commands. See the crate's front page for an example.
@@ -19,12 +19,13 @@ pub(crate) const STACK_BYTES: usize = 16 << 20;
 /// is an `Option` or has `#[serde(default)]`. The fields of a tuple have no names, so keep them in
 /// their order.
 ///
-/// What a command does must never change, because old and new replicas apply the same log. So only a
-/// new command, or a new field of a command, may touch a new field of the state.
+/// What a command does must never change, because old and new replicas apply the same log. So only
+/// a new command, or a new field of a command, may touch a new field of the state.
 ///
 /// Start to use a new command or field once all replicas have been upgraded. If you are too early,
 /// the old ones become [outdated](crate::Error::Outdated): they refuse calls rather than guess, and
 /// catch up after their upgrade. They still store the log and vote, so the upgraded ones carry on.
+/// But their logs grow meanwhile, and only an upgraded program can ever apply that command.
 ///
 /// To delete a command, stop submitting it, let every replica apply the last one, and then call
 /// [`Handle::snapshot`](crate::Handle::snapshot) on each.

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 /// A cluster in one process, for tests. Each replica runs on its own thread, talks to the others
 /// over a [`ChannelNetwork`], and has an in-memory storage that survives a simulated crash.
 ///
-/// Commands and snapshots are serialized and read back as in production, so a test fails if your types
-/// cannot be stored.
+/// Commands and snapshots are serialized and read back as in production, so a test fails if your
+/// types cannot be stored.
 ///
 /// Methods that wait return [`Error::Timeout`] after [`Config::call_timeout`]. Methods panic if you
 /// pass an id that the cluster never had, or if they find that a replica has panicked or failed.

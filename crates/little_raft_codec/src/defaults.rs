@@ -1,7 +1,8 @@
 //! Finds out which value a field gets if it is missing.
 //!
 //! Serde has no way to ask for that, so we experiment: we misspell the field's name in an encoded
-//! value, decode it, and see what takes its place. That is slow, so we only do it once for each field.
+//! value, decode it, and see what takes its place. That is slow, so we only do it once for each
+//! field.
 
 use crate::structure::{Field, structure_with_fields};
 use crate::values::{Format, MAX_DEPTH, unpack};

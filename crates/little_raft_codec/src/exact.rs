@@ -115,8 +115,8 @@ fn read_message_pack<V: DeserializeOwned>(from: impl Read) -> io::Result<V> {
 pub fn decode<V: Serialize + DeserializeOwned>(bytes: &[u8], version: u32) -> Result<V, Error> {
     let (written, footer) =
         split_footer(bytes).ok_or(Error("it is not an encoded value".into()))?;
-    // RON's parser has a limit of its own. Each level of an enum takes two bytes or more, so a short
-    // value needs no check either.
+    // RON's parser has a limit of its own. Each level of an enum takes two bytes or more, so a
+    // short value needs no check either.
     if let Some(bytes) = written.strip_prefix(&[Format::MessagePack as u8])
         && bytes.len() > 4 * MAX_DEPTH
     {

@@ -1,8 +1,8 @@
 #![doc = include_str!("../README.md")]
 
 // `structure` hashes a value, `values` writes and reads it, `nesting` protects the stack, and
-// `exact`, with `defaults`, makes sure that a reader with other types loses nothing. The node is built directly on
-// the first three, which may change in any release.
+// `exact`, with `defaults`, makes sure that a reader with other types loses nothing. The node is
+// built directly on the first three, which may change in any release.
 
 mod defaults;
 mod exact;

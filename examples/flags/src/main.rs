@@ -1,5 +1,5 @@
-//! Feature flags that survive the loss of a machine. `flags` is the service, `shards` replicates it,
-//! and `web` puts it on HTTP.
+//! Feature flags that survive the loss of a machine. `flags` is the service, `shards` replicates
+//! it, and `web` puts it on HTTP.
 
 mod cli;
 mod flags;

@@ -109,8 +109,9 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Counts a flag up with compare-and-swap, at one process after another. Each swap shows whether the
-/// earlier ones were applied as we were told. Returns the values that the flag may have in the end.
+/// Counts a flag up with compare-and-swap, at one process after another. Each swap shows whether
+/// the earlier ones were applied as we were told. Returns the values that the flag may have in the
+/// end.
 fn count_up(web: &Web, name: &str, swaps: &AtomicUsize, is_done: &AtomicBool) -> [usize; 2] {
     let mut value = 0;
     let mut may_have_swapped = false;

@@ -9,8 +9,9 @@ use crate::error::Error;
 use crate::pending::{Pending, Promise, Wakers, promise};
 use std::time::{Duration, Instant};
 
-/// More changes than this at one replica are a mistake. The value is arbitrary.
-const MAX_CHANGES: usize = 256;
+/// How many changes may be waiting at one replica, and how many calls for a snapshot. The value is
+/// arbitrary, and more than this would be a mistake.
+pub(super) const MAX_RARE_CALLS: usize = 256;
 
 pub(crate) struct Changes {
     waiting: Vec<Call>,
@@ -44,7 +45,7 @@ impl Changes {
     pub(crate) fn begin(
         &mut self, change: Change, deadline: Instant,
     ) -> Result<Pending<()>, Error> {
-        if self.waiting.len() >= MAX_CHANGES {
+        if self.waiting.len() >= MAX_RARE_CALLS {
             return Err(Error::Busy);
         }
         let (promise, pending) = promise();

@@ -132,8 +132,8 @@ impl Leader {
         self.asked.push(id);
     }
 
-    /// Takes the next step of the changes that were asked for, until one needs a request to the core.
-    /// Returns whether there is such a request.
+    /// Takes the next step of the changes that were asked for, until one needs a request to the
+    /// core. Returns whether there is such a request.
     pub(crate) fn advance_changes(&mut self, status: &Status, output: &mut Output) -> bool {
         for id in take(&mut self.asked) {
             if self.request.is_some() {

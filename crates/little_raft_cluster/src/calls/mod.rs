@@ -2,8 +2,9 @@
 //!
 //! Every call has two sides. The replica at which it was made keeps it in [`Calls`] until it is
 //! done, and the leader does its part in [`leader`]. The two sides only talk through
-//! [envelopes](envelope::Envelope), even if they are the same replica. So a call at the leader and a
-//! call at a follower take the same path, and neither cares whether envelopes get lost or repeated.
+//! [envelopes](envelope::Envelope), even if they are the same replica. So a call at the leader and
+//! a call at a follower take the same path, and neither cares whether envelopes get lost or
+//! repeated.
 
 pub(crate) mod changes;
 pub(crate) mod envelope;
@@ -15,8 +16,8 @@ pub(crate) mod writes;
 
 use crate::config::Config;
 use crate::error::Error;
-use crate::pending::{Promise, Wakers};
-use changes::Changes;
+use crate::pending::{Pending, Promise, Wakers, promise};
+use changes::{Changes, MAX_RARE_CALLS};
 use reads::Reads;
 use std::time::Instant;
 use writes::Writes;
@@ -53,6 +54,15 @@ impl<O> Calls<O> {
     /// Fails if this replica takes no writes and reads at the moment.
     pub(crate) fn check_open(&self) -> Result<(), Error> {
         self.refusal.clone().map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn begin_snapshot(&mut self, deadline: Instant) -> Result<Pending<()>, Error> {
+        if self.snapshots.len() >= MAX_RARE_CALLS {
+            return Err(Error::Busy);
+        }
+        let (promise, pending) = promise();
+        self.snapshots.push(SnapshotCall { promise, deadline, is_covered: false });
+        Ok(pending)
     }
 
     pub(crate) fn has_stopped(&self) -> bool {

@@ -1,8 +1,8 @@
 //! Linearizable reads at any replica (thesis §6.4).
 //!
 //! We ask the leader for a *read index*. It confirms with a quorum that it still leads, and answers
-//! with an index that covers every write that was done before our question. Once we have applied the
-//! log that far, our own state is recent enough.
+//! with an index that covers every write that was done before our question. Once we have applied
+//! the log that far, our own state is recent enough.
 //!
 //! One question serves all reads that began before we sent it, but no later ones. If an answer does
 //! not come, we simply ask a new question.

@@ -1,15 +1,16 @@
 //! Gets each command into the log exactly once, or says why it cannot tell.
 //!
-//! A replica sends its commands to the leader in a *stream*. A stream belongs to one term, and numbers
-//! its commands. The leader of that term appends them in order, without gaps or repeats, and no other
-//! leader appends them at all. So whatever the network does, the log ends up with a prefix of the
-//! stream, and we learn how long that is just by applying the log:
+//! A replica sends its commands to the leader in a *stream*. A stream belongs to one term, and
+//! numbers its commands. The leader of that term appends them in order, without gaps or repeats,
+//! and no other leader appends them at all. So whatever the network does, the log ends up with a
+//! prefix of the stream, and we learn how long that is just by applying the log:
 //!
-//! * If we apply a command of our stream, it is the oldest unsettled one. Its caller gets the outcome
-//!   that we have just computed, so outcomes never travel.
-//! * If we apply an entry of a later term, the rest of the stream will never be applied, because terms
-//!   only grow along the log. It is safe to send those commands again, in a new stream.
-//! * If a snapshot takes the place of entries from the stream's term, we cannot tell what was in them.
+//! * If we apply a command of our stream, it is the oldest unsettled one. Its caller gets the
+//!   outcome that we have just computed, so outcomes never travel.
+//! * If we apply an entry of a later term, the rest of the stream will never be applied, because
+//!   terms only grow along the log. It is safe to send those commands again, in a new stream.
+//! * If a snapshot takes the place of entries from the stream's term, we cannot tell what was in
+//!   them.
 //!
 //! A new stream only begins once the previous one is settled, which keeps the commands in order.
 
@@ -120,8 +121,8 @@ impl<O> Writes<O> {
         stream.probe_at.get_or_insert(now + self.probe_interval);
     }
 
-    /// Sends a stream again from `position` on. One lost `Forward` makes the leader report a gap for
-    /// all that follow it, so we only go back once for each attempt.
+    /// Sends a stream again from `position` on. One lost `Forward` makes the leader report a gap
+    /// for all that follow it, so we only go back once for each attempt.
     pub(crate) fn on_gap(
         &mut self, id: StreamID, attempt: u64, position: u64, output: &mut Output,
     ) {

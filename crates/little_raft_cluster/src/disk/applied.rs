@@ -1,8 +1,8 @@
 //! A note of the last entry that a replica has applied.
 //!
-//! Raft does not store the commit index, so after a restart a replica would have to wait for a leader
-//! before it could apply its log again. With the note, it can do that by itself. Nothing depends on
-//! the note being there or being recent, so we never fsync it.
+//! Raft does not store the commit index, so after a restart a replica would have to wait for a
+//! leader before it could apply its log again. With the note, it can do that by itself. Nothing
+//! depends on the note being there or being recent, so we never fsync it.
 
 use little_raft::LogId;
 use little_raft_disk::{explain, private_file};

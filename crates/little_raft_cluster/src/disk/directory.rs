@@ -9,10 +9,11 @@
 //! checksum 1b7d2c90
 //! ```
 //!
-//! Each group is listed with its founders. A replica that is started with the wrong founders may elect
-//! itself and commit entries that the real group knows nothing about. If it is then started with the
-//! right ones, nothing in Raft can tell its entries from the group's, because both have the same terms
-//! and indices. The list also lets us tell a new group from one whose directory is lost.
+//! Each group is listed with its founders. A replica that is started with the wrong founders may
+//! elect itself and commit entries that the real group knows nothing about. If it is then started
+//! with the right ones, nothing in Raft can tell its entries from the group's, because both have
+//! the same terms and indices. The list also lets us tell a new group from one whose directory is
+//! lost.
 
 use super::format::{corrupt, strip_format_line};
 use crate::net::tcp::peers::Addresses;
@@ -29,10 +30,10 @@ const MAGIC: &str = "little_raft_cluster";
 
 /// Creates the data directory of a new replica, along with any missing parents.
 ///
-/// Call this once in the life of a replica, and keep it out of your normal start-up path. Otherwise an
-/// unmounted volume looks like a first start, and the replica comes back without the votes and entries
-/// that it has acknowledged. If its data is ever lost, do not create it again under the same ID: add a
-/// replica with a new one instead.
+/// Call this once in the life of a replica, and keep it out of your normal start-up path. Otherwise
+/// an unmounted volume looks like a first start, and the replica comes back without the votes and
+/// entries that it has acknowledged. If its data is ever lost, do not create it again under the
+/// same ID: add a replica with a new one instead.
 ///
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] if the directory is not empty, or any error of the disk.

@@ -1,8 +1,9 @@
 //! The files with a group's snapshots.
 //!
-//! They are not part of the write-ahead log, so that another thread can write them. A file is complete
-//! and durable before the log is compacted up to it. At a start, the one that counts is the newest
-//! whose last entry is in the log. Any that are newer came from a leader, just before a crash.
+//! They are not part of the write-ahead log, so that another thread can write them. A file is
+//! complete and durable before the log is compacted up to it. At a start, the one that counts is
+//! the newest whose last entry is in the log. Any that are newer came from a leader, just before a
+//! crash.
 
 use super::format::{corrupt, strip_format_line};
 use crate::entries::{SnapshotData, write_with_checksum};

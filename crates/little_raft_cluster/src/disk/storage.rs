@@ -9,8 +9,8 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 /// Space is freed a segment at a time, so we make a segment as large as the log between two
-/// snapshots, within these limits. Each new segment costs an fsync of the directory, and is read into
-/// memory as a whole at a start.
+/// snapshots, within these limits. Each new segment costs an fsync of the directory, and is read
+/// into memory as a whole at a start.
 const MIN_SEGMENT_BYTES: usize = 64 << 10;
 const MAX_SEGMENT_BYTES: usize = 64 << 20;
 

@@ -65,8 +65,8 @@ impl Endpoint {
     /// your transport should deliver incoming packets. It returns a function that sends a packet to
     /// a replica, which must not block.
     ///
-    /// Your transport may lose, repeat and reorder packets. It must not change them, or deliver them
-    /// to another cluster or group.
+    /// Your transport may lose, repeat and reorder packets. It must not change them, or deliver
+    /// them to another cluster or group.
     pub fn new<F>(id: ReplicaID, connect: impl FnOnce(Remote) -> F) -> Endpoint
     where
         F: FnMut(ReplicaID, Vec<u8>) + Send + 'static,
@@ -108,8 +108,8 @@ impl Endpoint {
         self
     }
 
-    /// For a replica of your own, sets its shortest election timeout, which [`Remote::status`] needs
-    /// to tell whether it is stuck. The default is 500 ms.
+    /// For a replica of your own, sets its shortest election timeout, which [`Remote::status`]
+    /// needs to tell whether it is stuck. The default is 500 ms.
     pub fn with_election_timeout(self, shortest: Duration) -> Endpoint {
         self.remote.set_stuck_after(shortest);
         self
@@ -142,8 +142,8 @@ impl Endpoint {
     /// Sends one of Raft's messages, in parts if it is long.
     ///
     /// Once a peer has missed some entries, it has to reject all that follow. They would only fill
-    /// its queue, and keep out the ones that it needs. So we leave them out until the leader has seen
-    /// a rejection and gone back.
+    /// its queue, and keep out the ones that it needs. So we leave them out until the leader has
+    /// seen a rejection and gone back.
     pub(crate) fn send_in_parts<T, D>(
         &mut self, mut message: Message<T, D>, size_of: impl Fn(&Entry<T>) -> usize,
         to_packet: impl Fn(Message<T, D>) -> Option<Packet>,

@@ -3,8 +3,8 @@
 use std::io::{self, Cursor, Read};
 
 /// We stop adding commands to an entry, and entries to a packet, at this many bytes. Heartbeats
-/// queue up behind a packet, and at 100 Mbit/s, one of this size takes a little less than the default
-/// heartbeat timeout.
+/// queue up behind a packet, and at 100 Mbit/s, one of this size takes a little less than the
+/// default heartbeat timeout.
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
 
 /// The hard limit for one packet, which matters for snapshots and for huge commands. It is

@@ -110,8 +110,8 @@ impl Remote {
 
     /// The replica's latest status, or `None` if it has not reported one yet or has stopped.
     ///
-    /// A replica that has been stuck for an election timeout, for example on its disk, may have been
-    /// replaced. Its status then shows a follower without a leader.
+    /// A replica that has been stuck for an election timeout, for example on its disk, may have
+    /// been replaced. Its status then shows a follower without a leader.
     pub fn status(&self) -> Option<Status> {
         let published = self.shared.published.lock();
         published.status.as_ref().map(|status| published.as_of_now(status))

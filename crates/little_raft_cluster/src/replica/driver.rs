@@ -3,8 +3,8 @@
 //! The core calls us in the same order in each iteration of its loop:
 //!
 //! 1. `receive_messages`: we pass Raft's messages on, and handle all other envelopes ourselves.
-//! 2. `get_pending_transitions` and `get_pending_reads`: our callers' new calls go to the leader. If
-//!    that is us, we hand the core what any replica has asked for.
+//! 2. `get_pending_transitions` and `get_pending_reads`: our callers' new calls go to the leader.
+//!    If that is us, we hand the core what any replica has asked for.
 //! 3. It persists, and has us apply what is committed, which is how callers get their results.
 //! 4. `register_status`: we learn who leads, and tell everybody who wants to know.
 
@@ -30,8 +30,9 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// We ignore questions while this many are waiting for a quorum, and they are asked again later. Each
-/// replica asks at most one per iteration, so only a leader without a quorum gets anywhere near it.
+/// We ignore questions while this many are waiting for a quorum, and they are asked again later.
+/// Each replica asks at most one per iteration, so only a leader without a quorum gets anywhere
+/// near it.
 const MAX_QUESTIONS: usize = 1 << 16;
 
 pub(super) struct Driver<S: State> {
@@ -50,14 +51,14 @@ pub(super) struct Driver<S: State> {
     outcomes: Vec<(StreamID, S::Outcome)>,
     /// Our part in everybody's calls, if we were the leader at the end of the last iteration.
     ///
-    /// The core cannot be leading a later term when it next takes our proposals. To win that term, it
-    /// first has to persist its vote, and that ends an iteration.
+    /// The core cannot be leading a later term when it next takes our proposals. To win that term,
+    /// it first has to persist its vote, and that ends an iteration.
     leader: Option<Leader>,
     pacer: Pacer,
     /// The time for which we have asked the clock to wake us.
     alarm: Option<Instant>,
-    /// The questions for which the core has to confirm that we lead, oldest first. We have handed it
-    /// all but the last `new_questions`.
+    /// The questions for which the core has to confirm that we lead, oldest first. We have handed
+    /// it all but the last `new_questions`.
     questions: VecDeque<Question>,
     new_questions: usize,
     endpoint: Endpoint,
@@ -175,8 +176,8 @@ impl<S: State> Driver<S> {
         for (stream, outcome) in self.outcomes.drain(..) {
             calls.writes.on_command(stream, outcome, wakers);
         }
-        // This must come before `on_entry`. If we have skipped a command of our own, it must not look
-        // as if it had never been applied.
+        // This must come before `on_entry`. If we have skipped a command of our own, it must not
+        // look as if it had never been applied.
         let outside = self.is_outside.then_some(Error::NotMember);
         calls.set_refusal(self.machine.failure().cloned().or(outside), wakers);
         calls.writes.on_entry(applied.term);
@@ -391,8 +392,8 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
             self.begin_snapshot(&mut Wakers::default());
         }
         if self.leader.is_some() {
-            // This may have ended the pacer's hold, in which case the next entry can still be part of
-            // this iteration.
+            // This may have ended the pacer's hold, in which case the next entry can still be part
+            // of this iteration.
             let now = Instant::now();
             self.send_calls(now);
             self.request_iteration(now);

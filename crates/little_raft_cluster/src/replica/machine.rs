@@ -3,8 +3,9 @@
 //! There are three reasons to hide it:
 //!
 //! * **The group has no state yet.** Each founder is given an initial value, and nothing guarantees
-//!   that they are the same. So a founder's value is only a *proposal*, which it stores as its first
-//!   snapshot. Whoever is elected appends its proposal to the log, and the first one there counts.
+//!   that they are the same. So a founder's value is only a *proposal*, which it stores as its
+//!   first snapshot. Whoever is elected appends its proposal to the log, and the first one there
+//!   counts.
 //! * **We have restarted,** and may have shown a later state before. All that we ever applied is in
 //!   our log, so we are current again once we have applied its last entry, or one of a later term.
 //! * **Our program is outdated,** and cannot read a command or a snapshot. From there on we skip
@@ -202,8 +203,8 @@ impl<S: State> Machine<S> {
     }
 }
 
-/// Waits for the readers to finish. We give up if the replica is told to stop, because it may be one
-/// of those readers that is waiting for it.
+/// Waits for the readers to finish. We give up if the replica is told to stop, because it may be
+/// one of those readers that is waiting for it.
 fn lock<S: State>(shared: &Shared<S>) -> Option<RwLockWriteGuard<'_, Local<S>>> {
     /// How often we check that. The value is arbitrary.
     const PATIENCE: Duration = Duration::from_millis(100);

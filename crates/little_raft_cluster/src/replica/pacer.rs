@@ -5,8 +5,8 @@
 //! arrives, and that entry's callers would wait for both. So we hold new commands back until the
 //! entries in flight are committed, which also makes for larger batches.
 //!
-//! That only pays if the quorum is about as fast as our own disk. A distant one must not limit us to
-//! one entry per round trip, so we hold back for no longer than our own write took.
+//! That only pays if the quorum is about as fast as our own disk. A distant one must not limit us
+//! to one entry per round trip, so we hold back for no longer than our own write took.
 
 use std::time::Instant;
 
@@ -25,8 +25,8 @@ impl Pacer {
         self.hold_until.filter(|until| now < *until)
     }
 
-    /// Call this when you offer the core a batch. If that is full, there is a backlog, which waiting
-    /// would only make longer.
+    /// Call this when you offer the core a batch. If that is full, there is a backlog, which
+    /// waiting would only make longer.
     pub(super) fn offered(&mut self, now: Instant, is_full: bool) {
         self.proposed_at = if is_full { None } else { Some(now) };
     }
@@ -36,7 +36,8 @@ impl Pacer {
         self.in_flight += 1;
     }
 
-    /// Call this when the core has turned proposals down, so that we don't offer them in a busy loop.
+    /// Call this when the core has turned proposals down, so that we don't offer them in a busy
+    /// loop.
     pub(super) fn refused(&mut self, retry_at: Instant) {
         self.proposed_at = None;
         self.hold_until = Some(retry_at);

@@ -1,12 +1,13 @@
 //! Takes snapshots in the background (§7).
 //!
 //! Each snapshot gets a thread of its own, so that a large or stuck group does not keep the others
-//! from compacting their logs. That thread clones the state, which the replica has to wait for. Then
-//! it writes the clone to a file, drops it, and checks that the file can be read back. Allocators keep
-//! memory by thread, so making all copies on this one lets each reuse the memory of the one before.
+//! from compacting their logs. That thread clones the state, which the replica has to wait for.
+//! Then it writes the clone to a file, drops it, and checks that the file can be read back.
+//! Allocators keep memory by thread, so making all copies on this one lets each reuse the memory of
+//! the one before.
 //!
-//! The next snapshot is due when the log has grown by the size of the last one, which keeps the cost
-//! of snapshots proportional to the cost of the log.
+//! The next snapshot is due when the log has grown by the size of the last one, which keeps the
+//! cost of snapshots proportional to the cost of the log.
 
 use super::shared::Shared;
 use crate::disk::snapshots::SnapshotFiles;
@@ -36,7 +37,8 @@ pub(super) struct Snapshots {
     latest_size: usize,
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
-    /// Whether an attempt has failed, so that we now try all formats, although that takes more memory.
+    /// Whether an attempt has failed, so that we now try all formats, although that takes more
+    /// memory.
     has_failed: bool,
     job: Option<Job>,
 }
@@ -87,8 +89,9 @@ impl Snapshots {
         self.log_bytes >= self.min_interval.max(self.latest_size)
     }
 
-    /// Starts to write the state, which must be that right after the entry `last`. It does not change
-    /// before the other thread has its clone, because that thread has locked it when we return.
+    /// Starts to write the state, which must be that right after the entry `last`. It does not
+    /// change before the other thread has its clone, because that thread has locked it when we
+    /// return.
     pub(super) fn begin<S: State>(&mut self, shared: Arc<Shared<S>>, last: LogId) {
         let (send_result, result) = bounded(1);
         let (drop_when_locked, locked) = bounded::<()>(0);

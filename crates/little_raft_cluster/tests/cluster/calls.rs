@@ -198,7 +198,8 @@ impl Model for Counter {
     }
 }
 
-/// Reads and writes in turns. We give up at the first failure, so that a partition does not take long.
+/// Reads and writes in turns. We give up at the first failure, so that a partition does not take
+/// long.
 fn run_client(replica: &Handle<Sum>, clock: &AtomicU64) -> Vec<Call<Operation>> {
     let mut history = Vec::new();
     for added in [1, 0].repeat(6) {

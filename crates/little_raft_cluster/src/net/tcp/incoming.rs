@@ -18,8 +18,8 @@ use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// At most this many connections may be in their handshake. Beyond that we close the oldest, so that
-/// idle connections can neither use up our threads nor keep the real peers out.
+/// At most this many connections may be in their handshake. Beyond that we close the oldest, so
+/// that idle connections can neither use up our threads nor keep the real peers out.
 const MAX_STRANGERS: usize = 32;
 /// How often we report that a long packet is still arriving. Election timeouts are much longer.
 const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
@@ -78,7 +78,8 @@ fn listen(port: TcpListener, peers: &Arc<Peers>, should_close: &AtomicBool) {
         match accept(&port, peers) {
             Ok(accepted) => connections.push_back(accepted),
             Err(error) => {
-                // We have probably run out of file descriptors or threads. The peer will dial again.
+                // We have probably run out of file descriptors or threads. The peer will dial
+                // again.
                 peers.warn(&format!("cannot accept a connection at the moment: {error}"));
                 thread::sleep(ACCEPT_RETRY_DELAY);
             }
@@ -89,8 +90,8 @@ fn listen(port: TcpListener, peers: &Arc<Peers>, should_close: &AtomicBool) {
             connection.close();
         }
     }
-    // Close the port first. A peer that sees its connection drop reconnects at once, and it has to be
-    // refused in order to learn that we are down.
+    // Close the port first. A peer that sees its connection drop reconnects at once, and it has to
+    // be refused in order to learn that we are down.
     drop(port);
     for connection in connections {
         connection.close();

@@ -1,7 +1,8 @@
 //! Everything that is waiting to be sent to one peer.
 //!
-//! Replicas and the thread that reads from the peer put things in here, and the thread in `outgoing`
-//! takes them out. Each group has a queue of its own, so a busy one cannot crowd out the others.
+//! Replicas and the thread that reads from the peer put things in here, and the thread in
+//! `outgoing` takes them out. Each group has a queue of its own, so a busy one cannot crowd out the
+//! others.
 
 use super::frame::ConnectionID;
 use crate::net::packet::Packet;
@@ -11,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// We drop a group's packets while this many bytes of them are waiting, and Raft sends their content
-/// again. At 1 Gbit/s, it takes 70 ms to send this much.
+/// We drop a group's packets while this many bytes of them are waiting, and Raft sends their
+/// content again. At 1 Gbit/s, it takes 70 ms to send this much.
 const MAX_QUEUED_BYTES: usize = 8 << 20;
 /// What we count for each packet besides its bytes. It is about what its allocations cost.
 const PACKET_OVERHEAD: usize = 64;

@@ -1,7 +1,8 @@
 //! A network between processes, on which any number of groups share one port.
 //!
-//! A process dials each of its peers, and sends everything for that peer through this one connection.
-//! So there are two connections between two processes, and each has one thread at either end:
+//! A process dials each of its peers, and sends everything for that peer through this one
+//! connection. So there are two connections between two processes, and each has one thread at
+//! either end:
 //!
 //! ```text
 //!     process 1                                          process 2
@@ -11,9 +12,9 @@
 //!     replicas ◄── incoming ◄═══════════════ outgoing ◄── link ◄── replicas
 //! ```
 //!
-//! An open socket proves nothing, because a firewall or a broken path can swallow all that we write.
-//! So each side reports twice a second whether it has received anything, and a connection that the
-//! reports stop confirming is replaced.
+//! An open socket proves nothing, because a firewall or a broken path can swallow all that we
+//! write. So each side reports twice a second whether it has received anything, and a connection
+//! that the reports stop confirming is replaced.
 
 mod frame;
 mod incoming;
@@ -138,8 +139,8 @@ impl TcpNetwork {
     /// peer that was given other founders for that group.
     ///
     /// # Errors
-    /// If the group already has an endpoint, or if its name is not 1 to 64 lowercase letters, digits,
-    /// hyphens and underscores.
+    /// If the group already has an endpoint, or if its name is not 1 to 64 lowercase letters,
+    /// digits, hyphens and underscores.
     pub fn endpoint(
         &self, group: &str, founders: impl IntoIterator<Item = ReplicaID>,
     ) -> io::Result<Endpoint> {

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The first retry comes quickly, because a refused connection is how we learn that a leader is down.
+/// The first retry comes quickly, because a refused connection is how we learn that a leader is
+/// down.
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// Shorter than an election timeout, so that a peer that comes back hears its leader in time.
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
@@ -22,8 +23,8 @@ const MAX_BACKOFF: Duration = Duration::from_millis(200);
 /// slow to notice that a partition has healed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// How long we wait for our connection to close, once the peer's has. A process that ends closes both
-/// at nearly the same time.
+/// How long we wait for our connection to close, once the peer's has. A process that ends closes
+/// both at nearly the same time.
 const CLOSE_DELAY: Duration = Duration::from_millis(10);
 /// Groups take turns in pieces of this size. A piece is also the unit in which the peer sees
 /// progress, and even at 256 kbit/s one arrives within the default election timeout.
@@ -210,8 +211,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Adds the frames that are about the connections rather than for a replica. Fails if the peer's
-    /// own reports show that this connection has stopped delivering.
+    /// Adds the frames that are about the connections rather than for a replica. Fails if the
+    /// peer's own reports show that this connection has stopped delivering.
     fn exchange_reports(&mut self, outbox: &mut Outbox) -> io::Result<()> {
         let now = Instant::now();
         if outbox.confirmed.take() == Some(self.id) {

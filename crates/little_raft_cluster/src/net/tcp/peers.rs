@@ -176,10 +176,10 @@ impl Peers {
         Some(link)
     }
 
-    /// Forgets a replica and returns true, unless it may be a member of some group, the user has set
-    /// its address, or it is connected to us. A connected replica is clearly alive, and perhaps its
-    /// name just does not resolve yet. We have to keep its address, because it would not send it
-    /// again.
+    /// Forgets a replica and returns true, unless it may be a member of some group, the user has
+    /// set its address, or it is connected to us. A connected replica is clearly alive, and perhaps
+    /// its name just does not resolve yet. We have to keep its address, because it would not send
+    /// it again.
     pub(super) fn forget_if_unused(&self, id: ReplicaID) -> bool {
         if self.may_be_member(id) {
             return false;

@@ -20,8 +20,8 @@ const NAME: &str = "little-raft-node";
 /// The CA, certificate and key with which a process encrypts its connections and proves that it
 /// belongs to the cluster. This needs the feature `tls`.
 ///
-/// We don't check host names, because replicas move. Instead, a peer is accepted if the CA has signed
-/// its certificate for the DNS name `little-raft-node`, and for both server and client
+/// We don't check host names, because replicas move. Instead, a peer is accepted if the CA has
+/// signed its certificate for the DNS name `little-raft-node`, and for both server and client
 /// authentication. Any such peer can claim any replica ID. The files are read once, so restart the
 /// process when you renew them.
 ///
@@ -40,10 +40,12 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads three PEM files: the CA's certificate, this process's certificate, and its private key.
+    /// Reads three PEM files: the CA's certificate, this process's certificate, and its private
+    /// key.
     ///
     /// # Errors
-    /// If a file cannot be read or has the wrong content, or the key is not that of the certificate.
+    /// If a file cannot be read or has the wrong content, or the key is not that of the
+    /// certificate.
     pub fn open(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
