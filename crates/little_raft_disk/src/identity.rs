@@ -28,8 +28,8 @@ fn content(identity: Identity) -> String {
     format!("{lines}checksum {:08x}\n", crc32fast::hash(lines.as_bytes()))
 }
 
-/// Creates and locks a directory for a new replica. `identity_file` is the name of the file that the
-/// caller is going to write last, with [`write_atomically`].
+/// Creates and locks a directory for a new replica. `identity_file` is the name of the file that
+/// the caller is going to write last, with [`write_atomically`].
 pub fn create_empty(dir: &Path, identity_file: &str) -> io::Result<Lock> {
     create_dir(dir)?;
     // The first check keeps our lock file out of other people's directories. The second one settles

@@ -50,7 +50,9 @@ fn local_reads_never_go_back_after_a_restart_without_a_quorum() {
     disks.config = calm(2);
     disks.config.snapshot_bytes = usize::MAX;
     let replicas = [1, 2].map(|id| disks.start::<Sum>(id));
-    for _ in 0..5 {
+    replicas[0].submit(1).wait().unwrap();
+    replicas[0].snapshot().wait().unwrap();
+    for _ in 0..4 {
         replicas[0].submit(1).wait().unwrap();
     }
     drop(replicas);
