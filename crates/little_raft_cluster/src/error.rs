@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-/// Why a call failed. Only after [`OutcomeUnknown`](Self::OutcomeUnknown) could it still take
-/// effect.
+/// Why a call failed. [`is_definite`](Self::is_definite) says whether it could still take effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
@@ -37,7 +36,7 @@ pub enum Error {
     Removed,
     /// The replica that was supposed to become the leader is not a voter.
     NotVoter,
-    /// The other replica did not take over the leadership within an election timeout.
+    /// The other replica did not take over the leadership within an election timeout. It still may.
     TransferFailed,
 }
 
@@ -45,7 +44,7 @@ impl Error {
     /// Returns true if the call definitely had no effect and never will, which makes it safe to
     /// retry.
     pub fn is_definite(&self) -> bool {
-        *self != Error::OutcomeUnknown
+        !matches!(self, Error::OutcomeUnknown | Error::TransferFailed)
     }
 }
 
@@ -67,7 +66,7 @@ impl fmt::Display for Error {
                 return write!(
                     f,
                     "this replica cannot read a command or a snapshot ({reason}): upgrade its \
-                     program, or raise `State::VERSION` if you have removed or renamed a field"
+                     program, or see `State` if you have removed or renamed a field"
                 );
             }
             Error::Stopped => "the replica has stopped: ask another one",

@@ -110,7 +110,7 @@ impl<S: State> Handle<S> {
     /// After [`Error::OutcomeUnknown`], submitting the command again may apply it twice. All other
     /// errors are safe to retry.
     pub fn submit(&self, command: S::Command) -> Pending<S::Outcome> {
-        let command = match encode(&command, S::VERSION) {
+        let command = match encode(&command) {
             Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
                 return Pending::failed(Error::TooLarge);
             }
@@ -210,7 +210,7 @@ impl<S: State> Handle<S> {
     pub fn snapshot(&self) -> Pending<()> {
         self.call(|calls, deadline| {
             calls.check_open()?;
-            calls.begin_snapshot(deadline)
+            calls.snapshots.begin(deadline)
         })
     }
 

@@ -16,8 +16,9 @@ pub(crate) const STACK_BYTES: usize = 16 << 20;
 ///
 /// Commands and states are stored with the names of their fields and variants. Across a restart and
 /// in a rolling upgrade, you can reorder those, add a variant, widen a number, and add a field that
-/// is an `Option` or has `#[serde(default)]`. The fields of a tuple have no names, so keep them in
-/// their order.
+/// is an `Option` or has `#[serde(default)]`. A tuple or a variant without fields has to stay as it
+/// is. To rename something, keep its stored name with `#[serde(rename)]`, and to remove a field,
+/// list it in [`UNCHECKED_FIELDS`](Self::UNCHECKED_FIELDS).
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.
@@ -37,9 +38,10 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// it for its own callers, so it is never serialized.
     type Outcome: Send + 'static;
 
-    /// Raise this when you remove or rename a field, or rename a variant. A replica refuses to read
-    /// anything that its types cannot hold exactly, unless a lower version wrote it.
-    const VERSION: u32 = 0;
+    /// The names of the fields that you have removed or converted on purpose, in the state or in a
+    /// command. A replica reads these as your `Deserialize` sees fit. Anything else it refuses to
+    /// read if its types cannot hold it exactly.
+    const UNCHECKED_FIELDS: &[&str] = &[];
 
     /// Applies a committed command. This must be deterministic. It must not panic either, because
     /// the command is in the log, so it would panic again at every replica and after every restart.

@@ -257,7 +257,7 @@ impl<S: State> Drop for TestCluster<S> {
         for (id, replica) in &self.running {
             replica.stop().unwrap_or_else(|error| panic!("replica {id} had failed: {error}"));
             // A short test may end before a snapshot has been taken of its final state.
-            if let Ok(Err(error)) = replica.read_stale(|state| encode(state, S::VERSION)) {
+            if let Ok(Err(error)) = replica.read_stale(encode) {
                 panic!("the state could not be stored in a snapshot: {error}");
             }
         }

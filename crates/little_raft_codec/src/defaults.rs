@@ -1,66 +1,56 @@
-//! Finds out which value a field gets if it is missing.
+//! Finds the fields of a value that a reader may skip, because they have their default.
 //!
-//! Serde has no way to ask for that, so we experiment: we misspell the field's name in an encoded
-//! value, decode it, and see what takes its place. That is slow, so we only do it once for each
-//! field.
+//! Serde has no way to ask for a default, so we experiment: we hide the field, encode and decode
+//! the value, and see what takes its place. That is too slow to do for each field of each command,
+//! so we remember what we have seen. But our memory only suggests candidates. Before we tell a
+//! reader that it may skip them, we hide them all in this very value, and check that it comes back
+//! the same.
 
-use crate::structure::{Field, structure_with_fields};
-use crate::values::{Format, MAX_DEPTH, unpack};
+use crate::inventory::{Inventory, PlaceID, hiding, inventory_of};
+use crate::values::{Format, unpack, write_value};
+use rmp_serde::config::BytesMode;
 use serde::{Serialize, de::DeserializeOwned};
 use std::any::type_name;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The names of a field, of its struct, and of the type in which we found it.
-type Key = [&'static str; 3];
-
-/// The digest of each field's default, or `None` if it has none.
-type Defaults = BTreeMap<Key, Option<u64>>;
+/// For each place in each type, a hash of its default, or `None` if it has none.
+type Defaults = BTreeMap<(PlaceID, &'static str), Option<u64>>;
 
 fn known() -> MutexGuard<'static, Defaults> {
     static KNOWN: Mutex<Defaults> = Mutex::new(BTreeMap::new());
     KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn key<V>(field: &Field) -> Key {
-    [field.name, field.parent, type_name::<V>()]
+/// The places in which the value seems to have the default everywhere.
+pub(crate) fn candidates<V: Serialize + DeserializeOwned>(
+    value: &V, inventory: &Inventory, format: Format,
+) -> Vec<PlaceID> {
+    let mut candidates = Vec::new();
+    for (id, place) in inventory.iter().filter(|(_, place)| place.content.is_some()) {
+        let key = (*id, type_name::<V>());
+        let remembered = known().get(&key).copied();
+        let default = remembered.unwrap_or_else(|| find_default(value, *id, format));
+        if remembered.is_none() {
+            known().insert(key, default);
+        }
+        if default == place.content {
+            candidates.push(*id);
+        }
+    }
+    candidates
 }
 
-/// Whether this field of a `V` is known to have its default wherever it occurs.
-pub(crate) fn has_default<V>(field: &Field) -> bool {
-    field.digest.is_some() && known().get(&key::<V>(field)) == Some(&field.digest)
+fn find_default<V: Serialize + DeserializeOwned>(
+    value: &V, place: PlaceID, format: Format,
+) -> Option<u64> {
+    let copy: V = unpack(&write_without(value, &[place], format).ok()?).ok()?;
+    inventory_of(&copy).ok()?.get(&place)?.content
 }
 
-/// Whether it could have its default, but we have yet to learn what that is.
-pub(crate) fn is_default_unknown<V>(field: &Field) -> bool {
-    field.digest.is_some() && !known().contains_key(&key::<V>(field))
-}
-
-/// `written` is an encoded `V` that has these fields. It is unchanged afterwards.
-pub(crate) fn learn_defaults<V: Serialize + DeserializeOwned>(
-    fields: &[Field], written: &mut [u8],
-) {
-    if written.first() != Some(&(Format::MessagePack as u8)) {
-        return;
-    }
-    for field in fields.iter().filter(|field| is_default_unknown::<V>(field)) {
-        let digest = find_default::<V>(field, written);
-        known().insert(key::<V>(field), digest);
-    }
-}
-
-fn find_default<V: Serialize + DeserializeOwned>(field: &Field, written: &mut [u8]) -> Option<u64> {
-    let name = rmp_serde::to_vec(field.name).ok()?;
-    let starts = memchr::memmem::find_iter(written, &name);
-    let last_letters = Vec::from_iter(starts.map(|start| start + name.len() - 1));
-    for position in &last_letters {
-        written[*position] = 0;
-    }
-    let without_field = unpack::<V>(written);
-    for position in &last_letters {
-        written[*position] = name[name.len() - 1];
-    }
-    let (_, fields) = structure_with_fields(&without_field.ok()?, MAX_DEPTH, usize::MAX).ok()?;
-    let is_same = |other: &&Field| other.parent == field.parent && other.name == field.name;
-    fields.iter().find(is_same)?.digest
+/// Encodes a value in such a way that a reader finds nothing in these places.
+pub(crate) fn write_without(
+    value: &impl Serialize, places: &[PlaceID], format: Format,
+) -> Result<Vec<u8>, String> {
+    write_value(&hiding(value, places), format, BytesMode::Normal)
 }

@@ -16,18 +16,9 @@
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
 use std::cell::RefCell;
-use std::ptr;
 
-/// A field that occurs in a value, perhaps many times.
-#[derive(Clone, Copy, Debug)]
-pub struct Field {
-    /// The name of its struct or variant.
-    pub parent: &'static str,
-    /// The name of the field itself.
-    pub name: &'static str,
-    /// The digest of its content, or `None` if that is not the same in all places.
-    pub digest: Option<u64>,
-}
+/// The name of a struct or a variant, and the name of one of its fields.
+pub type Field = (&'static str, &'static str);
 
 /// The seed for the digest of a map. Each kind of value has a different, arbitrary seed, so that an
 /// empty list differs from an empty map, for example. The other seeds are the literals from 3 to 14
@@ -183,19 +174,25 @@ impl Parts<'_> {
     }
 
     fn field<V: Serialize + ?Sized>(&mut self, name: &'static str, value: &V) -> Result<(), Error> {
-        let part = self.hash(value)?;
         if let Some(fields) = self.hasher.fields {
-            let field = Field { parent: self.name, name, digest: Some(part.digest) };
-            record(&mut fields.borrow_mut(), field);
+            let field = (self.name, name);
+            let mut fields = fields.borrow_mut();
+            // The names are constants, so we can compare their addresses, which is faster.
+            let is_same = |known: &Field| {
+                known.0.as_ptr() == field.0.as_ptr() && known.1.as_ptr() == field.1.as_ptr()
+            };
+            if !fields.iter().any(is_same) {
+                fields.push(field);
+            }
         }
         let name = mix_bytes(name.as_bytes());
         if self.hasher.between == Between::Versions {
+            let part = self.hash(value)?;
             self.in_any_order(name, part);
-        } else {
-            self.structure.digest = mix(mix(self.structure.digest, name), part.digest);
-            self.structure.is_blank &= part.is_blank;
+            return Ok(());
         }
-        Ok(())
+        self.structure.digest = mix(self.structure.digest, name);
+        self.in_order(value)
     }
 
     /// Adds an entry of a map, or a field whose position does not matter. Addition is commutative,
@@ -205,18 +202,6 @@ impl Parts<'_> {
             self.structure.digest = self.structure.digest.wrapping_add(mix(name, part.digest));
             self.structure.is_blank = false;
         }
-    }
-}
-
-/// Adds one occurrence of a field to the list.
-fn record(fields: &mut Vec<Field>, field: Field) {
-    // The names are constants, so we can compare their addresses, which is faster.
-    let is_same =
-        |known: &&mut Field| ptr::eq(known.parent, field.parent) && ptr::eq(known.name, field.name);
-    match fields.iter_mut().find(is_same) {
-        Some(known) if known.digest != field.digest => known.digest = None,
-        Some(_) => {}
-        None => fields.push(field),
     }
 }
 
@@ -254,7 +239,7 @@ impl<'a> ser::Serializer for Hasher<'a> {
     );
 
     fn serialize_i128(self, value: i128) -> Result<Structure, Error> {
-        self.serialize_u128(value as u128)
+        Ok(self.of_type("i128", self.serialize_u128(value as u128)?))
     }
 
     fn serialize_u128(self, value: u128) -> Result<Structure, Error> {

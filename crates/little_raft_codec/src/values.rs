@@ -204,7 +204,7 @@ struct Footer {
 
 impl Footer {
     fn new(structure: Structure, fields: Vec<Field>) -> Footer {
-        let owned = |field: Field| (field.parent.to_string(), field.name.to_string());
+        let owned = |(name, field): Field| (name.to_string(), field.to_string());
         Footer { digest: structure.digest, fields: fields.into_iter().map(owned).collect() }
     }
 }
@@ -337,13 +337,13 @@ fn lost_fields<S: Serialize>(state: &S, written: &Footer) -> Result<Vec<String>,
     // usually contain every field. We only walk all of it if some fields are still missing.
     for entries in [100, usize::MAX] {
         let (_, fields) = structure_with_fields(state, MAX_STATE_DEPTH, entries)?;
-        for Field { parent: name, name: field, .. } in &fields {
+        for (name, field) in &fields {
             // The loaded state has `field` in the struct `name`, so cross that off the list. The
             // struct may have been renamed, though. If the writer had no struct called `name`, we
             // also cross off the same field of any struct whose name has disappeared since.
             let is_new_name = written.fields.iter().all(|(old, _)| old != name);
             lost.retain(|(old_name, old_field)| {
-                let old_name_is_gone = || fields.iter().all(|loaded| loaded.parent != old_name);
+                let old_name_is_gone = || fields.iter().all(|(loaded, _)| loaded != old_name);
                 let is_same_struct = || old_name == name || (is_new_name && old_name_is_gone());
                 let is_found = old_field == field && is_same_struct();
                 !is_found

@@ -4,6 +4,27 @@ use std::fmt::Display;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, absolute};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Opens a file or a directory, and waits if the process has run out of file descriptors. A burst
+/// of clients can cause that, and must not stop the replicas of a whole cluster.
+pub fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    /// `ENFILE` and `EMFILE`, which have these numbers on every Unix.
+    const OUT_OF_DESCRIPTORS: [Option<i32>; 2] = [Some(23), Some(24)];
+    /// Both are arbitrary. After a minute, it is more likely a leak than a burst.
+    const PAUSE: Duration = Duration::from_millis(10);
+    const PATIENCE: Duration = Duration::from_secs(60);
+    let began = Instant::now();
+    loop {
+        let result = open();
+        let code = result.as_ref().err().and_then(io::Error::raw_os_error);
+        if !cfg!(unix) || !OUT_OF_DESCRIPTORS.contains(&code) || began.elapsed() > PATIENCE {
+            return result;
+        }
+        thread::sleep(PAUSE);
+    }
+}
 
 /// Returns options that make a newly created file readable only by its owner. A log contains all of
 /// a program's data, so anybody who can read it bypasses the program's own access control.
@@ -52,7 +73,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     }
     // The parent of a bare file name is the empty path.
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-    let result = File::open(dir).and_then(|dir| dir.sync_all());
+    let result = open_patiently(|| File::open(dir)).and_then(|dir| dir.sync_all());
     result.map_err(|error| explain(error, "fsync", dir))
 }
 
@@ -73,7 +94,9 @@ pub fn write_atomically<R>(
     let replace = || {
         // If we reused a file that a crash left behind, it would keep its old permissions.
         let _ = fs::remove_file(&temporary);
-        let mut file = private_file().read(true).write(true).create_new(true).open(&temporary)?;
+        let mut file = open_patiently(|| {
+            private_file().read(true).write(true).create_new(true).open(&temporary)
+        })?;
         let result = write(&mut file, &temporary)?;
         file.sync_all()?;
         drop(file);
@@ -135,7 +158,7 @@ fn locked(
 /// ascending order.
 pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
-    for file in fs::read_dir(dir).map_err(|error| explain(error, "read", dir))? {
+    for file in open_patiently(|| fs::read_dir(dir)).map_err(|error| explain(error, "read", dir))? {
         let name = file?.file_name();
         let name = name.to_string_lossy();
         if let Some((number, found)) = name.split_once('.')

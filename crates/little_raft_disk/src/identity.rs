@@ -10,7 +10,9 @@
 //! The first line has the magic word and the format version of the whole directory. The checksum is
 //! the CRC-32 of the lines before it. The identity never changes.
 
-use crate::files::{Lock, create_dir, explain, lock_dir, other_version, write_atomically};
+use crate::files::{
+    Lock, create_dir, explain, lock_dir, open_patiently, other_version, write_atomically,
+};
 use crate::segment::Segment;
 use little_raft_protocol::Identity;
 use std::fs;
@@ -110,7 +112,7 @@ pub fn read_identity(dir: impl AsRef<Path>) -> io::Result<Identity> {
 /// Reads the file that shows that a replica was created in this directory.
 pub fn read_identity_file(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
     let path = dir.join(name);
-    fs::read(&path).map_err(|error| match error.kind() {
+    open_patiently(|| fs::read(&path)).map_err(|error| match error.kind() {
         ErrorKind::NotFound => not_created(dir),
         _ => explain(error, "read", &path),
     })

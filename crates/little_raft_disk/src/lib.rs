@@ -46,7 +46,9 @@ pub use storage::DiskStorage;
 
 // These are for the other packages of Little Raft, and may change in any release.
 #[doc(hidden)]
-pub use files::{Lock, create_dir, explain, lock_dir, private_file, sync_dir, write_atomically};
+pub use files::{
+    Lock, create_dir, explain, lock_dir, open_patiently, private_file, sync_dir, write_atomically,
+};
 #[doc(hidden)]
 pub use identity::{check_owner, create_empty, read_identity_file};
 #[doc(hidden)]

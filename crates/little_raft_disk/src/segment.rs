@@ -1,6 +1,6 @@
 //! A segment is one file of the log. It holds consecutive records, and is named after the first.
 
-use crate::files::{corrupt, explain, private_file, sync_dir};
+use crate::files::{corrupt, explain, open_patiently, private_file, sync_dir};
 use crate::record::{Owner, SECTOR, latest_record, read_record, record_length, write_record};
 use little_raft::Index;
 use std::fs::{self, File};
@@ -48,7 +48,8 @@ impl Segment {
         let mut options = private_file();
         let options =
             options.create_new(access == Access::Create).read(true).write(access != Access::Read);
-        let file = options.open(&path).map_err(|error| explain(error, "open", &path))?;
+        let file = open_patiently(|| options.open(&path))
+            .map_err(|error| explain(error, "open", &path))?;
         let length = file.metadata()?.len();
         Ok(Segment { path, file, first_record, max_index: 0, last_record_at: 0, end: 0, length })
     }

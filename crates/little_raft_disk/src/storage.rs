@@ -21,7 +21,7 @@ use std::sync::Arc;
 pub struct DiskStorage<T, D = Vec<u8>> {
     wal: Wal<ByteBuf, ByteBuf>,
     dir: PathBuf,
-    version: u32,
+    unchecked: &'static [&'static str],
     data: PhantomData<fn() -> (T, D)>,
 }
 
@@ -35,7 +35,7 @@ impl<T, D> DiskStorage<T, D> {
     /// * [`ErrorKind::ResourceBusy`] if another process has it open.
     pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<DiskStorage<T, D>> {
         let dir = dir.as_ref().to_path_buf();
-        Ok(DiskStorage { wal: Wal::open(&dir, identity)?, dir, version: 0, data: PhantomData })
+        Ok(DiskStorage { wal: Wal::open(&dir, identity)?, dir, unchecked: &[], data: PhantomData })
     }
 
     /// Uses segments of this many bytes instead of 64 MiB. Space is freed a segment at a time.
@@ -44,29 +44,30 @@ impl<T, D> DiskStorage<T, D> {
         self
     }
 
-    /// Sets the version of your types, which is 0 by default. Raise it when you remove or rename a
-    /// field. Otherwise `load` fails rather than lose what is stored in that field.
-    pub fn with_version(mut self, version: u32) -> DiskStorage<T, D> {
-        self.version = version;
+    /// Names the fields that you have removed or converted on purpose. Otherwise `load` fails
+    /// rather than lose or change what is stored in them.
+    pub fn with_unchecked_fields(mut self, names: &'static [&'static str]) -> DiskStorage<T, D> {
+        self.unchecked = names;
         self
     }
 }
 
 impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> DiskStorage<T, D> {
-    /// Returns what [`load`](Storage::load) would return for this directory at version 0, without
+    /// Returns what [`load`](Storage::load) would return for this directory, without
     /// changing any files.
     ///
     /// # Errors
     /// If the directory is in use, cannot be read, or is corrupt.
     pub fn read(dir: impl AsRef<Path>) -> io::Result<Option<LogUpdate<T, D>>> {
         let dir = dir.as_ref();
-        Wal::read(dir)?.map(|stored| Self::decode(stored, 0, dir)).transpose()
+        Wal::read(dir)?.map(|stored| Self::decode(stored, &[], dir)).transpose()
     }
 
     fn decode(
-        stored: LogUpdate<ByteBuf, ByteBuf>, version: u32, dir: &Path,
+        stored: LogUpdate<ByteBuf, ByteBuf>, unchecked: &[&str], dir: &Path,
     ) -> io::Result<LogUpdate<T, D>> {
-        let decoded = convert(stored, |bytes| decode(bytes, version), |data| decode(data, version));
+        let decoded =
+            convert(stored, |bytes| decode(bytes, unchecked), |data| decode(data, unchecked));
         decoded.map_err(|error| {
             let dir = dir.display();
             let message = format!(
@@ -85,13 +86,12 @@ where
 {
     fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>> {
         let stored = self.wal.load()?;
-        stored.map(|stored| Self::decode(stored, self.version, &self.dir)).transpose()
+        stored.map(|stored| Self::decode(stored, self.unchecked, &self.dir)).transpose()
     }
 
     fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()> {
-        let encode_transition =
-            |transition: &T| encode(transition, self.version).map(ByteBuf::from);
-        let encode_state = |data: &D| encode(data, self.version).map(ByteBuf::from);
+        let encode_transition = |transition: &T| encode(transition).map(ByteBuf::from);
+        let encode_state = |data: &D| encode(data).map(ByteBuf::from);
         let encoded = convert(update, encode_transition, encode_state).map_err(|error| {
             let message = format!(
                 "a transition or a snapshot was not written, and the log is intact: {error}"

@@ -1,7 +1,7 @@
 //! The write-ahead log itself: a sequence of records in segment files, and the latest snapshot.
 
 use crate::files::{Lock, corrupt, explain, lock_dir, lock_for_reading, numbered_files};
-use crate::files::{private_file, sync_dir};
+use crate::files::{open_patiently, private_file, sync_dir};
 use crate::identity::{check_owner, read_identity};
 use crate::record::{Owner, read_record, write_record};
 use crate::segment::{Access, Segment};
@@ -142,8 +142,9 @@ impl<T, D> Wal<T, D> {
         check_owner(&self.dir, self.identity)?;
         let path = self.snapshot_path(self.next_record);
         let write = || {
-            let mut file =
-                BufWriter::new(private_file().write(true).create(true).truncate(true).open(&path)?);
+            let mut file = BufWriter::new(open_patiently(|| {
+                private_file().write(true).create(true).truncate(true).open(&path)
+            })?);
             write_record(&mut file, self.owner, self.next_record, content)?;
             file.into_inner()?.sync_all()
         };

@@ -220,3 +220,24 @@ fn a_process_that_could_start_no_threads_for_a_while_takes_part_again() {
     cluster.running.remove(&3);
     assert_eq!(cluster.ask("add second"), "2 waiting");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_process_that_runs_out_of_file_descriptors_for_a_while_does_not_stop() {
+    let mut cluster = Cluster::found();
+    let mut starved = cluster.running.remove(&3).unwrap();
+    wait_for("a read", || Some(starved.ask("list")).filter(|list| list.starts_with("jobs")));
+    let process = format!("--pid={}", starved.child.id());
+    let limit_files = |count: usize| {
+        let limit = format!("--nofile={count}:");
+        assert!(Command::new("prlimit").args([&process, &limit]).status().unwrap().success());
+    };
+    limit_files(3);
+    // Its log needs a new segment at some point, and it gets stuck there.
+    wait_for("a warning", || {
+        cluster.ask(&format!("add {}", "long".repeat(1000)));
+        fs::read_to_string(cluster.log(3)).unwrap().contains("is stuck").then_some(())
+    });
+    limit_files(1024);
+    wait_for("a read", || Some(starved.ask("list")).filter(|list| list.starts_with("jobs")));
+}

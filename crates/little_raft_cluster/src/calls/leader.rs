@@ -5,12 +5,17 @@ use crate::entries::{Content, StreamID, Transition};
 use crate::net::packet::BATCH_BYTES;
 use bytes::Bytes;
 use little_raft::{Index, RejectionReason, ReplicaID, Request, Role, Status, Term};
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::mem::take;
 
 /// We ignore commands while this many bytes of them wait to be proposed, and ask for them again
 /// later. It takes the full windows of eight replicas to get there.
 const MAX_PROPOSAL_BYTES: usize = 32 << 20;
+
+/// How many changes we remember. A caller stops asking once it has its answer, so we only need
+/// those whose requests may still be in flight. The value is arbitrary.
+const MAX_CHANGES: usize = 4096;
 
 pub(crate) struct Leader {
     id: ReplicaID,
@@ -21,6 +26,8 @@ pub(crate) struct Leader {
     /// For each stream, the position of the next command that we accept.
     streams: HashMap<StreamID, u64>,
     changes: HashMap<ChangeID, ChangeProgress>,
+    /// The keys of `changes`, oldest first.
+    change_order: VecDeque<ChangeID>,
     /// The changes that get their next step with the next status.
     asked: Vec<ChangeID>,
     /// The step that the core should take next.
@@ -55,6 +62,7 @@ impl Leader {
             proposal_bytes: 0,
             streams: HashMap::new(),
             changes: HashMap::new(),
+            change_order: VecDeque::new(),
             asked: Vec::new(),
             request: None,
             requester: None,
@@ -128,7 +136,15 @@ impl Leader {
     pub(crate) fn on_change(&mut self, caller: ReplicaID, id: ChangeID, change: Change) {
         let new =
             ChangeProgress { caller, change, goal: None, has_tried_transfer: false, result: None };
-        self.changes.entry(id).or_insert(new);
+        if let Entry::Vacant(entry) = self.changes.entry(id) {
+            entry.insert(new);
+            self.change_order.push_back(id);
+        }
+        if self.change_order.len() > MAX_CHANGES
+            && let Some(oldest) = self.change_order.pop_front()
+        {
+            self.changes.remove(&oldest);
+        }
         self.asked.push(id);
     }
 

@@ -10,15 +10,17 @@ pub(crate) mod changes;
 pub(crate) mod envelope;
 pub(crate) mod leader;
 pub(crate) mod reads;
+pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
 pub(crate) mod writes;
 
 use crate::config::Config;
 use crate::error::Error;
-use crate::pending::{Pending, Promise, Wakers, promise};
-use changes::{Changes, MAX_RARE_CALLS};
+use crate::pending::Wakers;
+use changes::Changes;
 use reads::Reads;
+use snapshots::SnapshotCalls;
 use std::time::Instant;
 use writes::Writes;
 
@@ -27,17 +29,9 @@ pub(crate) struct Calls<O> {
     pub(crate) writes: Writes<O>,
     pub(crate) reads: Reads,
     pub(crate) changes: Changes,
-    /// The callers that are waiting for a snapshot, in the order of their calls.
-    pub(crate) snapshots: Vec<SnapshotCall>,
+    pub(crate) snapshots: SnapshotCalls,
     /// Why this replica takes no writes and reads at the moment.
     refusal: Option<Error>,
-}
-
-pub(crate) struct SnapshotCall {
-    pub(crate) promise: Promise<()>,
-    pub(crate) deadline: Instant,
-    /// Whether the snapshot that is being written was begun after the call.
-    pub(crate) is_covered: bool,
 }
 
 impl<O> Calls<O> {
@@ -46,7 +40,7 @@ impl<O> Calls<O> {
             writes: Writes::new(config),
             reads: Reads::new(config),
             changes: Changes::new(config),
-            snapshots: Vec::new(),
+            snapshots: SnapshotCalls::default(),
             refusal: None,
         }
     }
@@ -54,15 +48,6 @@ impl<O> Calls<O> {
     /// Fails if this replica takes no writes and reads at the moment.
     pub(crate) fn check_open(&self) -> Result<(), Error> {
         self.refusal.clone().map_or(Ok(()), Err)
-    }
-
-    pub(crate) fn begin_snapshot(&mut self, deadline: Instant) -> Result<Pending<()>, Error> {
-        if self.snapshots.len() >= MAX_RARE_CALLS {
-            return Err(Error::Busy);
-        }
-        let (promise, pending) = promise();
-        self.snapshots.push(SnapshotCall { promise, deadline, is_covered: false });
-        Ok(pending)
     }
 
     pub(crate) fn has_stopped(&self) -> bool {
@@ -82,9 +67,7 @@ impl<O> Calls<O> {
     pub(crate) fn stop(&mut self, wakers: &mut Wakers) {
         self.set_refusal(Some(Error::Stopped), wakers);
         self.changes.stop(wakers);
-        for call in self.snapshots.drain(..) {
-            call.promise.resolve(Err(Error::Stopped), wakers);
-        }
+        self.snapshots.fail_all(&Error::Stopped, wakers);
     }
 
     /// Fails the calls that have run out of time.
@@ -92,8 +75,6 @@ impl<O> Calls<O> {
         self.writes.expire(now, wakers);
         self.reads.expire(now, wakers);
         self.changes.expire(now, wakers);
-        for call in self.snapshots.extract_if(.., |call| call.deadline <= now) {
-            call.promise.resolve(Err(Error::OutcomeUnknown), wakers);
-        }
+        self.snapshots.expire(now, wakers);
     }
 }

@@ -9,7 +9,7 @@ use super::format::{corrupt, strip_format_line};
 use crate::entries::{SnapshotData, write_with_checksum};
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
-use little_raft_disk::{Identity, check_owner, explain, write_atomically};
+use little_raft_disk::{Identity, check_owner, explain, open_patiently, write_atomically};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -50,7 +50,7 @@ impl SnapshotFiles {
         let written = write_atomically(&path, |file, _| {
             file.write_all(header.as_bytes())?;
             write_data(file)?;
-            file.try_clone()
+            open_patiently(|| file.try_clone())
         });
         Ok((written.map_err(|error| explain(error, "write", &path))?, header.len() as u64))
     }
@@ -96,7 +96,9 @@ impl SnapshotFiles {
 
     fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for file in fs::read_dir(&self.dir).map_err(|error| explain(error, "read", &self.dir))? {
+        for file in open_patiently(|| fs::read_dir(&self.dir))
+            .map_err(|error| explain(error, "read", &self.dir))?
+        {
             names.push(file?.file_name().to_string_lossy().into_owned());
         }
         Ok(names)

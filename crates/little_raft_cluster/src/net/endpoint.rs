@@ -54,8 +54,7 @@ pub struct Endpoint {
     hints: Vec<Hint>,
     /// For each peer whose queue has overflowed, the last entry that it has missed.
     missed: BTreeMap<ReplicaID, LogId>,
-    /// The version of the user's types.
-    version: u32,
+    unchecked_fields: &'static [&'static str],
     /// A leader that sent us something that our types cannot hold, and its term.
     unreadable_leader: Option<(ReplicaID, Term)>,
 }
@@ -96,15 +95,15 @@ impl Endpoint {
             notifications,
             hints: Vec::new(),
             missed: BTreeMap::new(),
-            version: 0,
+            unchecked_fields: &[],
             unreadable_leader: None,
         }
     }
 
-    /// For a replica of your own, sets the version of your types, as
-    /// [`DiskStorage::with_version`](little_raft_disk::DiskStorage::with_version) does.
-    pub fn with_version(mut self, version: u32) -> Endpoint {
-        self.version = version;
+    /// For a replica of your own, names the fields that you have removed or converted on purpose,
+    /// as in [`State::UNCHECKED_FIELDS`](crate::State::UNCHECKED_FIELDS).
+    pub fn with_unchecked_fields(mut self, names: &'static [&'static str]) -> Endpoint {
+        self.unchecked_fields = names;
         self
     }
 
@@ -193,7 +192,7 @@ impl Endpoint {
             self.remote.warn(&format!("ignores replica {from}, which runs another program"));
             return None;
         };
-        match decode::<Message<T, D>>(message, self.version) {
+        match decode::<Message<T, D>>(message, self.unchecked_fields) {
             Ok(message) => {
                 let is_leading = matches!(message.body, Body::Append { .. });
                 let is_ignored = is_leading && self.unreadable_leader == Some((from, term));
@@ -215,10 +214,9 @@ where
     D: Serialize + DeserializeOwned,
 {
     fn send_message(&mut self, _to_id: ReplicaID, message: Message<T, D>) {
-        let version = self.version;
         let remote = self.remote();
-        let size_of = |entry: &Entry<T>| encode(entry, version).map_or(0, |bytes| bytes.len());
-        self.send_in_parts(message, size_of, |part| match encode(&part, version) {
+        let size_of = |entry: &Entry<T>| encode(entry).map_or(0, |bytes| bytes.len());
+        self.send_in_parts(message, size_of, |part| match encode(&part) {
             Ok(bytes) => {
                 let header = postcard::to_stdvec(&(TYPED, part.term)).ok()?;
                 Some(Packet::new([header, bytes].concat()))

@@ -185,7 +185,9 @@ impl Remote {
             }
             if published.at == seen_at {
                 // The status also changes if the replica gets stuck, which nobody signals.
-                let wake_at = deadline.min(Instant::now() + published.stuck_after);
+                let wake_at = Instant::now()
+                    .checked_add(published.stuck_after)
+                    .map_or(deadline, |at| at.min(deadline));
                 self.shared.changed.wait_until(&mut published, wake_at);
             }
         }

@@ -226,24 +226,10 @@ impl<S: State> Driver<S> {
         if self.snapshots.is_busy() || !self.machine.can_snapshot() {
             return;
         }
-        let mut calls = self.shared.calls.lock();
-        if calls.snapshots.is_empty() && !self.snapshots.is_due() {
-            return;
-        }
-        for call in &mut calls.snapshots {
-            call.is_covered = true;
-        }
-        drop(calls);
         let applied = self.machine.applied();
-        if applied == self.snapshots.latest() {
-            return self.finish_snapshot_calls(Ok(()), wakers);
-        }
-        self.snapshots.begin(self.shared.clone(), applied);
-    }
-
-    fn finish_snapshot_calls(&self, result: Result<(), Error>, wakers: &mut Wakers) {
-        for call in self.shared.calls.lock().snapshots.extract_if(.., |call| call.is_covered) {
-            call.promise.resolve(result.clone(), wakers);
+        let goal = self.shared.calls.lock().snapshots.goal(applied.index, wakers);
+        if self.snapshots.is_due() || goal > Some(self.snapshots.latest().index) {
+            self.snapshots.begin(self.shared.clone(), applied);
         }
     }
 
@@ -411,10 +397,14 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
     }
 
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<SnapshotData>> {
-        let result = self.snapshots.poll()?;
-        let for_callers = if result.is_ok() { Ok(()) } else { Err(Error::SnapshotFailed) };
-        self.finish_snapshot_calls(for_callers, &mut Wakers::default());
-        result.ok().flatten()
+        let Ok(snapshot) = self.snapshots.poll()? else {
+            let mut wakers = Wakers::default();
+            self.shared.calls.lock().snapshots.fail_all(&Error::SnapshotFailed, &mut wakers);
+            return None;
+        };
+        // The core may only persist it in its next iteration.
+        self.shared.remote.notify();
+        snapshot
     }
 
     fn set_snapshot(&mut self, snapshot: Snapshot<SnapshotData>) {

@@ -108,7 +108,7 @@ impl<S: State> Machine<S> {
     }
 
     fn apply_command(&mut self, command: &[u8]) -> Option<S::Outcome> {
-        match decode(command, S::VERSION) {
+        match decode(command, S::UNCHECKED_FIELDS) {
             Ok(command) => self.change(|state| state.apply(command)),
             Err(reason) => {
                 self.become_outdated(reason);
@@ -156,7 +156,7 @@ impl<S: State> Machine<S> {
 
     /// Replaces the state. If we can read the new one, we are no longer outdated.
     fn load(&mut self, state: &[u8]) {
-        match decode(state, S::VERSION) {
+        match decode(state, S::UNCHECKED_FIELDS) {
             Ok(new) => {
                 self.failure = None;
                 // We drop the old state after we have released the lock.

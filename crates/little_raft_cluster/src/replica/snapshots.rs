@@ -168,16 +168,16 @@ fn write_state<S: State>(
     state: S, is_thorough: bool, to: &mut (impl Read + Write + Seek),
 ) -> io::Result<()> {
     if is_thorough {
-        to.write_all(&encode(&state, S::VERSION).map_err(io::Error::other)?)
+        to.write_all(&encode(&state).map_err(io::Error::other)?)
     } else {
-        encode_and_drop(state, S::VERSION, to)
+        encode_and_drop(state, to)
     }
 }
 
 /// Turns the value that a founder was given into its first snapshot.
 pub(super) fn first_snapshot<S: State>(state: &S) -> Taken {
     let encoded = thread::scope(|scope| {
-        let thread = thread_builder().spawn_scoped(scope, || encode(state, S::VERSION))?;
+        let thread = thread_builder().spawn_scoped(scope, || encode(state))?;
         Ok::<_, io::Error>(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })?;
     let encoded = encoded.map_err(|error| {

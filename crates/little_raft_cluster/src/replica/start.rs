@@ -11,10 +11,11 @@ use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::{Content, SnapshotData, Transition, contains, last_entry};
 use crate::error::Error;
 use crate::net::endpoint::Endpoint;
+use crate::pending::Wakers;
 use crate::state::{STACK_BYTES, State};
 use crate::subscription::Publisher;
 use crossbeam_channel::{Receiver, bounded};
-use little_raft::{LogId, LogUpdate, Replica, StateMachine, Storage};
+use little_raft::{LogId, LogUpdate, Replica, Snapshot, StateMachine, Storage};
 use parking_lot::{Mutex, RwLock};
 use std::any::Any;
 use std::io::{self, ErrorKind};
@@ -97,7 +98,11 @@ fn run<S: State>(
         config.heartbeat_timeout,
         config.election_timeout_range,
     );
-    let replica = replica.with_name(shared.remote.name()).with_storage(Loaded { storage, stored });
+    let replica = replica.with_name(shared.remote.name()).with_storage(Loaded {
+        storage,
+        stored,
+        shared: shared.clone(),
+    });
     let mut replica = if is_founder { replica } else { replica.joining() };
     replica.start(recv_msg, recv_transition)
 }
@@ -116,20 +121,42 @@ fn replay<S: State>(driver: &mut Driver<S>, stored: &Stored, committed: LogId) {
     }
 }
 
-/// A storage that we have loaded ourselves, before the core asks for that.
-struct Loaded<Inner> {
+/// A storage that we have loaded before the core asks for that, and that tells callers of its
+/// snapshots.
+struct Loaded<S: State, Inner> {
     storage: Inner,
     stored: Option<Stored>,
+    shared: Arc<Shared<S>>,
 }
 
-impl<Inner: Storage<Transition, SnapshotData>> Storage<Transition, SnapshotData> for Loaded<Inner> {
+impl<S: State, Inner> Loaded<S, Inner> {
+    fn report_snapshot(&self, last: Option<LogId>) {
+        if let Some(last) = last {
+            let mut wakers = Wakers::default();
+            self.shared.calls.lock().snapshots.on_stored(last.index, &mut wakers);
+        }
+    }
+}
+
+impl<S: State, Inner> Storage<Transition, SnapshotData> for Loaded<S, Inner>
+where
+    Inner: Storage<Transition, SnapshotData>,
+{
     fn load(&mut self) -> io::Result<Option<Stored>> {
+        self.report_snapshot(self.stored.as_ref().and_then(snapshot_last));
         Ok(self.stored.take())
     }
 
     fn persist(&mut self, update: Stored) -> io::Result<()> {
-        self.storage.persist(update)
+        let last = snapshot_last(&update);
+        self.storage.persist(update)?;
+        self.report_snapshot(last);
+        Ok(())
     }
+}
+
+fn snapshot_last(update: &Stored) -> Option<LogId> {
+    update.snapshot.as_ref().map(Snapshot::last)
 }
 
 /// Logs the panic that stopped a replica, and turns it into an error.

@@ -1,12 +1,12 @@
 //! Replicas whose programs have different types.
 
 use crate::support::*;
-use little_raft_cluster::{Error, Handle, State};
+use little_raft_cluster::{Config, Error, Handle, State};
 use serde::{Deserialize, Serialize};
 
 /// Defines one release of a program with an account.
 macro_rules! release {
-    ($name:ident, $version:literal, { $($field:tt)* }, { $($variant:tt)* }, $amount:expr) => {
+    ($name:ident, $unchecked:expr, { $($field:tt)* }, { $($variant:tt)* }, $amount:expr) => {
         mod $name {
             use super::*;
 
@@ -19,7 +19,7 @@ macro_rules! release {
             impl State for Account {
                 type Command = Change;
                 type Outcome = i64;
-                const VERSION: u32 = $version;
+                const UNCHECKED_FIELDS: &[&str] = &$unchecked;
 
                 fn apply(&mut self, change: Change) -> i64 {
                     self.balance += $amount(change);
@@ -30,14 +30,14 @@ macro_rules! release {
     };
 }
 
-release!(first, 0, {}, { Deposit { amount: u32 }, Bonus }, |change| match change {
+release!(first, [], {}, { Deposit { amount: u32 }, Bonus }, |change| match change {
     Change::Deposit { amount } => i64::from(amount),
     Change::Bonus => 1,
 });
 
 // It has a new variant in front, a wider number, and new fields. It no longer has `Bonus`.
 release!(
-    second, 0,
+    second, [],
     { #[serde(default)] pub(super) is_frozen: bool, },
     { Charge(i64), Deposit { #[serde(default)] fee: i64, amount: i64 } },
     |change| match change {
@@ -47,7 +47,7 @@ release!(
 );
 
 // It has dropped the field again, and says so.
-release!(third, 1, {}, { Charge(i64) }, |Change::Charge(amount)| -amount);
+release!(third, ["is_frozen"], {}, { Charge(i64) }, |Change::Charge(amount)| -amount);
 
 fn is_outdated<V>(result: Result<V, Error>) -> bool {
     matches!(result, Err(Error::Outdated(_)))
@@ -80,7 +80,22 @@ fn a_command_can_be_deleted_once_a_snapshot_covers_it() {
 }
 
 #[test]
-fn a_field_with_data_is_only_dropped_by_a_higher_version() {
+fn a_snapshot_is_in_the_storage_when_its_call_returns() {
+    let storage = Stalling::default();
+    let old: Handle<first::Account> = alone(Config::new([1]), storage.clone()).unwrap();
+    old.submit(first::Change::Bonus).wait().unwrap();
+    let mut snapshot = None;
+    let gate = storage.stall(|| snapshot = Some(old.snapshot()));
+    assert!(format!("{snapshot:?}").contains("is_done: false"));
+    drop(gate);
+    snapshot.unwrap().wait().unwrap();
+    drop(old);
+    let new: Handle<second::Account> = alone(Config::new([1]), storage).unwrap();
+    assert_eq!(new.read(|account| account.balance).wait(), Ok(1));
+}
+
+#[test]
+fn a_field_with_data_is_only_dropped_on_request() {
     let disks = Disks::new(1, 0);
     let frozen = second::Account { is_frozen: true, balance: 9 };
     disks.try_start(1, frozen).unwrap().read(|_| ()).wait().unwrap();

@@ -1,0 +1,62 @@
+//! The callers that are waiting for a snapshot of this replica.
+
+use super::changes::MAX_RARE_CALLS;
+use crate::error::Error;
+use crate::pending::{Pending, Promise, Wakers, promise};
+use little_raft::Index;
+use std::time::Instant;
+
+#[derive(Default)]
+pub(crate) struct SnapshotCalls {
+    waiting: Vec<Call>,
+    /// The index of the latest snapshot that the storage has.
+    stored: Index,
+}
+
+struct Call {
+    promise: Promise<()>,
+    deadline: Instant,
+    /// The index that its snapshot has to reach, once the replica has seen the call.
+    goal: Option<Index>,
+}
+
+impl SnapshotCalls {
+    pub(crate) fn begin(&mut self, deadline: Instant) -> Result<Pending<()>, Error> {
+        if self.waiting.len() >= MAX_RARE_CALLS {
+            return Err(Error::Busy);
+        }
+        let (promise, pending) = promise();
+        self.waiting.push(Call { promise, deadline, goal: None });
+        Ok(pending)
+    }
+
+    /// Gives new calls `applied` as their goal, and returns the highest goal that is not reached
+    /// yet.
+    pub(crate) fn goal(&mut self, applied: Index, wakers: &mut Wakers) -> Option<Index> {
+        for call in &mut self.waiting {
+            call.goal.get_or_insert(applied);
+        }
+        self.on_stored(self.stored, wakers);
+        self.waiting.last()?.goal
+    }
+
+    pub(crate) fn on_stored(&mut self, index: Index, wakers: &mut Wakers) {
+        self.stored = index;
+        for call in self.waiting.extract_if(.., |call| call.goal.is_some_and(|goal| goal <= index))
+        {
+            call.promise.resolve(Ok(()), wakers);
+        }
+    }
+
+    pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
+        for call in self.waiting.drain(..) {
+            call.promise.resolve(Err(error.clone()), wakers);
+        }
+    }
+
+    pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
+        for call in self.waiting.extract_if(.., |call| call.deadline <= now) {
+            call.promise.resolve(Err(Error::OutcomeUnknown), wakers);
+        }
+    }
+}
