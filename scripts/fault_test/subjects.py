@@ -175,9 +175,13 @@ class Library(Subject):
 
     def command(self, node, members):
         directory = self.data / str(node)
+        # After a restart, a process has to find later members by itself.
+        known = {*FOUNDERS, node}
         if not directory.exists():
             subprocess.run([self.program, "create", directory, self.cluster, str(node)], check=True)
-        peers = [f"{peer}={raft_address(peer)}" for peer in sorted({*FOUNDERS, node})]
+            # A new one has to be told of a member, because the founders may all be gone.
+            known.update(members)
+        peers = [f"{peer}={raft_address(peer)}" for peer in sorted(known)]
         return ["run", directory, http_address(node), *peers], {"SNAPSHOT_BYTES": "20000"}
 
     def bootstrap(self):
