@@ -7,10 +7,8 @@
 //! long backlog could hold up the heartbeats and cost us the leadership. To prevent that, we apply
 //! in short time slices, and go around the loop between them.
 
-use crate::{Cluster, LogId, Role, StateMachine, Storage, TransitionState, raft::Raft};
-use crate::{
-    StateMachineTransition as Transition, TransitionAbandonedReason::*, TransitionState::*,
-};
+use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition as Transition, Storage};
+use crate::{TransitionAbandonedReason::*, TransitionState, TransitionState::*, log::Log, raft::*};
 use crossbeam_channel::{Receiver, Select, TryRecvError, never};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, atomic::AtomicBool, atomic::Ordering::Relaxed};
 use std::{collections::BTreeMap, io::Error, io::Result, ops::RangeBounds, time::Duration};
@@ -64,7 +62,7 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     /// The transitions that were proposed here and are neither applied nor abandoned yet, by entry.
     proposals: BTreeMap<LogId, Arc<Vec<T>>>,
     /// The reads that were started here and are still waiting for an answer.
-    reads: BTreeMap<crate::raft::ReadIndex, Vec<T::TransitionID>>,
+    reads: BTreeMap<ReadIndex, Vec<T::TransitionID>>,
     /// How many transitions have been applied since the last snapshot.
     since_snapshot: usize,
     /// How many transitions of the next entry have been applied already.
@@ -136,7 +134,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// it to the real cluster, the two logs can get mixed up, and you lose data.
     pub fn joining(mut self) -> Self {
         // A replica that knows of no voters never campaigns.
-        self.raft.log = crate::log::Log::new(LogId::default(), Arc::default(), None);
+        self.raft.log = Log::new(LogId::default(), Arc::default(), None);
         self
     }
 
@@ -174,8 +172,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         result.inspect_err(|error| log::error!("{} stopped: {error}", self.raft.name))
     }
 
-    /// The main loop. It reads the clock, starts a time slice if necessary, runs an iteration, and
-    /// sleeps unless there is more to do.
+    /// The main loop. It sleeps unless there is work to do, reads the clock, starts a time slice if
+    /// necessary, and runs an iteration.
     ///
     /// The timer sets the flag `alarm` when a slice is over. `apply` checks it before every
     /// transition, which is far cheaper than reading the clock. We only start a slice if the log has
@@ -184,7 +182,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// late if that clock is set back, and we must not wait for it.
     ///
     /// `Select` spins for a few microseconds before it sleeps, so we call `yield_now` first, in
-    /// case the thread that picks up our messages is waiting for this core.
+    /// case the thread that picks up our messages is waiting for this core. Its response has often
+    /// arrived by the time we are back.
     fn run(&mut self, mut messages: Receiver<()>, mut transitions: Receiver<()>) -> Result<()> {
         let began = std::time::Instant::now();
         // A heartbeat waits for two slices at most, which is half of its timeout.
@@ -192,7 +191,17 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         let delay = chrono::Duration::from_std(slice).map_err(Error::other)?;
         let mut alarm = Arc::new(AtomicBool::new(true));
         let mut slice_ends_at = Duration::ZERO;
+        let mut wake_at = Duration::ZERO;
         while !lock(&self.cluster)?.halt() {
+            if messages.is_empty() && transitions.is_empty() {
+                std::thread::yield_now();
+            }
+            if self.raft.next_to_apply().is_none() && messages.len() + transitions.len() == 0 {
+                let mut select = Select::new();
+                select.recv(&messages);
+                select.recv(&transitions);
+                let _ = select.ready_deadline(began + wake_at);
+            }
             self.raft.now = self.raft.now.max(began.elapsed());
             if self.raft.now >= slice_ends_at && self.raft.applied < self.raft.log.last().index {
                 slice_ends_at = self.raft.now + slice;
@@ -200,14 +209,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 let flag = alarm.clone();
                 TIMER.schedule_with_delay(delay, move || flag.store(true, Relaxed)).ignore();
             }
-            let wake_at = self.iterate(&mut messages, &mut transitions, &alarm)?;
-            if self.raft.next_to_apply().is_none() && messages.len() + transitions.len() == 0 {
-                std::thread::yield_now();
-                let mut select = Select::new();
-                select.recv(&messages);
-                select.recv(&transitions);
-                let _ = select.ready_deadline(began + wake_at);
-            }
+            wake_at = self.iterate(&mut messages, &mut transitions, &alarm)?;
         }
         Ok(())
     }
@@ -245,7 +247,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         }
         self.update_state_machine(&mut *lock(&self.state_machine.clone())?, alarm);
         lock(&self.cluster)?.register_status(self.raft.status());
-        // Only polling notices a halt. With two timeouts, a follower's next heartbeat comes first.
+        // We must wake up now and then to notice a halt. Within two timeouts, a heartbeat usually
+        // wakes a follower anyway.
         Ok(self.raft.deadline().min(self.raft.now + 2 * self.raft.heartbeat_timeout))
     }
 

@@ -4,6 +4,7 @@
 //! cargo test -p little_raft --test simulated
 //! cargo run --release -p little_raft_sim -- --seeds 0..10000          many more seeds
 //! cargo run --release -p little_raft_sim -- --seed 38 --trace         what happens with one seed
+//! cargo run --release -p little_raft_sim -- --replica                 the same with `Replica`
 //! ```
 
 use little_raft_sim::Registers;
@@ -16,5 +17,13 @@ fn no_seed_violates_an_invariant() {
     for seed in FIRST..FIRST + 400 {
         Registers::simulate(seed)
             .unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
+    }
+}
+
+#[test]
+fn no_seed_violates_an_invariant_with_real_replicas() {
+    for seed in FIRST..FIRST + 200 {
+        Registers::simulate_replicas(seed)
+            .unwrap_or_else(|violation| panic!("seed {seed} with --replica violates {violation}"));
     }
 }

@@ -77,6 +77,8 @@ counters! {
     committed
     /// Transitions applied, on all replicas.
     applied
+    /// Iterations that ended in the middle of an entry, because their time slice was over.
+    half_applied_entries
     /// Proposals that were applied where they were made.
     acknowledged
     /// Proposals refused by a replica that does not lead.

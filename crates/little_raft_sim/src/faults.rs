@@ -30,6 +30,10 @@ pub type PerMillion = u32;
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Faults {
+    /// Whether to run the real [`Replica`](little_raft::Replica), through its three traits.
+    /// Otherwise the simulator drives a [`Protocol`](little_raft_protocol::Protocol) in a loop of
+    /// its own. This is never drawn at random.
+    pub runs_replica: bool,
     /// The number of first voters. They are the replicas 0 to `voters - 1`.
     pub voters: usize,
     /// The number of replicas that wait to be added.
@@ -56,7 +60,8 @@ pub struct Faults {
     pub initial_state: bool,
     /// The longest time that an fsync takes.
     pub fsync_time: Duration,
-    /// Whether replicas take in messages, transitions and reads while they persist.
+    /// Whether replicas take in messages, transitions and reads while they persist. A `Replica`
+    /// never does.
     pub inputs_while_persisting: bool,
     /// The least delay of a message.
     pub least_delay: Duration,
@@ -120,6 +125,7 @@ impl Faults {
     /// No faults at all.
     pub fn none(voters: usize) -> Faults {
         Faults {
+            runs_replica: false,
             voters,
             joining: 0,
             duration: Duration::from_secs(20),

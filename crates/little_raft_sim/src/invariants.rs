@@ -7,11 +7,13 @@
 //! the Raft paper.
 
 use crate::durable::{Digest, Durable, Map, Summary, digest_of};
-use little_raft::__private::Log;
+use little_raft::__private::{Log, Raft};
 use little_raft::{
     Body, Entry, Index, LogId, LogUpdate, Membership, Message, ReplicaID, Request, Role, Term,
 };
-use little_raft_protocol::{Protocol, Ready};
+#[cfg(doc)]
+use little_raft_protocol::Protocol;
+use little_raft_protocol::Ready;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::Hash;
@@ -131,7 +133,7 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    pub(crate) fn of<T: Clone, D>(raft: &Protocol<T, D>) -> Observed {
+    pub(crate) fn of<T: Clone, D>(raft: &Raft<T, D>) -> Observed {
         let mut matched = Vec::new();
         if let Role::Leader { peers, .. } = &raft.role {
             for (id, peer) in peers {
@@ -180,6 +182,8 @@ struct Replica {
 /// | an entry is about to be applied, and has been applied | [`applies`](Self::applies), [`applied`](Self::applied) |
 /// | a read is answered | [`reads`](Self::reads) |
 /// | an iteration of the loop ends | [`ends_iteration`](Self::ends_iteration) |
+///
+/// Where a method takes `raft`, pass a reference to the [`Protocol`].
 ///
 /// A method that returns a `Result` fails with the first violation that it finds. After that, the
 /// history is unreliable.
@@ -268,6 +272,11 @@ impl Invariants {
         &self.replicas[id].disk
     }
 
+    /// The last entry that a replica's state machine contains.
+    pub(crate) fn applied_index(&self, id: ReplicaID) -> Index {
+        self.replicas[id].applied
+    }
+
     fn is_durable_on(&self, id: ReplicaID, entry: LogId) -> bool {
         self.replicas.get(id).is_some_and(|replica| replica.disk.has(entry))
     }
@@ -276,7 +285,7 @@ impl Invariants {
 /// The volatile state of replicas.
 impl Invariants {
     /// A replica has started from what it had persisted.
-    pub fn starts<T: Clone, D>(&mut self, raft: &Protocol<T, D>) {
+    pub fn starts<T: Clone, D>(&mut self, raft: &Raft<T, D>) {
         let replica = &mut self.replicas[raft.id];
         replica.observed = Observed::of(raft);
         replica.applied = raft.applied;
@@ -291,7 +300,7 @@ impl Invariants {
 
     /// A replica has handed out what to send and to persist.
     pub fn ready<T: Clone + Hash, D>(
-        &mut self, raft: &Protocol<T, D>, ready: &Ready<T, D>,
+        &mut self, raft: &Raft<T, D>, ready: &Ready<T, D>,
     ) -> Result<(), Violation> {
         let mut messages = ready.before_persist.iter().chain(&ready.after_persist);
         if messages.any(|message| matches!(message.body, Body::RequestVote { .. })) {
@@ -304,7 +313,7 @@ impl Invariants {
     }
 
     /// Checks a replica whose volatile state may have changed.
-    pub fn observe<T: Clone + Hash, D>(&mut self, raft: &Protocol<T, D>) -> Result<(), Violation> {
+    pub fn observe<T: Clone + Hash, D>(&mut self, raft: &Raft<T, D>) -> Result<(), Violation> {
         let id = raft.id;
         let before = std::mem::replace(&mut self.replicas[id].observed, Observed::of(raft));
         let now = &self.replicas[id].observed;
@@ -347,7 +356,7 @@ impl Invariants {
 
     /// Checks a replica at the end of an iteration, when its update is durable.
     pub fn ends_iteration<T: Clone + Hash, D>(
-        &mut self, raft: &Protocol<T, D>,
+        &mut self, raft: &Raft<T, D>,
     ) -> Result<(), Violation> {
         self.observe(raft)?;
         let id = raft.id;
@@ -383,7 +392,7 @@ impl Invariants {
     }
 
     /// Checks a replica that has just become the leader.
-    fn check_election<T: Clone, D>(&mut self, raft: &Protocol<T, D>) -> Result<(), Violation> {
+    fn check_election<T: Clone, D>(&mut self, raft: &Raft<T, D>) -> Result<(), Violation> {
         let id = raft.id;
         let term = raft.term;
         self.record_leader(id, term)?;
@@ -417,7 +426,7 @@ impl Invariants {
 
     /// Checks a leader's match indices against the disks of its peers.
     fn check_peers<T: Clone, D>(
-        &self, raft: &Protocol<T, D>, before: &Observed,
+        &self, raft: &Raft<T, D>, before: &Observed,
     ) -> Result<(), Violation> {
         let id = raft.id;
         let now = &self.replicas[id].observed;
@@ -451,7 +460,7 @@ impl Invariants {
     /// Checks a leader's new commit index. The leader may have changed its configuration since
     /// then, so a quorum of the one before counts too.
     fn check_commit_rule<T: Clone, D>(
-        &self, raft: &Protocol<T, D>, earlier: &Membership,
+        &self, raft: &Raft<T, D>, earlier: &Membership,
     ) -> Result<(), Violation> {
         let term = raft.term;
         let commit = raft.commit;
@@ -471,9 +480,31 @@ impl Invariants {
         Ok(())
     }
 
+    /// For a leader that we cannot observe in the middle of an iteration: records what the commit
+    /// rule allows it to have committed by now, up to `commit`. If it has committed more, a later
+    /// check fails.
+    pub(crate) fn infer_commits(&mut self, id: ReplicaID, commit: Index) -> Result<(), Violation> {
+        let Replica { disk, observed, .. } = &self.replicas[id];
+        let Some(membership) = disk.memberships().next_back() else { return Ok(()) };
+        let term = observed.term;
+        let may_commit = |index: &Index| {
+            let is_durable = |voter| self.is_durable_on(voter, LogId { term, index: *index });
+            disk.term_at(*index) == Some(term) && has_quorum(membership, is_durable)
+        };
+        let first = self.commit() + 1;
+        let last = (first..=commit).rfind(may_commit);
+        let Some(last) = last.filter(|_| observed.leads) else { return Ok(()) };
+        for index in first..=last {
+            let entry_term = self.disk(id).term_at(index).unwrap_or_default();
+            self.commit_entry(LogId { term: entry_term, index }, term)?;
+        }
+        self.check_durability()?;
+        self.check_leader_completeness()
+    }
+
     /// Compares a replica's committed entries from `first` on with the history, and adds new ones.
     fn record_commits<T: Clone + Hash, D>(
-        &mut self, raft: &Protocol<T, D>, first: Index,
+        &mut self, raft: &Raft<T, D>, first: Index,
     ) -> Result<(), Violation> {
         let first = first.max(raft.log.base.index).max(self.base.index);
         for index in first..=raft.commit {
@@ -788,6 +819,27 @@ impl Invariants {
         }
         let detail = format!("{id} applies {summary:?} at {index} instead of {committed:?}");
         violation(STATE_MACHINE_SAFETY, detail)
+    }
+
+    /// Like [`applies`](Self::applies), for a replica that shows us one transition at a time. `next`
+    /// is what it applies at this position of its next entry, or `None` if it says that the entry
+    /// ends there. Returns the id of the entry.
+    pub(crate) fn applies_part(
+        &self, id: ReplicaID, position: usize, next: Option<Digest>,
+    ) -> Result<LogId, Violation> {
+        let index = self.replicas[id].applied + 1;
+        let Some(entry) = self.commit_id(index) else {
+            let detail = format!("{id} applies {index}, which is not committed");
+            return violation(STATE_MACHINE_SAFETY, detail);
+        };
+        if !self.disk(id).has(entry) {
+            return violation(WRITE_AHEAD, format!("{id} applies {index} before its fsync"));
+        }
+        if self.known[&entry].transitions.get(position).copied() != next {
+            let detail = format!("{id} deviates from {entry:?} at transition {position}");
+            return violation(STATE_MACHINE_SAFETY, detail);
+        }
+        Ok(entry)
     }
 
     /// The state machine of a replica contains the log up to `index`. `state` is its state, or a

@@ -1,6 +1,6 @@
-//! One iteration of one replica, as `little_raft::Replica` runs it, with crashes at any point. In
-//! addition, it may take in messages, transitions and reads while it persists, and apply what was
-//! persisted before.
+//! One iteration of a loop around `Protocol`, with crashes at any point. Unlike `Replica`, it may
+//! take in messages, transitions and reads while it persists, and apply what was persisted before.
+//! The steps that both have in common are also used by the module `replica`.
 
 use crate::clock::{Time, nanos};
 use crate::durable::{Durable, digest_of};
@@ -11,8 +11,8 @@ use crate::simulation::{
 use crate::subject::{ProposalOutcome, Subject};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use little_raft::{
-    Body, LogId, ReadState, ReplicaID, Role, StateMachine, StateMachineTransition, Storage,
-    TransitionAbandonedReason, TransitionState,
+    Body, Index, LogId, ReadState, ReplicaID, Role, Snapshot, StateMachine, StateMachineTransition,
+    Storage, TransitionAbandonedReason, TransitionState,
 };
 use rand::RngExt;
 use std::mem::take;
@@ -54,21 +54,30 @@ impl<S: Subject> Simulation<S> {
             return Ok(());
         }
         let now = self.nodes[id].clock.read(self.now);
-        let mut ready = replica.raft.ready(now);
-        self.invariants.ready(&replica.raft, &ready)?;
-        self.count_changes(id, &mut replica);
+        let mut ready = replica.raft().ready(now);
+        self.invariants.ready(replica.raft(), &ready)?;
+        let observed = Observed::of(replica.raft());
+        self.count_changes(id, &mut replica, observed);
         self.send_all(id, take(&mut ready.before_persist))?;
         if crash == Some(CrashPoint::AfterAppends) {
             self.counters.crashes_before_fsync += 1;
             self.crash(id, replica, "after it has sent entries, before it persists");
             return Ok(());
         }
+        self.begin_fsync(id, replica, ready.update, ready.after_persist, crash)
+    }
+
+    /// Starts the fsync of an iteration. `messages` are sent when it has ended.
+    pub(crate) fn begin_fsync(
+        &mut self, id: ReplicaID, mut replica: Running<S>, update: Option<UpdateOf<S>>,
+        messages: Vec<MessageOf<S>>, crash: Option<CrashPoint>,
+    ) -> Result<(), Violation> {
         let mut time = 0;
-        if ready.update.is_some() {
+        if update.is_some() {
             time = self.draw_fsync_time(id);
         }
         let number = self.counters.iterations;
-        replica.persisting = Some(Persisting { number, began: self.now, ready, crash });
+        replica.persisting = Some(Persisting { number, began: self.now, update, messages, crash });
         if time == 0 {
             return self.end_fsync(id, replica);
         }
@@ -90,7 +99,7 @@ impl<S: Subject> Simulation<S> {
             .is_some_and(|persisting| self.now - persisting.began < timeout)
         {
             let now = self.nodes[id].clock.read(self.now);
-            let messages = replica.raft.ready(now).before_persist;
+            let messages = replica.raft().ready(now).before_persist;
             self.observe(id, replica)?;
             self.send_all(id, messages)?;
         }
@@ -119,48 +128,58 @@ impl<S: Subject> Simulation<S> {
         &mut self, id: ReplicaID, mut replica: Running<S>,
     ) -> Result<(), Violation> {
         let Some(persisting) = replica.persisting.take() else { return Ok(()) };
+        if self.faults.runs_replica {
+            return self.finish_replica_iteration(id, replica, persisting);
+        }
         if self.finish_iteration(id, &mut replica, persisting)? == Crashes {
             self.crash(id, replica, "in the middle of an iteration");
             return Ok(());
         }
-        self.invariants.ends_iteration(&replica.raft)?;
+        self.invariants.ends_iteration(replica.raft())?;
         if !replica.observed.leads && !replica.reads.is_empty() {
             let detail = format!("{id} is not the leader, but still has pending reads");
             return violation(PROPOSAL_OUTCOMES, detail);
         }
         // We run several iterations per heartbeat timeout, and one at the deadline.
-        let until_deadline = replica.raft.deadline().saturating_sub(replica.raft.now);
-        let wait = until_deadline.max(MIN_WAIT).min(self.faults.heartbeat_timeout / 4);
-        let mut next_iteration = self.now + nanos(wait);
+        let until_deadline = replica.raft().deadline().saturating_sub(replica.raft().now);
+        let wait = until_deadline.min(self.faults.heartbeat_timeout / 4);
+        let has_backlog = replica.raft().next_to_apply().is_some();
+        self.schedule_iteration(id, replica, wait, has_backlog);
+        Ok(())
+    }
+
+    /// Lets a replica sleep for `wait`, unless it has more to do.
+    pub(crate) fn schedule_iteration(
+        &mut self, id: ReplicaID, replica: Running<S>, wait: Duration, has_backlog: bool,
+    ) {
+        let mut next_iteration = self.now + nanos(wait.max(MIN_WAIT));
         let has_inputs = !replica.messages.is_empty()
             || !replica.hints.is_empty()
             || !replica.requests.is_empty()
             || !replica.new_proposals.is_empty()
             || !replica.new_reads.is_empty();
         let slow_slice = nanos(self.faults.heartbeat_timeout) / 4;
-        if replica.raft.next_to_apply().is_some() && !self.is_calm {
+        if has_backlog && !self.is_calm {
             // It applies for a part of a heartbeat timeout, and then runs another iteration.
             next_iteration = self.now + self.random.random_range(0..slow_slice);
-        } else if has_inputs || replica.raft.next_to_apply().is_some() {
+        } else if has_inputs || has_backlog {
             next_iteration = self.now + 1_000;
         }
         self.nodes[id].replica = Some(replica);
         self.wake_at(id, next_iteration);
-        Ok(())
     }
 
     fn finish_iteration(
         &mut self, id: ReplicaID, replica: &mut Running<S>, persisting: Persisting<S>,
     ) -> Result<Fate, Violation> {
-        let Persisting { ready, crash, .. } = persisting;
-        if let Some(update) = ready.update
+        let Persisting { update, mut messages, crash, .. } = persisting;
+        if let Some(update) = update
             && self.persist(id, replica, update, crash)? == Crashes
         {
             return Ok(Crashes);
         }
-        replica.raft.persisted();
+        replica.raft().persisted();
         self.observe(id, replica)?;
-        let mut messages = ready.after_persist;
         if crash == Some(CrashPoint::AfterFsync) {
             messages.clear();
         } else if crash == Some(CrashPoint::AmongMessages) {
@@ -188,26 +207,26 @@ impl<S: Subject> Simulation<S> {
         for message in take(&mut replica.messages) {
             note!(self, "{} -> {id}: {}", message.from_id, crate::trace::message(&message));
             let now = self.nodes[id].clock.read(self.now);
-            replica.raft.step(now, message);
+            replica.raft().step(now, message);
             self.observe(id, replica)?;
         }
         for hint in take(&mut replica.hints) {
             note!(self, "transport -> {id}: {hint:?}");
-            replica.raft.hint(self.nodes[id].clock.read(self.now), hint);
+            replica.raft().hint(self.nodes[id].clock.read(self.now), hint);
             self.observe(id, replica)?;
         }
         for request in take(&mut replica.requests) {
-            let result = replica.raft.request(request.clone());
+            let result = replica.raft().request(request.clone());
             note!(self, "user -> {id}: {request:?}: {result:?}");
             match result {
-                Ok(()) => self.invariants.requested(replica.raft.term, &request),
+                Ok(()) => self.invariants.requested(replica.raft().term, &request),
                 Err(_) => self.counters.rejected_requests += 1,
             }
             self.observe(id, replica)?;
         }
         self.propose(id, replica)?;
         if !replica.new_reads.is_empty() {
-            let read = replica.raft.read_index();
+            let read = replica.raft().read_index();
             let numbers = take(&mut replica.new_reads);
             replica.reads.push(OpenReads { read, numbers, committed: self.invariants.commit() });
         }
@@ -223,7 +242,7 @@ impl<S: Subject> Simulation<S> {
         }
         for batch in transitions.chunks(self.faults.max_batch) {
             let batch = Arc::new(batch.to_vec());
-            let Some(entry) = replica.raft.propose(batch.clone()) else {
+            let Some(entry) = replica.raft().propose(batch.clone()) else {
                 self.abandon(id, replica, &batch, NotLeader)?;
                 continue;
             };
@@ -238,14 +257,17 @@ impl<S: Subject> Simulation<S> {
 
     /// Checks a replica whose volatile state may have changed.
     fn observe(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
-        self.invariants.observe(&replica.raft)?;
-        self.count_changes(id, replica);
+        self.invariants.observe(replica.raft())?;
+        let observed = Observed::of(replica.raft());
+        self.count_changes(id, replica, observed);
         Ok(())
     }
 
     /// Counts elections, depositions and commits since the replica was last observed.
-    fn count_changes(&mut self, id: ReplicaID, replica: &mut Running<S>) {
-        let before = std::mem::replace(&mut replica.observed, Observed::of(&replica.raft));
+    pub(crate) fn count_changes(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, observed: Observed,
+    ) {
+        let before = std::mem::replace(&mut replica.observed, observed);
         let observed = &replica.observed;
         let still_leads = before.leads && observed.leads && observed.term == before.term;
         self.counters.depositions += u64::from(before.leads && !still_leads);
@@ -280,7 +302,7 @@ impl<S: Subject> Simulation<S> {
         Ok(())
     }
 
-    fn send(&mut self, id: ReplicaID, message: MessageOf<S>) -> Result<(), Violation> {
+    pub(crate) fn send(&mut self, id: ReplicaID, message: MessageOf<S>) -> Result<(), Violation> {
         let to = message.to_id;
         self.counters.sent += 1;
         if to == id || to >= self.nodes.len() {
@@ -356,20 +378,15 @@ impl<S: Subject> Simulation<S> {
     fn update_state_machine(
         &mut self, id: ReplicaID, replica: &mut Running<S>, crash: Option<CrashPoint>,
     ) -> Result<Fate, Violation> {
-        if let Some(snapshot) = replica.raft.take_restore() {
-            let last = snapshot.last();
-            note!(self, "{id} restores the snapshot {last:?}");
-            self.counters.restored_snapshots += 1;
-            replica.applied_in_entry = 0;
-            self.end(id, replica, ..=last, OutcomeUnknown)?;
-            replica.machine.set_snapshot(snapshot);
-            self.invariants.restores(id, last, &self.subject.digest(&replica.machine))?;
+        if let Some(snapshot) = replica.raft().take_restore() {
+            self.end(id, replica, ..=snapshot.last(), OutcomeUnknown)?;
+            self.restore(id, replica, snapshot)?;
         }
         if self.apply(id, replica, crash)? == Crashes {
             return Ok(Crashes);
         }
-        let all_applied = replica.raft.applied == replica.raft.commit;
-        if all_applied && let Role::Candidate { .. } = replica.raft.role {
+        let all_applied = replica.raft().applied == replica.raft().commit;
+        if all_applied && let Role::Candidate { .. } = replica.raft().role {
             // Only a leader can decide what becomes of the other proposals, and there is none.
             self.end(id, replica, .., OutcomeUnknown)?;
         }
@@ -378,16 +395,28 @@ impl<S: Subject> Simulation<S> {
         Ok(Survives)
     }
 
+    pub(crate) fn restore(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, snapshot: Snapshot<S::Data>,
+    ) -> Result<(), Violation> {
+        let last = snapshot.last();
+        note!(self, "{id} restores the snapshot {last:?}");
+        self.counters.restored_snapshots += 1;
+        replica.applied_in_entry = 0;
+        replica.machine.set_snapshot(snapshot);
+        self.invariants.restores(id, last, &self.subject.digest(&replica.machine))
+    }
+
     fn apply(
         &mut self, id: ReplicaID, replica: &mut Running<S>, crash: Option<CrashPoint>,
     ) -> Result<Fate, Violation> {
         let mut left = self.faults.applied_at_once;
-        while let Some(entry) = replica.raft.next_to_apply() {
+        while let Some(entry) = replica.raft().next_to_apply() {
             let entry = entry.clone();
-            let index = replica.raft.applied + 1;
+            let index = replica.raft().applied + 1;
             self.invariants.applies(id, &entry)?;
             for transition in &entry.transitions[replica.applied_in_entry..] {
                 if left == 0 {
+                    self.counters.half_applied_entries += u64::from(replica.applied_in_entry > 0);
                     // If a snapshot comes before the rest is applied, only the rest has no outcome.
                     let id = LogId { term: entry.term, index };
                     if let Some(waiting) = replica.proposals.get_mut(&id) {
@@ -402,19 +431,25 @@ impl<S: Subject> Simulation<S> {
                 self.apply_transition(id, replica, transition);
                 replica.applied_in_entry += 1;
             }
-            replica.applied_since_snapshot += replica.applied_in_entry;
-            replica.applied_in_entry = 0;
-            let last = replica.raft.entry_applied();
-            replica.machine.register_applied_index(last.index, last.term);
-            note!(self, "{id} has applied {last:?}");
-            self.invariants.applied(id, last.index, &self.subject.digest(&replica.machine))?;
+            let last = replica.raft().entry_applied();
+            self.finish_entry(id, replica, last)?;
             replica.proposals.remove(&last);
             self.end(id, replica, ..=last, ConflictWithLeader)?;
         }
         Ok(Survives)
     }
 
-    fn apply_transition(
+    /// All transitions of the entry `last` have been applied.
+    pub(crate) fn finish_entry(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, last: LogId,
+    ) -> Result<(), Violation> {
+        replica.applied_since_snapshot += take(&mut replica.applied_in_entry);
+        replica.machine.register_applied_index(last.index, last.term);
+        note!(self, "{id} has applied {last:?}");
+        self.invariants.applied(id, last.index, &self.subject.digest(&replica.machine))
+    }
+
+    pub(crate) fn apply_transition(
         &mut self, id: ReplicaID, replica: &mut Running<S>, transition: &S::Transition,
     ) {
         self.counters.applied += 1;
@@ -443,7 +478,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// These transitions have ended without being applied here.
-    fn abandon(
+    pub(crate) fn abandon(
         &mut self, id: ReplicaID, replica: &mut Running<S>, transitions: &[S::Transition],
         reason: TransitionAbandonedReason,
     ) -> Result<(), Violation> {
@@ -474,47 +509,65 @@ impl<S: Subject> Simulation<S> {
 
     fn answer_reads(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
         for reads in take(&mut replica.reads) {
-            let Some(state) = replica.raft.read_state(reads.read) else {
+            let Some(state) = replica.raft().read_state(reads.read) else {
                 replica.reads.push(reads);
                 continue;
             };
-            for number in &reads.numbers {
-                note!(self, "{id} answers read {number}: {state:?}");
-                if self.is_calm {
-                    self.answers.insert(*number, state);
-                }
-            }
-            if state == ReadState::Abandoned {
-                self.counters.reads_abandoned += reads.numbers.len() as u64;
-                continue;
-            }
-            self.invariants.reads(id, reads.committed)?;
             for number in reads.numbers {
-                self.counters.reads_ready += 1;
-                self.subject.ready(self.now(), number, &replica.machine);
+                self.answer_read(id, replica, number, reads.committed, state)?;
             }
         }
         Ok(())
     }
 
+    /// `committed` is what was committed when the read began.
+    pub(crate) fn answer_read(
+        &mut self, id: ReplicaID, replica: &Running<S>, number: u64, committed: Index,
+        state: ReadState,
+    ) -> Result<(), Violation> {
+        note!(self, "{id} answers read {number}: {state:?}");
+        if self.is_calm {
+            self.answers.insert(number, state);
+        }
+        if state == ReadState::Abandoned {
+            self.counters.reads_abandoned += 1;
+            return Ok(());
+        }
+        self.invariants.reads(id, committed)?;
+        self.counters.reads_ready += 1;
+        self.subject.ready(self.now(), number, &replica.machine);
+        Ok(())
+    }
+
+    pub(crate) fn is_snapshot_due(&self, replica: &Running<S>) -> bool {
+        let delta = self.faults.snapshot_delta;
+        let is_enough = delta > 0 && replica.applied_since_snapshot >= delta;
+        is_enough && replica.applied_in_entry == 0 && replica.unfinished_snapshot.is_none()
+    }
+
+    pub(crate) fn create_snapshot(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, last: LogId,
+    ) -> Snapshot<S::Data> {
+        note!(self, "{id} takes a snapshot at {last:?}");
+        self.counters.snapshots += 1;
+        replica.applied_since_snapshot = 0;
+        replica.machine.create_snapshot(last.index, last.term)
+    }
+
     fn take_snapshot(&mut self, id: ReplicaID, replica: &mut Running<S>) {
         if let Some((_, snapshot)) = replica.unfinished_snapshot.take_if(|(at, _)| *at <= self.now)
         {
-            replica.raft.compact(snapshot);
+            replica.raft().compact(snapshot);
         }
-        let delta = self.faults.snapshot_delta;
-        let is_due = delta > 0 && replica.applied_since_snapshot >= delta;
-        if !is_due || replica.applied_in_entry > 0 || replica.unfinished_snapshot.is_some() {
+        if !self.is_snapshot_due(replica) {
             return;
         }
-        replica.applied_since_snapshot = 0;
-        let Some(last) = replica.raft.log.id(replica.raft.applied) else { return };
-        note!(self, "{id} takes a snapshot at {last:?}");
-        self.counters.snapshots += 1;
-        let snapshot = replica.machine.create_snapshot(last.index, last.term);
+        let applied = replica.raft().applied;
+        let Some(last) = replica.raft().log.id(applied) else { return };
+        let snapshot = self.create_snapshot(id, replica, last);
         let time = nanos(self.faults.snapshot_time);
         if time == 0 {
-            replica.raft.compact(snapshot);
+            replica.raft().compact(snapshot);
         } else {
             replica.unfinished_snapshot = Some((self.now + time, snapshot));
         }

@@ -3,14 +3,17 @@
 //! hints, slow disks, and replicas that crash at any point. A seed determines the whole run, so
 //! each failure can be reproduced.
 //!
-//! The simulator runs the [`Protocol`](little_raft_protocol::Protocol) that you use, not a model of it. After each
-//! event it checks the [`invariants`] of Raft. It also checks these properties of a whole run:
+//! The simulator runs the code that you use, not a model of it: either the
+//! [`Protocol`](little_raft_protocol::Protocol), or with [`Simulation::of_replicas`] the whole
+//! [`Replica`](little_raft::Replica). After each event it checks the [`invariants`] of Raft. It also
+//! checks these properties:
 //!
 //! | property | |
 //! | --- | --- |
 //! | linearizability | one order of all calls explains what clients have seen |
 //! | liveness | if a quorum is connected, transitions are applied and reads are answered. When all faults have ended, replicas also catch up and join, and every proposal and read ends, also at replicas that were removed |
 //! | quiescence | an idle cluster sends only heartbeats, and persists nothing |
+//! | traits | a `Replica` calls the traits as their documentation promises, for example in what it reports about each transition |
 //! | storage | a storage loads what was persisted |
 //! | start, panic | a replica starts from what it has persisted, and no code panics |
 //!
@@ -57,6 +60,7 @@ mod nemesis;
 mod network;
 mod record;
 mod registers;
+mod replica;
 mod shrink;
 mod simulation;
 mod subject;

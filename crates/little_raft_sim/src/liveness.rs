@@ -96,6 +96,8 @@ impl<S: Subject> Simulation<S> {
         for node in &self.nodes {
             if let Some(replica) = &node.replica {
                 configurations.push(replica.observed.membership.clone());
+                // A `Replica` that is persisting may be ahead of what we have observed.
+                configurations.push(replica.status().membership);
                 messages.extend(&replica.messages);
             }
         }
@@ -238,7 +240,7 @@ impl<S: Subject> Simulation<S> {
         self.wait_until("all proposals and reads have ended", deadline, |simulation| {
             simulation.nodes.iter().all(|node| {
                 let replica = node.replica.as_ref();
-                replica.is_some_and(|replica| replica.open.is_empty() && replica.reads.is_empty())
+                replica.is_some_and(|replica| replica.open.is_empty() && !replica.has_open_reads())
             })
         })
     }
@@ -264,11 +266,12 @@ impl<S: Subject> Simulation<S> {
         self.wait_until("all replicas vote", deadline, |simulation| {
             let Some(id) = simulation.leader() else { return false };
             let Some(leader) = &mut simulation.nodes[id].replica else { return false };
-            let Role::Leader { peers, .. } = &leader.raft.role else { return false };
-            let membership = leader.raft.log.membership();
+            let status = leader.status();
+            let Role::Leader { peers, .. } = &status.role else { return false };
+            let membership = &status.membership;
             let has_caught_up = |voter: &ReplicaID| {
                 let peer = peers.get(voter);
-                *voter == id || peer.is_some_and(|peer| peer.matched >= leader.raft.commit)
+                *voter == id || peer.is_some_and(|peer| peer.matched >= status.commit)
             };
             let mut voters = membership.voters.clone();
             let mut learners = connected - &voters;

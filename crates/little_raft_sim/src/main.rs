@@ -15,6 +15,9 @@ struct Arguments {
     /// The seeds to run, as FROM..TO.
     #[arg(long, value_parser = parse_range, default_value = "0..1000")]
     seeds: Range<u64>,
+    /// Runs the real `Replica` through its traits, instead of `Protocol` in the simulator's loop.
+    #[arg(long)]
+    replica: bool,
     /// Runs only this seed.
     #[arg(long)]
     seed: Option<u64>,
@@ -49,16 +52,24 @@ fn main() -> ExitCode {
     let all_hold = if let Some(seed) = arguments.seed {
         run_seed(seed, &arguments)
     } else if let Some(Command::Soak) = arguments.command {
-        soak(arguments.seeds.start)
+        soak(arguments.seeds.start, arguments.replica)
     } else {
-        run_many(arguments.seeds)
+        run_many(arguments.seeds, arguments.replica)
     };
     if all_hold { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+fn simulation(seed: u64, runs_replica: bool) -> Simulation<Registers> {
+    if runs_replica {
+        Simulation::of_replicas(Registers::default(), seed)
+    } else {
+        Simulation::new(Registers::default(), seed)
+    }
+}
+
 /// Runs one seed. Returns whether all invariants hold.
 fn run_seed(mut seed: u64, arguments: &Arguments) -> bool {
-    let mut faults = Simulation::new(Registers::default(), seed).faults().clone();
+    let mut faults = simulation(seed, arguments.replica).faults().clone();
     if arguments.shrink
         && let Some((simpler, other, _)) = shrink(Registers::default, faults.clone(), seed, 20)
     {
@@ -111,6 +122,7 @@ fn run_one(name: &str, simulation: Simulation<Registers>, arguments: &Arguments)
 
 /// What has happened in many runs.
 struct Summary {
+    runs_replica: bool,
     began: Instant,
     /// The time that has passed in the simulated clusters.
     simulated: Duration,
@@ -120,8 +132,9 @@ struct Summary {
 }
 
 impl Summary {
-    fn new() -> Summary {
+    fn new(runs_replica: bool) -> Summary {
         Summary {
+            runs_replica,
             began: Instant::now(),
             simulated: Duration::ZERO,
             counters: Counters::default(),
@@ -130,7 +143,7 @@ impl Summary {
     }
 
     fn run(&mut self, seed: u64) {
-        let mut simulation = Simulation::new(Registers::default(), seed);
+        let mut simulation = simulation(seed, self.runs_replica);
         let result = simulation.run_caught();
         self.simulated += simulation.now();
         self.counters.add(simulation.counters());
@@ -146,7 +159,8 @@ impl Summary {
             return;
         }
         let text: String = violation.to_string().chars().take(400).collect();
-        let command = "cargo run --release -p little_raft_sim --";
+        let mode = if self.runs_replica { " --replica" } else { "" };
+        let command = format!("cargo run --release -p little_raft_sim --{mode}");
         println!("seed {seed} violates {text}");
         println!("  to see what happens: {command} --seed {seed} --trace");
         println!("  for a simpler run:   {command} --seed {seed} --trace --shrink");
@@ -166,8 +180,8 @@ impl Summary {
     }
 }
 
-fn run_many(seeds: Range<u64>) -> bool {
-    let mut summary = Summary::new();
+fn run_many(seeds: Range<u64>, runs_replica: bool) -> bool {
+    let mut summary = Summary::new(runs_replica);
     for seed in seeds {
         summary.run(seed);
     }
@@ -175,8 +189,8 @@ fn run_many(seeds: Range<u64>) -> bool {
     summary.failures.is_empty()
 }
 
-fn soak(first: u64) -> bool {
-    let mut summary = Summary::new();
+fn soak(first: u64, runs_replica: bool) -> bool {
+    let mut summary = Summary::new(runs_replica);
     for seed in first.. {
         summary.run(seed);
         if (seed + 1 - first).is_multiple_of(10_000) {

@@ -149,7 +149,7 @@ impl<S: Subject> Simulation<S> {
             return Ok(());
         };
         if let Some(persisting) = replica.persisting.take()
-            && let Some(update) = persisting.ready.update
+            && let Some(update) = persisting.update
         {
             self.persist(id, &mut replica, update, Some(CrashPoint::InFsync))?;
         }
@@ -284,14 +284,13 @@ impl<S: Subject> Simulation<S> {
     /// becomes a voter when it has caught up.
     fn careful_change(&mut self) -> Option<Request> {
         let id = self.any_replica();
-        let leader = self.nodes[self.leader()?].replica.as_ref()?;
-        let Role::Leader { peers, .. } = &leader.raft.role else { return None };
-        let membership = leader.raft.log.membership();
+        let leader = self.nodes[self.leader()?].replica.as_ref()?.status();
+        let Role::Leader { peers, .. } = &leader.role else { return None };
+        let membership = &leader.membership;
         let mut voters = membership.voters.clone();
         let mut learners = membership.learners.clone();
         if learners.remove(&id) {
-            let has_caught_up =
-                peers.get(&id).is_some_and(|peer| peer.matched >= leader.raft.commit);
+            let has_caught_up = peers.get(&id).is_some_and(|peer| peer.matched >= leader.commit);
             if has_caught_up {
                 voters.insert(id);
             }

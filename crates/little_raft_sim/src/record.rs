@@ -1,7 +1,7 @@
 //! Records a run for the lab (`examples/lab`), which shows it in the browser.
 
 use crate::durable::Durable;
-use crate::simulation::{Node, Simulation};
+use crate::simulation::{Driver, Node, Simulation};
 use crate::subject::Subject;
 use crate::trace::{Packet, Recorder, ReplicaView, RoleView};
 use little_raft::ReplicaID;
@@ -57,7 +57,10 @@ impl<S: Subject> Simulation<S> {
 impl<S: Subject> Recording<S> {
     fn view(&mut self, id: ReplicaID, node: &Node<S>, disk: &Durable) -> ReplicaView {
         if let Some(replica) = &node.replica {
-            let view = ReplicaView::of(&replica.raft, self.text);
+            let view = match &replica.driver {
+                Driver::Protocol(raft) => ReplicaView::of(raft, self.text),
+                Driver::Replica(hosted) => ReplicaView::of(hosted.raft(), self.text),
+            };
             self.seen.insert(id, view.clone());
             return view;
         }

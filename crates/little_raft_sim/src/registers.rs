@@ -253,6 +253,14 @@ impl Registers {
     pub fn simulate(seed: u64) -> Result<(), Violation> {
         Simulation::new(Registers::default(), seed).run()
     }
+
+    /// The same with [`Simulation::of_replicas`].
+    ///
+    /// # Errors
+    /// The first invariant that is violated.
+    pub fn simulate_replicas(seed: u64) -> Result<(), Violation> {
+        Simulation::of_replicas(Registers::default(), seed).run()
+    }
 }
 
 impl Subject for Registers {

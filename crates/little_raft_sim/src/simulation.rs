@@ -6,13 +6,14 @@ use crate::durable::{Digest, Map};
 use crate::invariants::{Invariants, Observed, Violation, violation};
 use crate::network::{Network, Packet};
 use crate::record::Recording;
+use crate::replica::Hosted;
 use crate::subject::{ProposalOutcome, Subject};
 use crate::{Faults, Random};
 use little_raft::{
     Hint, Index, LogId, LogUpdate, Message, ReadState, ReplicaID, Request, Snapshot, StateMachine,
-    Storage,
+    Status, Storage,
 };
-use little_raft_protocol::{Protocol, ReadIndex, Ready, founding_membership};
+use little_raft_protocol::{Protocol, ReadIndex, founding_membership};
 use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -80,13 +81,21 @@ pub(crate) struct OpenReads {
 pub(crate) struct Persisting<S: Subject> {
     pub(crate) number: u64,
     pub(crate) began: Time,
-    pub(crate) ready: Ready<S::Transition, S::Data>,
+    pub(crate) update: Option<UpdateOf<S>>,
+    pub(crate) messages: Vec<MessageOf<S>>,
     pub(crate) crash: Option<CrashPoint>,
+}
+
+/// What runs the protocol; see [`Faults::runs_replica`].
+pub(crate) enum Driver<S: Subject> {
+    /// The loop in `iteration.rs`.
+    Protocol(Box<Protocol<S::Transition, S::Data>>),
+    Replica(Box<Hosted<S>>),
 }
 
 /// A replica between its start and its next crash.
 pub(crate) struct Running<S: Subject> {
-    pub(crate) raft: Protocol<S::Transition, S::Data>,
+    pub(crate) driver: Driver<S>,
     pub(crate) storage: S::Storage,
     pub(crate) machine: S::Machine,
     /// What was last seen of it.
@@ -110,12 +119,14 @@ pub(crate) struct Running<S: Subject> {
 }
 
 impl<S: Subject> Running<S> {
-    fn new(
-        raft: Protocol<S::Transition, S::Data>, storage: S::Storage, machine: S::Machine,
-    ) -> Running<S> {
+    fn new(driver: Driver<S>, storage: S::Storage, machine: S::Machine) -> Running<S> {
+        let observed = match &driver {
+            Driver::Protocol(raft) => Observed::of(raft),
+            Driver::Replica(hosted) => Observed::of(hosted.raft()),
+        };
         Running {
-            observed: Observed::of(&raft),
-            raft,
+            observed,
+            driver,
             storage,
             machine,
             messages: Vec::new(),
@@ -130,6 +141,30 @@ impl<S: Subject> Running<S> {
             applied_in_entry: 0,
             applied_since_snapshot: 0,
             unfinished_snapshot: None,
+        }
+    }
+
+    pub(crate) fn raft(&mut self) -> &mut Protocol<S::Transition, S::Data> {
+        let Driver::Protocol(raft) = &mut self.driver else { panic!("this run uses `Replica`") };
+        raft
+    }
+
+    pub(crate) fn hosted(&mut self) -> &mut Hosted<S> {
+        let Driver::Replica(hosted) = &mut self.driver else { panic!("this run uses `Protocol`") };
+        hosted
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        match &self.driver {
+            Driver::Protocol(raft) => raft.status(),
+            Driver::Replica(hosted) => hosted.raft().status(),
+        }
+    }
+
+    pub(crate) fn has_open_reads(&self) -> bool {
+        match &self.driver {
+            Driver::Protocol(_) => !self.reads.is_empty(),
+            Driver::Replica(hosted) => hosted.has_open_reads(),
         }
     }
 }
@@ -210,6 +245,13 @@ impl<S: Subject> Simulation<S> {
         Self::with_faults(subject, faults, seed)
     }
 
+    /// A cluster of real [`Replica`](little_raft::Replica)s with random faults.
+    pub fn of_replicas(subject: S, seed: u64) -> Self {
+        let mut faults = Faults::draw(&mut Random::seed_from_u64(seed));
+        faults.runs_replica = true;
+        Self::with_faults(subject, faults, seed)
+    }
+
     /// A cluster with these faults, at random times and replicas.
     pub fn with_faults(mut subject: S, faults: Faults, seed: u64) -> Self {
         subject.begin(&faults);
@@ -217,7 +259,7 @@ impl<S: Subject> Simulation<S> {
         let membership = founding_membership(0..faults.voters);
         let mut base = LogId::default();
         if let Some(snapshot) = subject.machine(0).get_snapshot() {
-            base.index = snapshot.last_included_index;
+            base.index = snapshot.last_included_index.max(1);
         }
         let mut simulation = Simulation {
             subject,
@@ -380,6 +422,7 @@ impl<S: Subject> Simulation<S> {
             return Ok(());
         }
         match node.replica.take() {
+            Some(replica) if self.faults.runs_replica => self.iterate_replica(id, replica),
             Some(replica) => self.iterate(id, replica),
             None => Ok(()),
         }
@@ -415,8 +458,8 @@ impl<S: Subject> Simulation<S> {
         self.recovered(id, persisted.as_ref())?;
         let persisted = match persisted {
             Some(persisted) => Some(persisted),
-            // The others get their state from the leader.
-            None if id < self.faults.voters => {
+            // The others get their state from the leader, and a `Replica` sees to this itself.
+            None if id < self.faults.voters && !self.faults.runs_replica => {
                 self.begin_with_state(id, &mut storage, &mut machine)?
             }
             None => None,
@@ -426,24 +469,25 @@ impl<S: Subject> Simulation<S> {
             self.counters.states_on_disk += 1;
             self.invariants.applied(id, applied, &self.subject.digest(&machine))?;
         }
-        let mut raft = self.new_raft(id);
-        if let Err(error) = raft.load(persisted, applied) {
-            return violation("start", format!("{id}: {error}"));
-        }
-        self.invariants.starts(&raft);
-        note!(self, "{id} starts with {:?}, applied {applied}", raft.log.last());
+        let driver = if self.faults.runs_replica {
+            self.start_replica(id, persisted, &mut machine, applied)?
+        } else {
+            self.start_protocol(id, persisted, applied)?
+        };
         let rate = if self.is_calm { 1_000_000 } else { self.draw_clock_rate() };
         let node = &mut self.nodes[id];
         node.clock = Clock::new(self.now, rate, self.faults.clock_granularity);
         node.crash = None;
         node.starts += 1;
-        node.replica = Some(Running::new(raft, storage, machine));
+        node.replica = Some(Running::new(driver, storage, machine));
         self.counters.restarts += u64::from(node.starts > 1);
         self.wake_at(id, self.now);
         Ok(())
     }
 
-    fn new_raft(&mut self, id: ReplicaID) -> Protocol<S::Transition, S::Data> {
+    fn start_protocol(
+        &mut self, id: ReplicaID, persisted: Option<UpdateOf<S>>, applied: Index,
+    ) -> Result<Driver<S>, Violation> {
         // A replica that joins begins without members. It gets them from the leader.
         let voters = if id < self.faults.voters { self.faults.voters } else { 0 };
         let (least, greatest) = self.faults.election_timeout_range;
@@ -456,7 +500,12 @@ impl<S: Subject> Simulation<S> {
             self.random.random(),
         );
         raft.set_limits(self.faults.max_batch, self.faults.max_inflight);
-        raft
+        if let Err(error) = raft.load(persisted, applied) {
+            return violation("start", format!("{id}: {error}"));
+        }
+        self.invariants.starts(&raft);
+        note!(self, "{id} starts with {:?}, applied {applied}", raft.log.last());
+        Ok(Driver::Protocol(Box::new(raft)))
     }
 
     /// The first start of a replica whose state machine has a state to begin with.
@@ -465,6 +514,7 @@ impl<S: Subject> Simulation<S> {
     ) -> Result<Option<UpdateOf<S>>, Violation> {
         let Some(mut snapshot) = machine.get_snapshot() else { return Ok(None) };
         snapshot.last_included_term = 0;
+        snapshot.last_included_index = snapshot.last_included_index.max(1);
         let membership = founding_membership(0..self.faults.voters);
         let update = LogUpdate {
             term: 0,

@@ -22,9 +22,9 @@ pub enum ProposalOutcome {
 /// write a history of your own, and check it in [`verdict`](Subject::verdict).
 pub trait Subject {
     /// What is proposed. Two transitions with the same hash count as the same.
-    type Transition: StateMachineTransition + Hash;
+    type Transition: StateMachineTransition<TransitionID: Send> + Hash + Send + Sync + 'static;
     /// The data of a snapshot.
-    type Data: Clone;
+    type Data: Clone + Send + Sync + 'static;
     /// The state machine.
     type Machine: StateMachine<Self::Transition, Self::Data>;
     /// Where a replica persists what it must remember after a crash.

@@ -2,8 +2,9 @@
 
 use crate::support::*;
 use crate::threads::Threads;
-use little_raft::{Body, Replica, TransitionAbandonedReason::*, TransitionState::*};
+use little_raft::{Body, Replica, Snapshot, TransitionAbandonedReason::*, TransitionState::*};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 #[test]
 fn a_leader_queues_commits_and_applies() {
@@ -57,4 +58,32 @@ fn a_partitioned_leader_does_not_know_the_outcome() {
     cluster.wait_until_converged(last);
     let states = cluster.replicas[old].user().states_of(1000);
     assert_eq!(states, [Queued, Abandoned(OutcomeUnknown)]);
+}
+
+/// One leader replaces our entry, and the next one commits it after all (Figure 8 of the paper). The
+/// simulator practically never ends a snapshot at exactly such an entry.
+#[test]
+fn a_snapshot_that_ends_with_a_proposal_leaves_its_outcome_unknown() {
+    let user: Arc<Mutex<User>> = Arc::default();
+    let peers = vec![2, 3, 4, 5];
+    let election = (DEADLINE, DEADLINE);
+    let mut replica =
+        Replica::new(1, peers, user.clone(), user.clone(), Write(NOOP), HEARTBEAT, election);
+    replica.raft.election_at = Duration::ZERO;
+    let membership = replica.raft.log.membership().clone();
+    let replica = Running::start(&user, replica);
+    for (term, pre_vote) in [(0, true), (1, false)] {
+        replica.wait_until("a campaign", |user| user.sent.iter().any(|(_, m)| m.term == term));
+        replica.receive(2, term, Body::Vote { pre_vote });
+        replica.receive(3, term, Body::Vote { pre_vote });
+    }
+    replica.wait_until("leadership", User::leads);
+    replica.write(7);
+    replica.wait_until("the proposal", |user| user.states_of(7) == [Queued]);
+
+    replica.receive(2, 2, append(2, 0, &[8], 0));
+    let snapshot = Snapshot { last_included_index: 2, last_included_term: 1, data: vec![NOOP, 7] };
+    replica.receive(3, 3, Body::InstallSnapshot { snapshot, membership, sent_at: Duration::ZERO });
+    replica.wait_until("the snapshot", |user| user.written == [NOOP, 7]);
+    assert_eq!(replica.user().states_of(7), [Queued, Abandoned(OutcomeUnknown)]);
 }

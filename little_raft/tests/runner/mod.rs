@@ -7,6 +7,7 @@ mod record;
 mod text;
 
 use disk::Disk;
+use little_raft::__private::Raft;
 use little_raft::{Index, LogId, ReadState, ReplicaID, Role};
 use little_raft_protocol::{Protocol, ReadIndex, founding_membership};
 use little_raft_sim::invariants::{Invariants, Violation};
@@ -110,7 +111,7 @@ impl Cluster {
     /// Checks an event of a running replica against the invariants.
     fn check(
         &mut self, id: ReplicaID,
-        event: impl FnOnce(&mut Invariants, &Protocol<String, State>) -> Result<(), Violation>,
+        event: impl FnOnce(&mut Invariants, &Raft<String, State>) -> Result<(), Violation>,
     ) {
         let raft = self.nodes[&id].raft.as_ref().unwrap_or_else(|| panic!("n{id} is down"));
         let invariants = self.invariants.as_mut().expect("a script begins with `cluster`");

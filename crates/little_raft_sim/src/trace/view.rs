@@ -1,7 +1,7 @@
 //! The state of a replica, as data.
 
+use little_raft::__private::Raft;
 use little_raft::{Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Role, Term};
-use little_raft_protocol::Protocol;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -97,9 +97,7 @@ pub struct ReplicaView {
 
 impl ReplicaView {
     /// The state of a replica that runs.
-    pub fn of<T: Clone, D: Clone>(
-        raft: &Protocol<T, D>, text: impl Fn(&T) -> String,
-    ) -> ReplicaView {
+    pub fn of<T: Clone, D: Clone>(raft: &Raft<T, D>, text: impl Fn(&T) -> String) -> ReplicaView {
         let log = &raft.log;
         let mut view = ReplicaView {
             id: raft.id,

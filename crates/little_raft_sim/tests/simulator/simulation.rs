@@ -25,14 +25,30 @@ fn all_invariants_hold_with_many_seeds_and_everything_happens() {
 }
 
 #[test]
+fn all_invariants_hold_with_real_replicas_and_everything_happens() {
+    let mut total = Counters::default();
+    for seed in 0..100 {
+        let mut simulation = Simulation::of_replicas(Registers::default(), seed);
+        simulation.run().unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
+        total.add(simulation.counters());
+    }
+    for (name, count) in total.all() {
+        let is_expected = !["undecided", "inputs_while_persisting"].contains(&name);
+        assert_eq!(count > 0, is_expected, "{name} happened {count} times");
+    }
+}
+
+#[test]
 fn a_seed_always_leads_to_the_same_run() {
-    for seed in [3, 14, 15] {
-        let run = || {
-            let mut simulation = Simulation::new(Registers::default(), seed).traced();
-            let result = simulation.run();
-            (result, *simulation.counters(), simulation.trace().to_vec())
-        };
-        assert_eq!(run(), run());
+    for new in [Simulation::new, Simulation::of_replicas] {
+        for seed in [3, 14, 15] {
+            let run = || {
+                let mut simulation = new(Registers::default(), seed).traced();
+                let result = simulation.run();
+                (result, *simulation.counters(), simulation.trace().to_vec())
+            };
+            assert_eq!(run(), run());
+        }
     }
 }
 

@@ -171,9 +171,11 @@ fn faults() -> Faults {
 }
 
 /// The first invariant that is violated with some seeds, if there is one.
-fn invariant_violated_by(bug: Bug) -> Option<&'static str> {
+fn invariant_violated_by(bug: Bug, runs_replica: bool) -> Option<&'static str> {
     for seed in 0..20 {
-        let mut simulation = Simulation::with_faults(Sums::new(bug), faults(), seed);
+        let mut faults = faults();
+        faults.runs_replica = runs_replica;
+        let mut simulation = Simulation::with_faults(Sums::new(bug), faults, seed);
         if let Err(violation) = simulation.run() {
             return Some(violation.invariant);
         }
@@ -183,7 +185,8 @@ fn invariant_violated_by(bug: Bug) -> Option<&'static str> {
 
 #[test]
 fn a_subject_without_bugs_violates_no_invariant() {
-    assert_eq!(invariant_violated_by(Nothing), None);
+    assert_eq!(invariant_violated_by(Nothing, false), None);
+    assert_eq!(invariant_violated_by(Nothing, true), None);
 }
 
 #[test]
@@ -195,7 +198,8 @@ fn each_bug_violates_an_invariant() {
         (AppliesTwice, STATE_MACHINE_SAFETY),
         (WrongValue, "linearizability"),
     ] {
-        assert_eq!(invariant_violated_by(bug), Some(invariant), "{bug:?}");
+        assert_eq!(invariant_violated_by(bug, false), Some(invariant), "{bug:?}");
+        assert_eq!(invariant_violated_by(bug, true), Some(invariant), "{bug:?} with `Replica`");
     }
 }
 

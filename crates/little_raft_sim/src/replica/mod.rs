@@ -1,0 +1,336 @@
+//! Runs the real [`Replica`], through the traits that users implement. Only the few lines around
+//! its iterations are left out, which read the clock, set the timer and sleep.
+//!
+//! A replica blocks while it persists, and we cannot suspend a function in virtual time. But it also
+//! takes no input in the middle of an iteration, so nothing that happens meanwhile can change what
+//! it does. We therefore run a whole iteration at once against a [`Host`], which only records the
+//! calls, and then replay them on the simulated network, disk and state machine:
+//!
+//! ```text
+//!   apply, send, …  │  persist  │  send, apply, …, status
+//!   right away      │  fsync    │  when the fsync has ended
+//! ```
+//!
+//! A crash ends the replay at a random call, so the later ones never happened. The replay is also
+//! where we check the promises of the traits; see `replay.rs`.
+
+mod host;
+mod replay;
+
+use crate::Random;
+use crate::durable::digest_of;
+use crate::invariants::{Observed, Violation, violation};
+use crate::iteration::Fate::{self, Crashes, Survives};
+use crate::simulation::{CrashPoint, Driver, Persisting, Running, Simulation, UpdateOf, note};
+use crate::subject::Subject;
+use crossbeam_channel::{Receiver, bounded, never};
+use host::{Call, Disk, Host, Lazy, convert_message, convert_update, lock, unwrap, wrap};
+use little_raft::__private::Raft;
+use little_raft::{Index, Replica, ReplicaID, Request, StateMachine, StateMachineTransition};
+use rand::{RngExt, SeedableRng};
+use replay::broken;
+use std::collections::VecDeque;
+use std::mem::take;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+type HostOf<S> = Host<<S as Subject>::Transition, <S as Subject>::Data>;
+type CallOf<S> = Call<<S as Subject>::Transition, <S as Subject>::Data>;
+type IdOf<S> = <<S as Subject>::Transition as StateMachineTransition>::TransitionID;
+
+/// A replica, and what its user is waiting for.
+pub(crate) struct Hosted<S: Subject> {
+    replica: Replica<HostOf<S>, S::Transition, HostOf<S>, Lazy<S::Data>>,
+    host: Arc<Mutex<HostOf<S>>>,
+    /// The proposals that the replica has taken, but has not reported on yet.
+    taken: VecDeque<S::Transition>,
+    /// The proposals that it has reported as queued.
+    queued: Vec<S::Transition>,
+    /// The proposals that it has applied, as long as the rest of their entry is not.
+    applied: Vec<S::Transition>,
+    requests: VecDeque<Request>,
+    reads: VecDeque<OpenRead<S>>,
+    /// The leader that it has reported.
+    leader: Option<ReplicaID>,
+    iteration: Iteration<S>,
+}
+
+struct OpenRead<S: Subject> {
+    id: IdOf<S>,
+    number: u64,
+    /// What was committed when the replica took the read.
+    committed: Index,
+}
+
+/// The iteration that is being replayed.
+struct Iteration<S: Subject> {
+    /// The calls that are not replayed yet.
+    calls: VecDeque<CallOf<S>>,
+    /// When the replica wants to run the next iteration, on its own clock.
+    next_at: Duration,
+    /// Whether it began with entries to apply, and has not applied anything yet.
+    owes_progress: bool,
+    is_slice_over: bool,
+    has_asked_for_snapshot: bool,
+    has_reported_status: bool,
+    /// The end of the background snapshot that it was given, or 0.
+    finished_snapshot: Index,
+}
+
+impl<S: Subject> Iteration<S> {
+    fn new() -> Self {
+        Iteration {
+            calls: VecDeque::new(),
+            next_at: Duration::ZERO,
+            owes_progress: false,
+            is_slice_over: false,
+            has_asked_for_snapshot: false,
+            has_reported_status: false,
+            finished_snapshot: 0,
+        }
+    }
+}
+
+impl<S: Subject> Hosted<S> {
+    /// The protocol's state. During a replay, it is already that of the end of the iteration.
+    pub(crate) fn raft(&self) -> &Raft<S::Transition, Lazy<S::Data>> {
+        &self.replica.raft
+    }
+
+    pub(crate) fn has_open_reads(&self) -> bool {
+        !self.reads.is_empty()
+    }
+}
+
+impl<S: Subject> Simulation<S> {
+    /// Starts a replica with what its storage has loaded.
+    pub(crate) fn start_replica(
+        &mut self, id: ReplicaID, stored: Option<UpdateOf<S>>, machine: &mut S::Machine,
+        applied: Index,
+    ) -> Result<Driver<S>, Violation> {
+        let mut host = Host::new();
+        let is_founding = stored.is_none() && id < self.faults.voters;
+        host.stored = stored.map(|update| convert_update(update, wrap));
+        host.initial_state = machine.get_snapshot().map(wrap);
+        host.applied_index = applied;
+        let is_offered = host.initial_state.is_some();
+        let host = Arc::new(Mutex::new(host));
+        let mut replica = self.new_replica(id, &host);
+        if let Err(error) = replica.start(never(), never()) {
+            return violation("start", format!("{id}: {error}"));
+        }
+        if is_offered && lock(&host).initial_state.is_none() != is_founding {
+            return broken(id, "must take the initial state if and only if it founds the cluster");
+        }
+        self.invariants.starts(&replica.raft);
+        note!(self, "{id} starts with {:?}, applied {applied}", replica.raft.log.last());
+        Ok(Driver::Replica(Box::new(Hosted {
+            replica,
+            host,
+            taken: VecDeque::new(),
+            queued: Vec::new(),
+            applied: Vec::new(),
+            requests: VecDeque::new(),
+            reads: VecDeque::new(),
+            leader: None,
+            iteration: Iteration::new(),
+        })))
+    }
+
+    fn new_replica(
+        &mut self, id: ReplicaID, host: &Arc<Mutex<HostOf<S>>>,
+    ) -> Replica<HostOf<S>, S::Transition, HostOf<S>, Lazy<S::Data>> {
+        let peers = (0..self.faults.voters).filter(|peer| *peer != id).collect();
+        let noop = self.subject.noop();
+        let heartbeat = self.faults.heartbeat_timeout;
+        let election = self.faults.election_timeout_range;
+        let mut replica =
+            Replica::new(id, peers, host.clone(), host.clone(), noop, heartbeat, election)
+                .with_storage(Disk(host.clone()));
+        if id >= self.faults.voters {
+            replica = replica.joining();
+        }
+        if self.faults.snapshot_time.is_zero() {
+            replica = replica.with_snapshots(self.faults.snapshot_delta);
+        }
+        // The constructor has drawn these two from the operating system.
+        let raft = &mut replica.raft;
+        raft.random = Random::seed_from_u64(self.random.random());
+        raft.election_at = self.random.random_range(Duration::ZERO..=*raft.election_timeout.end());
+        raft.max_batch = self.faults.max_batch;
+        raft.max_inflight = self.faults.max_inflight;
+        replica
+    }
+
+    /// Runs an iteration, and replays it up to the fsync.
+    pub(crate) fn iterate_replica(
+        &mut self, id: ReplicaID, mut replica: Running<S>,
+    ) -> Result<(), Violation> {
+        if replica.persisting.is_some() {
+            self.nodes[id].replica = Some(replica);
+            return Ok(());
+        }
+        self.counters.iterations += 1;
+        self.give_cluster_inputs(id, &mut replica);
+        self.give_client_inputs(&mut replica);
+        self.record_iteration(id, &mut replica)?;
+        self.infer_commits(id, &mut replica)?;
+
+        let calls = &replica.hosted().iteration.calls;
+        let persists = calls.iter().any(|call| matches!(call, Call::Persist(_)));
+        // Most iterations only handle a heartbeat, so a crash usually waits for a better one.
+        let may_crash = persists || self.random.random_ratio(1, 10);
+        let crash = self.nodes[id].crash.take_if(|_| may_crash);
+        let is_early = matches!(crash, Some(CrashPoint::BeforeReady | CrashPoint::AfterAppends));
+        let crashes = is_early || (crash.is_some() && !persists);
+        if self.replay_until_fsync(id, &mut replica, crashes)? == Crashes {
+            self.counters.crashes_before_fsync += 1;
+            self.crash(id, replica, "before it persists");
+            return Ok(());
+        }
+        let update = match replica.hosted().iteration.calls.pop_front() {
+            Some(Call::Persist(update)) => Some(convert_update(update, unwrap)),
+            _ => None,
+        };
+        self.begin_fsync(id, replica, update, Vec::new(), crash)
+    }
+
+    fn give_cluster_inputs(&mut self, id: ReplicaID, replica: &mut Running<S>) {
+        let host = replica.hosted().host.clone();
+        let mut host = lock(&host);
+        for message in take(&mut replica.messages) {
+            note!(self, "{} -> {id}: {}", message.from_id, crate::trace::message(&message));
+            host.messages.push(convert_message(message, wrap));
+        }
+        for hint in take(&mut replica.hints) {
+            note!(self, "transport -> {id}: {hint:?}");
+            host.hints.push(hint);
+        }
+        host.requests = take(&mut replica.requests);
+        replica.hosted().requests.extend(host.requests.clone());
+    }
+
+    fn give_client_inputs(&mut self, replica: &mut Running<S>) {
+        let host = replica.hosted().host.clone();
+        let mut host = lock(&host);
+        for proposal in take(&mut replica.new_proposals) {
+            self.invariants.proposes(&proposal.transition);
+            replica.open.insert(digest_of(&proposal.transition), proposal.number);
+            replica.hosted().taken.push_back(proposal.transition.clone());
+            host.transitions.push(proposal.transition);
+        }
+        for number in take(&mut replica.new_reads) {
+            // A read has the same kind of id as a transition, and only the subject can make one.
+            let unused = self.subject.transition(self.next_proposal, &mut self.random);
+            self.next_proposal += 1;
+            let committed = self.invariants.commit();
+            replica.hosted().reads.push_back(OpenRead { id: unused.get_id(), number, committed });
+            host.reads.push(unused.get_id());
+        }
+        let finished = replica.unfinished_snapshot.take_if(|(at, _)| *at <= self.now);
+        host.finished_snapshot = finished.map(|(_, snapshot)| wrap(snapshot));
+    }
+
+    /// Lets the replica run an iteration, the way `Replica::start` would.
+    fn record_iteration(
+        &mut self, id: ReplicaID, replica: &mut Running<S>,
+    ) -> Result<(), Violation> {
+        let Hosted { replica, host: shared, iteration, .. } = replica.hosted();
+        let raft = &mut replica.raft;
+        raft.now = raft.now.max(self.nodes[id].clock.read(self.now));
+        *iteration = Iteration::new();
+        iteration.owes_progress = raft.next_to_apply().is_some();
+
+        let mut host = lock(shared);
+        let fsync_time = self.random.random_range(Duration::ZERO..=self.faults.fsync_time);
+        host.is_disk_slow = fsync_time > self.faults.heartbeat_timeout / 4;
+        host.left_in_slice = self.faults.applied_at_once;
+        host.alarm.store(false, Relaxed);
+        // A replica that has applied its whole log starts no slice, so its last one may be over.
+        if raft.applied == raft.log.last().index && self.random.random() {
+            host.end_slice();
+        }
+        iteration.finished_snapshot =
+            host.finished_snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
+        let alarm = host.alarm.clone();
+        let mut messages = channel(host.has_cluster_inputs());
+        let mut transitions = channel(host.has_client_inputs());
+        drop(host);
+
+        match replica.iterate(&mut messages, &mut transitions, &alarm) {
+            Ok(next_at) => iteration.next_at = next_at,
+            Err(error) => return violation("start", format!("{id} stops: {error}")),
+        }
+        iteration.calls = take(&mut lock(shared).calls);
+        Ok(())
+    }
+
+    /// We cannot observe a leader at the moment when it commits, so we tell from the disks.
+    fn infer_commits(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
+        let commit = replica.hosted().raft().commit;
+        self.invariants.infer_commits(id, commit)
+    }
+
+    /// Replays the calls up to the next fsync, or up to the end. If the replica `crashes`, it does
+    /// so at a random one of these calls.
+    fn replay_until_fsync(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, crashes: bool,
+    ) -> Result<Fate, Violation> {
+        let calls = &replica.hosted().iteration.calls;
+        let mut count = calls.iter().take_while(|call| !matches!(call, Call::Persist(_))).count();
+        if crashes {
+            count = self.random.random_range(0..=count);
+        }
+        let remaining = calls.len() - count;
+        while replica.hosted().iteration.calls.len() > remaining {
+            self.replay_next_call(id, replica)?;
+        }
+        Ok(if crashes { Crashes } else { Survives })
+    }
+
+    /// Makes the update durable, and replays the rest of the iteration.
+    pub(crate) fn finish_replica_iteration(
+        &mut self, id: ReplicaID, mut replica: Running<S>, persisting: Persisting<S>,
+    ) -> Result<(), Violation> {
+        let Persisting { update, crash, .. } = persisting;
+        if let Some(update) = update {
+            self.check_update(id, &update)?;
+            if self.persist(id, &mut replica, update, crash)? == Crashes {
+                self.crash(id, replica, "while it persists");
+                return Ok(());
+            }
+            self.infer_commits(id, &mut replica)?;
+        }
+        if self.replay_until_fsync(id, &mut replica, crash.is_some())? == Crashes {
+            let calls = &replica.hosted().iteration.calls;
+            if calls.iter().any(|call| matches!(call, Call::Send(..))) {
+                self.counters.crashes_before_messages += 1;
+            } else {
+                self.counters.crashes_applying += 1;
+            }
+            self.crash(id, replica, "after it has persisted");
+            return Ok(());
+        }
+        self.invariants.ends_iteration(replica.hosted().raft())?;
+        let observed = Observed::of(replica.hosted().raft());
+        self.count_changes(id, &mut replica, observed);
+        self.check_end_of_iteration(id, &mut replica)?;
+
+        let hosted = replica.hosted();
+        let wait = hosted.iteration.next_at.saturating_sub(self.nodes[id].clock.read(self.now));
+        let has_backlog = hosted.raft().next_to_apply().is_some();
+        self.schedule_iteration(id, replica, wait, has_backlog);
+        Ok(())
+    }
+}
+
+/// A channel with or without a notification.
+fn channel(is_notified: bool) -> Receiver<()> {
+    if !is_notified {
+        return never();
+    }
+    let (sender, receiver) = bounded(1);
+    sender.send(()).expect("the receiver is still here");
+    receiver
+}
