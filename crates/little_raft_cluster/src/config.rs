@@ -26,7 +26,8 @@ pub struct Config {
     pub founders: BTreeSet<ReplicaID>,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_timeout: Duration,
-    /// The shortest and the longest election timeout. Default: 500 ms and 1 s.
+    /// The shortest and the longest election timeout. An election takes two fsyncs and a round
+    /// trip, and never ends if these are shorter than that. Default: 500 ms and 1 s.
     pub election_timeout_range: (Duration, Duration),
     /// The replica takes a snapshot when the log has grown by this many bytes, or by the size of
     /// the previous snapshot if that is more. It keeps about twice as much of the log in memory,

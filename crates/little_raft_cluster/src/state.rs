@@ -15,10 +15,15 @@ pub(crate) const STACK_BYTES: usize = 16 << 20;
 /// # Changing your types
 ///
 /// Commands and states are stored with the names of their fields and variants. Across a restart and
-/// in a rolling upgrade, you can reorder those, add a variant, widen a number, and add a field that
-/// is an `Option` or has `#[serde(default)]`. A tuple or a variant without fields has to stay as it
-/// is. To rename something, keep its stored name with `#[serde(rename)]`, and to remove a field,
-/// list it in [`UNCHECKED_FIELDS`](Self::UNCHECKED_FIELDS).
+/// in a rolling upgrade, you can reorder those, add a variant, widen a number up to 64 bits, and
+/// add a field that is an `Option` or has `#[serde(default)]`. An old replica skips a new field for
+/// as long as it has its default, unless its struct has `deny_unknown_fields` or a flattened map.
+///
+/// To rename something, keep its stored name with `#[serde(rename)]`. To remove a field, first
+/// release a version in which it has a default, and then list it in
+/// [`UNCHECKED_FIELDS`](Self::UNCHECKED_FIELDS). Leave tuples and `untagged` enums as they are. Two
+/// changes go unnoticed, so don't make them: swapping parts of a tuple that have the same type, and
+/// turning a list into a set.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.
@@ -38,9 +43,9 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// it for its own callers, so it is never serialized.
     type Outcome: Send + 'static;
 
-    /// The names of the fields that you have removed or converted on purpose, in the state or in a
-    /// command. A replica reads these as your `Deserialize` sees fit. Anything else it refuses to
-    /// read if its types cannot hold it exactly.
+    /// The fields that you have removed or converted on purpose, in the state or in a command. Name
+    /// each with the fields that lead to it, as in `users.address.street`. A replica reads these as
+    /// your `Deserialize` sees fit, rather than refuse what its types cannot hold exactly.
     const UNCHECKED_FIELDS: &[&str] = &[];
 
     /// Applies a committed command. This must be deterministic. It must not panic either, because

@@ -3,8 +3,8 @@
 //! Serde has no way to ask for a default, so we experiment: we hide the field, encode and decode
 //! the value, and see what takes its place. That is too slow to do for each field of each command,
 //! so we remember what we have seen. But our memory only suggests candidates. Before we tell a
-//! reader that it may skip them, we hide them all in this very value, and check that it comes back
-//! the same.
+//! reader that it may skip them, we hide them all in this very value, and check that each comes
+//! back the same.
 
 use crate::inventory::{Inventory, PlaceID, hiding, inventory_of};
 use crate::values::{Format, unpack, write_value};
@@ -22,8 +22,37 @@ fn known() -> MutexGuard<'static, Defaults> {
     KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The places in which the value seems to have the default everywhere.
-pub(crate) fn candidates<V: Serialize + DeserializeOwned>(
+/// An encoded value in which the places that seem to have their default are hidden. It does not
+/// borrow the value, which can therefore be dropped before we [`confirm`](Self::confirm) them.
+pub(crate) struct Experiment {
+    candidates: Vec<PlaceID>,
+    without_candidates: Option<Vec<u8>>,
+}
+
+impl Experiment {
+    pub(crate) fn new<V: Serialize + DeserializeOwned>(
+        value: &V, inventory: &Inventory, format: Format,
+    ) -> Experiment {
+        let candidates = candidates(value, inventory, format);
+        let without_candidates =
+            if candidates.is_empty() { None } else { write_without(value, &candidates, format) };
+        Experiment { candidates, without_candidates }
+    }
+
+    /// The places that really have their default, wherever they occur.
+    pub(crate) fn confirm<V: Serialize + DeserializeOwned>(
+        mut self, inventory: &Inventory,
+    ) -> Vec<PlaceID> {
+        let Some(copy) = self.without_candidates.and_then(|bytes| read_inventory::<V>(&bytes))
+        else {
+            return Vec::new();
+        };
+        self.candidates.retain(|id| content(&copy, *id) == content(inventory, *id));
+        self.candidates
+    }
+}
+
+fn candidates<V: Serialize + DeserializeOwned>(
     value: &V, inventory: &Inventory, format: Format,
 ) -> Vec<PlaceID> {
     let mut candidates = Vec::new();
@@ -44,13 +73,18 @@ pub(crate) fn candidates<V: Serialize + DeserializeOwned>(
 fn find_default<V: Serialize + DeserializeOwned>(
     value: &V, place: PlaceID, format: Format,
 ) -> Option<u64> {
-    let copy: V = unpack(&write_without(value, &[place], format).ok()?).ok()?;
-    inventory_of(&copy).ok()?.get(&place)?.content
+    content(&read_inventory::<V>(&write_without(value, &[place], format)?)?, place)
 }
 
 /// Encodes a value in such a way that a reader finds nothing in these places.
-pub(crate) fn write_without(
-    value: &impl Serialize, places: &[PlaceID], format: Format,
-) -> Result<Vec<u8>, String> {
-    write_value(&hiding(value, places), format, BytesMode::Normal)
+fn write_without(value: &impl Serialize, places: &[PlaceID], format: Format) -> Option<Vec<u8>> {
+    write_value(&hiding(value, places), format, BytesMode::Normal).ok()
+}
+
+fn read_inventory<V: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Inventory> {
+    inventory_of(&unpack::<V>(bytes).ok()?).ok()
+}
+
+fn content(inventory: &Inventory, place: PlaceID) -> Option<u64> {
+    inventory.get(&place)?.content
 }

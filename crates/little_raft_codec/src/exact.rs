@@ -14,7 +14,7 @@
 //! writer would fill those in again. Without that exception, the first command from an upgraded
 //! replica would be too new for all the others.
 
-use crate::defaults::{candidates, write_without};
+use crate::defaults::Experiment;
 use crate::inventory::{Inventory, PlaceID, ROOT, inventory_of};
 use crate::nesting::check_depth;
 use crate::structure::{Between, structure_of};
@@ -61,12 +61,7 @@ pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Err
     let bytes = pack_with_structure(value, structure, |bytes| read_back::<V>(bytes))?;
     let format = if bytes[0] == Format::Ron as u8 { Format::Ron } else { Format::MessagePack };
     let inventory = inventory_of(value)?;
-    let mut defaulted = candidates(value, &inventory, format);
-    if !defaulted.is_empty()
-        && !is_same::<V>(write_without(value, &defaulted, format), structure.digest)
-    {
-        defaulted.clear();
-    }
+    let defaulted = Experiment::new(value, &inventory, format).confirm::<V>(&inventory);
     Ok(add_footer(bytes, structure.digest, &inventory, &defaulted))
 }
 
@@ -90,13 +85,9 @@ pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
     write_message_pack(&value, BytesMode::ForceIterables, &mut writer).map_err(io::Error::other)?;
     writer.into_inner().map_err(|error| error.into_error())?;
     let inventory = inventory_of(&value).map_err(io::Error::other)?;
-    let mut defaulted = candidates(&value, &inventory, Format::MessagePack);
-    let without_defaulted =
-        (!defaulted.is_empty()).then(|| write_without(&value, &defaulted, Format::MessagePack));
+    let experiment = Experiment::new(&value, &inventory, Format::MessagePack);
     drop(value);
-    if without_defaulted.is_some_and(|bytes| !is_same::<V>(bytes, structure.digest)) {
-        defaulted.clear();
-    }
+    let defaulted = experiment.confirm::<V>(&inventory);
 
     file.seek(SeekFrom::Start(start + 1))?;
     let copy: V = read_message_pack(BufReader::with_capacity(BUFFER_BYTES, &mut *file))?;
@@ -109,8 +100,9 @@ pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
 
 /// Decodes a value, and makes sure that nothing is lost in doing so.
 ///
-/// You may want to lose or convert something, for example because you have removed a field. Put the
-/// names of such fields into `unchecked`, and they are read as your `Deserialize` sees fit.
+/// You may want to lose or convert something, for example because you have removed a field. Put
+/// such fields into `unchecked`, and they are read as your `Deserialize` sees fit. Name each with
+/// the fields that lead to it, as in `users.address.street`.
 ///
 /// # Errors
 /// If the bytes are not a value of this type, or if they contain something that the type cannot
@@ -140,12 +132,11 @@ fn compare(
     written: &BTreeMap<PlaceID, Written<'_>>, read: &Inventory, unchecked: &[&str],
 ) -> Result<(), String> {
     for (id, place) in written {
-        let ancestry = iter::successors(Some(place), |place| written.get(&place.parent));
-        // The root is its own parent, so this needs a limit.
-        if ancestry.take(MAX_DEPTH).any(|place| unchecked.contains(&place.name)) {
+        let name = path_of(place, written);
+        let is_inside = |field: &&str| name == *field || name.starts_with(&format!("{field}."));
+        if unchecked.iter().any(is_inside) {
             continue;
         }
-        let name = place.name;
         match read.get(id) {
             Some(ours) if ours.sum as u32 == place.sum => {}
             Some(_) if *id == ROOT => return Err("this program's types would change it".into()),
@@ -158,13 +149,19 @@ fn compare(
     Ok(())
 }
 
-fn digest_of(value: &impl Serialize) -> Result<u64, String> {
-    Ok(structure_of(value, Between::RoundTrip, MAX_DEPTH)?.digest)
+/// The names of the fields that lead to a place, such as `users.address.street`.
+fn path_of(place: &Written<'_>, written: &BTreeMap<PlaceID, Written<'_>>) -> String {
+    let parent =
+        |place: &&Written<'_>| if place.parent == ROOT { None } else { written.get(&place.parent) };
+    // The limit only matters if a faulty writer has sent us a circle.
+    let ancestry = iter::successors(Some(place), parent).take(MAX_DEPTH);
+    let mut names = Vec::from_iter(ancestry.map(|place| place.name));
+    names.reverse();
+    names.join(".")
 }
 
-/// Whether the bytes decode to a value with this digest.
-fn is_same<V: Serialize + DeserializeOwned>(bytes: Result<Vec<u8>, String>, digest: u64) -> bool {
-    bytes.and_then(|bytes| read_back::<V>(&bytes)) == Ok(digest)
+fn digest_of(value: &impl Serialize) -> Result<u64, String> {
+    Ok(structure_of(value, Between::RoundTrip, MAX_DEPTH)?.digest)
 }
 
 fn read_message_pack<V: DeserializeOwned>(from: impl Read) -> io::Result<V> {

@@ -67,8 +67,12 @@ struct Walk<'a> {
     inventory: RefCell<Inventory>,
     hidden: &'a [PlaceID],
     /// The structs and enums that we are inside of, outermost first, and where each began.
-    types: RefCell<Vec<(&'static str, Position)>>,
+    types: RefCell<Vec<(Type, Position)>>,
 }
+
+/// Serde's name of a type, and Rust's. The first lacks the module, and the second may be that of a
+/// wrapper such as a `Box`.
+type Type = [&'static str; 2];
 
 #[derive(Clone, Copy)]
 struct Position {
@@ -82,7 +86,8 @@ struct Position {
 #[derive(Default)]
 struct Sums {
     own: Cell<u64>,
-    nested: Cell<u64>,
+    /// Unlike the sum, this covers the fields further down too, and depends on the order.
+    content: Cell<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -90,6 +95,8 @@ struct Context<'a> {
     walk: &'a Walk<'a>,
     position: Position,
     sums: &'a Sums,
+    /// The type of the value that is being serialized.
+    rust_type: &'static str,
 }
 
 /// A value within the walk, or a serializer for one.
@@ -119,7 +126,7 @@ impl<'a, V> Traced<'a, V> {
 impl<V: Serialize> Serialize for Traced<'_, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let position = Position { path: 0, place: ROOT };
-        Context { walk: &self.walk, position, sums: &self.sums }
+        Context { walk: &self.walk, position, sums: &self.sums, rust_type: "" }
             .at(self.value)
             .serialize(serializer)
     }
@@ -127,7 +134,8 @@ impl<V: Serialize> Serialize for Traced<'_, V> {
 
 impl<V: Serialize + ?Sized> Serialize for At<'_, &V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.inner.serialize(self.context.at(serializer))
+        let context = Context { rust_type: type_name::<V>(), ..self.context };
+        self.inner.serialize(context.at(serializer))
     }
 }
 
@@ -138,6 +146,13 @@ impl<'a> Context<'a> {
 
     fn add(self, hash: u64) {
         self.sums.own.update(|sum| sum.wrapping_add(hash));
+        self.add_detail(hash);
+    }
+
+    /// Adds something that tells two values of one program apart, but that another version may
+    /// lack.
+    fn add_detail(self, hash: u64) {
+        self.sums.content.update(|content| mix(content, hash));
     }
 
     fn add_text(self, text: &[u8]) {
@@ -169,15 +184,16 @@ impl<'a> Context<'a> {
     fn enter(&mut self, name: &'static str) -> usize {
         let mut types = self.walk.types.borrow_mut();
         let depth = types.len();
-        match types.iter().find(|(outer, _)| *outer == name) {
+        match types.iter().find(|(outer, _)| *outer == [name, self.rust_type]) {
             Some((_, position)) => self.position = *position,
             None if name.is_empty() => {}
-            None => types.push((name, self.position)),
+            None => types.push(([name, self.rust_type], self.position)),
         }
         depth
     }
 
     fn leave(self, depth: usize) {
+        self.add_detail(mix(0, 4));
         self.walk.types.borrow_mut().truncate(depth);
     }
 
@@ -188,13 +204,12 @@ impl<'a> Context<'a> {
         let path = self.within(name).position.path;
         let id = (path as PlaceID).max(ROOT + 1);
         let sums = Sums::default();
-        let inside =
-            Context { walk: self.walk, position: Position { path, place: id }, sums: &sums };
+        let inside = Context { position: Position { path, place: id }, sums: &sums, ..self };
         // Even an empty list is something that a reader could lose.
         inside.add(1);
         write(inside, self.walk.hidden.contains(&id))?;
-        let content = mix(sums.own.get(), sums.nested.get());
-        self.sums.nested.update(|sum| sum.wrapping_add(mix(path, content)));
+        let content = sums.content.get();
+        self.add_detail(mix(path, content));
         let mut inventory = self.walk.inventory.borrow_mut();
         let parent = self.position.place;
         let new = || Place { name: name.into(), parent, sum: 0, content: Some(content) };
@@ -267,7 +282,7 @@ impl<'a, S: Serializer> Serializer for At<'a, S> {
         serialize_char(char): |context, letter| context.add_text(letter.to_string().as_bytes());
         serialize_str(&str): |context, text| context.add_text(text.as_bytes());
         serialize_bytes(&[u8]): |context, bytes| context.add_text(bytes);
-        serialize_unit_struct(&'static str): |_, _| {};
+        serialize_unit_struct(&'static str): |context, name| context.add_detail(mix_bytes(name.as_bytes()));
     }
 
     fn serialize_unit(self) -> Result<S::Ok, S::Error> {
@@ -279,14 +294,17 @@ impl<'a, S: Serializer> Serializer for At<'a, S> {
         self.inner.serialize_none()
     }
 
-    // `Some` and newtypes leave no trace, so that a later version can wrap a field in them.
+    // `Some` and newtypes leave no trace in the sums, so that a later version can wrap a field in
+    // them.
     fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<S::Ok, S::Error> {
+        self.context.add_detail(mix(0, 5));
         self.inner.serialize_some(&self.context.at(value))
     }
 
     fn serialize_newtype_struct<V: Serialize + ?Sized>(
         self, name: &'static str, value: &V,
     ) -> Result<S::Ok, S::Error> {
+        self.context.add_detail(mix_bytes(name.as_bytes()));
         self.inner.serialize_newtype_struct(name, &self.context.at(value))
     }
 
@@ -446,7 +464,6 @@ impl<T: ser::SerializeMap> ser::SerializeMap for Parts<'_, T> {
             self.serialize_key(key)?;
             return self.serialize_value(value);
         };
-        self.follow_tag(value);
         self.context.field(&name, |inside, is_hidden| {
             self.inner.serialize_entry(if is_hidden { HIDDEN } else { &name }, &inside.at(value))
         })

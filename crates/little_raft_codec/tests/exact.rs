@@ -188,6 +188,57 @@ fn a_field_of_a_new_struct_is_skipped_along_with_it() {
 }
 
 #[test]
+fn a_default_in_another_order_or_inside_some_is_not_the_default() {
+    fn regions() -> Vec<String> {
+        vec!["eu".into(), "us".into()]
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Before {
+        limit: Option<Option<u8>>,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct After {
+        limit: Option<Option<u8>>,
+        #[serde(default = "regions")]
+        regions: Vec<String>,
+    }
+    assert!(read_as::<Before>(&After { limit: None, regions: regions() }).is_ok());
+    assert!(read_as::<Before>(&After { limit: Some(None), regions: regions() }).is_ok());
+    let reversed = regions().into_iter().rev().collect();
+    assert!(read_as::<Before>(&After { limit: None, regions: reversed }).is_err());
+}
+
+#[test]
+fn two_types_of_the_same_name_are_not_taken_for_a_recursive_one() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename = "Old")]
+    struct Outer<Inner> {
+        note: Option<String>,
+        inner: Inner,
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename = "Old")]
+    struct Noted {
+        from: u32,
+        to: u32,
+        note: Option<String>,
+    }
+    assert!(read_as::<Outer<Noted>>(&Outer { note: None, inner: OLD }).is_ok());
+}
+
+#[test]
+fn an_unchecked_field_is_named_with_its_whole_path() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Order<Payment> {
+        payment: Payment,
+    }
+    let bytes = encode(&Order { payment: New { speed: Speed::Express, ..NEW } }).unwrap();
+    assert!(decode::<Order<Old>>(&bytes, &["speed", "pay"]).is_err());
+    assert_eq!(decode(&bytes, &["payment.speed"]), Ok(Order { payment: OLD }));
+    assert_eq!(decode(&bytes, &["payment"]), Ok(Order { payment: OLD }));
+}
+
+#[test]
 fn numbers_keep_their_value_or_are_refused() {
     assert_eq!(read_as(&51u32), Ok(51i32));
     assert_eq!(read_as(&0.1f32), Ok(f64::from(0.1f32)));

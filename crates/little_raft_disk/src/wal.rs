@@ -3,7 +3,7 @@
 use crate::files::{Lock, corrupt, explain, lock_dir, lock_for_reading, numbered_files};
 use crate::files::{open_patiently, private_file, sync_dir};
 use crate::identity::{check_owner, read_identity};
-use crate::record::{Owner, read_record, write_record};
+use crate::record::{Owner, SECTOR, read_record, write_record};
 use crate::segment::{Access, Segment};
 use little_raft::{Entry, Index, LogUpdate, Snapshot, Storage};
 use little_raft_protocol::Identity;
@@ -209,7 +209,8 @@ where
         let Some(segment) = self.segments.back_mut() else {
             return Err(io::Error::other("there is no segment to write to"));
         };
-        let growth = self.segment_size / GROWTH_STEPS;
+        // A file that ends within a sector would look like a torn write.
+        let growth = (self.segment_size / GROWTH_STEPS) / SECTOR as u64 * SECTOR as u64;
         segment.append(self.owner, self.next_record, &record, growth)?;
         segment.max_index = segment.max_index.max(last);
         self.next_record += 1;

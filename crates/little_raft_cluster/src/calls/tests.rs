@@ -196,6 +196,19 @@ fn with_snapshots_and_timeouts_a_caller_is_still_never_told_anything_wrong() {
     assert!(errors.contains(&Error::Timeout) && errors.contains(&Error::OutcomeUnknown));
 }
 
+#[test]
+fn no_commands_are_added_to_a_backlog_that_is_longer_than_the_timeout() {
+    let mut world = World::new(0);
+    let leadership = Leadership { leader: LEADER, term: 1 };
+    for _ in 0..2 {
+        world.submit();
+        world.writes.send(leadership, world.now, &mut Output::default());
+        world.now += TIMEOUT;
+        world.writes.expire(world.now, &mut Wakers::default());
+    }
+    assert_eq!(world.finish(), [Err(Error::OutcomeUnknown), Err(Error::Timeout)]);
+}
+
 fn ask(reads: &mut Reads, now: Instant) -> Option<ReadID> {
     let mut output = Output::default();
     reads.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);

@@ -103,7 +103,12 @@ impl<O> Writes<O> {
             return;
         }
         let already_sent = stream.unsettled.writes.len();
-        while stream.unsettled.bytes < WINDOW_BYTES
+        // If the group cannot even settle a command before it times out, more would only add to the
+        // backlog, and all later ones would time out too.
+        let is_overdue =
+            stream.unsettled.writes.front().is_some_and(|write| write.promise.is_none());
+        while !is_overdue
+            && stream.unsettled.bytes < WINDOW_BYTES
             && let Some(write) = self.waiting.pop()
         {
             stream.unsettled.push(write);

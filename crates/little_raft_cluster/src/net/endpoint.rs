@@ -54,7 +54,8 @@ pub struct Endpoint {
     hints: Vec<Hint>,
     /// For each peer whose queue has overflowed, the last entry that it has missed.
     missed: BTreeMap<ReplicaID, LogId>,
-    unchecked_fields: &'static [&'static str],
+    /// The user's unchecked fields, with their paths from the top of a message.
+    unchecked_fields: Vec<String>,
     /// A leader that sent us something that our types cannot hold, and its term.
     unreadable_leader: Option<(ReplicaID, Term)>,
 }
@@ -95,15 +96,18 @@ impl Endpoint {
             notifications,
             hints: Vec::new(),
             missed: BTreeMap::new(),
-            unchecked_fields: &[],
+            unchecked_fields: Vec::new(),
             unreadable_leader: None,
         }
     }
 
     /// For a replica of your own, names the fields that you have removed or converted on purpose,
     /// as in [`State::UNCHECKED_FIELDS`](crate::State::UNCHECKED_FIELDS).
-    pub fn with_unchecked_fields(mut self, names: &'static [&'static str]) -> Endpoint {
-        self.unchecked_fields = names;
+    pub fn with_unchecked_fields(mut self, names: &[&str]) -> Endpoint {
+        for name in names {
+            self.unchecked_fields.push(format!("body.entries.transitions.{name}"));
+            self.unchecked_fields.push(format!("body.snapshot.data.{name}"));
+        }
         self
     }
 
@@ -192,7 +196,8 @@ impl Endpoint {
             self.remote.warn(&format!("ignores replica {from}, which runs another program"));
             return None;
         };
-        match decode::<Message<T, D>>(message, self.unchecked_fields) {
+        let unchecked = Vec::from_iter(self.unchecked_fields.iter().map(String::as_str));
+        match decode::<Message<T, D>>(message, &unchecked) {
             Ok(message) => {
                 let is_leading = matches!(message.body, Body::Append { .. });
                 let is_ignored = is_leading && self.unreadable_leader == Some((from, term));

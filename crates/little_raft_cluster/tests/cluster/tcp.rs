@@ -261,6 +261,23 @@ fn an_endpoint_with_the_users_types_stops_following_a_leader_that_it_cannot_read
 }
 
 #[test]
+fn an_endpoint_drops_a_field_of_a_transition_only_on_request() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Letter {
+        body: String,
+    }
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Empty {}
+
+    for (unchecked, received) in [("entries", 0), ("body", 1)] {
+        let network = ChannelNetwork::default();
+        let mut follower = network.endpoint(2).with_unchecked_fields(&[unchecked]);
+        network.endpoint(1).send_message(2, append(1, 2, 0, vec![Letter { body: "hello".into() }]));
+        assert_eq!(Cluster::<Empty>::receive_messages(&mut follower).len(), received);
+    }
+}
+
+#[test]
 fn a_handle_ignores_packets_that_make_no_sense() {
     let network = ChannelNetwork::default();
     let endpoint = network.endpoint(1);
