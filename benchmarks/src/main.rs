@@ -34,8 +34,8 @@ fn main() -> ExitCode {
         Ok(Action::Instructions { is_update }) => instructions::report(is_update),
         Ok(Action::Memory { commands }) => memory::report(commands),
         Ok(Action::Saturate { in_flight, commands }) => memory::run_here(in_flight, commands),
-        Ok(Action::Count { system, batch, commands }) => {
-            instructions::run_here(&system, batch, commands)
+        Ok(Action::Count { system, scenario, commands }) => {
+            instructions::run_here(&system, &scenario, commands)
         }
         Ok(Action::Measure { system, scenario, seconds }) => {
             child::measure_here(&system, &scenario, seconds)

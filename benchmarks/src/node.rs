@@ -4,8 +4,9 @@
 
 use crate::client::Measurement;
 use crate::command::{Command, State};
+use crate::one_thread;
 use crate::scenario::{Placement, Setup};
-use crate::{one_thread, threads};
+use crate::threads::{self, Waiting};
 
 pub const REPLICAS: usize = 3;
 
@@ -35,6 +36,8 @@ pub trait Node: Send + 'static {
 pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
     match setup.scenario.placement {
         Placement::AllInOne => one_thread::measure(setup, nodes),
-        Placement::WithLeader | Placement::OnItsOwn => threads::measure(setup, nodes),
+        Placement::WithLeader | Placement::OnItsOwn => {
+            threads::measure(setup, nodes, Waiting::YieldFirst)
+        }
     }
 }

@@ -42,7 +42,7 @@ pub enum Action {
     /// Not in the help: the process whose instructions valgrind counts.
     Count {
         system: String,
-        batch: u64,
+        scenario: String,
         commands: u64,
     },
     /// Not in the help: the process of one measurement.
@@ -87,10 +87,13 @@ pub fn parse(arguments: &[String]) -> Result<Action, String> {
                 seconds,
             })
         }
-        [COUNT, system, _, _] => {
-            let batch = number("the size of a batch", arguments.get(2))?;
+        [COUNT, system, scenario, _] => {
             let commands = number("the number of commands", arguments.get(3))?;
-            Ok(Action::Count { system: system.to_string(), batch, commands })
+            Ok(Action::Count {
+                system: system.to_string(),
+                scenario: scenario.to_string(),
+                commands,
+            })
         }
         _ => parse_run(arguments),
     }

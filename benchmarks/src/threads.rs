@@ -19,6 +19,16 @@ const ITERATIONS_PER_CLOCK_READING: u32 = 64;
 /// How long followers may take, after the last command, to apply what the leader applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How a replica waits when its inbox is empty.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Waiting {
+    /// Yields the core, and then waits on the channel, as `Replica` does. That makes a large
+    /// difference when threads share a core.
+    YieldFirst,
+    /// Only waits on the channel.
+    Receive,
+}
+
 enum Input<N: Node> {
     Message(N::Message),
     Commands(Vec<N::Command>),
@@ -57,10 +67,15 @@ struct Worker<N: Node> {
     iterations: u32,
     source: CommandSource,
     shutdown: Arc<Shutdown>,
+    waiting: Waiting,
     has_finished: bool,
 }
 
-pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
+pub fn measure<N: Node>(
+    setup: &Setup,
+    nodes: [N; REPLICAS],
+    waiting: Waiting,
+) -> Result<Measurement, String> {
     let shutdown = Arc::new(Shutdown::new());
     let (peers, inboxes): (Vec<_>, Vec<_>) = (0..REPLICAS).map(|_| unbounded()).unzip();
     let (progress, applied) = unbounded();
@@ -79,7 +94,7 @@ pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measureme
     for (id, (node, inbox)) in nodes.into_iter().zip(inboxes).enumerate() {
         // Only the first replica, which leads, gets the commands.
         let source = std::mem::replace(&mut source, CommandSource::None);
-        let worker = Worker::new(id, node, inbox, peers.clone(), source, shutdown.clone());
+        let worker = Worker::new(id, node, inbox, peers.clone(), source, shutdown.clone(), waiting);
         workers.push(thread::spawn(move || worker.run()));
     }
     shutdown.wait();
@@ -173,6 +188,7 @@ impl<N: Node> Worker<N> {
         peers: Vec<Sender<Input<N>>>,
         source: CommandSource,
         shutdown: Arc<Shutdown>,
+        waiting: Waiting,
     ) -> Self {
         Self {
             id,
@@ -185,6 +201,7 @@ impl<N: Node> Worker<N> {
             iterations: 0,
             source,
             shutdown,
+            waiting,
             has_finished: false,
         }
     }
@@ -202,9 +219,7 @@ impl<N: Node> Worker<N> {
     /// Waits for an input or the next tick. Then takes all inputs that have arrived, so that they
     /// share a poll.
     fn handle_inputs(&mut self) {
-        // `Replica` does the same before it waits. It makes a large difference when threads share a
-        // core, so the comparison would not be fair if the other systems went without it.
-        if self.inbox.is_empty() {
+        if self.waiting == Waiting::YieldFirst && self.inbox.is_empty() {
             thread::yield_now();
         }
         match self.inbox.recv_deadline(self.next_tick) {

@@ -1,7 +1,9 @@
-//! Counts instructions per command, which do not depend on what else the machine does.
+//! Counts instructions per command, which hardly depend on what else the machine does.
 //! `valgrind --tool=callgrind` counts those of a run with many commands and of one with few. The
 //! difference is divided by the difference in commands, so the start and the election do not count.
 //!
+//! We count twice: with everything in one thread, which leaves only the protocol, and with a thread
+//! for each replica, which for Little Raft means `Replica::start`, the loop that users run.
 //! Little Raft's figures must not exceed the budget in `instructions-budget.json`.
 
 use std::collections::BTreeMap;
@@ -22,22 +24,25 @@ const OURS: &str = "little-raft";
 /// The systems whose instruction count is deterministic. That of openraft's runtime is not.
 const SYSTEMS: [&str; 4] = ["omnipaxos-batch", "omnipaxos-append", "tikv-raft", OURS];
 const BATCHES: [u64; 3] = [1, 64, 1024];
-/// How far a figure may be above the budget, in thousandths, because allocators and system
-/// libraries differ between machines.
-const TOLERANCE: u64 = 30;
+const PLACEMENTS: [Placement; 2] = [Placement::AllInOne, Placement::WithLeader];
 
-/// Instructions per command, of all three replicas together, in thousandths, for each batch.
+/// Instructions per command, of all three replicas together, in thousandths, for each scenario.
 #[derive(Serialize, Deserialize)]
 struct Budget {
     what: String,
-    thousandths_of_instructions_per_command: BTreeMap<u64, u64>,
+    thousandths_of_instructions_per_command: BTreeMap<String, u64>,
 }
 
-/// In the process that valgrind watches: applies this many commands, in batches of this size.
-pub fn run_here(system: &str, batch: u64, commands: u64) -> Result<(), String> {
+/// How far a figure may be above the budget, in percent. Allocators and system libraries differ
+/// between machines. With threads, the count also depends on the order in which they run.
+fn tolerance(scenario: &Scenario) -> u64 {
+    if scenario.placement == Placement::AllInOne { 3 } else { 10 }
+}
+
+/// In the process that valgrind watches: applies this many commands.
+pub fn run_here(system: &str, scenario: &str, commands: u64) -> Result<(), String> {
     let system = systems::named(system).ok_or(format!("there is no system {system}"))?;
-    let scenario =
-        Scenario { placement: Placement::AllInOne, payload: Payload::Fixed16, in_flight: batch };
+    let scenario = Scenario::named(scenario).ok_or(format!("there is no scenario {scenario}"))?;
     let setup = Setup { scenario, length: Length::Commands(commands) };
     let measurement = (system.measure)(&setup)?;
     let complete = measurement.states.iter().all(|state| state.count == commands);
@@ -53,44 +58,49 @@ pub fn run_here(system: &str, batch: u64, commands: u64) -> Result<(), String> {
 /// them the new budget.
 pub fn report(is_update: bool) -> Result<(), String> {
     let mut text = String::from(
-        "Instructions per command, of three replicas and the client together, 16 bytes by value, \
-         everything in one thread.\n\n| system | w1 | w64 | w1024 |\n",
+        "Instructions per command, of three replicas and the client together, 16 bytes by value.\n",
     );
-    text.push_str("|---|---:|---:|---:|\n");
-    let mut ours = BTreeMap::new();
-    for system in SYSTEMS {
-        let _ = write!(text, "| {system} |");
-        for batch in BATCHES {
-            let cost = per_command(system, batch)?;
-            eprintln!("{system}/w{batch}: {}", decimal(cost));
-            let _ = write!(text, " {} |", decimal(cost));
-            if system == OURS {
-                ours.insert(batch, cost);
+    let mut ours = Vec::new();
+    for placement in PLACEMENTS {
+        let _ = writeln!(text, "\n| {} | w1 | w64 | w1024 |", placement.describe());
+        text.push_str("|---|---:|---:|---:|\n");
+        for system in SYSTEMS {
+            let _ = write!(text, "| {system} |");
+            for in_flight in BATCHES {
+                let scenario = Scenario { placement, payload: Payload::Fixed16, in_flight };
+                let cost = per_command(system, &scenario)?;
+                eprintln!("{scenario}/{system}: {}", decimal(cost));
+                let _ = write!(text, " {} |", decimal(cost));
+                if system == OURS {
+                    ours.push((scenario, cost));
+                }
             }
+            text.push('\n');
         }
-        text.push('\n');
     }
-    let verdict = if is_update { write_budget(ours) } else { compare(&ours, &mut text) };
+    let verdict = if is_update { write_budget(&ours) } else { compare(&ours, &mut text) };
     publish("instructions.md", "Instructions per command", &text)?;
     verdict
 }
 
 /// The instructions per command, in thousandths.
-fn per_command(system: &str, batch: u64) -> Result<u64, String> {
-    // The long run has at least 512 batches and 128 × 1024 commands more, so that several snapshots
+fn per_command(system: &str, scenario: &Scenario) -> Result<u64, String> {
+    // The long run has at least 512 batches and 32 × 1024 commands more, so that several snapshots
     // are taken.
-    let short = batch * 256;
-    let long = short + (batch * 512).max(128 * 1024);
-    let [short_total, long_total] = [short, long].map(|commands| count(system, batch, commands));
+    let short = scenario.in_flight * 256;
+    let long = short + (scenario.in_flight * 512).max(32 * 1024);
+    let [short_total, long_total] = [short, long].map(|commands| count(system, scenario, commands));
     Ok((long_total? - short_total?) * 1000 / (long - short))
 }
 
 /// The instructions of a whole process, counted by valgrind.
-fn count(system: &str, batch: u64, commands: u64) -> Result<u64, String> {
+fn count(system: &str, scenario: &Scenario, commands: u64) -> Result<u64, String> {
     let output = Command::new("valgrind")
-        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
+        // Valgrind runs one thread at a time. By default, one that yields often gets the turn back,
+        // and then we would count its waiting.
+        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null", "--fair-sched=yes"])
         .arg(own_program()?)
-        .args([COUNT, system, &batch.to_string(), &commands.to_string()])
+        .args([COUNT, system, &scenario.to_string(), &commands.to_string()])
         .output()
         .map_err(|error| format!("cannot start valgrind: {error}. Is it installed?"))?;
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -102,7 +112,7 @@ fn count(system: &str, batch: u64, commands: u64) -> Result<u64, String> {
     total.ok_or(format!("valgrind did not say how many instructions it counted:\n{errors}"))
 }
 
-fn compare(ours: &BTreeMap<u64, u64>, text: &mut String) -> Result<(), String> {
+fn compare(ours: &[(Scenario, u64)], text: &mut String) -> Result<(), String> {
     let path = in_package_dir(BUDGET);
     let unreadable = |error: String| {
         format!("cannot read {}: {error}; make it with `instructions --update`", path.display())
@@ -115,17 +125,17 @@ fn compare(ours: &BTreeMap<u64, u64>, text: &mut String) -> Result<(), String> {
     text.push_str(
         "\n| little-raft's budget | per command | measured | used |\n|---|---:|---:|---:|\n",
     );
-    for (batch, cost) in ours {
-        let granted = budget.get(batch).copied().unwrap_or(0);
+    for (scenario, cost) in ours {
+        let granted = budget.get(&scenario.to_string()).copied().unwrap_or(0);
         let used = *cost as f64 / granted as f64 * 100.0;
         let _ = writeln!(
             text,
-            "| w{batch} | {} | {} | {used:.0} % |",
+            "| {scenario} | {} | {} | {used:.0} % |",
             decimal(granted),
             decimal(*cost)
         );
-        if *cost > granted + granted * TOLERANCE / 1000 {
-            exceeded.push(format!("w{batch} by {:.1} %", used - 100.0));
+        if *cost > granted + granted * tolerance(scenario) / 100 {
+            exceeded.push(format!("{scenario} by {:.1} %", used - 100.0));
         }
     }
     if exceeded.is_empty() {
@@ -138,10 +148,11 @@ fn compare(ours: &BTreeMap<u64, u64>, text: &mut String) -> Result<(), String> {
     ))
 }
 
-fn write_budget(costs: BTreeMap<u64, u64>) -> Result<(), String> {
-    let what = "Instructions of three replicas and the client per command of 16 bytes, everything \
-                in one thread, in thousandths, by the number of commands in flight"
+fn write_budget(ours: &[(Scenario, u64)]) -> Result<(), String> {
+    let what = "Instructions of three replicas and the client per command, in thousandths, by \
+                scenario"
         .to_string();
+    let costs = ours.iter().map(|(scenario, cost)| (scenario.to_string(), *cost)).collect();
     let budget = Budget { what, thousandths_of_instructions_per_command: costs };
     let text = serde_json::to_string_pretty(&budget).map_err(|error| error.to_string())? + "\n";
     let path = in_package_dir(BUDGET);

@@ -14,7 +14,7 @@ use little_raft::{
 };
 use little_raft_protocol::Protocol;
 
-use super::{System, with_command};
+use super::{RETAINED, System, with_command};
 use crate::blocking::{self, Machine, Network, Parts, Transition};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
@@ -22,9 +22,9 @@ use crate::node::{self, Node};
 use crate::scenario::{Placement, Setup};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(50);
-/// How many commands are applied between two snapshots. The other protocols compact as often. The
-/// log then stays in the caches of the CPU, and snapshots still cost nearly nothing.
-const SNAPSHOT_DELTA: usize = 16 * 1024;
+/// How many commands are applied between two snapshots. A replica keeps the log back to the snapshot
+/// before the latest one, so it holds up to twice as many.
+const SNAPSHOT_DELTA: usize = RETAINED / 2;
 /// The time between two ticks.
 const TICK: Duration = Duration::from_millis(10);
 

@@ -9,6 +9,10 @@ mod tikv_raft;
 use crate::client::Measurement;
 use crate::scenario::{Scenario, Setup};
 
+/// The most commands that a replica of any system keeps in its log after applying them. The log then
+/// stays in the caches of the CPU, and compacting it still costs nearly nothing.
+const RETAINED: usize = 16 * 1024;
+
 pub struct System {
     pub name: &'static str,
     /// One line for `--list`: what it is, and how it is used.
@@ -25,6 +29,7 @@ pub fn all() -> Vec<System> {
         omnipaxos::batched(),
         omnipaxos::one_by_one(),
         tikv_raft::system(),
+        tikv_raft::without_yield(),
         openraft::system(),
         little_raft::system(),
         little_raft::pure_in_threads(),

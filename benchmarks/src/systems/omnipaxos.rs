@@ -15,15 +15,11 @@ use omnipaxos::messages::sequence_paxos::{PaxosMessage, PaxosMsg};
 use omnipaxos::storage::{Entry, NoSnapshot, StopSign, Storage, StorageOp, StorageResult};
 use omnipaxos::{ClusterConfig, OmniPaxos, OmniPaxosConfig, ServerConfig};
 
-use super::{System, with_command};
+use super::{RETAINED, System, with_command};
 use crate::client::Measurement;
 use crate::command::{Command, State};
 use crate::node::{Node, measure};
 use crate::scenario::Setup;
-
-/// How many entries are decided between two trims of the log. The log stays in the caches of the
-/// CPU, and trimming still costs nearly nothing.
-const TRIM_EVERY: usize = 16 * 1024;
 
 pub fn batched() -> System {
     System {
@@ -94,7 +90,7 @@ impl<C: Command> Replica<C> {
     /// behind, this fails, and is tried again later.
     fn trim(&mut self) {
         let decided = self.paxos.get_decided_idx();
-        if self.leads() && decided >= self.trimmed + TRIM_EVERY && self.paxos.trim(None).is_ok() {
+        if self.leads() && decided >= self.trimmed + RETAINED && self.paxos.trim(None).is_ok() {
             self.trimmed = decided;
         }
     }

@@ -40,7 +40,7 @@ use openraft::{
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
-use super::{System, with_command};
+use super::{RETAINED, System, with_command};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::REPLICAS;
@@ -97,9 +97,8 @@ fn config() -> Config {
         max_payload_entries: 16 * 1024,
         max_append_entries: Some(16 * 1024),
         api_batch_capacity: 16 * 1024,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(20_000),
-        max_in_snapshot_log_to_keep: 20_000,
-        purge_batch_size: 10_000,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(RETAINED as u64 / 2),
+        max_in_snapshot_log_to_keep: RETAINED as u64 / 2,
         ..Config::default()
     }
 }

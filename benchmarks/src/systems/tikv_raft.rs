@@ -19,13 +19,13 @@ use raft::{
     Config, Error, GetEntriesContext, RaftState, RawNode, StateRole, Storage, StorageError, util,
 };
 
-use super::System;
+use super::{RETAINED, System};
 use crate::client::Measurement;
 use crate::command::{Command, Counted, Fixed, State};
 use crate::node::{Node, REPLICAS, measure};
-use crate::scenario::{Payload, Setup};
+use crate::scenario::{Payload, Placement, Setup};
+use crate::threads::{self, Waiting};
 
-const COMPACT_EVERY: u64 = 16 * 1024;
 const STATIC_COMMANDS: u64 = 4096;
 const LARGEST_STATIC: usize = 256;
 
@@ -40,6 +40,21 @@ pub fn system() -> System {
             Payload::Fixed256 => measure_with::<Static<256>>(setup),
             Payload::Bytes16 => measure_with::<Counted<16>>(setup),
             Payload::Bytes256 => measure_with::<Counted<256>>(setup),
+        },
+    }
+}
+
+/// The loop that most programs would write. On two cores it can be faster than the one that yields.
+pub fn without_yield() -> System {
+    System {
+        name: "tikv-raft-no-yield",
+        about: "the same, in a loop that waits on its channel without yielding first",
+        package: "raft",
+        supports: |scenario| {
+            scenario.placement != Placement::AllInOne && scenario.payload == Payload::Fixed16
+        },
+        measure: |setup| {
+            threads::measure(setup, [0, 1, 2].map(Replica::<Static<16>>::new), Waiting::Receive)
         },
     }
 }
@@ -135,7 +150,7 @@ impl<C: Command + Into<Bytes>> Replica<C> {
     /// Compacts the log. The leader keeps the entries that a follower still lacks, because the
     /// follower would otherwise need a snapshot.
     fn compact(&mut self) {
-        if self.applied < self.raw.store().compacted + COMPACT_EVERY {
+        if self.applied < self.raw.store().compacted + RETAINED as u64 {
             return;
         }
         let held = if self.leads() {
