@@ -206,10 +206,12 @@ pub struct Timeouts {
     /// A client polls its calls at least this often.
     pub client_tick: Duration,
     /// How patient a client is with one node. To allow for slow links, the client adds twice the
-    /// time that it took to connect. After that long:
+    /// time that it took to connect.
     ///
-    /// - it leaves a node that keeps turning its calls away, or has not sent its handshake;
-    /// - it pings a node that has gone silent, and leaves if the silence lasts three times as long.
+    /// - After that long, it leaves a node that keeps turning its calls away, or has not sent its
+    ///   handshake.
+    /// - It pings a node that has been silent for half as long, and leaves if the silence lasts three
+    ///   times as long, or as soon as another member reports a new leader.
     pub unhelpful: Duration,
     /// A client repeats its request for a session after this long.
     pub open_session: Duration,
@@ -282,8 +284,8 @@ impl Timeouts {
         parked_query: Duration::from_secs(10),
         // Six times a client's default timeout.
         view: Duration::from_secs(60),
-        // Below `unhelpful`, so that a throttled client hears from its node before it starts to
-        // suspect that the node is dead.
+        // Short enough that a throttled client hears from its node before it sends out a scout,
+        // which it does after half of `unhelpful` plus a `client_tick`.
         throttled: Duration::from_millis(200),
         retry: Duration::from_millis(10),
         // A third of `unhelpful`. A client only checks its timeouts when it polls, so they can fire

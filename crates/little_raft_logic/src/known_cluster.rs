@@ -7,10 +7,11 @@
 //!
 //! A client has several connections: one for the leader, one for local reads, and others for the
 //! status and backups. They all share one [`KnownCluster`], so that none of them goes back to nodes
-//! that another has left behind.
+//! that another has left behind. It is also how a session hears what its scout has found out.
 
 use crate::config::NodeID;
 use crate::proto::status::Lineage;
+use little_raft::Term;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -26,6 +27,9 @@ struct Learned {
     lineage: Lineage,
     /// The members and their addresses, as last reported.
     members: BTreeMap<NodeID, String>,
+    /// The latest leader that any node has named, and its term. The term is 0 if there was none.
+    leader: NodeID,
+    term: Term,
 }
 
 impl Learned {
@@ -75,6 +79,10 @@ impl KnownCluster {
             return Err(format!("it belongs to the cluster {name:?}, not {expected:?}"));
         }
         learned.check_lineage(found)?;
+        // The terms of a restored cluster have nothing to do with those of its predecessor.
+        if found.cluster.is_some() && found.cluster != learned.lineage.cluster {
+            learned.term = 0;
+        }
         // A new member learns its cluster's ID before it gets the roster, so it may report no
         // predecessors yet. We must not forget a restore because of that.
         let knows_less = found.cluster == learned.lineage.cluster
@@ -83,6 +91,21 @@ impl KnownCluster {
             learned.lineage.clone_from(found);
         }
         Ok(())
+    }
+
+    /// Records whom a node names as the leader of `term`, unless we know of a later one.
+    pub(crate) fn learn_leader(&self, leader: NodeID, term: Term) {
+        let mut learned = self.lock();
+        if term > learned.term {
+            learned.leader = leader;
+            learned.term = term;
+        }
+    }
+
+    /// The latest leader that any connection has heard of, if it was elected after `term`.
+    pub(crate) fn leader_after(&self, term: Term) -> Option<NodeID> {
+        let learned = self.lock();
+        (learned.term > term).then_some(learned.leader)
     }
 
     /// The members that any connection has heard of, with their addresses.

@@ -22,6 +22,10 @@
 //!
 //! One kind of call is not sent again: a slow query whose node was lost while it was running.
 //!
+//! A silent node may be dead or merely slow, and silence alone cannot tell us which. So we wait a
+//! long time before we leave it, but meanwhile a [scout](Session::scout) listens to another member.
+//! If that one reports a leader in a later term, the cluster has given up on our node, and so do we.
+//!
 //! Invariants: a command is only ever sent in one session, with one number, so it is applied at
 //! most once. A call ends as `NotDone` only if nothing that was sent can still take effect.
 
@@ -34,7 +38,7 @@ use crate::proto::log::{Command, IdempotencyKey, SessionCall, SnapshotFile};
 use crate::proto::message::{AdminRequest, Chunk, Consistency, Fetch, Query};
 use crate::proto::status::Lineage;
 use crate::time::{Interval, Now, Warning};
-use little_raft::Index;
+use little_raft::{Index, Term};
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
@@ -182,6 +186,9 @@ pub struct Session<T> {
     known: Arc<KnownCluster>,
     /// The lineage of the last node that we talked to, not counting empty ones.
     lineage: Lineage,
+    /// The node that we are connected to, and its term, as of its latest handshake.
+    node: NodeID,
+    term: Term,
     /// The highest log index in any reply so far. Stale reads ask for at least this index, so they
     /// never go backwards.
     seen: Index,
@@ -217,6 +224,7 @@ pub struct Session<T> {
     sent: u64,
     /// When to poll the calls next. `None` if no call is in flight.
     due: Option<Duration>,
+    pings: Interval,
     progress_logs: Interval,
     malformed: Warning,
     timeouts: Timeouts,
@@ -379,6 +387,26 @@ impl<T: Clone> Session<T> {
         Session::with_known(Routing::Direct, vec![address.into()], self.known.clone())
     }
 
+    /// Whether calls are waiting for a node that has not answered our ping. For as long as this is
+    /// true, run a [scout](Self::scout).
+    pub fn needs_scout(&self, now: Duration) -> bool {
+        let answer_is_due = self.patience() / 2 + self.timeouts.client_tick + self.round_trip;
+        self.routing == Routing::Leader
+            && self.link == Link::Up
+            && !self.calls.is_empty()
+            && self.addresses.all.len() > 1
+            && now.saturating_sub(self.heard_at) > answer_is_due
+    }
+
+    /// Creates a [sibling](Self::sibling) that tries the other members first. Begin a
+    /// [`Request::Status`] in it, so that it connects to one of them, and ignore the outcome. Nodes
+    /// tell their clients of each new leader, so it does not have to ask again.
+    pub fn scout(&self) -> Session<T> {
+        let mut others = self.addresses.all.clone();
+        others.retain(|address| *address != self.addresses.current);
+        Session::with_known(Routing::Nearest, others, self.known.clone())
+    }
+
     fn with_known(
         routing: Routing, addresses: Vec<String>, known: Arc<KnownCluster>,
     ) -> Session<T> {
@@ -398,6 +426,8 @@ impl<T: Clone> Session<T> {
             routing,
             known,
             lineage: Lineage::default(),
+            node: NodeID::default(),
+            term: 0,
             seen: 0,
             dialed_at: Duration::ZERO,
             round_trip: Duration::ZERO,
@@ -415,6 +445,7 @@ impl<T: Clone> Session<T> {
             latest_tag: 0,
             sent: 0,
             due: None,
+            pings: Interval::default(),
             progress_logs: Interval::default(),
             malformed: Warning::default(),
             timeouts,
@@ -635,6 +666,11 @@ impl<T: Clone> Session<T> {
             self.lineage.clone_from(&info.lineage);
         }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
+        self.node = info.node;
+        self.term = info.term;
+        if let Some(leader) = info.leader {
+            self.known.learn_leader(leader, info.term);
+        }
         self.failing_since = None;
         if self.link == Link::Up {
             return;
@@ -854,6 +890,11 @@ impl<T: Clone> Session<T> {
         }
     }
 
+    /// [`Timeouts::unhelpful`], with an allowance for a slow link.
+    fn patience(&self) -> Duration {
+        self.timeouts.unhelpful + 2 * self.round_trip
+    }
+
     /// Moves on from a node that is silent or cannot serve our calls.
     fn check_health(&mut self, now: Duration) {
         // If the cluster is behind NAT, dialing a member's internal address just hangs. So if there
@@ -864,7 +905,7 @@ impl<T: Clone> Session<T> {
             self.dial_patience *= 2;
             return self.disconnected(now, "it is not responding");
         }
-        let timeout = self.timeouts.unhelpful + 2 * self.round_trip;
+        let timeout = self.patience();
         // A node answers a plain handshake in one round trip, so one `timeout` is enough for that.
         // We wait three times as long in the other cases: TLS needs more round trips, a direct
         // session has no other node to try, and on an established connection we first ping the node
@@ -877,10 +918,29 @@ impl<T: Clone> Session<T> {
         let silence = now.saturating_sub(self.heard_at);
         if silence > max_silence {
             self.disconnected(now, "the node is not responding");
-        } else if self.failing_since.is_some_and(|since| now - since > timeout) {
-            self.leave(now, ACCEPTS_NO_CALLS);
-        } else if silence > timeout {
+        } else if let Some(since) = self.failing_since {
+            // We don't ping such a node, because its answer would make us forget that it is failing.
+            if now - since > timeout {
+                self.leave(now, ACCEPTS_NO_CALLS);
+            }
+        } else if silence > timeout / 2 && self.pings.fire_if_due(now, self.timeouts.client_tick) {
             self.ping();
+        }
+        if self.needs_scout(now) {
+            self.follow_scout(now);
+        }
+    }
+
+    /// Leaves a silent node for the leader that has replaced it, if there is one.
+    fn follow_scout(&mut self, now: Duration) {
+        let successor = self.known.leader_after(self.term).filter(|leader| *leader != self.node);
+        let Some(successor) = successor else {
+            // The scout cannot wake us, so we have to keep looking.
+            return self.poll_soon(now);
+        };
+        self.disconnected(now, "the node is not responding, and another one has been elected");
+        if let Some(address) = self.known.members().get(&successor) {
+            self.addresses.dial_next(address);
         }
     }
 
@@ -1230,6 +1290,93 @@ mod tests {
         client.handle_handshake(millis(400), &info);
         client.handle_reply(millis(400), OPEN, 0, Code::Done, &[7]);
         assert_eq!(sent(&mut client), [tag]);
+    }
+
+    /// The handshake of a member of a cluster of three.
+    fn member(node: u64, leader: u64, term: Term) -> ServerInfo {
+        ServerInfo {
+            lineage: Lineage { cluster: Some(1), ..Lineage::default() },
+            node: NodeID(node),
+            leader: Some(NodeID(leader)),
+            term,
+            addresses: (1..)
+                .map(NodeID)
+                .zip(["one:1", "two:1", "three:1"].map(Into::into))
+                .collect(),
+            ..ServerInfo::default()
+        }
+    }
+
+    /// A client that has sent a command to node 1, which leads term 5.
+    fn waiting_client() -> Session<()> {
+        let mut client = client();
+        command(&mut client, 0);
+        assert_eq!(client.poll(ZERO).as_deref(), Some("one:1"));
+        client.connected(ZERO, false);
+        client.handle_handshake(ZERO, &member(1, 1, 5));
+        client.handle_reply(ZERO, OPEN, 0, Code::Done, &[7]);
+        client.output.clear();
+        client
+    }
+
+    #[test]
+    fn a_client_leaves_a_silent_leader_as_soon_as_its_scout_hears_of_a_successor() {
+        let mut client = waiting_client();
+        client.poll(millis(200));
+        assert!(!client.needs_scout(millis(200)));
+        client.poll(millis(300));
+        assert!(client.needs_scout(millis(300)));
+
+        let mut scout = client.scout();
+        scout.begin(Now::default(), (), Request::Status);
+        assert_eq!(scout.poll(ZERO).as_deref(), Some("two:1"));
+        scout.handle_handshake(ZERO, &member(2, 3, 6));
+        assert_eq!(client.poll(millis(310)).as_deref(), Some("three:1"));
+        assert!(!client.needs_scout(millis(310)));
+    }
+
+    #[test]
+    fn a_client_stays_with_a_slow_leader_that_has_not_been_replaced() {
+        let has_not_changed = member(2, 1, 5);
+        let is_out_of_date = member(2, 3, 4);
+        let was_elected_again = member(2, 1, 6);
+        let is_campaigning = ServerInfo { leader: None, ..member(2, 2, 6) };
+        for news in [has_not_changed, is_out_of_date, was_elected_again, is_campaigning] {
+            let mut client = waiting_client();
+            client.scout().handle_handshake(ZERO, &news);
+            client.poll(millis(800));
+            assert!(client.is_up(), "{news:?}");
+        }
+    }
+
+    #[test]
+    fn a_client_stays_with_a_slow_follower_while_the_leader_is_the_same() {
+        let mut client = waiting_client();
+        client.handle_handshake(ZERO, &member(2, 1, 5));
+        client.poll(millis(800));
+        assert!(client.is_up());
+    }
+
+    #[test]
+    fn a_client_whose_pings_are_answered_needs_no_scout() {
+        let mut client = waiting_client();
+        for now in (100..3_000).step_by(100).map(millis) {
+            assert!(!client.needs_scout(now), "{now:?}");
+            client.poll(now);
+            if !take(&mut client.output).is_empty() {
+                client.heard(now);
+            }
+        }
+    }
+
+    #[test]
+    fn a_term_from_before_a_restore_does_not_make_a_client_leave() {
+        let mut client = waiting_client();
+        client.scout().handle_handshake(ZERO, &member(2, 3, 6));
+        let lineage = Lineage { cluster: Some(2), predecessors: vec![1], moves: 0 };
+        client.handle_handshake(ZERO, &ServerInfo { lineage, ..member(1, 1, 2) });
+        client.poll(millis(800));
+        assert!(client.is_up());
     }
 
     #[test]

@@ -153,13 +153,31 @@ struct Client {
     latest_command: Option<usize>,
     /// The greatest position that it has seen.
     seen: u64,
+    /// Runs a [`Session::scout`] while the client's node is silent.
+    scout: Option<Box<Client>>,
 }
 
 impl Client {
     fn new(session: Session<usize>) -> Client {
         let input = Vec::new();
         let in_flight = BTreeMap::new();
-        Client { session, socket: None, input, in_flight, latest_command: None, seen: 0 }
+        Client {
+            session,
+            socket: None,
+            input,
+            in_flight,
+            latest_command: None,
+            seen: 0,
+            scout: None,
+        }
+    }
+
+    /// The client or its scout, whichever is using this socket.
+    fn owner_of(&mut self, socket: Socket) -> Option<&mut Client> {
+        if self.socket == Some(socket) {
+            return Some(self);
+        }
+        self.scout.as_mut()?.owner_of(socket)
     }
 }
 
@@ -492,9 +510,8 @@ impl<'w> Cluster<'w> {
                 (Packet::Refused, _) => self.notify_closed(to, true),
                 (packet, Place::Host(host)) => self.deliver_to_host(host, to, packet),
                 (packet, Place::Client(number)) => {
-                    let client = &mut self.clients[number];
+                    let Some(client) = self.clients[number].owner_of(to) else { continue };
                     match packet {
-                        _ if client.socket != Some(to) => continue,
                         Packet::Bytes(bytes) => client.input.extend(bytes),
                         _ => client.session.connected(self.now, false),
                     }
@@ -544,8 +561,8 @@ impl<'w> Cluster<'w> {
                 process.inbox.push(Input::Event(Event::Closed { connection, reason, is_refused }));
             }
             Place::Client(client) => {
-                let client = &mut self.clients[client];
-                if client.socket.take_if(|own| *own == socket).is_some() {
+                if let Some(client) = self.clients[client].owner_of(socket) {
+                    client.socket = None;
                     client.session.disconnected(self.now, &reason);
                 }
             }
@@ -714,9 +731,9 @@ impl<'w> Cluster<'w> {
         self.wake(Place::Client(client), self.now);
     }
 
-    fn run_client(&mut self, number: usize) -> Result<(), Violation> {
-        let place = Place::Client(number);
-        let Client { session, input, socket, .. } = &mut self.clients[number];
+    /// Passes input to a session, polls it, and does what it asks of the network.
+    fn run_session(&mut self, place: Place, client: &mut Client) {
+        let Client { session, input, socket, .. } = client;
         let was_connected = session.is_connected();
         if !input.is_empty() && was_connected {
             let used = session.receive(self.now, input);
@@ -724,8 +741,6 @@ impl<'w> Cluster<'w> {
         }
         let address = session.poll(self.now);
         let output = std::mem::take(&mut session.output);
-        let ended = std::mem::take(&mut session.ended);
-        let next = session.deadline();
         if let Some(open) = *socket {
             if was_connected && !session.is_connected() {
                 *socket = None;
@@ -735,16 +750,39 @@ impl<'w> Cluster<'w> {
             }
         }
         if let Some(address) = address {
-            let socket = Socket { place, process: 0, connection: ConnectionID(self.unique()) };
-            if let Some(abandoned) = self.clients[number].socket.replace(socket) {
+            let dialed = Socket { place, process: 0, connection: ConnectionID(self.unique()) };
+            if let Some(abandoned) = socket.replace(dialed) {
                 self.send(abandoned, Packet::Close);
             }
-            self.clients[number].input.clear();
-            self.dial(socket, &address);
+            input.clear();
+            self.dial(dialed, &address);
             // The real client gives up on a machine that has lost its power meanwhile.
-            self.schedule(self.now + RECOVERY / 9, Due::Unreachable(socket));
+            self.schedule(self.now + RECOVERY / 9, Due::Unreachable(dialed));
         }
-        self.wake(place, next.unwrap_or(Duration::MAX));
+        self.wake(place, session.deadline().unwrap_or(Duration::MAX));
+    }
+
+    /// Starts, runs or stops the scout of a client.
+    fn run_scout(&mut self, place: Place, client: &mut Client) {
+        if client.session.needs_scout(self.now) {
+            let scout = client.scout.get_or_insert_with(|| {
+                let mut session = client.session.scout();
+                session.begin(Now { monotonic: self.now, wall: self.wall() }, 0, Request::Status);
+                Box::new(Client::new(session))
+            });
+            self.run_session(place, scout);
+        } else if let Some(socket) = client.scout.take().and_then(|scout| scout.socket) {
+            self.send(socket, Packet::Close);
+        }
+    }
+
+    fn run_client(&mut self, number: usize) -> Result<(), Violation> {
+        let place = Place::Client(number);
+        let mut client = self.clients.remove(number);
+        self.run_session(place, &mut client);
+        self.run_scout(place, &mut client);
+        let ended = std::mem::take(&mut client.session.ended);
+        self.clients.insert(number, client);
         for (id, outcome) in ended {
             if number == self.backup_client() && self.founding.is_some() {
                 self.founding_request_ended(outcome);

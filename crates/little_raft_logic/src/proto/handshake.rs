@@ -53,6 +53,7 @@ pub(crate) struct ServerInfo {
     pub(crate) lineage: Lineage,
     pub(crate) node: NodeID,
     pub(crate) leader: Option<NodeID>,
+    pub(crate) term: Term,
     pub(crate) addresses: BTreeMap<NodeID, String>,
 }
 

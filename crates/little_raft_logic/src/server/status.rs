@@ -63,8 +63,10 @@ impl Publisher {
         // client knows had been replaced, it could no longer find the cluster.
         let has_new_addresses = self.server_info.addresses != info.addresses
             || self.server_info.lineage != info.lineage;
+        // The scouts of clients whose leader has gone silent are waiting to hear of the next one.
+        let has_new_leader = info.leader.is_some() && info.leader != self.server_info.leader;
         self.server_info = info;
-        if has_new_addresses {
+        if has_new_addresses || has_new_leader {
             for client in io.clients() {
                 self.send_handshake(client, io);
             }
@@ -333,6 +335,7 @@ impl Server {
             lineage: status.lineage.clone(),
             node: self.config.node,
             leader: status.leader,
+            term: status.term,
             addresses: status.members.iter().map(|(id, it)| (*id, it.address.clone())).collect(),
         };
         self.publisher.publish(status, info, &self.shared.metrics, &mut self.io);

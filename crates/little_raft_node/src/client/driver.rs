@@ -71,6 +71,7 @@ impl Handle {
             waker: None,
             dial: None,
             connection: None,
+            scout: None,
             thread_will_send: false,
             is_closed: false,
         };
@@ -103,6 +104,8 @@ pub(super) struct State {
     /// Receives the outcome of the latest connection attempt. Replacing it abandons that attempt.
     dial: Option<Receiver<io::Result<Dialed>>>,
     connection: Option<Connection>,
+    /// Runs a [`Session::scout`] while our node is silent.
+    scout: Option<Arc<Handle>>,
     /// True while the I/O thread is handing out several results, whose callers are likely to make
     /// new calls in response. The thread sends all of those in one write afterwards, so the callers
     /// don't have to.
@@ -229,6 +232,13 @@ impl Driver {
         }
         if let Some(address) = address {
             self.dial(address, state, waker.clone());
+        }
+        if !state.session.needs_scout(now) {
+            state.scout = None;
+        } else if state.scout.is_none() {
+            let scout = Handle::with_session(self.cluster.clone(), state.session.scout());
+            scout.driver.begin(&Arc::default(), Request::Status);
+            state.scout = Some(scout);
         }
     }
 

@@ -5,7 +5,9 @@ use crate::support::{
 };
 use little_raft_check::MemoryNetwork;
 use little_raft_cli::serve_with;
-use little_raft_logic::simulation::{Code, Command, IdempotencyKey, SessionCall, arguments};
+use little_raft_logic::simulation::{
+    Code, Command, HEADER, IdempotencyKey, SessionCall, arguments,
+};
 use little_raft_node::offline::inspect;
 use little_raft_node::service::{Capture, State};
 use little_raft_node::status::MemberState;
@@ -817,6 +819,43 @@ fn a_client_says_that_a_node_has_another_protocol_version() {
     send_frame(&mut stream, 1, &[7, 8]);
     let status = status.wait().unwrap().to_string();
     assert!(status.contains("protocol versions 7 to 8, but"), "{status}");
+}
+
+/// Two impostors greet the client like the leader, and then say nothing. Only a scout would ask them
+/// for the status.
+#[test]
+fn a_client_whose_leader_is_silent_sends_a_scout_to_another_member() {
+    const STATUS: u8 = 8;
+    let cluster = Cluster::new(1, None);
+    cluster.client().draw("a").wait().unwrap();
+    let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
+    send_frame(&mut stream, 1, CLIENT_HELLO);
+    let hello = read_frame(&mut stream).split_off(17);
+    drop(cluster);
+
+    let impostors = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = impostors.each_ref().map(|it| it.local_addr().unwrap().to_string());
+    let _call = TicketsClient::connect(addresses).draw("b");
+    let mut streams = Vec::new();
+    wait_for("a request for the status", || {
+        for impostor in &impostors {
+            impostor.set_nonblocking(true).unwrap();
+            if let Ok((mut stream, _)) = impostor.accept() {
+                let mut greeting = Vec::new();
+                send_frame(&mut greeting, 1, &hello);
+                // The client may have given up on this connection already.
+                let _ = stream.write_all(&greeting);
+                stream.set_nonblocking(true).unwrap();
+                streams.push(stream);
+            }
+        }
+        // The first request follows the client's handshake, and its kind follows its length.
+        let kind_at = HEADER + CLIENT_HELLO.len() + 4;
+        let mut start = vec![0; kind_at + 1];
+        let is_scout =
+            |stream: &TcpStream| stream.peek(&mut start).is_ok() && start[kind_at] == STATUS;
+        streams.iter().any(is_scout).then_some(())
+    });
 }
 
 /// All files below a directory, with their contents.

@@ -160,6 +160,7 @@ fn handshakes(samples: &mut Samples) {
         lineage: lineage(),
         node: NodeID(2),
         leader: Some(NodeID(3)),
+        term: 105,
         addresses: [(NodeID(2), "host:1".into())].into(),
     };
     let peer = PeerInfo {

@@ -35,6 +35,16 @@ fn a_deposed_leader_tells_its_clients_to_ask_again() {
 }
 
 #[test]
+fn a_follower_tells_its_clients_of_a_new_leader_without_being_asked() {
+    let mut rig = Rig::cluster(3);
+    let client = rig.connect(2);
+    rig.isolate(1);
+    rig.until(|rig| rig.status(2).leader.is_some_and(|leader| leader != NodeID(1)));
+    let info = rig.server_info(client).unwrap();
+    assert_eq!((info.leader, info.term), (rig.status(2).leader, rig.status(2).term));
+}
+
+#[test]
 fn a_leader_that_is_handing_over_tells_its_clients_to_ask_again() {
     let mut rig = Rig::cluster(3);
     let session = rig.open_session(1);

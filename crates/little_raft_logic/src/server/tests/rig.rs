@@ -17,7 +17,7 @@ use crate::fsm::snapshot::{check_loadable, describe};
 use crate::fsm::tasks::Report;
 use crate::fsm::views::ViewQuery;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, write_value};
-use crate::proto::handshake::Handshake;
+use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::{Command, SessionCall, SnapshotFile};
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk, Consistency, Fetch, Query};
 use crate::proto::status::NodeStatus;
@@ -723,6 +723,19 @@ impl Rig {
     pub(super) fn ask(&mut self, host: usize, kind: Kind, body: &impl Serialize) -> Sent {
         let client = self.connect(host);
         self.request(client, kind, body)
+    }
+
+    /// The latest handshake that a client has received.
+    pub(super) fn server_info(&self, client: End) -> Option<ServerInfo> {
+        let mut input = &self.inputs.get(&client)?[..];
+        let mut latest = None;
+        while let Some(frame) = Frame::read(input).unwrap() {
+            if let Ok(Handshake::Server(info)) = Handshake::read(frame) {
+                latest = Some(info);
+            }
+            input = &input[frame.length()..];
+        }
+        latest
     }
 
     /// The reply to a request, if it has arrived.
