@@ -1,10 +1,9 @@
 //! Checks that a write costs the node and kv no more instructions and allocations than it used to.
 //!
 //! Throughput varies too much between runs to show a regression of ten percent, but on an idle
-//! machine these counts are much steadier. We run the three real servers under callgrind,
-//! with one write in flight, so that nothing depends on how writes happen to be batched. We do that
-//! twice for the same length of time, but in the first run the servers are mostly idle. Taking the
-//! difference cancels out starting, stopping and timers.
+//! machine these counts are much steadier. We run the three real servers under callgrind several
+//! times: briefly, to see what starting and stopping cost, then idle, to see what the timers cost,
+//! and then once for each load. What remains after subtracting the first two is the cost of the load.
 
 use crate::load::{Load, Result};
 use crate::process::{Process, under_callgrind};
@@ -13,42 +12,114 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 const BUDGETS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../write-budgets.json");
 /// How far a count may be above its budget. The counts depend a little on how the threads happen
 /// to be scheduled.
 const TOLERANCE: f64 = 0.10;
-const WARM_UP: Duration = Duration::from_secs(1);
+/// How long servers are idle before a measurement, so that all three have finished starting.
+const WARM_UP: Duration = Duration::from_secs(2);
 const RUN: Duration = Duration::from_secs(15);
+/// The time between two lone writes. If no write follows within a millisecond of a commit, the leader
+/// announces the commit in a round of heartbeats, which then replaces a regular one. At a fixed rate,
+/// neither depends on the speed of the machine. This is just below the interval between heartbeats.
+const PACE: Duration = Duration::from_millis(40);
+/// The period of the node's timers.
+const TICK: Duration = Duration::from_millis(20);
 /// The functions through which Rust's allocations enter the C library.
 const C_ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
-/// The counts of all three servers together.
+/// Counts of callgrind.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Cost {
     instructions: u64,
     allocations: u64,
 }
 
+impl Cost {
+    fn minus(self, other: Cost) -> Cost {
+        Cost {
+            instructions: self.instructions.saturating_sub(other.instructions),
+            allocations: self.allocations.saturating_sub(other.allocations),
+        }
+    }
+
+    fn times(self, factor: f64) -> Cost {
+        Cost {
+            instructions: (self.instructions as f64 * factor).round() as u64,
+            allocations: (self.allocations as f64 * factor).round() as u64,
+        }
+    }
+}
+
+/// One life of a cluster. The cost is that of all three servers together.
 struct Sample {
-    writes: u64,
+    writes: usize,
+    elapsed: Duration,
     cost: Cost,
 }
 
-/// Measures both systems, and fails if one is over budget. With `is_update`, it stores what it
-/// measured as the new budgets instead.
-pub fn check(is_update: bool) -> Result<()> {
+/// What a system costs without any writes.
+struct Overhead {
+    system: &'static System,
+    start_and_stop: Sample,
+    per_second: Cost,
+}
+
+impl Overhead {
+    fn measure(system: &'static System) -> Result<Overhead> {
+        let start_and_stop = sample(system, || Ok(0))?;
+        let idle = sample(system, || {
+            sleep(RUN);
+            Ok(0)
+        })?;
+        let extra_time = idle.elapsed.saturating_sub(start_and_stop.elapsed);
+        let per_second = idle.cost.minus(start_and_stop.cost).times(1.0 / extra_time.as_secs_f64());
+        Ok(Overhead { system, start_and_stop, per_second })
+    }
+
+    /// The cost of one of the writes that `write` makes. It returns their number.
+    fn cost_per_write(&self, write: impl FnOnce() -> Result<usize>) -> Result<Cost> {
+        let busy = sample(self.system, write)?;
+        let extra_time = busy.elapsed.saturating_sub(self.start_and_stop.elapsed);
+        let timers = self.per_second.times(extra_time.as_secs_f64());
+        Ok(busy.cost.minus(self.start_and_stop.cost).minus(timers).times(1.0 / busy.writes as f64))
+    }
+
+    fn cost_under_load(&self, clients: usize, in_flight: usize) -> Result<Cost> {
+        let load = Load { clients, in_flight, duration: RUN };
+        self.cost_per_write(|| Ok((self.system.write)(&load)?.calls))
+    }
+}
+
+/// Measures the node and kv, or the one that `arguments` name, and fails if a budget is exceeded.
+/// With `--update`, it stores what it measured as the new budgets instead.
+pub fn check(arguments: &[String]) -> Result<()> {
+    let has = |word: &str| arguments.iter().any(|argument| argument == word);
+    if !arguments.iter().all(|argument| ["--update", "node", "kv"].contains(&argument.as_str())) {
+        return Err("`budgets` only takes --update, node and kv".into());
+    }
     let mut measured = BTreeMap::new();
-    for system in [&node::PLAIN, &etcd::KV] {
-        measured.insert(system.name, cost_per_write(system)?);
+    if has("node") || !has("kv") {
+        let node = Overhead::measure(&node::PLAIN)?;
+        let lone_write = node.cost_per_write(|| node::write_slowly(PACE, RUN))?;
+        measured.insert("node, write at 1 × 1", lone_write);
+        measured.insert("node, write at 16 × 16", node.cost_under_load(16, 16)?);
+        measured.insert("node, idle tick", node.per_second.times(TICK.as_secs_f64()));
     }
-    if is_update {
-        fs::write(BUDGETS, serde_json::to_string_pretty(&measured)? + "\n")?;
+    if has("kv") || !has("node") {
+        let kv = Overhead::measure(&etcd::KV)?;
+        measured.insert("kv, write at 1 × 1", kv.cost_under_load(1, 1)?);
     }
-    let budgets: BTreeMap<String, Cost> = serde_json::from_str(&fs::read_to_string(BUDGETS)?)?;
+    let mut budgets: BTreeMap<String, Cost> = serde_json::from_str(&fs::read_to_string(BUDGETS)?)?;
+    if has("--update") {
+        budgets.extend(measured.iter().map(|(name, cost)| (name.to_string(), *cost)));
+        fs::write(BUDGETS, serde_json::to_string_pretty(&budgets)? + "\n")?;
+    }
     let mut is_exceeded = false;
-    println!("| per write | measured | budget | used |\n| --- | ---: | ---: | ---: |");
+    println!("| three servers | measured | budget | used |\n| --- | ---: | ---: | ---: |");
     for (name, cost) in measured {
         let budget = budgets.get(name).copied().unwrap_or_default();
         for (what, count, allowed) in [
@@ -68,23 +139,15 @@ pub fn check(is_update: bool) -> Result<()> {
     Ok(())
 }
 
-fn cost_per_write(system: &System) -> Result<Cost> {
-    let idle = sample(system, WARM_UP)?;
-    let busy = sample(system, RUN)?;
-    let writes = busy.writes - idle.writes;
-    Ok(Cost {
-        instructions: (busy.cost.instructions - idle.cost.instructions) / writes,
-        allocations: (busy.cost.allocations - idle.cost.allocations) / writes,
-    })
-}
-
-/// Writes for `duration`, and leaves the servers idle for the rest of the run.
-fn sample(system: &System, duration: Duration) -> Result<Sample> {
+/// Starts a cluster, calls `write`, which returns its number of writes, and stops the cluster.
+fn sample(system: &System, write: impl FnOnce() -> Result<usize>) -> Result<Sample> {
     let data = tempfile::tempdir()?;
     let profiles = tempfile::tempdir()?;
     let servers = under_callgrind(profiles.path(), || (system.start)(data.path()))?;
-    let run = (system.write)(&Load { clients: 1, in_flight: 1, duration })?;
-    std::thread::sleep(RUN - duration);
+    let started = Instant::now();
+    sleep(WARM_UP);
+    let writes = write()?;
+    let elapsed = started.elapsed();
     servers.into_iter().try_for_each(Process::terminate)?;
     let mut cost = Cost::default();
     for profile in fs::read_dir(profiles.path())? {
@@ -93,7 +156,7 @@ fn sample(system: &System, duration: Duration) -> Result<Sample> {
     if cost.instructions == 0 || cost.allocations == 0 {
         return Err(format!("callgrind has counted nothing for {}", system.name).into());
     }
-    Ok(Sample { writes: run.calls as u64, cost })
+    Ok(Sample { writes, elapsed, cost })
 }
 
 /// kv uses mimalloc, which has many entry points, for different sizes and alignments.

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 const USAGE: &str = "\
 Usage: cargo run --release -p served -- [OPTION …] [SYSTEM …]
-       cargo run --release -p served -- budgets [--update]
+       cargo run --release -p served -- budgets [--update] [node] [kv]
 
 Each run measures every system once, in a new cluster. The tables show the medians of the runs.
 
@@ -93,8 +93,7 @@ fn main() -> ExitCode {
         Some("serve-node") => node::serve(&arguments[1..]),
         Some("serve-sqlite") => node::serve_sqlite(&arguments[1..]),
         Some("serve-baseline") => baseline::serve(&arguments[1..]),
-        Some("budgets") if arguments.len() == 1 => budgets::check(false),
-        Some("budgets") if arguments[1..] == ["--update"] => budgets::check(true),
+        Some("budgets") => budgets::check(&arguments[1..]),
         _ => match parse(&arguments) {
             Some(options) => measure_all(&options),
             None => {

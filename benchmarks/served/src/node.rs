@@ -154,6 +154,18 @@ fn write(load: &Load) -> Result<Run> {
     run(load, |client: &RegisterClient| client.set(&VALUE))
 }
 
+/// Makes one write in each `period`, for `duration`. Returns their number.
+pub fn write_slowly(period: Duration, duration: Duration) -> Result<usize> {
+    let client = connect::<RegisterClient>(&ADDRESSES).with_timeout(TIMEOUT);
+    let writes = duration.div_duration_f64(period) as usize;
+    for _ in 0..writes {
+        let started = Instant::now();
+        client.set(&VALUE).wait()?;
+        std::thread::sleep(period.saturating_sub(started.elapsed()));
+    }
+    Ok(writes)
+}
+
 fn read(load: &Load) -> Result<Run> {
     run(load, |client: &RegisterClient| client.get())
 }
