@@ -82,6 +82,18 @@ impl Share {
         self.used.fetch_add(bytes, Ordering::Relaxed);
         Reservation { used: self.used.clone(), bytes }
     }
+
+    /// Adds a reservation to a list that will be released as a whole. We enlarge an earlier one if
+    /// we can, so that an entry needs one for each share, and not one for each command.
+    pub(crate) fn reserve_in(&self, reservations: &mut Vec<Reservation>, bytes: usize) {
+        match reservations.iter_mut().find(|earlier| Arc::ptr_eq(&earlier.used, &self.used)) {
+            Some(earlier) => {
+                self.used.fetch_add(bytes, Ordering::Relaxed);
+                earlier.bytes += bytes;
+            }
+            None => reservations.push(self.reserve(bytes)),
+        }
+    }
 }
 
 /// A number of bytes charged to a share. Dropping this releases them.

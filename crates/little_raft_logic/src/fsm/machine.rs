@@ -49,6 +49,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+/// The initial capacity of a reply. A small result fits, and allocators hand out little less anyway.
+const SMALL_REPLY: usize = 24;
+
 /// The name under which a migration appears in the status if a process crashes during it.
 const MIGRATION: &str = "Service::MIGRATE";
 
@@ -334,7 +337,8 @@ impl Machine {
         self.has_changed = true;
         self.activity.begin_write(method, index);
         let context = self.context();
-        let mut reply = vec![Code::Done as u8];
+        let mut reply = Vec::with_capacity(SMALL_REPLY);
+        reply.push(Code::Done as u8);
         let apply = || self.state.apply(method, arguments, &mut reply);
         // A panic happens on every node alike, so the states stay the same. Whatever the method
         // changed before it panicked stays changed.

@@ -16,7 +16,7 @@ use crate::proto::frame::Code;
 use crate::proto::log::{ClusterID, SessionCall};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// We may drop a session once it has been idle for this long, in microseconds. A day is arbitrary,
 /// but far longer than a client normally keeps retrying.
@@ -27,6 +27,8 @@ const MAX_SESSIONS: usize = 100_000;
 /// The most results that one session keeps. Further calls have to wait until the client has
 /// received some of them. The value is arbitrary.
 const MAX_RESULTS: usize = 30_000;
+/// We never shrink a session's queue of results below this. The value is arbitrary.
+const MIN_CAPACITY: usize = 64;
 /// We never drop a result of up to this many bytes to save memory. The value is arbitrary.
 const SMALL_RESULT: usize = 256;
 /// The highest limit for a session's results, however large the memory budget is. A durable state
@@ -68,8 +70,15 @@ struct Session {
     used_at: u64,
     /// The client no longer needs the results of any calls before this number.
     answered: u64,
-    /// The results of later calls, by number. Each is the body of a reply.
-    results: BTreeMap<u64, Bytes>,
+    /// The results of later calls. They are sorted by number, because calls run in that order.
+    results: VecDeque<StoredResult>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct StoredResult {
+    number: u64,
+    /// The body of the reply.
+    reply: Bytes,
 }
 
 impl Sessions {
@@ -157,10 +166,12 @@ impl Sessions {
         }
         if call.answered > session.answered {
             session.answered = call.answered;
-            while let Some(oldest) = session.results.first_entry()
-                && *oldest.key() < call.answered
-            {
-                oldest.remove();
+            while session.results.front().is_some_and(|oldest| oldest.number < call.answered) {
+                session.results.pop_front();
+            }
+            // Don't keep the memory of a burst for the rest of the session's life.
+            if session.results.capacity() > MIN_CAPACITY.max(4 * session.results.len()) {
+                session.results.shrink_to(MIN_CAPACITY.max(2 * session.results.len()));
             }
         }
         if call.number < session.answered {
@@ -169,32 +180,32 @@ impl Sessions {
         // A call only runs after all earlier ones that its client still wants. So if a later call
         // has run and this one has not, the client cancelled this one while it was in transit.
         // Running it now would apply the client's writes out of order.
-        let is_overtaken =
-            session.results.last_key_value().is_some_and(|(last, _)| *last > call.number);
-        if is_overtaken && !session.results.contains_key(&call.number) {
+        let stored = session.result(call.number);
+        let is_overtaken = session.results.back().is_some_and(|last| last.number > call.number);
+        if is_overtaken && stored.is_none() {
             return Some(Code::Refused.with("the call was cancelled, and a later one has run"));
         }
         // If the session is full, the client has to receive its earlier results first. Its oldest
         // outstanding call is exempt, because `answered` cannot advance until that one has run.
         let is_full = session.results.len() >= MAX_RESULTS && call.number > session.answered;
         let retry = is_full.then(|| Bytes::from_static(&[Code::Retry as u8]));
-        session.results.get(&call.number).cloned().or(retry)
+        stored.cloned().or(retry)
     }
 
     /// Whether a call has been applied, or the client no longer wants it.
     pub(crate) fn is_over(&self, id: u64, number: u64) -> bool {
         let is_over =
-            |session: &Session| number < session.answered || session.results.contains_key(&number);
+            |session: &Session| number < session.answered || session.result(number).is_some();
         self.sessions.get(&id).is_some_and(is_over)
     }
 
-    /// Remembers the result of a call.
+    /// Remembers the result of a call that [`deduplicate`](Self::deduplicate) has let through.
     pub(crate) fn remember(&mut self, id: u64, number: u64, result: Bytes) {
         if is_large(&result) {
             self.bytes_until_eviction = self.bytes_until_eviction.saturating_sub(result.len());
         }
         if let Some(session) = self.sessions.get_mut(&id) {
-            session.results.insert(number, result);
+            session.results.push_back(StoredResult { number, reply: result });
         }
     }
 
@@ -227,12 +238,18 @@ impl Sessions {
 }
 
 impl Session {
+    fn result(&self, number: u64) -> Option<&Bytes> {
+        let position = self.results.binary_search_by_key(&number, |stored| stored.number).ok()?;
+        Some(&self.results[position].reply)
+    }
+
     /// Keeps the latest large results until they add up to at least `bytes`, and drops the rest.
     /// Returns how many bytes we kept, and whether we dropped anything.
     fn keep_results(&mut self, bytes: usize) -> (usize, bool) {
         let mut kept = 0;
         let mut has_forgotten = false;
-        for result in self.results.values_mut().rev().filter(|result| is_large(result)) {
+        let latest_first = self.results.iter_mut().rev().map(|stored| &mut stored.reply);
+        for result in latest_first.filter(|result| is_large(result)) {
             if kept < bytes {
                 kept += result.len();
             } else {
@@ -301,7 +318,7 @@ mod tests {
     }
 
     fn sizes(sessions: &Sessions, id: u64) -> Vec<usize> {
-        sessions.sessions[&id].results.values().map(Bytes::len).collect()
+        sessions.sessions[&id].results.iter().map(|stored| stored.reply.len()).collect()
     }
 
     /// Uses a session at this time. Returns whether the cluster still knows it.

@@ -11,6 +11,7 @@ use crate::fsm::tasks::Task;
 use crate::metrics::Metrics;
 use crate::proto::frame::{ConnectionID, Origin};
 use crate::proto::log::{Batch, Command, ENTRY_OVERHEAD, NodeRaft};
+use bytes::Bytes;
 use little_raft::LogId;
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
@@ -23,6 +24,8 @@ pub(super) const MAX_ENTRY: usize = 4 << 20;
 /// We propose an entry with this many commands even if more keep arriving. The value is arbitrary.
 /// By then, each command's share of the fsync is small, and waiting only adds latency.
 const ENOUGH_COMMANDS: usize = 200;
+/// The capacity that we keep for the next entry. It fits `ENOUGH_COMMANDS` of a kilobyte each.
+const KEPT_BUFFER: usize = 256 << 10;
 /// The origin of the leader's own commands. No connection has this ID.
 const NOBODY: Origin = Origin { connection: ConnectionID(0), tag: 0 };
 
@@ -64,10 +67,10 @@ pub(super) fn reserve(
 ) {
     let share = if party == Party::Peer { &budget.replication } else { &budget.commands };
     if party == Party::Client && result_bytes > LARGE_RESULT {
-        to.push(share.reserve(bytes + REQUEST_OVERHEAD));
-        to.push(budget.replies.reserve(result_bytes));
+        share.reserve_in(to, bytes + REQUEST_OVERHEAD);
+        budget.replies.reserve_in(to, result_bytes);
     } else {
-        to.push(share.reserve(bytes + REQUEST_OVERHEAD + result_bytes));
+        share.reserve_in(to, bytes + REQUEST_OVERHEAD + result_bytes);
     }
 }
 
@@ -118,10 +121,13 @@ impl Proposals {
     pub(super) fn propose(
         &mut self, now: Duration, time: u64, raft: &mut NodeRaft, io: &mut Outbox,
     ) {
-        let NextEntry { commands, origins, reservations, .. } = take(&mut self.next);
+        let NextEntry { mut commands, origins, reservations, .. } = take(&mut self.next);
         self.earlier_commands = 0;
-
-        let batch = Batch { time, commands: commands.into(), ..Batch::default() };
+        // The log gets a copy without spare capacity, and the next entry reuses the buffer.
+        let batch = Batch { time, commands: Bytes::copy_from_slice(&commands), ..Batch::default() };
+        commands.clear();
+        commands.shrink_to(KEPT_BUFFER);
+        self.next.commands = commands;
         match raft.propose(Arc::new(vec![batch])) {
             Some(id) => {
                 drop(self.in_flight.insert(id, Proposed { at: now, origins, reservations }))

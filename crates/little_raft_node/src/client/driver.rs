@@ -6,9 +6,9 @@
 //! the connection itself, which saves a thread switch for each call.
 //!
 //! Writing at once is wasteful when many calls are in flight, though, because each write is a
-//! system call. So a call is written right away only if it is the only one. Otherwise it is written
-//! when somebody waits for a call, or when the I/O thread next wakes up, together with all the
-//! others that have piled up by then.
+//! system call. So a call is written right away only if it is the only one, and does not follow a
+//! batch of results. Otherwise it is written when somebody waits for a call, or when the I/O thread
+//! next wakes up, together with all the others that have piled up by then.
 
 use super::slot::Slot;
 use crate::net::connection::{Connection, Dialed, Stream, connect};
@@ -73,6 +73,7 @@ impl Handle {
             connection: None,
             scout: None,
             thread_will_send: false,
+            expects_burst: false,
             is_closed: false,
         };
         Arc::new(Handle { driver: Arc::new(Driver { cluster, state: Mutex::new(state) }) })
@@ -110,6 +111,9 @@ pub(super) struct State {
     /// new calls in response. The thread sends all of those in one write afterwards, so the callers
     /// don't have to.
     thread_will_send: bool,
+    /// Several results have arrived together since the last call, so the next one is probably the
+    /// first of several too.
+    expects_burst: bool,
     /// The client and all its calls have been dropped.
     is_closed: bool,
 }
@@ -155,7 +159,8 @@ impl Driver {
         }
         let now = Now { monotonic: state.began.elapsed(), wall: microseconds(SystemTime::now()) };
         let tag = state.session.begin(now, slot.clone(), request);
-        let is_only_call = state.session.calls() == 1 && !state.thread_will_send;
+        let starts_burst = take(&mut state.expects_burst);
+        let is_only_call = state.session.calls() == 1 && !state.thread_will_send && !starts_burst;
         if is_only_call || state.session.output.len() > LARGE_OUTPUT {
             state.send();
         }
@@ -197,6 +202,7 @@ impl Driver {
             let ended = take(&mut state.session.ended);
             // If there was only one call, its caller can send the next one itself.
             state.thread_will_send = state.session.calls() + ended.len() > 1;
+            state.expects_burst |= ended.len() > 1;
             let must_send = state.thread_will_send || state.may_have_output();
             let deadline = state.session.deadline().map(|due| state.began + due);
             drop(state);

@@ -15,9 +15,8 @@ use std::time::Instant;
 /// We read at most this much from one connection before giving the others a turn. The value is
 /// arbitrary.
 pub(crate) const READ_AT_ONCE: usize = 1 << 20;
-/// The size of our first read from a socket. The requests or replies that arrive together usually
-/// fit into this, so one system call is enough.
-const FIRST_READ: usize = 8 << 10;
+/// A client's buffers may keep this much capacity while they are empty. The value is arbitrary.
+const KEPT_BUFFER: usize = 8 << 10;
 
 /// One connection, with its buffers.
 #[derive(Debug)]
@@ -154,10 +153,9 @@ impl Connection {
             // `read_what_is_there` stops after a short read, so it would miss the end of the
             // stream. If the other side has already closed, no further event would tell us about
             // that.
-            None if self.is_closing || !cfg!(target_os = "linux") => {
-                stream.take(limit as u64).read_to_end(&mut self.input)
-            }
-            None => read_what_is_there(stream, limit, &mut self.input),
+            #[cfg(target_os = "linux")]
+            None if !self.is_closing => read_what_is_there(stream, limit, &mut self.input),
+            None => stream.take(limit as u64).read_to_end(&mut self.input),
             Some(session) => {
                 let encrypted = Encrypted { session, stream };
                 encrypted.take(limit as u64).read_to_end(&mut self.input)
@@ -180,7 +178,7 @@ impl Connection {
     /// now.
     pub(crate) fn free_memory(&mut self) {
         for buffer in [&mut self.input, &mut self.output] {
-            if buffer.is_empty() && buffer.capacity() > FIRST_READ && !self.is_peer {
+            if buffer.is_empty() && buffer.capacity() > KEPT_BUFFER && !self.is_peer {
                 *buffer = Vec::new();
             }
         }
@@ -243,13 +241,15 @@ impl Connection {
 /// Like `read_to_end`, but saves a system call when only a little has arrived. On Linux, a read
 /// that does not fill its buffer has drained the socket (see epoll(7)), so we can return
 /// `WouldBlock` right away instead of reading again to get it.
-fn read_what_is_there(
-    mut stream: &TcpStream, limit: usize, input: &mut Vec<u8>,
-) -> io::Result<usize> {
-    let mut buffer = [0; FIRST_READ];
+#[cfg(target_os = "linux")]
+fn read_what_is_there(stream: &TcpStream, limit: usize, input: &mut Vec<u8>) -> io::Result<usize> {
+    /// Even an entry with two hundred small commands fits, so one system call is usually enough.
+    const FIRST_READ: usize = 64 << 10;
+    let mut buffer = [std::mem::MaybeUninit::uninit(); FIRST_READ];
     let wanted = limit.min(FIRST_READ);
-    let read = stream.read(&mut buffer[..wanted])?;
-    input.extend(&buffer[..read]);
+    let (arrived, _) = rustix::io::read(stream, &mut buffer[..wanted])?;
+    let read = arrived.len();
+    input.extend_from_slice(arrived);
     if read > 0 && read < wanted {
         return Err(ErrorKind::WouldBlock.into());
     }

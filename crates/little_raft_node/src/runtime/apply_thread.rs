@@ -9,7 +9,6 @@
 use crate::storage::files::{STATE_STACK, spawn};
 use crate::storage::snapshots::{self, Snapshots};
 use crate::storage::state_dir::StateDirs;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use little_raft_logic::config::Timeouts;
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::applier::Applier;
@@ -22,6 +21,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -50,7 +50,7 @@ impl ApplyQueue {
         snapshots: Snapshots, began: Instant, timeouts: Timeouts,
         fail: impl FnOnce(Error) + Send + 'static,
     ) -> Result<(ApplyQueue, JoinHandle<()>, Position), Error> {
-        let (sender, jobs) = unbounded();
+        let (sender, jobs) = channel();
         let is_stopping = Arc::new(AtomicBool::new(false));
         let queue = ApplyQueue { jobs: Arc::new(sender), is_stopping: is_stopping.clone() };
         let mut thread = ApplyThread {
@@ -63,7 +63,7 @@ impl ApplyQueue {
             began,
             timeouts,
         };
-        let (opened_sender, opened) = unbounded();
+        let (opened_sender, opened) = channel();
         let thread =
             spawn("apply", STATE_STACK, move || match without_panic(|| thread.open(open)) {
                 Ok(mut fsm) => {
@@ -90,7 +90,7 @@ impl ApplyQueue {
     pub(super) fn run<R: Send + 'static>(
         &self, run: impl FnOnce(&mut Applier) -> Result<R, Error> + Send + 'static,
     ) -> Receiver<R> {
-        let (sender, receiver) = unbounded();
+        let (sender, receiver) = channel();
         self.send(Job::Run(Box::new(move |fsm| run(fsm).map(|result| drop(sender.send(result))))));
         receiver
     }

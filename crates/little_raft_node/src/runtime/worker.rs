@@ -1,8 +1,11 @@
 //! Threads for blocking work, which keep it off the event loop.
+//!
+//! Their queues are the standard library's, whose receivers sleep at once. Crossbeam's first spin and
+//! yield, which only wastes time when the next job is a whole round trip away.
 
 use crate::storage::files::spawn;
-use crossbeam_channel::{Sender, unbounded};
 use std::io;
+use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 
 type Job<C> = Box<dyn FnOnce(&mut C) + Send>;
@@ -18,7 +21,7 @@ pub(super) struct Worker<C> {
 
 impl<C: Send + 'static> Worker<C> {
     pub(super) fn start(name: &str, stack: usize, mut context: C) -> io::Result<Worker<C>> {
-        let (sender, jobs) = unbounded::<Job<C>>();
+        let (sender, jobs) = channel::<Job<C>>();
         let thread =
             spawn(name, stack, move || jobs.into_iter().for_each(|job| job(&mut context)))?;
         Ok(Worker { jobs: Some(sender), thread: Some(thread) })
