@@ -12,8 +12,8 @@ use crate::{Message, RejectionReason, ReplicaID, Request, Status};
 ///
 /// If you write your own transport between processes, there are three things to know:
 ///
-/// * The `serde` feature makes a [`Message`] serializable, and `little_raft_disk::encoding` can turn
-///   it into bytes and back.
+/// * The `serde` feature makes a [`Message`] serializable, and `little_raft_codec` can turn it into
+///   bytes and back.
 /// * A message does not say which cluster it belongs to. If a replica of another cluster could ever
 ///   reach yours, such as an old one after a restore, send a cluster ID along and check it.
 /// * A snapshot always travels as one message, however large it is. A transport that limits the
