@@ -33,7 +33,7 @@ pub(crate) enum Content {
 
 /// Identifies the commands that one replica sends to the leader of one term. It is random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct StreamID(pub(crate) [u8; 8]);
+pub(crate) struct StreamID(#[serde(with = "postcard::fixint::le")] pub(crate) u64);
 
 impl Transition {
     /// Roughly how many bytes this takes up in a queue or in the log.

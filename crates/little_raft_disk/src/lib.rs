@@ -52,7 +52,7 @@ pub use files::{
 #[doc(hidden)]
 pub use identity::{check_owner, create_empty, read_identity_file};
 #[doc(hidden)]
-pub use wal::Wal;
+pub use wal::{Wal, encode_sized};
 
 use identity::write_identity;
 use little_raft::ReplicaID;

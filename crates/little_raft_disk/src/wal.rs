@@ -7,6 +7,7 @@ use crate::record::{Owner, SECTOR, read_record, write_record};
 use crate::segment::{Access, Segment};
 use little_raft::{Entry, Index, LogUpdate, Snapshot, Storage};
 use little_raft_protocol::Identity;
+use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -15,8 +16,8 @@ use std::marker::PhantomData;
 use std::mem::{replace, take};
 use std::path::{Path, PathBuf, absolute};
 
-/// A segment is full at this many bytes. The value is a compromise: we free space a whole segment at
-/// a time, but each new segment costs an fsync of the directory.
+/// A segment is full at this many bytes. The value is a compromise: we free space a whole segment
+/// at a time, but each new segment costs an fsync of the directory.
 const SEGMENT_SIZE: u64 = 64 << 20;
 
 /// A new segment's file grows to its full size in about this many steps, which is 1 MiB at a time
@@ -198,11 +199,11 @@ where
         let last = last_index(&update)?;
         let snapshot = update.snapshot.take();
         if let Some(snapshot) = &snapshot {
-            self.write_snapshot(&encode(snapshot)?)?;
+            self.write_snapshot(&encode_sized(snapshot)?)?;
         }
         let base = update.base.index;
         let payload = Payload { snapshot: self.snapshot, update };
-        let record = encode(&payload)?;
+        let record = encode_sized(&payload)?;
         if self.segments.back().is_none_or(|segment| segment.end >= self.segment_size) {
             self.begin_segment()?;
         }
@@ -301,8 +302,12 @@ fn last_index<T, D>(update: &LogUpdate<T, D>) -> io::Result<Index> {
     Ok(first + entries.len() - 1)
 }
 
-fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(io::Error::other)
+/// Encodes a value in postcard. We measure it first, which is cheaper than letting the buffer grow.
+pub fn encode_sized(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let size = postcard::serialize_with_flavor(value, Size::default()).map_err(io::Error::other)?;
+    let mut bytes = vec![0; size];
+    postcard::to_slice(value, &mut bytes).map_err(io::Error::other)?;
+    Ok(bytes)
 }
 
 fn decode<V: DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {

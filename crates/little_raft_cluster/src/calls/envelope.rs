@@ -5,6 +5,7 @@ use crate::net::packet::Packet;
 use crate::pending::Wakers;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
+use little_raft_disk::encode_sized;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -113,7 +114,7 @@ impl Output {
 impl Envelope {
     pub(crate) fn into_packet(mut self) -> Option<Packet> {
         let data = self.snapshot_data().map(take);
-        let packet = Packet::new(postcard::to_stdvec(&self).ok()?);
+        let packet = Packet::new(encode_sized(&self).ok()?);
         match data {
             Some(data) => Some(packet.followed_by(data.reader(), data.size())),
             None => Some(packet),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
 use little_raft_disk::{Identity, check_owner, explain, open_patiently, write_atomically};
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
 const MAGIC: &str = "little_raft_cluster state";
@@ -25,7 +25,7 @@ pub(crate) struct SnapshotFiles {
 impl SnapshotFiles {
     /// Lets `write_state` write the state after the entry `last` into a new file.
     pub(crate) fn create(
-        &self, last: LogId, write_state: impl FnOnce(&mut File) -> io::Result<()>,
+        &self, last: LogId, write_state: impl FnOnce(&mut Paced<'_>) -> io::Result<()>,
     ) -> io::Result<SnapshotData> {
         let (file, position) = self.write(last, |file| write_with_checksum(file, write_state))?;
         SnapshotData::from_file(file, position)
@@ -33,7 +33,7 @@ impl SnapshotFiles {
 
     /// Gives a file to a snapshot that is only in memory.
     pub(super) fn store(&self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
-        let write_data = |file: &mut File| file.write_all(&snapshot.data.in_memory());
+        let write_data = |file: &mut Paced<'_>| file.write_all(&snapshot.data.in_memory());
         let (file, position) = self.write(snapshot.last(), write_data)?;
         snapshot.data.set_file(file, position);
         Ok(())
@@ -41,7 +41,7 @@ impl SnapshotFiles {
 
     /// Returns the durable file, and the position at which its data begins.
     fn write(
-        &self, last: LogId, write_data: impl FnOnce(&mut File) -> io::Result<()>,
+        &self, last: LogId, write_data: impl FnOnce(&mut Paced<'_>) -> io::Result<()>,
     ) -> io::Result<(File, u64)> {
         // Somebody may have replaced the directory since we opened it.
         check_owner(&self.dir, self.identity)?;
@@ -49,7 +49,7 @@ impl SnapshotFiles {
         let header = format!("{MAGIC} 1\n{}", self.label(last));
         let written = write_atomically(&path, |file, _| {
             file.write_all(header.as_bytes())?;
-            write_data(file)?;
+            write_data(&mut Paced { file, unsynced: 0 })?;
             open_patiently(|| file.try_clone())
         });
         Ok((written.map_err(|error| explain(error, "write", &path))?, header.len() as u64))
@@ -111,6 +111,43 @@ impl SnapshotFiles {
     /// The second line of a file, which tells us if it was renamed or comes from elsewhere.
     fn label(&self, LogId { term, index }: LogId) -> String {
         format!("{} {index} {term}\n", self.identity.cluster)
+    }
+}
+
+/// A file that is fsynced every few megabytes. With a single fsync at the end, those of the log
+/// would have to wait for the whole snapshot.
+pub(crate) struct Paced<'a> {
+    file: &'a mut File,
+    unsynced: usize,
+}
+
+impl Write for Paced<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        /// A solid-state disk writes this much in a few milliseconds.
+        const STEP_BYTES: usize = 4 << 20;
+        if self.unsynced >= STEP_BYTES {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        let count = self.file.write(bytes)?;
+        self.unsynced += count;
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Read for Paced<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.file.read(buffer)
+    }
+}
+
+impl Seek for Paced<'_> {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.file.seek(position)
     }
 }
 

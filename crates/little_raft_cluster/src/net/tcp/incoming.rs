@@ -206,6 +206,14 @@ struct Partial {
     reported_at: Instant,
 }
 
+impl Partial {
+    fn new(first: &Piece<'_>) -> Partial {
+        // We are not told the length, but most packets are about one of the sender's writes.
+        let capacity = if first.is_last { 0 } else { READ_BUFFER_BYTES / 2 };
+        Partial { bytes: Vec::with_capacity(capacity), reported_at: Instant::now() }
+    }
+}
+
 impl Reader<'_> {
     fn run(&mut self, mut stream: impl Read) -> io::Result<()> {
         let from = self.from;
@@ -251,7 +259,7 @@ impl Reader<'_> {
             return Ok(());
         }
         let mut partial = match self.partial.remove(piece.group) {
-            _ if piece.is_first => Partial { bytes: Vec::new(), reported_at: Instant::now() },
+            _ if piece.is_first => Partial::new(&piece),
             Some(partial) => partial,
             // The group has started in the middle of this packet.
             None => return Ok(()),
