@@ -1,11 +1,10 @@
 //! hiqlite. Its servers and clients are the program in `benchmarks/hiqlite`, which describes their
 //! configuration. Reads of its cache are not measured, because they are not linearizable.
 
+use crate::control::{self, parse_run};
 use crate::load::{Load, Result, Run, retry};
 use crate::process::{Process, build};
 use crate::{Fault, System};
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -54,7 +53,6 @@ pub const SQLITE_EMBEDDED: System = System {
 };
 
 const CONTROL_ADDRESSES: [&str; 3] = ["127.0.0.1:7361", "127.0.0.1:7362", "127.0.0.1:7363"];
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../hiqlite")
@@ -79,27 +77,12 @@ fn start(dir: &Path, log_sync: &str) -> Result<Vec<Process>> {
 }
 
 fn request(server: usize, request: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(CONTROL_ADDRESSES[server])?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.write_all(format!("{request}\n").as_bytes())?;
-    let mut response = String::new();
-    if BufReader::new(stream).read_line(&mut response)? == 0 {
-        return Err(format!("hiqlite has not responded to `{request}`").into());
-    }
-    Ok(response)
+    control::request(CONTROL_ADDRESSES[server], request)
 }
 
 /// The index of the leader of this store, if all servers agree on it.
 fn leader(store: &str) -> Result<usize> {
-    let mut ids = Vec::new();
-    for server in 0..CONTROL_ADDRESSES.len() {
-        ids.push(request(server, &format!("leader {store}"))?.trim().parse::<usize>()?);
-    }
-    ids.dedup();
-    match ids[..] {
-        [id] if id > 0 => Ok(id - 1),
-        _ => Err("hiqlite has no leader".into()),
-    }
+    control::leader(&CONTROL_ADDRESSES, &format!("leader {store}"))
 }
 
 fn run_remote(operation: &str, load: &Load) -> Result<Run> {
@@ -114,16 +97,6 @@ fn run_embedded(store: &str, operation: &str, load: &Load) -> Result<Run> {
     let tasks = load.clients * load.in_flight;
     let milliseconds = load.duration.as_millis();
     parse_run(&request(retry(|| leader(store))?, &format!("{operation} {tasks} {milliseconds}"))?)
-}
-
-/// Parses the elapsed time and then the latencies, in microseconds.
-fn parse_run(line: &str) -> Result<Run> {
-    let mut durations = Vec::new();
-    for word in line.split_whitespace() {
-        durations.push(Duration::from_micros(word.parse()?));
-    }
-    let (elapsed, latencies) = durations.split_first().ok_or("hiqlite's client has failed")?;
-    Run::new(*elapsed, latencies.to_vec())
 }
 
 fn failover(fault: Fault) -> Result<Duration> {

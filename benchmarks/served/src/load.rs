@@ -21,7 +21,9 @@ pub struct Load {
 pub struct Run {
     pub calls: usize,
     pub elapsed: Duration,
+    pub median: Duration,
     pub p99: Duration,
+    pub longest: Duration,
 }
 
 impl Run {
@@ -30,8 +32,9 @@ impl Run {
             return Err("no call has completed".into());
         }
         let calls = latencies.len();
-        let (_, p99, _) = latencies.select_nth_unstable(calls * 99 / 100);
-        Ok(Run { calls, elapsed, p99: *p99 })
+        latencies.sort_unstable();
+        let p99 = latencies[calls * 99 / 100];
+        Ok(Run { calls, elapsed, median: latencies[calls / 2], p99, longest: latencies[calls - 1] })
     }
 }
 

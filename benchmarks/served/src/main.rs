@@ -1,13 +1,16 @@
-//! Measures clusters of three processes on this machine, with their data on disk: the node, kv,
-//! their peers, and a baseline without consensus.
+//! Measures clusters of three processes on this machine, with their data on disk: the library, the node,
+//! kv, their peers, and a baseline without consensus.
 
 mod baseline;
 mod baseline_client;
 mod budgets;
 mod chart;
+mod control;
 mod control_plane;
+mod delay;
 mod etcd;
 mod hiqlite;
+mod library;
 mod load;
 mod node;
 mod process;
@@ -31,9 +34,10 @@ Each run measures every system once, in a new cluster. The tables show the media
 --seconds N    The duration of each load. Default: 3
 --load LIST    Clients x calls in flight per client. Default: 1x1,16x16,16x64,256x1
 --objects LIST The sizes of the control plane. Default: 10000,100000,1000000
---only LIST    Some of write,read,watch,failover,control-plane. Default: all
-SYSTEM         baseline, node, node-tls, hiqlite, hiqlite-embedded, hiqlite-async,
-               node-sqlite, hiqlite-sqlite, hiqlite-sqlite-embedded, kv or etcd.
+--only LIST    Some of write,read,watch,failover,control-plane and, for the library,
+               idle-groups,snapshot,disk-space,slow-disk,distant-quorum. Default: all
+SYSTEM         baseline, library, node, node-tls, hiqlite, hiqlite-embedded,
+               hiqlite-async, node-sqlite, hiqlite-sqlite, hiqlite-sqlite-embedded, kv or etcd.
                Default: all. etcd must be on the PATH
 
 `budgets` counts the instructions and allocations of a write, and fails if they exceed
@@ -63,8 +67,9 @@ struct System {
     has_etcd_api: bool,
 }
 
-const SYSTEMS: [System; 11] = [
+const SYSTEMS: [System; 12] = [
     baseline::SYSTEM,
+    library::SYSTEM,
     node::PLAIN,
     node::TLS,
     hiqlite::REMOTE,
@@ -117,7 +122,7 @@ fn parse(arguments: &[String]) -> Option<Options> {
         duration: Duration::from_secs(3),
         loads: vec![(1, 1), (16, 16), (16, 64), (256, 1)],
         objects: vec![10_000, 100_000, 1_000_000],
-        measurements: MEASUREMENTS.to_vec(),
+        measurements: all_measurements().collect(),
         systems: Vec::new(),
     };
     let mut arguments = arguments.iter();
@@ -146,8 +151,12 @@ fn parse_load(text: &str) -> Option<(usize, usize)> {
     Some((clients.parse().ok()?, in_flight.parse().ok()?))
 }
 
+fn all_measurements() -> impl Iterator<Item = &'static str> {
+    MEASUREMENTS.into_iter().chain(library::STUDIES.map(|(name, _)| name))
+}
+
 fn parse_measurement(text: &str) -> Option<&'static str> {
-    MEASUREMENTS.into_iter().find(|name| *name == text)
+    all_measurements().find(|name| *name == text)
 }
 
 /// Alternates between the systems, so that a disturbance of the machine affects all alike.
@@ -161,6 +170,9 @@ fn measure_all(options: &Options) -> Result<()> {
                 measure_control_plane(system, options, &mut report)?;
             }
         }
+    }
+    if options.systems.iter().any(|system| system.name == library::SYSTEM.name) {
+        library::study(&options.measurements, options.runs, &mut report)?;
     }
     print!("{report}");
     let results = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results");

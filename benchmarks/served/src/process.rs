@@ -107,13 +107,22 @@ impl Process {
         Ok(times)
     }
 
-    /// A field of `/proc/PID/status` that is in kB.
-    pub fn megabytes(&self, field: &str) -> Result<f64> {
+    /// The number in a field of `/proc/PID/status`.
+    pub fn status_field(&self, field: &str) -> Result<f64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-        let kibibytes =
-            line.ok_or(format!("/proc has no {field} for a process"))?.trim_end_matches("kB");
-        Ok(kibibytes.trim().parse::<f64>()? * 1024.0 / 1e6)
+        let line = line.ok_or(format!("/proc has no {field} for a process"))?;
+        Ok(line.trim_end_matches("kB").trim().parse()?)
+    }
+
+    /// A field of `/proc/PID/status` that is in kB.
+    pub fn megabytes(&self, field: &str) -> Result<f64> {
+        Ok(self.status_field(field)? * 1024.0 / 1e6)
+    }
+
+    /// Makes `VmHWM` start over from the memory that the process has now.
+    pub fn reset_peak_memory(&self) -> Result<()> {
+        Ok(fs::write(format!("/proc/{}/clear_refs", self.child.id()), "5")?)
     }
 }
 

@@ -1,0 +1,135 @@
+//! One process of the library as users deploy it, with TCP, a disk and the default settings. The
+//! library has no protocol for remote clients, so its clients are threads in this process.
+//!
+//! Usage: `library ID DIR GROUPS STATE_BYTES CONTROL_ADDRESS ADDRESS ADDRESS ADDRESS`
+//!
+//! `served` sends one line to the control address, and gets one back:
+//!
+//! * `leader`: the leader of the first group, once all groups have a state.
+//! * `write CLIENTS IN_FLIGHT MILLISECONDS`, and the same with `read`: the elapsed time and the
+//!   latency of each call, in microseconds.
+//! * `snapshot`: an empty line, once this replica has taken one.
+
+use little_raft_cluster::{Config, Error, Handle, Host, State, create};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+const VALUE_BYTES: usize = 256;
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Store {
+    latest: String,
+    /// These only make the snapshots large.
+    rows: BTreeMap<usize, String>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Put(String),
+}
+
+impl State for Store {
+    type Command = Command;
+    type Outcome = ();
+
+    fn apply(&mut self, Command::Put(value): Command) {
+        self.latest = value;
+    }
+}
+
+fn main() -> Result<()> {
+    let [_, id, dir, groups, state_bytes, control, addresses @ ..] =
+        &Vec::from_iter(env::args())[..]
+    else {
+        return Err("this program is started by `served`".into());
+    };
+    create(dir, 1.into(), id.parse()?)?;
+    let host = Host::open(dir, (1..).zip(addresses))?;
+    let rows = state_bytes.parse::<usize>()? / VALUE_BYTES;
+    let mut replicas = Vec::new();
+    for group in 0..groups.parse()? {
+        let store = Store { latest: value(), rows: (0..rows).map(|row| (row, value())).collect() };
+        replicas.push(host.start(&format!("group-{group}"), Config::new(1..=3), store)?);
+    }
+    let listener = TcpListener::bind(control)?;
+    thread::scope(|scope| {
+        for stream in listener.incoming().flatten() {
+            scope
+                .spawn(|| answer(stream, &replicas).map_err(|error| eprintln!("library: {error}")));
+        }
+    });
+    Ok(())
+}
+
+fn value() -> String {
+    "7".repeat(VALUE_BYTES)
+}
+
+fn answer(mut stream: TcpStream, replicas: &[Handle<Store>]) -> Result<()> {
+    let mut request = String::new();
+    BufReader::new(&stream).read_line(&mut request)?;
+    let replica = &replicas[0];
+    let response = match Vec::from_iter(request.split_whitespace())[..] {
+        ["leader"] => {
+            for replica in replicas {
+                replica.read(|_| ()).wait()?;
+            }
+            replica.status().and_then(|status| status.leader).unwrap_or(0).to_string()
+        }
+        ["snapshot"] => replica.snapshot().wait().map(|()| String::new())?,
+        ["write", ref load @ ..] => {
+            run(load, || replica.submit(Command::Put(value())), |write| write.wait())?
+        }
+        ["read", ref load @ ..] => {
+            run(load, || replica.read(|store| store.latest.clone()), |read| read.wait().map(drop))?
+        }
+        _ => return Err(format!("unknown request {request:?}").into()),
+    };
+    Ok(writeln!(stream, "{response}")?)
+}
+
+/// Runs a thread for each client, which keeps its number of calls in flight.
+fn run<Call>(
+    load: &[&str],
+    begin: impl Fn() -> Call + Sync,
+    wait: impl Fn(Call) -> std::result::Result<(), Error> + Sync,
+) -> Result<String> {
+    let [clients, in_flight, milliseconds] = load else {
+        return Err("a load has 3 numbers".into());
+    };
+    let clients: usize = clients.parse()?;
+    let in_flight: usize = in_flight.parse()?;
+    let started = Instant::now();
+    let end = started + Duration::from_millis(milliseconds.parse()?);
+    let client = || {
+        let mut calls = VecDeque::from_iter((0..in_flight).map(|_| (Instant::now(), begin())));
+        let mut latencies = Vec::new();
+        while let Some((began, call)) = calls.pop_front() {
+            wait(call)?;
+            let now = Instant::now();
+            latencies.push(now - began);
+            if now < end {
+                calls.push_back((now, begin()));
+            }
+        }
+        Ok::<_, Error>(latencies)
+    };
+    let results = thread::scope(|scope| {
+        let threads = Vec::from_iter((0..clients).map(|_| scope.spawn(client)));
+        Vec::from_iter(threads.into_iter().map(|thread| thread.join().expect("no client panics")))
+    });
+    let mut response = started.elapsed().as_micros().to_string();
+    for latencies in results {
+        for latency in latencies? {
+            response.push(' ');
+            response.push_str(&latency.as_micros().to_string());
+        }
+    }
+    Ok(response)
+}
