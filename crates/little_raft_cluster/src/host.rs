@@ -57,8 +57,8 @@ impl Host {
     /// beforehand, and it determines which replica this is.
     ///
     /// `addresses` maps IDs to `host:port`. It must include this replica, which listens at its own
-    /// address, and it should include the founders. The process learns the addresses of later
-    /// members by itself, and stores them.
+    /// address, and at the first start it should include the other members. The process learns the
+    /// addresses of later members by itself, and stores them.
     ///
     /// # Errors
     /// If the directory was never created or is in use, if this replica is missing from
