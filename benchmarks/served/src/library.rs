@@ -62,9 +62,9 @@ impl Setup<'_> {
             command.args([1 + self.more_groups, self.state_bytes].map(|number| number.to_string()));
             command.arg(control);
             for (peer, address) in ADDRESSES.into_iter().enumerate() {
-                match self.delay.filter(|_| peer != index) {
-                    Some(delay) => command.arg(delay::proxy(address, delay)?),
-                    None => command.arg(address),
+                match self.delay {
+                    Some(delay) if peer != index => command.arg(delay::proxy(address, delay)?),
+                    _ => command.arg(address),
                 };
             }
             command.envs(self.preload.map(|library| ("LD_PRELOAD", library)));

@@ -67,7 +67,7 @@ impl<S: Subject> Simulation<S> {
         self.begin_fsync(id, replica, ready.update, ready.after_persist, crash)
     }
 
-    /// Starts the fsync of an iteration. `messages` are sent when it has ended.
+    /// Starts the fsync of an iteration. We send `messages` once it completes.
     pub(crate) fn begin_fsync(
         &mut self, id: ReplicaID, mut replica: Running<S>, update: Option<UpdateOf<S>>,
         messages: Vec<MessageOf<S>>, crash: Option<CrashPoint>,

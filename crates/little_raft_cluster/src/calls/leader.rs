@@ -179,7 +179,9 @@ impl Leader {
     /// The core has rejected the request that it took last.
     pub(crate) fn on_rejection(&mut self, reason: RejectionReason, output: &mut Output) {
         // The other reasons pass by themselves, and the caller will ask again.
-        if let (RejectionReason::NoQuorum, Some(id)) = (reason, self.requester) {
+        if reason == RejectionReason::NoQuorum
+            && let Some(id) = self.requester
+        {
             self.finish(id, Err(Refusal::NoQuorum), output);
         }
     }

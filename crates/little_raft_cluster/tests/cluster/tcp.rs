@@ -72,7 +72,8 @@ fn a_flipped_bit_is_noticed_and_the_entry_is_sent_again() {
     let has_flipped = AtomicBool::new(false);
     let replicas = cluster(Arc::new(move |_, bytes| {
         let run = bytes.windows(100).position(|run| run == [b'A'; 100]);
-        if let Some(start) = run.filter(|_| !has_flipped.swap(true, SeqCst)) {
+        let Some(start) = run else { return };
+        if !has_flipped.swap(true, SeqCst) {
             bytes[start + 50] ^= 2;
         }
     }));

@@ -841,10 +841,10 @@ fn a_client_whose_leader_is_silent_sends_a_scout_to_another_member() {
         for impostor in &impostors {
             impostor.set_nonblocking(true).unwrap();
             if let Ok((mut stream, _)) = impostor.accept() {
-                let mut greeting = Vec::new();
-                send_frame(&mut greeting, 1, &hello);
+                let mut handshake = Vec::new();
+                send_frame(&mut handshake, 1, &hello);
                 // The client may have given up on this connection already.
-                let _ = stream.write_all(&greeting);
+                let _ = stream.write_all(&handshake);
                 stream.set_nonblocking(true).unwrap();
                 streams.push(stream);
             }

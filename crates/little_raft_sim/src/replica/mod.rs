@@ -8,7 +8,7 @@
 //!
 //! ```text
 //!   apply, send, …  │  persist  │  send, apply, …, status
-//!   right away      │  fsync    │  when the fsync has ended
+//!   right away      │  fsync    │  after the fsync
 //! ```
 //!
 //! A crash ends the replay at a random call, so the later ones never happened. The replay is also

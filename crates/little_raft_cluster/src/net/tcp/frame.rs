@@ -4,9 +4,8 @@
 //! length: u16 | length with all bits inverted: u16 | CRC-32 of the body: u32 | body, in postcard
 //! ```
 //!
-//! TCP's own checksum is weak, and is computed anew by some of the devices on the way. The length
-//! is there twice so that we notice a corrupt one at once, rather than wait for bytes that never
-//! come.
+//! TCP's own checksum is weak, and proxies and NATs recompute it. The length is there twice so that
+//! we notice a corrupt one at once, rather than wait for bytes that never come.
 
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize, Serializer};

@@ -110,7 +110,7 @@ impl Dialer {
         result
     }
 
-    /// Fails if the handshake does, and otherwise returns when the connection has ended.
+    /// Uses the connection until it closes. Returns an error only if the handshake fails.
     fn serve(&self, socket: &TcpStream) -> io::Result<()> {
         let id = ConnectionID(rand::random());
         let mut stream = self.peers.security.connect(socket)?;
