@@ -35,6 +35,7 @@ pub(crate) mod held;
 mod history;
 mod host;
 mod limits;
+mod names;
 mod nemesis;
 mod network;
 mod operator;
@@ -57,6 +58,7 @@ use little_raft_logic::simulation::{
 };
 use little_raft_node::transport::ConnectionID;
 use little_raft_node::{CallError, Consistency, NodeID};
+use names::{Names, address};
 use network::{Network, Packet, Place, Socket};
 use operator::{Operator, Role};
 use rand::seq::IndexedMutRandom;
@@ -205,7 +207,7 @@ pub struct Cluster<'w> {
     /// Numbers everything that must be unique.
     counter: u64,
     network: Network,
-    misroutes_until: Duration,
+    names: Names,
     flips_bits_until: Duration,
     tamper: Tamper,
     hosts: Vec<Host>,
@@ -226,10 +228,6 @@ pub struct Cluster<'w> {
     trace: Vec<String>,
 }
 
-fn address(host: usize) -> String {
-    format!("host{host}")
-}
-
 impl<'w> Cluster<'w> {
     /// A cluster whose nodes are empty, and about to start.
     pub fn new(workload: &'w mut dyn Workload, scenario: Scenario, seed: u64) -> Cluster<'w> {
@@ -244,7 +242,7 @@ impl<'w> Cluster<'w> {
             wakeups: BTreeMap::new(),
             counter: 0,
             network: Network::new(scenario.max_latency, scenario.bandwidth),
-            misroutes_until: Duration::ZERO,
+            names: Names::default(),
             flips_bits_until: Duration::ZERO,
             tamper: Box::new(|_| {}),
             hosts: Vec::new(),
@@ -478,16 +476,8 @@ impl<'w> Cluster<'w> {
 
     /// Opens a connection. Bytes that are sent before it is accepted follow it.
     fn dial(&mut self, from: Socket, address: &str) {
-        let mut host = address.strip_prefix("host").and_then(|it| it.parse().ok()).unwrap_or(0);
-        if self.now < self.misroutes_until && self.random.random_ratio(1, 3) {
-            let other = self.random.random_range(0..self.hosts.len());
-            // Only the operator may put a copy in the place of its original.
-            let is_copy = matches!(self.operator.roles[other], Role::Clone | Role::Old);
-            host = if is_copy { host } else { other };
-        }
-        if host >= self.hosts.len() {
-            return self.schedule(self.now, Due::Unreachable(from));
-        }
+        let (host, resolved_at) = self.look_up(address);
+        let Some(host) = host else { return self.schedule(resolved_at, Due::Unreachable(from)) };
         let place = Place::Host(host);
         let cuts = &self.network.cuts;
         let is_cut = cuts.contains(&(from.place, place)) || cuts.contains(&(place, from.place));
@@ -495,11 +485,11 @@ impl<'w> Cluster<'w> {
         let is_doomed =
             matches!(from.place, Place::Client(_)) && self.operator.roles[host] == Role::Old;
         if is_cut || is_doomed || !self.hosts[host].has_power {
-            return self.schedule(self.now + Duration::from_secs(2), Due::Unreachable(from));
+            return self.schedule(resolved_at + Duration::from_secs(2), Due::Unreachable(from));
         }
         let process = self.hosts[host].process.as_ref().map_or(0, |process| process.number);
         let to = Socket { place, process, connection: ConnectionID(2 * self.unique()) };
-        self.network.join(from, to);
+        self.network.join(from, to, resolved_at);
         self.send(from, Packet::Connect);
     }
 

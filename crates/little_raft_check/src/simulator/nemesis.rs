@@ -51,7 +51,9 @@ impl Cluster<'_> {
                 }
             }
             Fault::Partition => self.partition(number, until),
-            Fault::Misrouting => self.misroutes_until = until,
+            Fault::Misrouting => self.names.misroutes_until = until,
+            Fault::ReusedAddress => return self.reuse_address(number, until),
+            Fault::SlowLookups => self.names.slow_until = until,
             Fault::FlippedBits => self.flips_bits_until = until,
             Fault::SlowNode => {
                 host.max_fsync = Duration::from_millis(pick(&[1, 200, 2_000], &mut self.random));
@@ -112,7 +114,7 @@ impl Cluster<'_> {
     fn end_faults(&mut self) {
         self.note(format_args!("the faults end"));
         self.network.heal(self.now);
-        self.misroutes_until = self.now;
+        self.names.end_faults();
         self.flips_bits_until = self.now;
         self.first_calm_call = Some(self.history.len());
         self.upgrade_new_node();

@@ -75,15 +75,11 @@ impl Network {
         Network { pipes, cuts, max_latency, bandwidth, due: Vec::new() }
     }
 
-    pub(super) fn join(&mut self, one: Socket, other: Socket) {
+    /// Creates a connection, whose first packet leaves at `opens_at`.
+    pub(super) fn join(&mut self, one: Socket, other: Socket, opens_at: Duration) {
         for (from, to) in [(one, other), (other, one)] {
-            let pipe = Pipe {
-                to,
-                packets: VecDeque::new(),
-                busy_until: Duration::ZERO,
-                queued: 0,
-                reported: 0,
-            };
+            let pipe =
+                Pipe { to, packets: VecDeque::new(), busy_until: opens_at, queued: 0, reported: 0 };
             self.pipes.insert(from, pipe);
         }
     }

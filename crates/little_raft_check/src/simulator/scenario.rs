@@ -18,6 +18,10 @@ pub enum Fault {
     Partition,
     /// For a while, connections may lead to another node than the one that was dialed.
     Misrouting,
+    /// For a while, the address of a node leads to another machine.
+    ReusedAddress,
+    /// For a while, it takes seconds to look up an address.
+    SlowLookups,
     /// For a while, some packets arrive with a flipped bit.
     FlippedBits,
     /// Fsyncs and methods become slow on one node.
@@ -90,12 +94,14 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds.
-    pub const ALL: [Fault; 36] = {
+    pub const ALL: &[Fault] = {
         use Fault::*;
-        [
+        &[
             Reset,
             Partition,
             Misrouting,
+            ReusedAddress,
+            SlowLookups,
             FlippedBits,
             SlowNode,
             HangingDisk,

@@ -1,0 +1,76 @@
+//! Addresses are names, and this is their DNS.
+//!
+//! Every machine has a name of its own, [`address`]. Any name can be pointed at any machine, for a
+//! while or for good. As in real life, that does not affect the connections that are already open.
+
+use super::Cluster;
+use super::operator::Role;
+use super::scenario::pick;
+use rand::RngExt;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+#[derive(Debug, Default)]
+pub(super) struct Names {
+    /// The names that have been pointed at a machine, and until when.
+    pointers: BTreeMap<String, (usize, Duration)>,
+    /// Until then, any lookup may return any machine.
+    pub(super) misroutes_until: Duration,
+    /// Until then, lookups take up to [`MAX_LOOKUP`].
+    pub(super) slow_until: Duration,
+}
+
+/// A resolver waits 5 s for a server that is down, and then asks the next one.
+const MAX_LOOKUP: Duration = Duration::from_secs(6);
+
+/// The name that a machine has from the start.
+pub(super) fn address(host: usize) -> String {
+    format!("host{host}")
+}
+
+impl Names {
+    /// Makes `name` lead to `host`. With `Duration::MAX`, that outlasts the faults.
+    pub(super) fn point(&mut self, name: String, host: usize, until: Duration) {
+        self.pointers.insert(name, (host, until));
+    }
+
+    pub(super) fn end_faults(&mut self) {
+        self.pointers.retain(|_, (_, until)| *until == Duration::MAX);
+        self.misroutes_until = Duration::ZERO;
+        self.slow_until = Duration::ZERO;
+    }
+}
+
+impl Cluster<'_> {
+    /// The machine that a name leads to at the moment.
+    pub(super) fn host_at(&self, name: &str) -> Option<usize> {
+        let pointer = self.names.pointers.get(name).filter(|(_, until)| self.now < *until);
+        let owner = name.strip_prefix("host").and_then(|number| number.parse().ok());
+        pointer.map(|(host, _)| *host).or(owner).filter(|host| *host < self.hosts.len())
+    }
+
+    /// What a lookup returns, and when.
+    pub(super) fn look_up(&mut self, name: &str) -> (Option<usize>, Duration) {
+        let is_slow = self.now < self.names.slow_until;
+        let at = if is_slow { self.within(MAX_LOOKUP) } else { self.now };
+        if self.now < self.names.misroutes_until && self.random.random_ratio(1, 3) {
+            return (self.wrong_host().or(self.host_at(name)), at);
+        }
+        (self.host_at(name), at)
+    }
+
+    /// Points the address of `host` at another machine. Returns whether that is possible.
+    pub(super) fn reuse_address(&mut self, host: usize, until: Duration) -> bool {
+        let Some(other) = self.wrong_host() else { return false };
+        self.names.point(self.hosts[host].config.address().into(), other, until);
+        true
+    }
+
+    /// A machine that a name may lead to by accident. A copy in the place of its original is a
+    /// rollback, which the nodes cannot always survive, so we leave that to the operator.
+    fn wrong_host(&mut self) -> Option<usize> {
+        let host = pick(&Vec::from_iter(0..self.hosts.len()), &mut self.random);
+        let is_copy = matches!(self.operator.roles[host], Role::Clone | Role::Old);
+        (!is_copy).then_some(host)
+    }
+}
