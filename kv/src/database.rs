@@ -102,7 +102,7 @@ struct Role {
     term: u64,
     /// When `leader` last changed.
     since: Instant,
-    /// The node is empty, was removed, or belongs to a cluster that was restored elsewhere. We turn
+    /// The node is empty, was removed, has a new address, or belongs to a cluster that was restored elsewhere. We turn
     /// its clients away, but may still use its store to report its status.
     is_outsider: bool,
     /// The node is an outsider and is not current, so we must not use the last published store at
@@ -544,8 +544,8 @@ impl Database {
 
 /// Translates our configuration into a builder for the node.
 fn node_builder(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuilder<DurableStore> {
-    // The node needs all addresses to find its peers after a move. But if it bootstraps by itself, it
-    // does so with everybody in its list, so then we have to leave out those that join later.
+    // If the node bootstraps by itself, it does so with everybody in its list, so then we have to
+    // leave out those that join later.
     let bootstraps = config.bootstraps && !own.joining;
     let nodes = config.nodes.iter().filter(|node| !(bootstraps && node.joining));
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
@@ -882,16 +882,20 @@ async fn add_unstarted_members(database: Arc<Database>) {
             }
             let Some(member) = unstarted(id) else { continue };
             let UnstartedMember { raft, is_learner, is_move } = &member;
+            // A move replaces a member with one that has the same role, unless it has been removed.
+            let members = database.node_status().unwrap_or_default().members;
+            let votes = match members.get(&NodeID(id)) {
+                _ if !is_move => !is_learner,
+                Some(moving) => moving.is_voter || moving.awaits_vote,
+                None => continue,
+            };
             let mut changes = database.follow();
             // The plan goes away when the new member announces itself, or if an operator changes or
             // cancels it.
             let plan_is_gone = async {
                 while unstarted(id).as_ref() == Some(&member) && changes.changed().await.is_ok() {}
             };
-            let adding = match is_move {
-                true => cluster.move_in_term(id, raft, term as usize),
-                false => cluster.add_in_term(id, raft, !is_learner, term as usize),
-            };
+            let adding = cluster.add_in_term(id, raft, votes, term as usize);
             // If the call succeeds, we still wait for the plan to go away, or we would repeat the
             // call at every tick. That wait is longer than the call's own timeout, so that we get
             // to see its error.

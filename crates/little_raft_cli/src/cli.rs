@@ -100,6 +100,10 @@ enum Command {
         /// `pack` to make one from an existing database
         #[arg(long, value_name = "BACKUP")]
         from: Option<PathBuf>,
+        /// Starts from the data that the nodes already have, after a quorum has got new addresses.
+        /// The old machines must stay off
+        #[arg(long, conflicts_with = "from")]
+        in_place: bool,
     },
     /// Shows the state of each node
     Status,
@@ -408,7 +412,7 @@ fn run_node<S: Service>(
 /// Carries out a command, and returns the text to print.
 fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<String, AnyError> {
     Ok(match command {
-        Command::Bootstrap { ids, from } => {
+        Command::Bootstrap { ids, from, in_place } => {
             let mut bootstrap = Bootstrap::new();
             let mut client = arguments.client()?;
             if let Some(nodes) = arguments.founders(ids)? {
@@ -417,6 +421,9 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
             }
             if let Some(backup) = from {
                 bootstrap = bootstrap.from_backup(backup);
+            }
+            if *in_place {
+                bootstrap = bootstrap.in_place();
             }
             client.bootstrap(bootstrap).wait()?;
             "the cluster is running".into()

@@ -10,8 +10,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// The ID by which operators know a node, such as 1, 2 or 3. A replacement can reuse it, because
-/// Raft never sees it. Raft uses the random [`ReplicaID`](little_raft::ReplicaID) that each data
-/// directory has, and having a type of its own keeps this ID from being mistaken for that one.
+/// Raft never sees it. Raft uses the [`ReplicaID`](little_raft::ReplicaID) that a data directory has
+/// at its address, and having a type of its own keeps this ID from being mistaken for that one.
 ///
 /// Methods that take a node ID also accept a plain `u64`. An ID is printed, parsed and serialized
 /// as that number.
@@ -80,10 +80,10 @@ pub struct Config {
     /// This node's ID.
     pub node: NodeID,
     /// The addresses of all nodes, including this one, as the operator gave them in `--nodes`.
-    /// Comments and messages call this the node's *list*. An empty node uses it to look for its
-    /// cluster. After that, it is only a fallback for the addresses in the roster.
-    pub seeds: BTreeMap<NodeID, String>,
-    /// If true, an empty node keeps trying to bootstrap a cluster from `seeds`.
+    /// Comments and messages call this the node's *list*. The node's own address is part of its
+    /// replica ID. It only uses the other ones while it is not a member.
+    pub nodes: BTreeMap<NodeID, String>,
+    /// If true, an empty node keeps trying to bootstrap a cluster from `nodes`.
     pub bootstraps: bool,
     /// True if the node was given no list of nodes. It then bootstraps itself, and refuses to add
     /// others.
@@ -138,8 +138,8 @@ pub struct Timeouts {
     /// this long for a status that another node relays.
     pub keepalive: Duration,
     /// We close a connection between peers if nothing arrives on it for this long. This is also how
-    /// long we give a node that may just be starting, before we warn about it or give up on a
-    /// bootstrap.
+    /// long we give a node that may just be starting, before we warn about it, give up on a
+    /// bootstrap, or let auto-join move it.
     pub peer_silence: Duration,
     /// A client must send its handshake within this time, and must not stall for longer than this
     /// while it is sending or reading a frame.
@@ -309,7 +309,7 @@ impl Default for Config {
             data_dir: PathBuf::new(),
             cluster: UNNAMED.into(),
             node: NodeID(1),
-            seeds: BTreeMap::from([(NodeID(1), "127.0.0.1:7000".to_string())]),
+            nodes: BTreeMap::from([(NodeID(1), "127.0.0.1:7000".to_string())]),
             bootstraps: false,
             is_standalone: false,
             auto_joins: false,
@@ -334,12 +334,12 @@ impl Config {
     /// [`ErrorKind::InvalidConfig`], with a description of the problem.
     pub fn validate(&self) -> Result<(), Error> {
         let invalid = |text: String| Err(Error::new(ErrorKind::InvalidConfig, text));
-        if !self.seeds.contains_key(&self.node) {
+        if !self.nodes.contains_key(&self.node) {
             let node = self.node;
             return invalid(format!("the list of nodes must include this node: {node}=ADDRESS"));
         }
         let mut addresses = BTreeSet::new();
-        for address in self.seeds.values() {
+        for address in self.nodes.values() {
             if !addresses.insert(address) {
                 return invalid(format!(
                     "two nodes have the address {address}: give each node its own address"
@@ -371,6 +371,6 @@ impl Config {
 
     /// This node's address, according to its own list.
     pub fn address(&self) -> &str {
-        self.seeds.get(&self.node).map_or("", String::as_str)
+        self.nodes.get(&self.node).map_or("", String::as_str)
     }
 }

@@ -21,7 +21,7 @@ pub enum ErrorKind {
     Io(io::ErrorKind),
     /// A file is corrupt or missing, or has a different format version.
     Corrupt,
-    /// The data directory is a clone, or was rolled back to an older copy.
+    /// The data directory is an older copy of a member's.
     StaleData,
     /// The leader's log conflicts with a committed entry, which means that other nodes have lost
     /// data.

@@ -1,9 +1,9 @@
 //! How a client tells the nodes of its cluster from other nodes that answer at the same addresses.
 //!
 //! Addresses outlive the nodes behind them. The machine of a member may be given to another cluster,
-//! and old machines may boot after a move or a restore. Neither can know that it is not the one that
+//! and old machines may boot after a restore. Neither can know that it is not the one that
 //! the client wants, so the client has to remember what it has seen. It stays with the first cluster
-//! that it reaches, and only follows that cluster through moves and restores.
+//! that it reaches, and only follows that cluster through restores.
 //!
 //! A client has several connections: one for the leader, one for local reads, and others for the
 //! status and backups. They all share one [`KnownCluster`], so that none of them goes back to nodes
@@ -35,8 +35,10 @@ struct Learned {
 impl Learned {
     fn check_lineage(&self, found: &Lineage) -> Result<(), &'static str> {
         if self.lineage.supersedes(found) {
-            Err("its data is from before a restore or a move. If you have undone that, restart \
-                 this client")
+            Err(
+                "its data is from before a restore or a `bootstrap --in-place`. If you have undone \
+                 that, restart this client",
+            )
         } else if self.lineage.is_unrelated_to(found) {
             Err("it belongs to another cluster with the same name. If that is intended, restart \
                  this client")
@@ -83,11 +85,7 @@ impl KnownCluster {
         if found.cluster.is_some() && found.cluster != learned.lineage.cluster {
             learned.term = 0;
         }
-        // A new member learns its cluster's ID before it gets the roster, so it may report no
-        // predecessors yet. We must not forget a restore because of that.
-        let knows_less = found.cluster == learned.lineage.cluster
-            && found.predecessors.len() < learned.lineage.predecessors.len();
-        if found.cluster.is_some() && !knows_less {
+        if found.cluster.is_some() {
             learned.lineage.clone_from(found);
         }
         Ok(())

@@ -1100,19 +1100,14 @@ mod tests {
     }
 
     #[test]
-    fn a_client_does_not_go_back_to_the_machines_from_before_a_restore_or_a_move() {
+    fn a_client_does_not_go_back_to_the_machines_from_before_a_restore() {
         let (old, new) = (1, 2);
-        let node = |cluster, moves| ServerInfo {
-            lineage: Lineage {
-                cluster: Some(cluster),
-                predecessors: (old..cluster).collect(),
-                moves,
-            },
+        let node = |cluster| ServerInfo {
+            lineage: Lineage { cluster: Some(cluster), predecessors: (old..cluster).collect() },
             ..ServerInfo::default()
         };
-        let current = node(new, 1);
-        for (next, is_used) in [(node(old, 5), false), (node(new, 0), false), (node(new, 1), true)]
-        {
+        let current = node(new);
+        for (next, is_used) in [(node(old), false), (node(new), true)] {
             let mut client = client();
             client.connected(ZERO, false);
             client.handle_handshake(ZERO, &current);
@@ -1120,21 +1115,6 @@ mod tests {
             client.poll(millis(200));
             client.connected(millis(200), false);
             client.handle_handshake(millis(200), &next);
-            assert_eq!(client.link == Link::Up, is_used, "{next:?}");
-        }
-    }
-
-    #[test]
-    fn a_new_member_without_data_does_not_make_a_client_forget_a_restore() {
-        let node = |cluster, predecessors| ServerInfo {
-            lineage: Lineage { cluster: Some(cluster), predecessors, moves: 0 },
-            ..ServerInfo::default()
-        };
-        let (restored, new_member, old) = (node(2, vec![1]), node(2, vec![]), node(1, vec![]));
-        let mut client = client();
-        for (next, is_used) in [(restored, true), (new_member, true), (old, false)] {
-            client.connected(ZERO, false);
-            client.handle_handshake(ZERO, &next);
             assert_eq!(client.link == Link::Up, is_used, "{next:?}");
         }
     }
@@ -1373,7 +1353,7 @@ mod tests {
     fn a_term_from_before_a_restore_does_not_make_a_client_leave() {
         let mut client = waiting_client();
         client.scout().handle_handshake(ZERO, &member(2, 3, 6));
-        let lineage = Lineage { cluster: Some(2), predecessors: vec![1], moves: 0 };
+        let lineage = Lineage { cluster: Some(2), predecessors: vec![1] };
         client.handle_handshake(ZERO, &ServerInfo { lineage, ..member(1, 1, 2) });
         client.poll(millis(800));
         assert!(client.is_up());
@@ -1437,8 +1417,8 @@ mod tests {
 
     #[test]
     fn a_session_follows_its_sibling_to_the_new_machines() {
-        let leader_at = |address: &str, moves| ServerInfo {
-            lineage: Lineage { cluster: Some(1), moves, ..Lineage::default() },
+        let leader_at = |address: &str, cluster| ServerInfo {
+            lineage: Lineage { cluster: Some(cluster), predecessors: (0..cluster).collect() },
             node: NodeID(1),
             leader: Some(NodeID(1)),
             addresses: [(NodeID(1), address.to_string())].into(),

@@ -143,7 +143,7 @@ impl Server {
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
         let raft = address(urls)?;
         let conflicts = |plan: UnstartedMember| {
-            plan.raft != raft || (!plan.is_move && plan.is_learner != is_learner)
+            plan.raft != raft || plan.is_move || plan.is_learner != is_learner
         };
         if self.planned(id)?.is_some_and(conflicts) {
             // Drop the old plan, or the leader would keep looking for the member at its address, or

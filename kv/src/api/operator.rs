@@ -19,6 +19,19 @@ fn unusable(error: io::Error) -> Status {
 }
 
 impl Server {
+    async fn run_bootstrap(&self, bootstrap: Bootstrap) -> RpcResult<Empty> {
+        match self.database.cluster().bootstrap(bootstrap).await {
+            Ok(()) => Ok(Response::new(Empty {})),
+            Err(CallError::NotDone(reason) | CallError::Invalid(reason)) => {
+                Err(Status::failed_precondition(reason))
+            }
+            // The cluster may or may not exist now, which `kv bootstrap` recognizes by `Aborted`.
+            // With `Unavailable`, it would assume that nothing was done, and go on to the next
+            // node.
+            Err(error) => Err(Status::aborted(format!("{error}; see `kv status`"))),
+        }
+    }
+
     /// Saves an uploaded backup to a temporary file and strips its trailer. Returns `None` if the
     /// stream is empty, which asks for an empty cluster.
     async fn receive_backup(
@@ -55,7 +68,8 @@ impl Operator for Arc<Server> {
         if self.database.node_status().is_some_and(|status| !status.members.is_empty()) {
             return Err(Status::failed_precondition(
                 "this node already belongs to a cluster, and `kv bootstrap` needs empty nodes. To \
-                 bring an empty node into that cluster, use `kv members add`",
+                 bring an empty node into that cluster, use `kv members add`. If a quorum has new \
+                 addresses, use `kv bootstrap --in-place`",
             ));
         }
         let backup = self.receive_backup(request.into_inner()).await?;
@@ -64,15 +78,13 @@ impl Operator for Arc<Server> {
         if let Some(backup) = &backup {
             bootstrap = bootstrap.from_backup(backup.path());
         }
-        match self.database.cluster().bootstrap(bootstrap).await {
-            Ok(()) => Ok(Response::new(Empty {})),
-            Err(CallError::NotDone(reason) | CallError::Invalid(reason)) => {
-                Err(Status::failed_precondition(reason))
-            }
-            // The cluster may or may not exist now, which `kv bootstrap` recognizes by `Aborted`.
-            // With `Unavailable`, it would assume that nothing was done, and go on to the next
-            // node.
-            Err(error) => Err(Status::aborted(format!("{error}; see `kv status`"))),
-        }
+        self.run_bootstrap(bootstrap).await
+    }
+
+    async fn bootstrap_in_place(&self, request: Request<Empty>) -> RpcResult<Empty> {
+        // Without a leader, nobody can log in, and our store may not have the latest users.
+        Access::default().check_root(&client_of(&request)?.caller)?;
+        let nodes = self.database.config().nodes.iter().map(|node| (node.id, &node.raft));
+        self.run_bootstrap(Bootstrap::new().nodes(nodes).in_place()).await
     }
 }

@@ -1,10 +1,12 @@
-//! `kv bootstrap`, which creates a cluster, either empty or from a backup.
+//! `kv bootstrap`, which creates a cluster, either empty, from a backup, or from the data that its
+//! nodes already have.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::Failure;
 use crate::cli::output::{Output, spinner};
 use clap::Args;
 use futures_util::stream::{self, Stream, StreamExt};
+use kv::proto::etcdserverpb::Empty;
 use kv::proto::health::CheckRequest;
 use kv::proto::health::health_client::HealthClient;
 use kv::proto::kv::BackupPiece;
@@ -24,6 +26,10 @@ pub(crate) struct Bootstrap {
     /// Restore this backup. It is uploaded, so the nodes need no copy; /dev/stdin works too
     #[arg(long, value_name = "BACKUP")]
     from: Option<PathBuf>,
+    /// Keep the data that the nodes already have, after a quorum has got new addresses. The old
+    /// machines must stay off
+    #[arg(long, conflicts_with = "from")]
+    in_place: bool,
 }
 
 /// Streams a file in pieces. We always send an empty piece first, because a stream with no pieces
@@ -54,7 +60,11 @@ pub(crate) async fn bootstrap(
         .call(Repeat::Yes, CheckRequest::default(), HealthClient::new, HealthClient::check)
         .await?;
     let progress = spinner("{spinner} bootstrapping");
+    let in_place = bootstrap.in_place;
     let send = async |node: &mut OperatorClient<_>, request: Request<Option<Arc<File>>>| {
+        if in_place {
+            return node.bootstrap_in_place(request.map(|_| Empty {})).await;
+        }
         node.bootstrap(request.map(|backup| stream::iter(backup).flat_map(pieces))).await
     };
     let result = client.patient().call(Repeat::No, backup, OperatorClient::new, send).await;

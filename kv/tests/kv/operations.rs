@@ -283,7 +283,8 @@ async fn a_member_is_given_its_new_address_before_it_moves_there() {
     cluster.config.nodes[2].raft = address.clone();
     cluster.run(2).await;
     eventually("it has moved", async || {
-        cluster.database(0).node_status().unwrap().members[&NodeID(3)].address == address
+        let member = &cluster.database(0).node_status().unwrap().members[&NodeID(3)];
+        member.address == address && !member.awaits_vote
     })
     .await;
     // From here on, there is no quorum without this node.

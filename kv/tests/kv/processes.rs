@@ -410,6 +410,15 @@ async fn a_node_can_move_to_another_address() {
 #[tokio::test]
 async fn all_nodes_can_move_at_once_even_if_some_have_joined_later() {
     let mut processes = Processes::start(2, SETTINGS).await;
+    let http = processes.http[1].clone();
+    let revision = async || {
+        let response = send(&http, "POST", "/v3/kv/range", &[], r#"{"key": "YQ=="}"#).await.ok();
+        let body: serde_json::Value = serde_json::from_str(&response.text()).unwrap();
+        assert_eq!(body["count"], "1");
+        body["header"]["revision"].as_str().unwrap().parse::<u64>().unwrap()
+    };
+    send(&http, "PUT", "/kv/a", &[], "1").await.ok();
+    let before = revision().await;
     for index in 0..2 {
         processes.kill(index);
         processes.raft[index] = free_address();
@@ -418,7 +427,16 @@ async fn all_nodes_can_move_at_once_even_if_some_have_joined_later() {
         processes.write_config(index, 1);
         processes.spawn(index);
     }
+    eventually("the notice", async || {
+        let response = try_send(&http, "GET", "/readyz", &[], "", CALL_TIMEOUT).await;
+        response.is_ok_and(|response| response.text().contains("bootstrap --in-place`"))
+    })
+    .await;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
+    let output = command.args(["bootstrap", "--in-place"]).env("KV_NODES", &http).output().unwrap();
+    assert!(output.status.success(), "{output:?}\n{}", processes.logs());
     processes.wait_until_writable(1).await;
+    assert!(revision().await > before + 1_000_000, "the revision jumps, as after a restore");
 }
 
 /// Runs `kv members` at the first node.

@@ -29,6 +29,7 @@ enum Step {
     Idle,
     Uploading,
     Bootstrapping,
+    InPlace,
 }
 
 impl Cluster<'_> {
@@ -74,6 +75,24 @@ impl Cluster<'_> {
         }
     }
 
+    /// Runs `bootstrap --in-place` once, at any of the nodes.
+    pub(super) fn bootstrap_in_place(&mut self) {
+        let host = pick(&self.members(), &mut self.random);
+        self.note(format_args!("the operator runs bootstrap --in-place at host{host}"));
+        self.backup = None;
+        self.founding = Some(Founding { backup: None, step: Step::InPlace });
+        self.connect_directly(host);
+        let nodes = Some(self.addresses());
+        let request = BootstrapRequest {
+            nodes,
+            in_place: true,
+            ..BootstrapRequest::new(self.random.random())
+        };
+        let request = Request::Admin(AdminRequest::Bootstrap(request));
+        let timeout = pick(&[500, 10_000], &mut self.random);
+        self.begin(self.backup_client(), 0, request, Duration::from_millis(timeout));
+    }
+
     /// `uploaded` is how much of the backup the node has, once it has said so.
     fn continue_bootstrap(&mut self, uploaded: Option<usize>) {
         let Some(founding) = &mut self.founding else { return };
@@ -101,6 +120,11 @@ impl Cluster<'_> {
         let exists = match outcome {
             // The operator has given up on this request already.
             _ if step == Step::Idle => return,
+            outcome if step == Step::InPlace => {
+                self.note(format_args!("that ends as {:?}", outcome.map(drop)));
+                self.founding = None;
+                return self.connect_directly(0);
+            }
             Ok(response) if step == Step::Uploading => {
                 return self.continue_bootstrap(response.uploaded().map(|size| size as usize));
             }

@@ -35,6 +35,7 @@ pub(crate) mod held;
 mod history;
 mod host;
 mod limits;
+mod moves;
 mod names;
 mod nemesis;
 mod network;
@@ -393,14 +394,14 @@ impl<'w> Cluster<'w> {
         let mut config = Config {
             cluster: "simulated".into(),
             node,
-            seeds: others,
+            nodes: others,
             auto_joins,
             memory_budget,
             large_request: 1_000,
             snapshot_growth,
             ..Config::default()
         };
-        config.seeds.insert(node, address(number));
+        config.nodes.insert(node, address(number));
         config.timeouts.tick = self.scenario.tick;
         config.timeouts.compare = self.scenario.compare;
         config.timeouts.scrub = Duration::from_secs(10);
@@ -482,8 +483,7 @@ impl<'w> Cluster<'w> {
         let cuts = &self.network.cuts;
         let is_cut = cuts.contains(&(from.place, place)) || cuts.contains(&(place, from.place));
         // Old machines that cannot reach their successor serve old data, as the documents say.
-        let is_doomed =
-            matches!(from.place, Place::Client(_)) && self.operator.roles[host] == Role::Old;
+        let is_doomed = matches!(from.place, Place::Client(_)) && self.is_outdated(host);
         if is_cut || is_doomed || !self.hosts[host].has_power {
             return self.schedule(resolved_at + Duration::from_secs(2), Due::Unreachable(from));
         }
@@ -571,6 +571,7 @@ impl<'w> Cluster<'w> {
     fn run_host(&mut self, number: usize) -> Result<(), Violation> {
         let mut outputs = Vec::new();
         let wall = self.wall();
+        let counts = !self.is_outdated(number);
         let host = &mut self.hosts[number];
         let next = host.run(self.now, wall, &mut self.random, &mut outputs);
         let Some(process) = &host.process else { return Ok(()) };
@@ -582,7 +583,6 @@ impl<'w> Cluster<'w> {
         let raft = process.server.raft();
         let place = Place::Host(number);
         let process = process.number;
-        let counts = self.operator.roles[number] != Role::Old;
         if counts && raft.leader == Some(raft.id) {
             self.history.leads(raft.id, raft.term)?;
         }

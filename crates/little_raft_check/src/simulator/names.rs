@@ -4,8 +4,6 @@
 //! while or for good. As in real life, that does not affect the connections that are already open.
 
 use super::Cluster;
-use super::operator::Role;
-use super::scenario::pick;
 use rand::RngExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,23 +52,19 @@ impl Cluster<'_> {
         let is_slow = self.now < self.names.slow_until;
         let at = if is_slow { self.within(MAX_LOOKUP) } else { self.now };
         if self.now < self.names.misroutes_until && self.random.random_ratio(1, 3) {
-            return (self.wrong_host().or(self.host_at(name)), at);
+            return (Some(self.any_host()), at);
         }
         (self.host_at(name), at)
     }
 
     /// Points the address of `host` at another machine. Returns whether that is possible.
     pub(super) fn reuse_address(&mut self, host: usize, until: Duration) -> bool {
-        let Some(other) = self.wrong_host() else { return false };
+        let other = self.any_host();
         self.names.point(self.hosts[host].config.address().into(), other, until);
         true
     }
 
-    /// A machine that a name may lead to by accident. A copy in the place of its original is a
-    /// rollback, which the nodes cannot always survive, so we leave that to the operator.
-    fn wrong_host(&mut self) -> Option<usize> {
-        let host = pick(&Vec::from_iter(0..self.hosts.len()), &mut self.random);
-        let is_copy = matches!(self.operator.roles[host], Role::Clone | Role::Old);
-        (!is_copy).then_some(host)
+    fn any_host(&mut self) -> usize {
+        self.random.random_range(0..self.hosts.len())
     }
 }

@@ -6,8 +6,8 @@
 //! `wait` passes too early, the cluster loses its quorum, and the run fails.
 
 use super::host::Disk;
+use super::moves::Move;
 use super::scenario::pick;
-
 use super::violation::{Violation, violation};
 use super::{Binary, Cluster, Due, Fault, RECOVERY, address};
 use little_raft::Term;
@@ -52,13 +52,24 @@ pub(super) enum Change {
     Heal { host: usize, is_idle: bool },
     /// Wait until this machine says that it is stuck, and another one leads. Then restart it.
     Unstick(usize),
-    /// Wait until these new machines work, at which point the power fails. Then go on with the change
-    /// that the move has interrupted.
-    Move { hosts: Vec<usize>, then: Box<Change> },
+    /// Get the nodes that have new addresses back into the cluster.
+    Move(Move),
     /// Run `wait` until it passes. If this machine asks to be added meanwhile, add it.
     Wait(Option<usize>),
     /// Ask for this until it is done, or until `status` shows that it will finish by itself.
     Request(AdminRequest),
+}
+
+impl Change {
+    /// The node that is being added, demoted or removed.
+    pub(super) fn node(&self) -> Option<NodeID> {
+        match self {
+            Change::Request(AdminRequest::Add { node, .. } | AdminRequest::Remove { node }) => {
+                Some(*node)
+            }
+            _ => None,
+        }
+    }
 }
 
 pub(super) struct Operator {
@@ -68,22 +79,24 @@ pub(super) struct Operator {
     /// The version that new machines get.
     version: usize,
     pub(super) change: Option<Change>,
+    /// The ID of the cluster, as of the latest bootstrap or move that is complete.
+    pub(super) cluster: Option<u64>,
     /// The nodes that the operator has asked to be voters.
-    voters: BTreeSet<NodeID>,
+    pub(super) voters: BTreeSet<NodeID>,
     /// A data directory that is not mounted at the moment, and its machine.
     unmounted: Option<(usize, Disk)>,
     /// When the operator will interrupt the present change to move some nodes.
     moves_at: Option<Duration>,
-    is_asking: bool,
+    pub(super) is_asking: bool,
     /// The tag of the latest request.
     pub(super) tag: u64,
     /// While all attempts of a removal have ended as `NotDone`: the term in which it began, and
     /// whether the node voted.
-    before_removal: Option<(Term, bool)>,
+    pub(super) before_removal: Option<(Term, bool)>,
     /// Why the latest request has failed.
     error: String,
     /// An earlier copy of a machine's data directory.
-    images: BTreeMap<usize, Disk>,
+    pub(super) images: BTreeMap<usize, Disk>,
     next_node: u64,
     /// The cluster has three voters or more, and no change has begun since that was seen.
     pub(super) can_spare_a_node: bool,
@@ -98,6 +111,7 @@ impl Operator {
             binaries,
             version: 0,
             change: None,
+            cluster: None,
             voters: BTreeSet::new(),
             unmounted: None,
             moves_at: None,
@@ -115,6 +129,7 @@ impl Operator {
     /// A new cluster is about to be bootstrapped with these nodes.
     pub(super) fn begin_again(&mut self, voters: BTreeSet<NodeID>) {
         self.change = Some(Change::Bootstrap);
+        self.cluster = None;
         self.voters = voters;
         self.moves_at = None;
         self.images.clear();
@@ -136,7 +151,7 @@ impl Operator {
 }
 
 impl Cluster<'_> {
-    fn status(&self, host: usize) -> Option<&NodeStatus> {
+    pub(super) fn status(&self, host: usize) -> Option<&NodeStatus> {
         self.hosts[host].process.as_ref().map(|process| process.server.status())
     }
 
@@ -162,6 +177,21 @@ impl Cluster<'_> {
             self.operator.version = self.operator.binaries.len() - 1;
             self.hosts[host].binary = self.operator.binary();
             self.crash(host, false, self.now);
+            return true;
+        }
+        if fault == Fault::Clone {
+            self.copy_host(host, Role::Clone);
+            return true;
+        }
+        if matches!(fault, Fault::Move | Fault::MoveSome | Fault::MoveAll)
+            && self.operator.is_idle()
+        {
+            self.operator.change = Some(match fault {
+                Fault::Move => self.move_one(host),
+                Fault::MoveSome => self.move_some(host),
+                _ => self.move_together(&self.members()),
+            });
+            self.operator.can_spare_a_node = false;
             return true;
         }
         let leader = self.leader().filter(|_| self.operator.is_idle());
@@ -193,12 +223,7 @@ impl Cluster<'_> {
                 self.operator.unmounted = Some((host, self.hosts[host].disk.clone()));
                 self.wipe(host)
             }
-            Fault::MoveAll if self.is_ready() => {
-                self.move_nodes(&self.members());
-                Change::Wait(None)
-            }
-            Fault::MoveSome if self.is_ready() => self.move_some(host),
-            Fault::MoveDuringChange if self.is_ready() => {
+            Fault::MoveDuringChange => {
                 let change = pick(&[Fault::Add, Fault::Demote, Fault::Remove], &mut self.random);
                 if !self.try_change(change, host) {
                     return false;
@@ -216,16 +241,6 @@ impl Cluster<'_> {
                 self.hosts[host].diverges = true;
                 self.operator.roles[host] = Role::Unsound;
                 Change::Replace(host)
-            }
-            Fault::Move if may_fail => {
-                self.kill(host, false);
-                self.operator.roles[host] = Role::Retired;
-                let copy = self.copy_host(host, Role::Member);
-                self.add(copy)
-            }
-            Fault::Clone if may_fail => {
-                self.copy_host(host, Role::Clone);
-                return true;
             }
             Fault::TruncatedLog if may_fail => {
                 self.crash(host, false, self.now);
@@ -267,80 +282,6 @@ impl Cluster<'_> {
         cluster.is_ready() && members == self.members().len()
     }
 
-    /// Interrupts the present change, if there is one, and moves `host` and some other members.
-    fn move_some(&mut self, host: usize) -> Change {
-        let mut moving = self.members();
-        moving.retain(|other| *other == host || self.random.random());
-        self.note(format_args!("the machines {moving:?} move"));
-        self.stop_asking();
-        self.operator.before_removal = None;
-        let hosts = self.move_nodes(&moving);
-        let moved = |old| moving.iter().position(|it| *it == old).map_or(old, |at| hosts[at]);
-        let added = self.host_being_added().map(moved);
-        let then = match (self.operator.change.take(), added) {
-            (Some(Change::Request(_)), Some(added)) => self.add(added),
-            (Some(Change::Request(removal)), None) => Change::Request(removal),
-            _ => Change::Wait(added),
-        };
-        Change::Move { hosts, then: Box::new(then) }
-    }
-
-    /// Whether the leader and those of `hosts` that it counts as members have completed their move.
-    fn has_moved(&self, hosts: &[usize]) -> bool {
-        let Some(leader) = self.leader().and_then(|host| self.status(host)) else { return false };
-        let is_member =
-            |host: &&usize| leader.members.contains_key(&self.hosts[**host].config.node);
-        let has_leader = |host: &usize| self.status(*host).is_some_and(|it| it.leader.is_some());
-        !leader.is_moving && hosts.iter().filter(is_member).all(has_leader)
-    }
-
-    /// If a node's removal went through before the cluster was stopped, the cluster moves without it.
-    /// Like any node that was removed before a move, it is then one of the old machines.
-    fn leave_removed_node_behind(&mut self, change: &Change) {
-        if let Change::Request(AdminRequest::Remove { node }) = change
-            && let Some(leader) = self.leader().and_then(|host| self.status(host))
-            && !leader.members.contains_key(node)
-            && let Some(host) =
-                self.members().into_iter().find(|it| self.hosts[*it].config.node == *node)
-        {
-            self.operator.roles[host] = Role::Old;
-        }
-    }
-
-    /// Stops the cluster, copies the data directories of `moving` to new machines, and starts all
-    /// members with a new list. Returns the new machines.
-    fn move_nodes(&mut self, moving: &[usize]) -> Vec<usize> {
-        for host in self.hosts_in_use() {
-            self.kill(host, false);
-            if self.operator.roles[host] == Role::Member && !moving.contains(&host) {
-                self.schedule_within(self.scenario.max_outage, Due::Start(host));
-            } else {
-                self.operator.roles[host] = Role::Retired;
-            }
-        }
-        let copies = moving.iter().map(|host| self.copy_host(*host, Role::Member)).collect();
-        let list = self.addresses();
-        for host in self.members() {
-            self.hosts[host].config.seeds = list.clone();
-        }
-        // The operator passes the same list to the commands.
-        self.clients[self.scenario.clients].session.learn(list, false);
-        copies
-    }
-
-    /// Boots some of the machines that are switched off. Returns whether there were any.
-    pub(super) fn boot_old_machines(&mut self) -> bool {
-        let mut has_booted = false;
-        for host in 0..self.hosts.len() {
-            if self.operator.roles[host] == Role::Retired && self.random.random_ratio(2, 3) {
-                self.operator.roles[host] = Role::Old;
-                self.schedule_within(self.scenario.max_outage, Due::Start(host));
-                has_booted = true;
-            }
-        }
-        has_booted
-    }
-
     fn add_node(&mut self) -> Change {
         let node = NodeID(self.operator.next_node);
         self.operator.next_node += 1;
@@ -359,35 +300,34 @@ impl Cluster<'_> {
         }
         // As the documents warn, a node with auto-join cannot tell old machines that have elected a
         // leader from the real cluster.
-        for old in self.hosts_in_use() {
-            if self.operator.roles[old] == Role::Old {
-                self.kill(old, false);
-                self.operator.roles[old] = Role::Retired;
-            }
-        }
+        self.switch_off_old_machines();
         let mut others = self.addresses();
         others.remove(&node);
         let config = &mut self.hosts[host].config;
         // Its list must lead to some member.
-        if !config.seeds.values().any(|seed| others.values().any(|other| other == seed)) {
-            config.seeds.extend(others.pop_last());
+        if !config.nodes.values().any(|seed| others.values().any(|other| other == seed)) {
+            config.nodes.extend(others.pop_last());
         }
         Change::Wait(Some(host))
     }
 
-    fn add(&self, host: usize) -> Change {
-        let node = self.hosts[host].config.node;
-        let votes = self.operator.voters.contains(&node);
-        Change::Request(AdminRequest::Add { node, address: address(host), votes })
+    pub(super) fn add(&self, host: usize) -> Change {
+        Change::Request(self.add_request(host))
     }
 
-    fn addresses(&self) -> BTreeMap<NodeID, String> {
+    pub(super) fn add_request(&self, host: usize) -> AdminRequest {
+        let node = self.hosts[host].config.node;
+        let votes = self.operator.voters.contains(&node);
+        AdminRequest::Add { node, address: address(host), votes }
+    }
+
+    pub(super) fn addresses(&self) -> BTreeMap<NodeID, String> {
         let members = self.members().into_iter();
         members.map(|host| (self.hosts[host].config.node, address(host))).collect()
     }
 
     /// Deletes a data directory. The node restarts with the same arguments.
-    fn wipe(&mut self, number: usize) -> Change {
+    pub(super) fn wipe(&mut self, number: usize) -> Change {
         let until = self.within(self.scenario.max_outage);
         self.crash(number, false, until);
         self.operator.images.remove(&number);
@@ -412,31 +352,23 @@ impl Cluster<'_> {
         let copy = image.stored.metadata.as_ref()?;
         let is_witness = |other: &usize| {
             let metadata = self.hosts[*other].disk.stored.metadata.as_ref();
-            *other == host || metadata.is_some_and(|witness| copy.is_stale_to(witness))
+            *other == host || metadata.is_some_and(|witness| copy.is_stale_to(&witness.identity))
         };
         if !self.members().iter().all(is_witness) {
             return None;
         }
         self.crash(host, false, self.now);
         self.hosts[host].disk = self.operator.images.remove(&host)?;
+        self.restart_unseen(host);
         self.operator.roles[host] = Role::Unsound;
         Some(Change::Replace(host))
-    }
-
-    /// Starts a copy of a data directory on a new machine, whose own address is in its list.
-    fn copy_host(&mut self, original: usize, role: Role) -> usize {
-        let config = self.hosts[original].config.clone();
-        let copy = self.add_host(config.node, config.seeds, role);
-        self.hosts[copy].config.auto_joins = config.auto_joins;
-        self.hosts[copy].binary = self.hosts[original].binary.clone();
-        self.hosts[copy].disk = self.hosts[original].disk.clone();
-        copy
     }
 
     /// A node has stopped by itself, or does not start.
     pub(super) fn stopped(
         &mut self, host: usize, result: Result<(), Error>,
     ) -> Result<(), Violation> {
+        let is_outdated = self.is_outdated(host);
         self.kill(host, false);
         let node = self.hosts[host].config.node;
         self.note(format_args!("node {node} on host{host} stops: {result:?}"));
@@ -444,7 +376,16 @@ impl Cluster<'_> {
             || self.operator.change == Some(Change::Request(AdminRequest::Remove { node }));
         let is_rotten = matches!(self.operator.change, Some(Change::Heal { host: rotten, .. }) if rotten == host);
         match (result.as_ref().map_err(Error::kind), self.operator.roles[host]) {
-            (_, Role::Old) => self.operator.roles[host] = Role::Retired,
+            (kind, Role::Old) if is_outdated || kind != Err(ErrorKind::LogConflict) => {
+                self.operator.roles[host] = Role::Retired;
+            }
+            // The old machine has come back in the middle of the move.
+            (Err(ErrorKind::StaleData), Role::Member)
+                if result.as_ref().is_err_and(|it| it.to_string().contains("stop it there")) =>
+            {
+                self.switch_off_old_machines();
+                self.schedule(self.now, Due::Start(host));
+            }
             (Ok(()) | Err(ErrorKind::Io(io::ErrorKind::StorageFull)), _) => {
                 self.schedule_within(self.scenario.max_outage, Due::Start(host));
             }
@@ -472,7 +413,7 @@ impl Cluster<'_> {
                 self.schedule(self.now, Due::Start(host));
             }
             // No upgrade waits for it.
-            (Err(ErrorKind::IncompatibleProgram), Role::Removed) => {
+            (Err(ErrorKind::IncompatibleProgram), Role::Removed | Role::Clone) => {
                 self.operator.roles[host] = Role::Retired
             }
             _ => return violation("healthy nodes run", format!("node {node} stops: {result:?}")),
@@ -489,7 +430,7 @@ impl Cluster<'_> {
         }
     }
 
-    fn host_being_added(&self) -> Option<usize> {
+    pub(super) fn host_being_added(&self) -> Option<usize> {
         match &self.operator.change {
             Some(Change::Request(AdminRequest::Add { address: added, .. })) => {
                 (0..self.hosts.len()).find(|host| address(*host) == *added)
@@ -561,17 +502,11 @@ impl Cluster<'_> {
                     self.operator.change = None;
                 }
             }
-            Some(Change::Move { hosts, then }) if self.has_moved(&hosts) => {
-                self.leave_removed_node_behind(&then);
-                self.blackout();
-                // As in `admit`, a node with auto-join could join the old machines instead.
-                if !(self.scenario.auto_joins && matches!(*then, Change::Wait(Some(_)))) {
-                    self.boot_old_machines();
-                }
-                self.operator.change = Some(*then);
-            }
+            Some(Change::Move(moving)) => self.continue_move(moving),
             Some(Change::Wait(host)) if is_ready && self.operator.unmounted.is_none() => {
                 self.check_voters()?;
+                let leader = self.leader().and_then(|leader| self.status(leader));
+                self.operator.cluster = leader.and_then(|status| status.lineage.cluster);
                 if host.is_some_and(|host| self.hosts[host].config.auto_joins) {
                     self.coverage.count("nodes joined by themselves");
                 }
@@ -583,13 +518,7 @@ impl Cluster<'_> {
                     self.operator.change = Some(self.add(host));
                 }
             }
-            Some(Change::Request(request)) if !self.operator.is_asking => {
-                self.operator.is_asking = true;
-                self.note(format_args!("the operator asks for {request:?}"));
-                // With a short timeout, the change is interrupted, and asked for again.
-                let timeout = Duration::from_millis(pick(&[30, 500, 10_000], &mut self.random));
-                self.begin(self.scenario.clients, 0, Request::Admin(request), timeout);
-            }
+            Some(Change::Request(request)) if !self.operator.is_asking => self.ask(request),
             _ => {}
         }
         // Users learn where the cluster is, if all nodes that they know have left.
@@ -607,6 +536,14 @@ impl Cluster<'_> {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn ask(&mut self, request: AdminRequest) {
+        self.operator.is_asking = true;
+        self.note(format_args!("the operator asks for {request:?}"));
+        // With a short timeout, the change is interrupted, and asked for again.
+        let timeout = Duration::from_millis(pick(&[30, 500, 10_000], &mut self.random));
+        self.begin(self.scenario.clients, 0, Request::Admin(request), timeout);
     }
 
     /// At any moment of the replacement, the directory that was not mounted may come back.
@@ -648,7 +585,7 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    fn stop_asking(&mut self) {
+    pub(super) fn stop_asking(&mut self) {
         self.operator.is_asking = false;
         // A late result must not be taken for that of the next change.
         self.clients[self.scenario.clients].session.cancel(self.operator.tag);
@@ -657,6 +594,9 @@ impl Cluster<'_> {
     pub(super) fn change_ended(&mut self, outcome: Outcome) {
         self.stop_asking();
         self.note(format_args!("the change ends as {:?}", outcome.as_ref().map(drop)));
+        if matches!(self.operator.change, Some(Change::Move(_))) {
+            return;
+        }
         let added = self.host_being_added();
         if let Err(error) = outcome {
             self.operator.error = error.to_string();

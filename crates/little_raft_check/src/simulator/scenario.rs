@@ -69,7 +69,7 @@ pub enum Fault {
     Remove,
     /// A voter becomes a learner.
     Demote,
-    /// A node moves to another address.
+    /// A node moves to another address. Its old machine may come back in the middle of that.
     Move,
     /// All nodes move to other addresses at once.
     MoveAll,

@@ -33,7 +33,9 @@ use crate::fsm::snapshot::{self, Captured, Description, Import};
 use crate::fsm::system::{StateHeader, System};
 use crate::fsm::timers::{call_due, stays_due};
 use crate::proto::frame::{Code, MAX_RESULT};
-use crate::proto::log::{Batch, ClusterID, Command, Digest, IdempotencyKey, SessionCall};
+use crate::proto::log::{
+    Batch, ClusterID, Command, Digest, IdempotencyKey, NodeUpdate, SessionCall, rosters_in,
+};
 use crate::proto::message::Query;
 use crate::time::{Warning, microseconds, system_time};
 use bytes::Bytes;
@@ -65,8 +67,17 @@ pub struct Position {
 impl Position {
     /// Whether the state comes from the log of a different cluster. Comparing `last` with the log is
     /// not enough, because two clusters often have entries with the same term and index.
-    pub(crate) fn is_foreign_to(self, cluster: ClusterID) -> bool {
-        self.last.index > 0 && self.cluster != cluster
+    pub(crate) fn is_foreign_to(self, log: &NodeUpdate) -> bool {
+        let in_force = rosters_in(log).take_while(|(index, _)| *index <= self.last.index).last();
+        if let Some((_, roster)) = in_force {
+            return roster.cluster != self.cluster;
+        }
+        // The state is older than the snapshot, and the cluster may have been bootstrapped in place
+        // between the two.
+        let Some((_, roster)) = rosters_in(log).next() else { return false };
+        let is_related =
+            roster.cluster == self.cluster || roster.predecessors.contains(&self.cluster);
+        self.last.index > 0 && !is_related
     }
 }
 
@@ -172,6 +183,10 @@ impl Machine {
             self.interrupt_migration();
         }
         if let Some(roster) = &batch.roster {
+            // The cluster only changes in the middle of a log if it was bootstrapped in place.
+            if last.index > 0 && roster.cluster != self.system.header.cluster {
+                self.pass_to(roster.cluster);
+            }
             self.system.header.cluster = roster.cluster;
         }
         // Never go backwards, even if a new leader did not know yet how far the time had got.
@@ -519,8 +534,6 @@ impl Machine {
         description.expect(&import.file)?;
         let header = &mut machine.system.header;
         if header.cluster != import.cluster {
-            header.predecessors = header.lineage();
-            header.cluster = import.cluster;
             header.last = import.last;
             // The new nodes may run another program, so their first leader decides again which
             // methods can be called. The version stays, because it says what the data means.
@@ -528,11 +541,19 @@ impl Machine {
             header.migration = None;
             machine.held_back = program.queries.to_vec();
             machine.system.results = Results::default();
-            machine.system.sessions.restored(import.cluster);
-            machine.context().run(|| machine.state.restored());
+            machine.pass_to(import.cluster);
         }
         machine.checkpoint()?;
         Ok(machine)
+    }
+
+    /// Makes this the state of a cluster that takes over from the one that produced it.
+    fn pass_to(&mut self, cluster: ClusterID) {
+        self.system.header.predecessors = self.system.header.lineage();
+        self.system.header.cluster = cluster;
+        self.system.sessions.restored(cluster);
+        self.context().run(|| self.state.restored());
+        self.has_changed = true;
     }
 }
 

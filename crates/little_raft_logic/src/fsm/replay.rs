@@ -4,7 +4,7 @@ use crate::error::{Error, ErrorKind};
 use crate::fsm::machine::Machine;
 use crate::fsm::program::Program;
 use crate::fsm::snapshot::Import;
-use crate::proto::log::{Batch, ClusterID, Command, NodeUpdate};
+use crate::proto::log::{Batch, Command, NodeUpdate};
 use little_raft::{Index, LogId};
 use std::io::Read;
 use std::path::Path;
@@ -27,7 +27,7 @@ pub fn replay(
         return Err(Error::new(ErrorKind::InvalidConfig, text));
     }
     let mut machine = Machine::open(program, dir)?;
-    if cluster_of(log).is_some_and(|cluster| machine.position().is_foreign_to(cluster)) {
+    if machine.position().is_foreign_to(log) {
         let text = "the log and the directory `state` belong to different clusters: use another \
                     node's data directory";
         return Err(Error::new(ErrorKind::Corrupt, text));
@@ -63,13 +63,4 @@ fn was_applied_by_quorum(log: &NodeUpdate, index: Index) -> bool {
         Ok((Command::Agreed(digest), _)) => digest.index >= index,
         _ => false,
     })
-}
-
-/// The cluster that wrote a log, or `None` if the log is empty.
-fn cluster_of(log: &NodeUpdate) -> Option<ClusterID> {
-    let roster = match &log.snapshot {
-        Some(snapshot) => &snapshot.data.roster,
-        None => log.entries.iter().find_map(|entry| entry.transitions.first()?.roster.as_ref())?,
-    };
-    Some(roster.cluster)
 }

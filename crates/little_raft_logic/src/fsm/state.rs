@@ -51,8 +51,8 @@ pub trait State: Send + 'static {
     where
         Self: Sized;
 
-    /// Called when a new cluster starts from a backup that contains this state. This must be
-    /// deterministic. [`now`](crate::fsm::context::now) returns the time of the backup here.
+    /// Called when a new cluster takes this state over, from a backup or in place. This must be
+    /// deterministic. [`now`](crate::fsm::context::now) returns the time of the state's last entry here.
     fn restored(&mut self) {}
 
     /// Captures the current state, and returns a function that writes it out. That function runs on

@@ -10,7 +10,7 @@ use crate::fsm::migration::Attempt;
 use crate::fsm::results::Results;
 use crate::fsm::sessions::Sessions;
 use crate::fsm::state::Records;
-use crate::proto::log::ClusterID;
+use crate::proto::log::{ClusterID, predecessors_after};
 use little_raft::LogId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -25,17 +25,12 @@ const KEY: u8 = b'k';
 /// key sorts first, so we check the version before we try to decode any of the others.
 const FORMAT: FormatLine = FormatLine { line: "little_raft records 1\n", what: "a checkpoint" };
 
-/// How many predecessor clusters a state remembers, so that we recognize their machines if they
-/// boot again. The list is in every handshake, so it needs a bound. The value is arbitrary, but we
-/// don't expect a machine to stay off through this many restores.
-const MAX_PREDECESSORS: usize = 16;
-
 /// Identifies the state in a file. This is part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateHeader {
     /// The cluster whose log produced this state.
     pub cluster: ClusterID,
-    /// The clusters from whose backups that cluster was restored, oldest first.
+    /// The clusters whose data that cluster has taken over, oldest first.
     pub(super) predecessors: Vec<ClusterID>,
     /// The last entry of that log which the state contains.
     pub last: LogId,
@@ -64,12 +59,11 @@ impl StateHeader {
 
     /// The predecessors of a cluster that is restored from this state.
     pub(super) fn lineage(&self) -> Vec<ClusterID> {
-        let mut clusters = self.predecessors.clone();
         // A state that `pack` has made comes from no cluster, which its header records as 0.
-        if self.cluster != 0 {
-            clusters.push(self.cluster);
+        if self.cluster == 0 {
+            return Vec::new();
         }
-        clusters.split_off(clusters.len().saturating_sub(MAX_PREDECESSORS))
+        predecessors_after(self.cluster, &self.predecessors)
     }
 }
 

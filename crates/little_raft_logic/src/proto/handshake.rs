@@ -6,12 +6,14 @@
 //! protocol. A new field must be an `Option`, or have `#[serde(default)]`.
 
 use super::status::Lineage;
-use crate::codec::encoding::{decode_with_names, encode, encoded_with_names};
+use crate::codec::encoding::{decode_with_names, encode, encoded, encoded_with_names};
 use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_frame};
-use crate::proto::log::{ClusterID, Incarnation, RosterEntry};
+use crate::proto::log::{
+    ClusterID, DirectoryID, Incarnation, RosterEntry, directory_id, replica_id,
+};
 use crate::proto::status::Progress;
-use little_raft::{Index, LogId, ReplicaID, Term};
+use little_raft::{Index, LogId, Membership, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,32 +63,19 @@ pub(crate) struct ServerInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
-    /// The node's address, according to its own list.
-    pub(crate) address: String,
+    /// The last of these is the running process. The others are the earlier starts of its data
+    /// directory that its peers may be looking for. See `server/identity.rs`.
+    pub(crate) incarnations: BTreeSet<Incarnation>,
     /// The members, according to the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
-    /// The term and the index of the node's last log entry, from which its peers can tell whose
-    /// `members` are the newest. The node only updates this when the term or the members change, so
-    /// that it does not have to send a handshake after every write.
-    pub(crate) members_as_of: (Term, Index),
-    /// The clusters from whose backups the node's cluster was restored, according to its roster.
-    pub(crate) predecessors: Vec<ClusterID>,
-    /// How many *moves* that roster records, meaning that a member changed its address.
-    pub(crate) moves: u64,
-    /// The incarnation that the node has reached for each peer, even if it does not accept its
-    /// messages yet. Members compare these in a *roll call*, which lets them accept new addresses
-    /// without a leader once they have all met the same processes. See `server/moves.rs`.
-    pub(crate) found: BTreeMap<ReplicaID, Incarnation>,
-    /// Old copies of members, which answer at the member's address but which the node refuses to talk
-    /// to. Such a copy should stop, but behind NAT it may believe that it is merely being moved, and
-    /// keep waiting. Seeing itself in this list tells it that it is still at its old address.
-    pub(crate) refused: Vec<Incarnation>,
-    /// The members that the node reaches at a different address than the roster's, with that
-    /// address.
-    pub(crate) found_elsewhere: BTreeMap<ReplicaID, String>,
+    /// The peers that the node reaches.
+    pub(crate) found: BTreeSet<ReplicaID>,
+    /// Where the node's log ends. This is `None` until that is durable, and also while the node has a
+    /// leader, so that writes don't change the handshake.
+    pub(crate) log_end: Option<LogEnd>,
     /// The leader as far as the node knows, which may be the node itself.
     pub(crate) leader: Option<ReplicaID>,
-    /// The node is about to found or join a cluster, so no other node may found one with it.
+    /// The node is about to found a cluster, so no other node may found one with it.
     pub(crate) is_bootstrapping: bool,
     /// The node is empty, and started so recently that a cluster which lists it may not have dialed
     /// it yet.
@@ -133,28 +122,40 @@ impl PeerInfo {
         self.leader == Some(self.identity.replica)
     }
 
-    /// The address at which the node has found that very `process`, if it is one of its peers.
-    pub(crate) fn address_of(&self, process: &Identity) -> Option<&String> {
-        let replica = &process.replica;
-        let listed = &self.members.get(replica)?.address;
-        let has_found = self.found.get(replica) == Some(&process.incarnation());
-        has_found.then(|| self.found_elsewhere.get(replica).unwrap_or(listed))
+    /// The incarnation of the running process.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        self.incarnations.last().copied().unwrap_or_default()
     }
 
-    /// Whether the node has dialed `address`, which its roster has for `process`, and got an answer from
-    /// that very process. That includes a process which turned out to be an old copy.
-    pub(crate) fn reaches(&self, process: &Identity, address: &str) -> bool {
-        if self.members.get(&process.replica).is_none_or(|entry| entry.address != address) {
-            return false;
-        }
-        let has_found_there = self.address_of(process).is_some_and(|found| found == address);
-        has_found_there || self.refused.contains(&process.incarnation())
+    /// Whether the node runs from the latest copy of the directory that was `replica`, as far as
+    /// `witness` and the node itself can tell.
+    pub(crate) fn continues(&self, replica: ReplicaID, witness: &Identity) -> bool {
+        let has_start = witness.met(replica).is_none_or(|met| self.incarnations.contains(&met));
+        has_start && !self.identity.stale.contains_key(&replica)
     }
 
     /// The node's entry in its own roster, if it is a member there.
     pub(crate) fn entry(&self) -> Option<&RosterEntry> {
         self.members.get(&self.identity.replica)
     }
+
+    /// If the node is no member only because its address has changed, the member that its data
+    /// directory is at the other address.
+    pub(crate) fn former_replica(&self) -> Option<(ReplicaID, &RosterEntry)> {
+        let mut members = self.members.iter().map(|(replica, entry)| (*replica, entry));
+        let former = members.find(|(id, entry)| self.identity.has_directory_of(*id, entry));
+        former.filter(|_| self.entry().is_none())
+    }
+}
+
+/// What decides who would win an election (§5.4.1).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogEnd {
+    /// The node's current term.
+    pub(crate) term: Term,
+    pub(crate) last: LogId,
+    /// The latest membership.
+    pub(crate) membership: Membership,
 }
 
 /// A cluster that has a member with the same node ID and address as an empty node.
@@ -183,35 +184,20 @@ pub struct Identity {
     pub cluster_name: String,
     /// `None` until the replica has joined a cluster.
     pub(crate) cluster: Option<ClusterID>,
+    /// The clusters whose data that one has taken over, oldest first.
+    pub(crate) predecessors: Vec<ClusterID>,
     /// The node that runs it.
     pub node: NodeID,
-    pub(crate) replica: ReplicaID,
-    /// The replica's most recent incarnations. The last one is the running process.
-    pub(crate) history: Vec<Incarnation>,
-    /// For each peer, the latest incarnation that we have subscribed to, or met in a roll call.
-    pub(crate) peers: BTreeMap<ReplicaID, Sighting>,
-}
-
-/// An incarnation of a peer that we have met.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Sighting {
-    pub(crate) incarnation: Incarnation,
-    /// The log index that gave the peer its address, as far as we knew when we met it (see
-    /// [`RosterEntry::since`]). If a later entry moves the peer, we may have met the machine that
-    /// it left behind, so this sighting stops counting as proof of a rollback.
-    #[serde(rename = "since")]
-    pub(crate) address_index: Index,
-}
-
-/// An address at which we accept a peer because of a roll call, rather than a roster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AgreedAddress {
+    pub(crate) directory: DirectoryID,
+    /// The node's address in its own list.
     pub(crate) address: String,
-    /// The log index that gave the peer its address in the roster, as far as we knew during the
-    /// roll call. Once a later entry moves or removes the peer, we forget this address.
-    pub(crate) address_index: Index,
-    /// See [`RosterEntry::own_address`].
-    pub(crate) own_address: String,
+    /// Follows from `directory` and `address`.
+    pub(crate) replica: ReplicaID,
+    /// The replicas that this directory is known to be an older copy of, each with the error that
+    /// keeps it from starting at that replica's address.
+    pub(crate) stale: BTreeMap<ReplicaID, String>,
+    /// For each peer, the latest incarnation that we have subscribed to.
+    pub(crate) peers: BTreeMap<ReplicaID, Incarnation>,
 }
 
 /// What a data directory stores apart from the log and the snapshots.
@@ -219,72 +205,72 @@ pub(crate) struct AgreedAddress {
 pub struct Metadata {
     /// Who this replica is.
     pub identity: Identity,
-    /// If we have seen proof that the directory was rolled back, a description of it. The node
-    /// refuses to start while this is set.
-    pub stale: Option<String>,
-    /// True if the replica is or was a member. See [`Join::Returning`].
+    /// The token of every start of this directory, indexed by [`Incarnation::counter`].
+    pub(crate) history: Vec<u64>,
+    /// True if the directory is or was a member. See [`Join::Returning`].
     pub(crate) has_joined: bool,
-    /// The addresses that were agreed in a roll call but are not in the log yet. If we forgot them
-    /// in a restart, we would need another roll call, for which every member has to be up.
-    pub(crate) agreed: BTreeMap<ReplicaID, AgreedAddress>,
-    /// A commit position that covers all the moves and membership changes that we have applied. The
-    /// file `commit` is not fsynced. Without this, a power loss could put old addresses back in force, or
-    /// make a roll call wait for a node that has been removed.
-    pub commit: LogId,
 }
 
 impl Metadata {
-    /// Whether both were written by the same run of the same replica.
+    /// Whether both were written by the same run of the same directory.
     pub fn has_incarnation_of(&self, other: &Metadata) -> bool {
-        self.identity.incarnation() == other.identity.incarnation()
+        self.history.last() == other.history.last()
     }
 
-    /// Whether the owner of `witness` can prove that this metadata belongs to an older copy of a
-    /// data directory.
-    pub fn is_stale_to(&self, witness: &Metadata) -> bool {
-        self.identity.is_stale_at_any_address_to(&witness.identity)
+    /// Whether `incarnation` was a start of this copy of the directory.
+    pub(crate) fn includes(&self, incarnation: Incarnation) -> bool {
+        self.history.get(incarnation.counter) == Some(&incarnation.token)
+    }
+
+    /// Whether `witness` has met another copy of this replica.
+    pub fn is_stale_to(&self, witness: &Identity) -> bool {
+        witness.met(self.identity.replica).is_some_and(|met| !self.includes(met))
     }
 }
 
 impl Identity {
-    /// The incarnation of the running process.
-    pub(crate) fn incarnation(&self) -> Incarnation {
-        self.history.last().copied().unwrap_or_default()
-    }
-
-    /// Whether `other` is the same replica, running in a different process.
-    pub(crate) fn is_clone_of(&self, other: &Identity) -> bool {
-        self.node == other.node
-            && self.replica == other.replica
-            && self.incarnation() != other.incarnation()
+    /// If the directory cannot start at its latest address because it is an older copy, the reason.
+    pub fn stale(&self) -> Option<&String> {
+        self.stale.get(&self.replica)
     }
 
     /// The latest incarnation of a peer that this replica has met.
     pub(crate) fn met(&self, peer: ReplicaID) -> Option<Incarnation> {
-        self.peers.get(&peer).map(|sighting| sighting.incarnation)
+        self.peers.get(&peer).copied()
     }
 
-    /// Whether an incarnation of this replica is missing from its history. If so, there must be two
-    /// copies of its data directory. The history is bounded, so an incarnation from before its
-    /// start proves nothing.
-    pub(crate) fn lacks(&self, incarnation: Incarnation) -> bool {
-        let is_too_old = self.history.first().is_some_and(|it| incarnation.counter < it.counter);
-        !is_too_old && !self.history.contains(&incarnation)
+    pub(crate) fn is_at(&self, address: &str) -> bool {
+        self.address.eq_ignore_ascii_case(address)
     }
 
-    /// Whether `witness` has met another copy of this replica. `address_index` is the index of the
-    /// log entry that gave the replica its current address. We ignore a sighting that was made
-    /// without knowing of that entry, because it may be a sighting of the old machine.
-    pub(crate) fn is_stale_to(&self, witness: &Identity, address_index: Index) -> bool {
-        let Some(sighting) = witness.peers.get(&self.replica) else { return false };
-        self.cluster == witness.cluster
-            && sighting.address_index >= address_index
-            && self.lacks(sighting.incarnation)
+    /// Whether this is the directory of a member, or a copy of it, at whatever address.
+    pub(crate) fn has_directory_of(&self, member: ReplicaID, entry: &RosterEntry) -> bool {
+        self.node == entry.node && self.directory == directory_id(member, &entry.address)
     }
 
-    /// Like [`Self::is_stale_to`], but a sighting from before the replica moved counts too.
-    pub(crate) fn is_stale_at_any_address_to(&self, witness: &Identity) -> bool {
-        self.is_stale_to(witness, 0)
+    /// Whether this replica's cluster has taken the place of that of `other`. One that was restored
+    /// under another name is only a copy, for example for staging.
+    pub(crate) fn succeeds(&self, other: &Identity) -> bool {
+        self.cluster_name == other.cluster_name
+            && other.cluster.is_some_and(|cluster| self.predecessors.contains(&cluster))
+    }
+
+    /// Who this directory becomes if `cluster` takes it over while its log ends with `last`. See
+    /// `server/in_place.rs`.
+    pub(crate) fn taken_over(
+        &self, cluster: ClusterID, predecessors: &[ClusterID], last: LogId,
+    ) -> Identity {
+        let directory = crc32fast::hash(&encoded(&(self.directory, cluster, last)));
+        Identity {
+            cluster_name: self.cluster_name.clone(),
+            cluster: Some(cluster),
+            predecessors: predecessors.to_vec(),
+            node: self.node,
+            directory,
+            address: self.address.clone(),
+            replica: replica_id(directory, &self.address),
+            ..Identity::default()
+        }
     }
 }
 

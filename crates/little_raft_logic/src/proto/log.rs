@@ -25,6 +25,10 @@ const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 pub(crate) const ENTRY_OVERHEAD: u64 = 256;
 /// The longest DNS name has 253 bytes, and the rest is for the port.
 const MAX_ADDRESS: usize = 260;
+/// How many predecessors a cluster remembers, so that we recognize their machines if they boot
+/// again. The list is in every handshake, so it needs a bound. The value is arbitrary, but we don't
+/// expect a machine to stay off through this many restores.
+const MAX_PREDECESSORS: usize = 16;
 
 /// The id of the entry that founds a cluster, or of its first snapshot if it is restored from a
 /// backup.
@@ -42,6 +46,10 @@ pub(crate) type RaftMessage = Message<Batch, SnapshotHeader>;
 
 /// A random number that is drawn when a cluster is bootstrapped.
 pub type ClusterID = u64;
+/// A random number that is drawn when a data directory is created, and that its copies share. It has
+/// 32 bits because it becomes a `ReplicaID`, which is a `usize`. Bootstrapping and `add` refuse a
+/// replica whose ID collides with a member's.
+pub(crate) type DirectoryID = u32;
 
 /// A format version, which is the first byte of every batch and snapshot header. After an upgrade,
 /// a log or even a single Append can hold entries from two releases, so each entry needs its own.
@@ -68,12 +76,9 @@ pub struct Batch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Roster {
     pub(crate) cluster: ClusterID,
-    /// The clusters from whose backups this one was restored, directly or indirectly.
+    /// The clusters whose data this one has taken over, from a backup or in place, oldest first.
     pub(crate) predecessors: Vec<ClusterID>,
     pub(crate) replicas: BTreeMap<ReplicaID, RosterEntry>,
-    /// How many times any member has changed its address. If a machine that was left behind in a
-    /// move boots again, its lower count shows that it is out of date.
-    pub(crate) moves: u64,
     /// What the programs of all initial nodes supported. The first leader can enable these
     /// capabilities even if some founders are down.
     pub(crate) capabilities: BTreeSet<String>,
@@ -85,31 +90,48 @@ pub(crate) struct Roster {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct RosterEntry {
     pub(crate) node: NodeID,
+    /// The address in the node's own list. It is part of the replica's ID, so it never changes.
     pub(crate) address: String,
     /// If this is true and the replica is a learner, the leader promotes it once it has caught up.
     pub(crate) should_vote: bool,
-    /// The index of the log entry that put the replica at this address.
-    pub(crate) since: Index,
-    /// The incarnation that answered there at the time. A copy of the data directory that stayed
-    /// behind at an earlier address does not have it in its history.
-    pub(crate) incarnation: Incarnation,
-    /// The address that the node's own list had for it at the time. Behind NAT or a proxy, it may differ
-    /// from `address`. If the node reports any other one, it has moved.
-    pub(crate) own_address: String,
 }
 
-impl RosterEntry {
-    /// Whether both entries put the replica in the same place. If not, it has moved.
-    pub(crate) fn has_location_of(&self, other: &RosterEntry) -> bool {
-        self.address == other.address && self.own_address == other.own_address
-    }
+/// The ID that a data directory has as a replica at `address`.
+pub(crate) fn replica_id(directory: DirectoryID, address: &str) -> ReplicaID {
+    (directory ^ hash_address(address)) as ReplicaID
 }
 
-/// One start of a replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// The inverse of [`replica_id`].
+pub(crate) fn directory_id(replica: ReplicaID, address: &str) -> DirectoryID {
+    replica as DirectoryID ^ hash_address(address)
+}
+
+fn hash_address(address: &str) -> u32 {
+    crc32fast::hash(address.to_ascii_lowercase().as_bytes())
+}
+
+/// The predecessors of a cluster that takes over from `cluster`.
+pub(crate) fn predecessors_after(cluster: ClusterID, predecessors: &[ClusterID]) -> Vec<ClusterID> {
+    let forgotten = (predecessors.len() + 1).saturating_sub(MAX_PREDECESSORS);
+    [&predecessors[forgotten..], &[cluster]].concat()
+}
+
+/// The rosters in a stored log from its snapshot on, each with the index at which it takes effect.
+pub(crate) fn rosters_in(log: &NodeUpdate) -> impl Iterator<Item = (Index, &Roster)> {
+    let first = log.snapshot.as_ref().map(|it| (it.last_included_index, &*it.data.roster));
+    let covered = first.map_or(0, |(index, _)| index);
+    let entries = (log.first..=Index::MAX).zip(&log.entries);
+    let later = entries
+        .filter(move |(index, _)| *index > covered)
+        .filter_map(|(index, entry)| Some((index, entry.transitions.first()?.roster.as_deref()?)));
+    first.into_iter().chain(later)
+}
+
+/// One start of a data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Incarnation {
-    /// Increases with each start.
-    pub(crate) counter: u64,
+    /// How many starts came before this one.
+    pub(crate) counter: usize,
     /// A random number. A directory that was rolled back repeats the counter, but not the token.
     pub(crate) token: u64,
 }

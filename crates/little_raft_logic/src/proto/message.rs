@@ -87,9 +87,6 @@ pub enum AdminRequest {
     Bootstrap(BootstrapRequest),
     /// Like `Add`, but only the leader of `term` takes any steps.
     AddInTerm { node: NodeID, address: String, votes: bool, term: Term },
-    /// This member is at this address, in the role that it already had. Only the leader of `term` takes
-    /// any steps.
-    MoveInTerm { node: NodeID, address: String, term: Term },
 }
 
 /// Describes a cluster to create.
@@ -101,12 +98,14 @@ pub struct BootstrapRequest {
     pub nodes: Option<BTreeMap<NodeID, String>>,
     /// The backup to start from, which the client has already uploaded to that node.
     pub backup: Option<Backup>,
+    /// The cluster starts from the data that its nodes already have, instead of a backup.
+    pub in_place: bool,
 }
 
 impl BootstrapRequest {
     /// Requests an empty cluster of the nodes in the receiver's list.
     pub fn new(cluster: ClusterID) -> BootstrapRequest {
-        BootstrapRequest { cluster, nodes: None, backup: None }
+        BootstrapRequest { cluster, nodes: None, backup: None, in_place: false }
     }
 }
 

@@ -21,7 +21,7 @@ const MAX_COLUMN: usize = 100;
 pub struct NodeStatus {
     /// The node's ID.
     pub id: NodeID,
-    /// Which restores and moves the node's data has been through.
+    /// Which restores the node's data has been through.
     #[doc(hidden)]
     pub lineage: Lineage,
     /// The current leader, if the node knows of one.
@@ -40,12 +40,10 @@ pub struct NodeStatus {
     /// Whether this node's log is within a few seconds of its leader's.
     pub is_caught_up: bool,
     /// If this node cannot serve until an operator steps in, the reason and what to do about it. It
-    /// may be empty or removed, or its cluster may have been restored elsewhere or have failed to
-    /// migrate the data that it was created with. The text completes the sentence "node 1 ...".
+    /// may be empty, removed or at a new address, or its cluster may have been restored elsewhere or
+    /// have failed to migrate the data that it was created with. The text completes the sentence
+    /// "node 1 ...".
     pub notice: Option<String>,
-    /// This node is the only voter, and accepts no writes because its new address is not in the log
-    /// yet.
-    pub is_moving: bool,
     /// The software that executes the calls, such as a version of SQLite. See `Durable::engine`.
     pub engine: Option<String>,
     /// If this node cannot compact its log, the reason. Writes stall once the log reaches its
@@ -82,24 +80,20 @@ pub struct NodeStatus {
     pub old_programs: BTreeMap<NodeID, String>,
 }
 
-/// The restores and moves that a node knows to be committed. Old machines may boot after either,
-/// and even elect a leader, so clients need this to tell them from the cluster that took their
-/// place.
+/// A node's cluster, and those that it has replaced. Their machines may boot again, and even elect a
+/// leader, so clients need this to tell them from the cluster that took their place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// `None` on an empty node.
     pub cluster: Option<ClusterID>,
-    /// The clusters from whose backups this one was restored, directly or indirectly.
+    /// The clusters whose data this one has taken over, from a backup or in place.
     pub(crate) predecessors: Vec<ClusterID>,
-    /// How many times a member has changed its address.
-    pub(crate) moves: u64,
 }
 
 impl Lineage {
-    /// Whether `other` is from before a restore or a move that this one includes.
+    /// Whether this cluster has taken the place of `other`.
     pub(crate) fn supersedes(&self, other: &Lineage) -> bool {
-        let is_predecessor = other.cluster.is_some_and(|it| self.predecessors.contains(&it));
-        is_predecessor || (other.cluster == self.cluster && other.moves < self.moves)
+        other.cluster.is_some_and(|it| self.predecessors.contains(&it))
     }
 
     /// Whether these are two clusters that were founded independently, with no backup in common.
@@ -136,7 +130,7 @@ impl fmt::Display for CallSite {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Member {
-    /// The random ID of its data directory.
+    /// Its ID in Raft, which depends on its data directory and its address.
     pub replica: ReplicaID,
     /// The address at which the other nodes reach it.
     pub address: String,
@@ -301,11 +295,6 @@ pub(crate) fn describe_other_engine(
     })
 }
 
-/// Explains [`NodeStatus::is_moving`]. It completes the sentence "node 1 ...".
-pub(crate) const MOVING: &str = "accepts no writes until its move is complete. If any learners are \
-                                 unreachable, restart them with its new address in their lists, or \
-                                 remove them";
-
 impl NodeStatus {
     /// Checks whether this node is ready, meaning that it serves calls, has caught up, and votes if
     /// it is meant to. When all nodes are ready and at least three of them vote, it is safe to take
@@ -323,9 +312,6 @@ impl NodeStatus {
         }
         if let Some(notice) = &self.notice {
             return Err(notice.clone());
-        }
-        if self.is_moving {
-            return Err(MOVING.into());
         }
         if !self.is_current {
             return Err("has not caught up since it started".into());
@@ -368,11 +354,12 @@ impl ClusterStatus {
     /// Adds a node's status. Returns false if we already have one from a newer copy of that node.
     #[doc(hidden)]
     pub fn insert(&mut self, status: NodeStatus) -> bool {
-        // A machine that was replaced has the same lineage as its replacement, but an older log. If it
-        // has been wiped since, it has no lineage at all.
+        // A machine that was replaced has the same lineage as its replacement, but it either knows
+        // that it is no member, or has an older log. If it has been wiped since, it has no lineage at all.
+        let rank = |status: &NodeStatus| (status.notice.is_none(), status.committed);
         let is_newer = |known: &NodeStatus| {
             known.lineage.supersedes(&status.lineage)
-                || (known.lineage == status.lineage && known.committed > status.committed)
+                || (known.lineage == status.lineage && rank(known) > rank(&status))
                 || (known.lineage.cluster.is_some()
                     && known.notice.is_none()
                     && status.lineage.cluster.is_none())
@@ -385,8 +372,8 @@ impl ClusterStatus {
     }
 
     /// The node with the most authoritative view of the cluster. That is the most recent leader or,
-    /// if there is none, the node with the highest term. We ignore nodes that have missed a restore
-    /// or a move. Returns `None` if no node responded.
+    /// if there is none, the node with the highest term. We ignore nodes that have missed a restore.
+    /// Returns `None` if no node responded.
     pub fn best(&self) -> Option<&NodeStatus> {
         let leads = |status: &NodeStatus| status.leader == Some(status.id);
         let is_superseded = |status: &NodeStatus| {
@@ -481,9 +468,6 @@ impl fmt::Display for ClusterStatus {
             }
         }
         for (id, status) in &self.nodes {
-            if status.is_moving {
-                writeln!(f, "node {id} {MOVING}")?;
-            }
             if status.is_migrating {
                 writeln!(f, "node {id} is migrating to the next version")?;
             }

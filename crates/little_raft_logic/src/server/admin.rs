@@ -8,27 +8,27 @@
 //!
 //! | At the address | Its node ID | What happens |
 //! |---|---|---|
-//! | an empty replica | is new | it becomes a learner |
-//! | an empty replica | is a member's | it becomes a learner, and the lost replica is taken out |
-//! | a member | is its own | the roster gets the new role, or the new address (see `moves`) |
+//! | a replica that is no member | is new | it becomes a learner |
+//! | a replica that is no member | is a member's | it becomes a learner, and that member is taken out |
+//! | a member | is its own | the roster gets the new role |
+//!
+//! The second case replaces a lost disk, and it is also how a node moves: at a new address, its data
+//! directory is a new replica (see `identity`), which happens to have most of the log already.
 //!
 //! A new voter first catches up as a learner (thesis §4.2.1), and the operator's client may be gone
 //! by the time it has. So the roster records that the learner should vote, and any leader promotes
 //! such learners without being asked.
 
 use super::catch_up::CatchUp;
-use super::lone_move::LoneMove;
-use super::moves::{is_only_voter, may_have_forked};
 use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
 use crate::config::{Config, NodeID};
 use crate::fsm::service::version_of;
 use crate::proto::frame::Code;
-use crate::proto::handshake::{Join, PeerInfo};
+use crate::proto::handshake::{Identity, Join, PeerInfo};
 use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
-use crate::proto::status::MOVING;
 use little_raft::{Index, Membership, ReplicaID, Request, Role};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -85,18 +85,32 @@ pub(super) struct Admin<'a> {
 impl Admin<'_> {
     /// Takes the next step of a client's request. Returns `Ok` once the change is complete.
     pub(super) fn handle(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
-        let result = self.step(request);
-        // Once a promotion is in the roster, the leader keeps pursuing it even if the client gives
-        // up. So whatever the obstacle, we must not tell the client that its request had no effect.
-        if let Err(obstacle) = &result
-            && self.pending_promotions().contains(request)
-        {
-            return Err(InProgress(obstacle.reason().into()));
+        match *request {
+            AdminRequest::AddInTerm { term, .. } if term != self.raft.term => {
+                Err(Refused(format!("the request was meant for the leader of term {term}")))
+            }
+            AdminRequest::Add { node, ref address, votes }
+            | AdminRequest::AddInTerm { node, ref address, votes, .. } => {
+                let wanted = RosterEntry { node, address: address.clone(), should_vote: votes };
+                match self.add(&wanted) {
+                    // Once a promotion is in the roster, the leader keeps pursuing it even if the
+                    // client gives up. So whatever the obstacle, we must not tell the client that its
+                    // request had no effect.
+                    Err(obstacle) if self.pending_promotions().contains(&wanted) => {
+                        Err(InProgress(obstacle.reason().into()))
+                    }
+                    result => result,
+                }
+            }
+            AdminRequest::Bootstrap(_) => Err(Refused("the cluster already exists".into())),
+            AdminRequest::Remove { node } => self.check_settled().and_then(|()| self.remove(node)),
+            AdminRequest::Transfer { to } => self.check_settled().and_then(|()| self.transfer(to)),
+            AdminRequest::ResetTime => self.check_settled().and_then(|()| self.reset_time()),
+            AdminRequest::Migrate { id } => self.check_settled().and_then(|()| self.migrate(id)),
         }
-        result
     }
 
-    fn step(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
+    fn check_settled(&self) -> Result<(), Incomplete> {
         // The next step depends on how the earlier ones turned out, including those of earlier
         // leaders. We only know that once the first entry of our term, at index `since`, is
         // committed, along with any change that is in progress.
@@ -106,23 +120,7 @@ impl Admin<'_> {
         if self.raft.status().is_changing || self.rosters.latest_index() > self.raft.commit {
             return Err(Blocked("a membership change is not committed yet".into()));
         }
-        match request {
-            AdminRequest::Add { node, address, votes } => self.add(*node, address, *votes),
-            AdminRequest::AddInTerm { term, .. } | AdminRequest::MoveInTerm { term, .. }
-                if *term != self.raft.term =>
-            {
-                Err(Refused(format!("the request was meant for the leader of term {term}")))
-            }
-            &AdminRequest::AddInTerm { node, ref address, votes, .. } => {
-                self.handle(&AdminRequest::Add { node, address: address.clone(), votes })
-            }
-            AdminRequest::MoveInTerm { node, address, .. } => self.move_member(*node, address),
-            AdminRequest::Bootstrap(_) => Err(Refused("the cluster already exists".into())),
-            AdminRequest::Remove { node } => self.remove(*node),
-            AdminRequest::Transfer { to } => self.transfer(*to),
-            AdminRequest::ResetTime => self.reset_time(),
-            AdminRequest::Migrate { id } => self.migrate(*id),
-        }
+        Ok(())
     }
 
     /// Takes the next step towards the next cluster version. If no member that we can reach offers
@@ -165,105 +163,23 @@ impl Admin<'_> {
         Err(InProgress("the new time is not committed yet".into()))
     }
 
-    /// Advances the changes that need no client: moves, promotions and auto-joins. If one of them
-    /// is held up, returns the reason.
+    /// Advances the changes that need no client: promotions and auto-joins. If one of them is held
+    /// up, returns the reason.
     pub(super) fn tick(&mut self) -> Option<String> {
-        // If we are the only voter, we are a quorum by ourselves, and `record_moves` would record
-        // our own move right away. It has to wait for the checks in `lone_move.rs`.
-        if matches!(LoneMove::of(self.raft, self.peers), None | Some(LoneMove::Recording)) {
-            self.record_moves();
-        }
-        let mut obstacle = self.check_lone_move().err().map(|it| it.reason().to_string());
-        let mut requests = self.pending_promotions();
+        let mut obstacle = None;
+        let mut wanted = self.pending_promotions();
         for peer in self.peers.inbound() {
             match self.join_request(peer) {
-                Ok(request) => requests.extend(request),
+                Ok(entry) => wanted.extend(entry),
                 Err(reason) => obstacle = Some(reason),
             }
         }
-        for request in requests {
-            let AdminRequest::Add { node, .. } = request else { continue };
-            if let Err(Refused(reason) | Blocked(reason) | Unavailable(reason)) =
-                self.step(&request)
-            {
-                obstacle = Some(format!("node {node} cannot become a voter yet: {reason}"));
+        for entry in wanted {
+            if let Err(Refused(reason) | Blocked(reason) | Unavailable(reason)) = self.add(&entry) {
+                obstacle = Some(format!("node {} cannot become a voter yet: {reason}", entry.node));
             }
         }
         obstacle
-    }
-
-    /// Records the move of each member that a quorum has found in its new place. After that, nobody
-    /// listens to the old machine if it boots again.
-    ///
-    /// The member's previous address must be committed first, because `Rosters::listing` falls back
-    /// to that one until the new one is committed too.
-    fn record_moves(&mut self) {
-        for (replica, entry) in self.rosters.members(self.raft) {
-            if let Some(member) = self.peers.found(replica)
-                && entry.since <= self.raft.commit
-                && let Some(address) = self.address_after_move(member, &entry)
-                && check_address(address).is_ok()
-            {
-                let moved = self.entry_for(member, address, entry.should_vote);
-                self.rosters.propose(self.raft, replica, moved);
-            }
-        }
-    }
-
-    /// If `member` has moved since `entry`, the address at which a quorum finds it now.
-    ///
-    /// Only voters that we have accepted count. A quorum that relies on the node that is moving could
-    /// not commit the move, and the operator could no longer abandon it either.
-    fn address_after_move<'p>(
-        &'p self, member: &'p PeerInfo, entry: &RosterEntry,
-    ) -> Option<&'p String> {
-        let PeerInfo { address, identity, .. } = member;
-        let membership = self.raft.log.membership();
-        let finds_at_own_address = |voter| {
-            self.info(voter).and_then(|it| it.found_elsewhere.get(&identity.replica))
-                == Some(address)
-        };
-        if *address != entry.address && membership.reached_by_quorum(finds_at_own_address) {
-            return Some(address);
-        }
-        if *address == entry.own_address {
-            return None;
-        }
-        // The others may know the new machine by another name, or its old address may be forwarded to
-        // it. The member cannot tell, so it goes along with them.
-        let reported_by = |voter| self.info(voter)?.address_of(identity);
-        let agrees = |voter, address| match voter == identity.replica {
-            true => self.info(voter).is_some(),
-            false => reported_by(voter) == Some(address),
-        };
-        let reported = membership.voters.iter().filter_map(|voter| reported_by(*voter));
-        let mut candidates = [address].into_iter().chain(reported);
-        candidates.find(|address| membership.reached_by_quorum(|voter| agrees(voter, *address)))
-    }
-
-    /// Checks that we may be the only voter with `address` in the roster. If our own list had a
-    /// different one, we would take that for a move.
-    fn check_lone_address(&self, address: &str) -> Result<(), Incomplete> {
-        let own = self.config.address();
-        if address == own {
-            return Ok(());
-        }
-        Err(Unavailable(format!(
-            "node {} cannot be the only voter at {address} while its own list says {own}: restart \
-             it with the right address in its list, or `add` it at the right one",
-            self.config.node
-        )))
-    }
-
-    /// Fails while we are the only voter, and our move is not complete.
-    fn check_lone_move(&self) -> Result<(), Incomplete> {
-        match LoneMove::of(self.raft, self.peers) {
-            None => Ok(()),
-            Some(LoneMove::AwaitingLearners) => {
-                Err(Unavailable(format!("the only voter {MOVING}")))
-            }
-            Some(_) => Err(Blocked("the only voter is still completing its move".into())),
-        }
     }
 
     /// The handshake of a member that we can reach, which may be this node.
@@ -271,77 +187,84 @@ impl Admin<'_> {
         if replica == self.raft.id { Some(self.peers.own()) } else { self.peers.info(replica) }
     }
 
-    /// An `Add` request for each learner that the roster says should vote.
-    fn pending_promotions(&self) -> Vec<AdminRequest> {
-        let mut requests = Vec::new();
-        for learner in &self.raft.log.membership().learners {
-            if let Some(RosterEntry { node, address, should_vote: true, .. }) =
-                self.rosters.get(*learner)
-            {
-                requests.push(AdminRequest::Add {
-                    node: *node,
-                    address: address.clone(),
-                    votes: true,
-                });
-            }
-        }
-        requests
+    /// The learners that the roster says should vote.
+    fn pending_promotions(&self) -> Vec<RosterEntry> {
+        let learners = self.raft.log.membership().learners.iter();
+        let entries = learners.filter_map(|learner| self.rosters.get(*learner));
+        entries.filter(|entry| entry.should_vote).cloned().collect()
     }
 
-    /// If `peer` has auto-join enabled and is not a member, returns the request that would add it.
-    fn join_request(&self, peer: &PeerInfo) -> Result<Option<AdminRequest>, String> {
-        let PeerInfo { identity, address, .. } = peer;
-        let is_member = self.raft.log.membership().members().contains(&identity.replica);
-        if peer.join.is_none() || is_member || identity.cluster_name != self.config.cluster {
+    /// The member with this node ID.
+    fn member(&self, node: NodeID) -> Option<(ReplicaID, &RosterEntry)> {
+        let replica = self.rosters.replica_of(self.raft, node)?;
+        Some((replica, self.rosters.get(replica)?))
+    }
+
+    /// If `peer` has auto-join enabled and is not a member, returns the entry that it should get.
+    fn join_request(&self, peer: &PeerInfo) -> Result<Option<RosterEntry>, String> {
+        let Identity { cluster_name, node, address, replica, .. } = &peer.identity;
+        let is_member = self.raft.log.membership().members().contains(replica);
+        if peer.join.is_none() || is_member || *cluster_name != self.config.cluster {
             return Ok(None);
         }
-        let node = identity.node;
-        let member = self.rosters.replica_of(self.raft, node).and_then(|it| self.rosters.get(it));
-        let votes = match member {
-            // If the member had the same address, we could be sure that it is gone. At another
-            // address, it may just be partitioned.
-            Some(member) if member.address != *address && member.own_address != *address => {
+        let should_vote = match self.member(*node) {
+            // At the same address, we can be sure that the member is gone. At another one, it may just
+            // be partitioned.
+            Some((member, entry))
+                if peer.identity.is_at(&entry.address) || self.has_moved(member, entry, peer) =>
+            {
+                entry.should_vote
+            }
+            Some((_, entry)) => {
                 return Err(format!(
                     "node {node} at {address} is asking to join, but a member with that ID is at \
-                     {}. If that one is lost, run `add {node}={address}`",
-                    member.address
+                     {}. If that one is gone for good, run `add {node}={address}`",
+                    entry.address
                 ));
             }
-            Some(member) => member.should_vote,
             None if peer.join == Some(Join::Returning) => return Ok(None),
             None => true,
         };
-        let address = member.map_or(address, |member| &member.address);
-        Ok(Some(AdminRequest::Add { node, address: address.clone(), votes }))
+        Ok(Some(RosterEntry { node: *node, address: address.clone(), should_vote }))
+    }
+
+    /// Whether `peer` is what has become of `member`: we know that it has the latest copy of its data
+    /// directory, and the member has been gone for longer than a restart takes.
+    fn has_moved(&self, member: ReplicaID, entry: &RosterEntry, peer: &PeerInfo) -> bool {
+        let outage = self.peers.down_since(member).map(|since| self.now - since);
+        let own = &self.peers.own().identity;
+        peer.identity.has_directory_of(member, entry)
+            && own.met(member).is_some()
+            && peer.continues(member, own)
+            && outage > Some(self.config.timeouts.peer_silence)
     }
 
     /// Takes the next of these steps: probe the address, list the replica in the roster and make it
     /// a learner, wait until it has caught up, make it a voter.
-    fn add(&mut self, node: NodeID, address: &str, should_vote: bool) -> Result<(), Incomplete> {
+    fn add(&mut self, wanted: &RosterEntry) -> Result<(), Incomplete> {
+        self.check_settled()?;
+        let &RosterEntry { node, ref address, should_vote } = wanted;
         if self.config.is_standalone {
             let advice = "the leader was started without a list of nodes, so if it lost its disk it \
-                          would found a second cluster. Restart it with a list first";
+                          would found a second cluster. Restart it with a list first, and run \
+                          `bootstrap --in-place` if that changes its address";
             return Err(Refused(advice.into()));
         }
-        self.check_lone_move()?;
         let member = self.rosters.replica_of(self.raft, node);
-        if member == Some(self.raft.id) && is_only_voter(self.raft) {
-            self.check_lone_address(address)?;
-        }
         let membership = self.raft.log.membership().clone();
         // We normally probe the address to find out which replica is there. There are two
         // exceptions, both for a voter whose address stays the same. The leader does not have to
         // probe itself, and demoting a voter has to work even while it is down.
         let voter = member.filter(|id| membership.voters.contains(id));
-        let (replica, entry) = if let Some(voter) = voter
-            && let Some(listed) = self.rosters.get(voter).filter(|it| it.address == address)
+        let replica = if let Some(voter) = voter
+            && self.rosters.get(voter).is_some_and(|it| it.address.eq_ignore_ascii_case(address))
             && (!should_vote || voter == self.raft.id)
         {
-            (voter, RosterEntry { should_vote, ..listed.clone() })
+            voter
         } else {
-            let found = self.identify(node, address, should_vote, member)?;
-            (found.identity.replica, self.entry_for(&found, address, should_vote))
+            self.identify(node, address, should_vote, member)?
         };
+        let entry = wanted.clone();
         if !membership.members().contains(&replica) {
             self.admit(replica, entry, member)
         } else if !should_vote && membership.voters.contains(&replica) {
@@ -351,14 +274,6 @@ impl Admin<'_> {
         } else {
             self.finish_adding(replica, &entry)
         }
-    }
-
-    fn move_member(&mut self, node: NodeID, address: &str) -> Result<(), Incomplete> {
-        let Some(replica) = self.rosters.replica_of(self.raft, node) else {
-            return Err(Refused(format!("node {node} is not a member")));
-        };
-        let votes = self.rosters.get(replica).is_some_and(|entry| entry.should_vote);
-        self.handle(&AdminRequest::Add { node, address: address.into(), votes })
     }
 
     /// Appends a roster with `entry`, unless the latest one has it. Returns true if it did.
@@ -400,17 +315,13 @@ impl Admin<'_> {
 
     /// Waits until a member has caught up, and then promotes it if it should vote and does not yet.
     fn finish_adding(&mut self, replica: ReplicaID, entry: &RosterEntry) -> Result<(), Incomplete> {
-        let RosterEntry { node, address, should_vote, .. } = entry;
+        let RosterEntry { node, should_vote, .. } = entry;
         let mut next = Membership::clone(self.raft.log.membership());
         let keeps_vote = next.voters.contains(&replica);
         // Having the log is not enough, because the node may be unable to apply it, or may have
-        // just gone down. We also wait until it has stored a roster with this address. A member that
-        // has missed a move learns the new address from the moved node's handshake.
-        let is_current = self.info(replica).is_some_and(|peer| {
-            peer.is_current
-                && peer.entry().is_some_and(|it| it.address == *address)
-                && has_stored(self.raft, replica, entry.since)
-        });
+        // just gone down. A node that has moved is current from the start, but only with its old log.
+        let is_current =
+            self.info(replica).is_some_and(|peer| peer.is_current && peer.entry().is_some());
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
             // `InProgress` tells the client that its request may have had an effect, which is true
             // of a node that we are adding. For an existing voter we are only waiting, so `Blocked`
@@ -435,32 +346,13 @@ impl Admin<'_> {
         self.change(next)
     }
 
-    /// The roster entry for the replica that we have `found` at `address`.
-    fn entry_for(&self, found: &PeerInfo, address: &str, should_vote: bool) -> RosterEntry {
-        let entry = RosterEntry {
-            node: found.identity.node,
-            address: address.into(),
-            should_vote,
-            // `Rosters::propose` fills this in.
-            since: 0,
-            incarnation: found.identity.incarnation(),
-            own_address: found.address.clone(),
-        };
-        match self.rosters.get(found.identity.replica) {
-            Some(listed) if listed.has_location_of(&entry) => {
-                RosterEntry { should_vote, ..listed.clone() }
-            }
-            _ => entry,
-        }
-    }
-
     /// Probes `address`, and returns the replica that answers there if it may be added. `member` is
     /// the replica that currently has this node ID, if any.
     fn identify(
         &mut self, node: NodeID, address: &str, should_vote: bool, member: Option<ReplicaID>,
-    ) -> Result<PeerInfo, Incomplete> {
+    ) -> Result<ReplicaID, Incomplete> {
         check_address(address).map_err(Refused)?;
-        if !self.peers.begin_probe(self.now, node, address) {
+        if !self.peers.begin_probe(self.now, node, address, self.config) {
             return Err(Blocked("too many other nodes are being added".into()));
         }
         let peer = match self.peers.probe(node, address) {
@@ -469,7 +361,7 @@ impl Admin<'_> {
             Probe::Mismatch(reason) => return Err(Refused(reason)),
         };
         let running = member.and_then(|member| self.info(member));
-        if running.is_some_and(|it| it.identity.incarnation() != peer.identity.incarnation()) {
+        if running.is_some_and(|it| it.incarnation() != peer.incarnation()) {
             return Err(Refused(format!(
                 "node {node} is already a running member, but a different process answers at \
                  {address}: give the new node an ID of its own, or stop the old one first"
@@ -482,49 +374,32 @@ impl Admin<'_> {
                  start it with an empty one"
             )));
         }
-        self.check_not_forked(peer, address, member)?;
+        if member != Some(replica) {
+            self.check_history(peer)?;
+        }
         if should_vote && !self.upgrade.is_past_barrier(self.raft) {
             return Err(Blocked("the leader is still loading its state".into()));
         }
         match self.upgrade.lack_of(peer) {
             Some(lack) if should_vote => Err(Blocked(format!("node {node} {lack}"))),
-            _ => Ok(peer.clone()),
+            _ => Ok(replica),
         }
     }
 
-    /// Refuses a data directory that is an old copy, or whose log may have come from old copies.
-    fn check_not_forked(
-        &self, peer: &PeerInfo, address: &str, member: Option<ReplicaID>,
-    ) -> Result<(), Incomplete> {
-        let found = &peer.identity;
-        let node = found.node;
-        let own = self.peers.own();
-        if let Some(listed) = self.rosters.get(found.replica)
-            && (found.lacks(listed.incarnation) || found.is_stale_to(&own.identity, listed.since))
-        {
-            return Err(Refused(format!(
-                "node {node} at {address} is running from an older copy of its data directory: \
-                 give it the latest one, or an empty one"
-            )));
-        }
-        if member == Some(found.replica) {
-            return Ok(());
-        }
-        // Now check the other direction. If a node that is not a member has met another copy of one
-        // of our members, it may have got its log from a copy of this cluster, with different
-        // entries under the same terms and indices. Raft would not notice that.
-        let mut members = self.peers.all_found().chain([own]);
-        if members.any(|it| it.identity.is_stale_at_any_address_to(found)) {
-            return Err(Refused(format!(
-                "node {node} at {address} has talked to another copy of this cluster: start it with \
-                 an empty data directory"
-            )));
-        }
-        if may_have_forked(peer, own) {
-            return Err(Refused(format!(
-                "node {node} at {address} has not followed this cluster's changes of address, so its \
-                 log may come from another copy of the cluster: start it with an empty data directory"
-            )));
+    /// Refuses a newcomer that has met another copy of one of our members. It may have got its log
+    /// from a clone of this whole cluster, with different entries under the same terms and indices,
+    /// and Raft would not notice that.
+    ///
+    /// A member may just not have read the newcomer's handshake yet, so we let the client ask again.
+    fn check_history(&self, newcomer: &PeerInfo) -> Result<(), Incomplete> {
+        let Identity { node, address, .. } = &newcomer.identity;
+        for member in self.raft.log.membership().members() {
+            if self.info(member).is_some_and(|it| !it.continues(member, &newcomer.identity)) {
+                return Err(Unavailable(format!(
+                    "node {node} at {address} seems to have talked to another copy of this cluster: \
+                     start it with an empty data directory"
+                )));
+            }
         }
         Ok(())
     }
@@ -562,12 +437,6 @@ impl Admin<'_> {
             }
             // The membership is unchanged, so the client may still report `NotDone`.
             return Err(Blocked("the leadership is being transferred".into()));
-        }
-        if voters.len() == 1
-            && !is_only_voter(self.raft)
-            && let Some(own) = self.rosters.get(self.raft.id)
-        {
-            self.check_lone_address(&own.address)?;
         }
         self.check_quorum(&voters)?;
         match self.raft.request(Request::ChangeMembers { voters, learners }) {
@@ -663,7 +532,7 @@ pub(super) fn stored_index(raft: &NodeRaft, replica: ReplicaID) -> Option<Index>
 
 /// Whether a peer reaches enough voters to win an election.
 pub(super) fn could_be_elected(raft: &NodeRaft, peer: &PeerInfo) -> bool {
-    let reaches = |id| id == peer.identity.replica || peer.found.contains_key(&id);
+    let reaches = |id| id == peer.identity.replica || peer.found.contains(&id);
     raft.log.membership().reached_by_quorum(reaches)
 }
 

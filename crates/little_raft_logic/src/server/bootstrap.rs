@@ -10,6 +10,8 @@
 //! with empty logs, elect the founder because nobody else can campaign, and get its log like any
 //! follower. Nothing is committed before a quorum has the entry or the backup.
 //!
+//! A cluster can also begin with the data that its nodes already have, which `in_place` explains.
+//!
 //! Two nodes may be asked at the same time, and with `--bootstrap` all of them are. They exclude
 //! each other with one flag each, `is_bootstrapping` in the handshake:
 //!
@@ -22,6 +24,7 @@
 
 use super::admin::Incomplete::{self, Blocked, Refused, Unavailable};
 use super::identity::empty_update;
+use super::in_place;
 use super::io::Outbox;
 use super::peers::{Peers, Probe};
 use crate::config::{Config, NodeID};
@@ -37,6 +40,18 @@ use little_raft_protocol::founding_membership;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The handshakes of the nodes that a `bootstrap` request lists.
+pub(super) type Listed = BTreeMap<NodeID, PeerInfo>;
+
+/// Who founds the cluster.
+#[derive(Debug)]
+pub(super) enum Founder {
+    /// This node does, and may do so now.
+    Own(Listed),
+    /// The node at this address does, so the request has to go there.
+    Other(String),
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Bootstrap {
@@ -65,23 +80,22 @@ impl Bootstrap {
         }
     }
 
-    /// Takes the next step. Returns the first roster once this node may found the cluster.
+    /// Takes the next step towards founding a cluster of `nodes`.
     pub(super) fn step(
-        &mut self, now: Duration, request: &BootstrapRequest, config: &Config, peers: &mut Peers,
-        io: &mut Outbox,
-    ) -> Result<Roster, Incomplete> {
+        &mut self, now: Duration, request: &BootstrapRequest, nodes: &BTreeMap<NodeID, String>,
+        config: &Config, peers: &mut Peers, io: &mut Outbox,
+    ) -> Result<Founder, Incomplete> {
         let began_at = self.attempt.as_ref().map_or(now, |attempt| attempt.began_at);
         self.attempt = Some(Attempt { began_at, asked_at: now });
-        let nodes = request.nodes.as_ref().unwrap_or(&config.seeds);
-        let initial_nodes = match survey(now, nodes, request.backup.as_ref(), config, peers) {
-            Ok(initial_nodes) => initial_nodes,
+        let initial_nodes = match survey(now, request, nodes, config, peers) {
+            Ok(Founder::Own(initial_nodes)) => initial_nodes,
             // Scripts start the nodes and bootstrap them right away, so give them some time.
             Err(Unavailable(reason)) if now - began_at < config.timeouts.peer_silence => {
                 return Err(Blocked(reason));
             }
-            Err(incomplete) => {
+            other => {
                 self.is_bootstrapping = false;
-                return Err(incomplete);
+                return other;
             }
         };
         if let Some((node, _)) = initial_nodes.iter().find(|(_, it)| it.has_just_started) {
@@ -104,39 +118,46 @@ impl Bootstrap {
             // The nodes need time to answer again. If we had used up our patience by waiting for them
             // to start, we would lower the flag at once, and go round in circles.
             self.attempt = Some(Attempt { began_at: now, asked_at: now });
-            return Err(Blocked("checking that the other nodes are still empty".into()));
+            return Err(Blocked("checking the other nodes once more".into()));
         }
-        Ok(first_roster(request, nodes, &initial_nodes))
+        self.is_bootstrapping = true;
+        Ok(Founder::Own(initial_nodes))
     }
 }
 
-/// Returns the handshakes of the listed nodes, if they can form a new cluster.
+/// Checks that the listed nodes can form a new cluster, and works out which of them founds it.
 fn survey(
-    now: Duration, nodes: &BTreeMap<NodeID, String>, backup: Option<&Backup>, config: &Config,
+    now: Duration, request: &BootstrapRequest, nodes: &BTreeMap<NodeID, String>, config: &Config,
     peers: &mut Peers,
-) -> Result<BTreeMap<NodeID, PeerInfo>, Incomplete> {
+) -> Result<Founder, Incomplete> {
     if !nodes.contains_key(&config.node) {
         let node = config.node;
         return Err(Refused(format!(
             "node {node} is not in the list of nodes: send the request to one that is"
         )));
     }
-    // The only voter would move straight back to the address in its own list.
-    if nodes.len() == 1 && nodes.values().any(|address| address != config.address()) {
+    if !nodes[&config.node].eq_ignore_ascii_case(config.address()) {
         return Err(Refused(format!(
-            "a single node can only be bootstrapped at the address in its own list, which is {}",
+            "node {} can only be bootstrapped at the address in its own list, which is {}",
+            config.node,
             config.address()
         )));
     }
-    let mut initial_nodes = BTreeMap::new();
-    let mut silent = None;
     for (&node, address) in nodes {
         check_address(address).map_err(Refused)?;
-        // An empty node already dials the nodes in its own list, so those need no probe.
-        let is_dialed = node == config.node || config.seeds.get(&node) == Some(address);
-        if !is_dialed && !peers.begin_probe(now, node, address) {
+        if node != config.node && !peers.begin_probe(now, node, address, config) {
             return Err(Refused("too many nodes: bootstrap fewer, and `add` the rest".into()));
         }
+    }
+    // We may have passed an earlier attempt on to the founder, which has done its part since.
+    let is_founded = |peer: &PeerInfo| peer.identity.cluster == Some(request.cluster);
+    let founder = nodes.values().find(|address| peers.at(address).is_some_and(is_founded));
+    if let Some(address) = founder.filter(|_| request.in_place) {
+        return Ok(Founder::Other(address.clone()));
+    }
+    let mut listed = Listed::new();
+    let mut silent = None;
+    for (&node, address) in nodes {
         let peer = match peers.probe(node, address) {
             _ if node == config.node => peers.own(),
             Probe::Found(peer) => peer,
@@ -146,23 +167,28 @@ fn survey(
                 continue;
             }
         };
-        check_empty(peer, backup).map_err(Refused)?;
-        check_migrations(peers.own(), peer).map_err(Refused)?;
-        if initial_nodes.values().any(|it: &PeerInfo| it.identity.replica == peer.identity.replica)
-        {
+        if !request.in_place {
+            check_empty(peer, request.backup.as_ref()).map_err(Refused)?;
+            check_migrations(peers.own(), peer).map_err(Refused)?;
+        }
+        if listed.values().any(|it| it.identity.replica == peer.identity.replica) {
             return Err(Refused(format!(
                 "the data directory of node {node} has the same replica ID as another node's: \
                  start node {node} with a new, empty directory"
             )));
         }
-        initial_nodes.insert(node, peer.clone());
+        listed.insert(node, peer.clone());
     }
-    match silent {
-        Some(reason) => {
-            Err(Unavailable(format!("all nodes of a new cluster must be running, but {reason}")))
+    if let Some(reason) = silent {
+        return Err(Unavailable(format!("all listed nodes must be running, but {reason}")));
+    }
+    if request.in_place {
+        let founder = in_place::choose_founder(&listed, peers)?;
+        if founder != config.node {
+            return Ok(Founder::Other(nodes[&founder].clone()));
         }
-        None => Ok(initial_nodes),
     }
+    Ok(Founder::Own(listed))
 }
 
 /// Each node runs the first migration by itself, so founders with different ones would start out with
@@ -202,25 +228,16 @@ fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), String> {
 pub(super) fn has_data(node: NodeID) -> String {
     format!(
         "node {node} already belongs to a cluster, and `bootstrap` needs empty nodes. To bring an \
-         empty node into that cluster, use `add`. To erase the cluster and its data and start \
-         over, empty the directories of all nodes"
+         empty node into that cluster, use `add`. If a quorum has new addresses, use `bootstrap \
+         --in-place`. To erase the cluster and its data and start over, empty the directories of all nodes"
     )
 }
 
-fn first_roster(
-    request: &BootstrapRequest, nodes: &BTreeMap<NodeID, String>,
-    initial_nodes: &BTreeMap<NodeID, PeerInfo>,
-) -> Roster {
+/// The roster of a cluster whose nodes were all empty.
+pub(super) fn first_roster(request: &BootstrapRequest, initial_nodes: &Listed) -> Roster {
     let mut roster = Roster { cluster: request.cluster, ..Roster::default() };
     for (&node, peer) in initial_nodes {
-        let entry = RosterEntry {
-            node,
-            address: nodes[&node].clone(),
-            should_vote: true,
-            since: FOUNDING.index,
-            incarnation: peer.identity.incarnation(),
-            own_address: peer.address.clone(),
-        };
+        let entry = RosterEntry { node, address: peer.identity.address.clone(), should_vote: true };
         roster.replicas.insert(peer.identity.replica, entry);
         roster.capabilities.extend(peer.capabilities.iter().cloned());
     }
@@ -248,13 +265,19 @@ pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) ->
         last_included_term: term,
         data: SnapshotHeader::new(Some(backup.file.clone()), roster),
     });
-    // Terms are fencing tokens, and the old cluster may have reached higher terms after the backup
-    // was taken. Its own terms began at 1, or at the Unix time if it was restored too. So the Unix
-    // time is above all of them, unless it has averaged more than one election per second since then.
-    let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
-    let term = backup.term.saturating_add(1).max(seconds);
+    let term = first_term(now, backup.term);
     let first = FOUNDING.index + 1;
     NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
+}
+
+/// The first term of a cluster that takes over from one whose latest known term is `known`.
+///
+/// Terms are fencing tokens, and the old cluster may have reached higher terms than we know of. Its
+/// own terms began at 1, or at the Unix time if it had a predecessor too. So the Unix time is above
+/// all of them, unless it has averaged more than one election per second since then.
+pub(super) fn first_term(now: Now, known: Term) -> Term {
+    let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
+    known.saturating_add(1).max(seconds)
 }
 
 /// On an empty node, whether it is too early to trust [`listed_by`]. Members back off from dialing
@@ -269,7 +292,8 @@ pub(super) fn has_just_started(now: Duration, config: &Config) -> bool {
 /// On an empty node, looks for a peer that has dialed us and whose roster has a member with our
 /// node ID and address. If there is one, we most likely were that member and lost our disk.
 pub(super) fn listed_by(config: &Config, peers: &Peers) -> Option<ListedBy> {
-    let is_this_node = |it: &RosterEntry| it.node == config.node && it.address == config.address();
+    let own = &peers.own().identity;
+    let is_this_node = |it: &RosterEntry| it.node == own.node && own.is_at(&it.address);
     let mut found = Vec::new();
     for peer in peers.inbound().filter(|peer| peer.identity.cluster_name == config.cluster) {
         if let Some(cluster) = peer.identity.cluster

@@ -3,12 +3,11 @@
 use super::admin::{could_be_elected, follows_log, next_leader, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
-use super::lone_move::LoneMove;
 use super::peers::Peers;
 use super::reads::Readiness;
 use super::upgrade::Cluster;
 use super::window::MIN_LAG;
-use super::{Server, identity, moves, replication};
+use super::{Server, identity, replication};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::Task;
@@ -120,12 +119,6 @@ impl Server {
         {
             return;
         }
-        if let Some(peer) = self.peers.info(message.to_id)
-            && let Some(latest) = self.rosters.get(message.to_id)
-            && moves::is_withheld(&message, peer, latest)
-        {
-            return;
-        }
         if let Some(connection) = self.peers.connection_to(message.to_id) {
             replication::send(message, &self.clock.message(self.now), connection, &mut self.io);
         }
@@ -222,10 +215,7 @@ impl Server {
             if !self.schedule.is_busy {
                 self.propose();
             }
-            if self.leads()
-                && self.reads.has_new()
-                && self.lone_move() != Some(LoneMove::SeekingOriginal)
-            {
+            if self.leads() && self.reads.has_new() {
                 let time = self.clock.advance(self.now, &self.raft, &self.rosters);
                 self.reads.begin(time, &mut self.raft);
             }
@@ -278,7 +268,7 @@ impl Server {
         // they could be stuck for minutes. Here they can time out, so that their clients try
         // another node.
         if !is_loading {
-            let readiness = if !self.recovery.is_marked_current() {
+            let readiness = if !self.recovery.is_marked_current() || self.has_predecessors_state() {
                 Readiness::NotCurrent
             } else if !self.upgrade.has_enabled_capabilities() {
                 Readiness::NotMigrated

@@ -6,10 +6,10 @@
 //! delete by name instead of sweeping the directory, because a sweep could catch a new file whose
 //! event is still on its way to us.
 
+use super::Server;
 use super::compaction::latest_file;
 use super::download::MAX_CHUNKS;
 use super::io::{Action, Outbox, Purpose};
-use super::{Phase, Server};
 use crate::proto::frame::{Code, Kind, Origin, write_frame};
 use crate::proto::log::{NodeRaft, SnapshotFile};
 use crate::proto::message::Fetch;
@@ -59,11 +59,6 @@ impl Files {
 impl Server {
     /// Deletes the files that nobody needs.
     pub(super) fn tick_files(&mut self) {
-        // While we are founding a cluster from a backup, the core's log does not refer to that file
-        // yet, so we could mistake it for an unused one.
-        if matches!(self.phase, Phase::Founding { .. }) {
-            return;
-        }
         let latest = self.raft.log.snapshot_last().index;
         // Once the WAL has the latest snapshot, a restart no longer needs the earlier files.
         // `observe` adds the latest one back.

@@ -70,6 +70,11 @@ impl Forwarder {
         io.write(through, |to| write_frame(to, frame.kind, tag, |to| to.extend(frame.body)));
     }
 
+    /// Whether we have forwarded a request with this tag through this connection.
+    pub(super) fn awaits(&self, reply: Origin) -> bool {
+        self.in_flight.get(&reply.tag).is_some_and(|request| request.through == reply.connection)
+    }
+
     /// Gives up on the requests whose connection has closed.
     pub(super) fn tick(&mut self, io: &mut Outbox) {
         let lost = self.in_flight.extract_if(.., |_, request| !io.is_open(request.through));

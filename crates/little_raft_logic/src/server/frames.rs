@@ -3,7 +3,7 @@
 //! Anybody can connect to a node and claim to be anything, so we only trust a connection as far as
 //! we have to. Until its handshake arrives, it may send nothing else. A client is read only while
 //! there is memory for its requests. A node that is not a member may only send small frames, and we
-//! only tell it our status. Only members are always read, because heartbeats must never wait
+//! only tell it our status, or let it ask for a bootstrap in place. Only members are always read, because heartbeats must never wait
 //! behind backpressure.
 
 use super::Server;
@@ -195,7 +195,7 @@ impl Server {
     pub(super) fn screen(
         &mut self, origin: Origin, party: Party, kind: Kind,
     ) -> Result<bool, Unhandled> {
-        use Kind::{Admin, Backup, Command, Fetch, Query, Upload};
+        use Kind::{Backup, Command, Fetch, Query, Upload};
         let connection = origin.connection;
         match (party, kind) {
             (Party::Unknown, Kind::Handshake) => {}
@@ -213,7 +213,7 @@ impl Server {
             (Party::Peer, _) if self.io.is_backlogged(connection) => {
                 return malformed("requests without reading the replies");
             }
-            (Party::Peer, Command | Query | Admin | Fetch | Backup | Upload) => {
+            (Party::Peer, Command | Query | Fetch | Backup | Upload) => {
                 self.io.reply(origin, Code::NoLeader, "");
                 return Ok(false);
             }

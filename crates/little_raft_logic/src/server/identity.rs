@@ -1,26 +1,45 @@
-//! The identity of this replica and its incarnations, which the file `node` stores.
+//! Who this replica is, and whether its data directory is an old copy. The file `node` stores both.
+//!
+//! **A replica is a data directory at an address:** its ID follows from the directory's random ID and
+//! the node's address in its own list. So a directory that starts at another address, whether it was
+//! moved, cloned or given the wrong list, is another replica. It still has its log and its state, but
+//! it is in no membership, and to Raft it is just one more server. Back at its old address, it is the
+//! old replica again.
+//!
+//! That leaves an old copy at the *same* address. It has forgotten every vote and write since it was
+//! made, so Raft cannot rely on it. Each start of a directory therefore gets an *incarnation*, and peers
+//! remember the latest one that they have met:
+//!
+//! ```text
+//!   1 ── 2 ── 3    the real history, which the witness has met
+//!   └─── 2'        started from an old copy of the directory
+//! ```
+//!
+//! Such a peer, the *witness*, only talks to a process that shows it that incarnation again. A copy
+//! cannot, and stops when it reads the witness's handshake. A directory keeps its whole history, at ten
+//! bytes a start, so no number of restarts makes it forget where the two parted. That history would
+//! not fit into a handshake, which therefore only has the part that somebody may be looking for.
 //!
 //! Invariant: we only tell peers what is already durable. A replica therefore never forgets a
 //! cluster that it has joined, or an incarnation that it has accepted messages from.
 
 use super::io::{Action, Outbox};
-use super::moves::Listing;
-use super::rosters::Rosters;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::machine::Position;
-use crate::proto::handshake::{AgreedAddress, Identity, Join, Metadata, PeerInfo, Sighting};
-use crate::proto::log::{ClusterID, Incarnation, NodeRaft, NodeUpdate};
+use crate::proto::handshake::{Identity, Join, Metadata, PeerInfo};
+use crate::proto::log::{ClusterID, Incarnation, NodeUpdate, replica_id, rosters_in};
 use crate::proto::status::CallSite;
-use little_raft::{Index, LogId, ReplicaID};
+use little_raft::LogId;
 use rand::{Rng, RngExt};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;
 
-/// How many incarnations we remember. The history is in every handshake, so it needs a bound, but
-/// the value is arbitrary. A peer that last met an older incarnation cannot prove a rollback.
-const MAX_HISTORY: usize = 64;
+/// How many of our latest incarnations we show without being asked. That saves a round trip after a
+/// restart, and lets a node check us against a witness that we are not connected to. The value is
+/// arbitrary.
+const RECENT: usize = 8;
 /// Once we remember more peers than this, we forget those that are no longer members. Every
 /// replacement adds one, and all of them are in the handshake, which would outgrow its limit at
 /// about a thousand. We keep some former members, because one may be added again.
@@ -63,23 +82,15 @@ impl Stored {
             let identity = Identity {
                 cluster_name: config.cluster.clone(),
                 node: config.node,
-                // A `ReplicaID` is a `usize`, which may only have 32 bits. Bootstrapping and `add`
-                // refuse a replica whose ID collides with a member's.
-                replica: random.random::<u32>() as ReplicaID,
+                directory: random.random(),
                 ..Identity::default()
             };
-            self.metadata = Some(Metadata {
-                identity,
-                stale: None,
-                has_joined: false,
-                agreed: BTreeMap::new(),
-                commit: LogId::default(),
-            });
+            self.metadata = Some(Metadata { identity, history: Vec::new(), has_joined: false });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
         }
         let dir = config.data_dir.display();
-        let (Some(metadata), Some(_)) = (&mut self.metadata, &self.log) else {
+        let (Some(metadata), Some(log)) = (&mut self.metadata, &self.log) else {
             let missing = if self.log.is_none() { "log" } else { "file `node`" };
             let text = format!(
                 "the {missing} is missing from {dir}: put it back. {}",
@@ -88,17 +99,37 @@ impl Stored {
             return Err(Error::new(ErrorKind::Corrupt, text));
         };
         check_usable(metadata, config)?;
-        let history = &mut metadata.identity.history;
-        let counter = history.last().map_or(1, |latest| latest.counter.saturating_add(1));
-        history.push(Incarnation { counter, token: random.random() });
-        history.drain(..history.len().saturating_sub(MAX_HISTORY));
+        let identity = &mut metadata.identity;
+        finish_founding(identity, log);
+        identity.address = config.address().into();
+        identity.replica = replica_id(identity.directory, &identity.address);
+        metadata.history.push(random.random());
         Ok(first_update)
+    }
+}
+
+/// A founder writes its cluster's first entry before its metadata, and may have crashed in between.
+fn finish_founding(identity: &mut Identity, log: &NodeUpdate) {
+    let Some((index, roster)) = rosters_in(log).last() else { return };
+    if identity.cluster == Some(roster.cluster) {
+        return;
+    }
+    if identity.cluster.is_none() {
+        identity.cluster = Some(roster.cluster);
+        identity.predecessors.clone_from(&roster.predecessors);
+        return;
+    }
+    let earlier = (log.first..index).zip(&log.entries).last();
+    let last = earlier.map_or(log.base, |(index, entry)| LogId { term: entry.term, index });
+    let founder = identity.taken_over(roster.cluster, &roster.predecessors, last);
+    if roster.replicas.contains_key(&founder.replica) {
+        *identity = founder;
     }
 }
 
 /// Checks that this node may start with a data directory.
 pub fn check_usable(metadata: &Metadata, config: &Config) -> Result<(), Error> {
-    let Identity { node, cluster_name, .. } = &metadata.identity;
+    let Identity { node, cluster_name, directory, stale, .. } = &metadata.identity;
     if *node != config.node || *cluster_name != config.cluster {
         let text = format!(
             "{} belongs to node {node} of cluster {cluster_name:?}, not to node {} of {:?}",
@@ -108,10 +139,32 @@ pub fn check_usable(metadata: &Metadata, config: &Config) -> Result<(), Error> {
         );
         return Err(Error::new(ErrorKind::InvalidConfig, text));
     }
-    match &metadata.stale {
+    match stale.get(&replica_id(*directory, config.address())) {
         Some(proof) => Err(Error::new(ErrorKind::StaleData, proof)),
         None => Ok(()),
     }
+}
+
+/// Checks that nobody has put the log or the state of another cluster into the data directory.
+pub(super) fn check_same_cluster(
+    config: &Config, identity: &Identity, log: &NodeUpdate, state: Position,
+) -> Result<(), Error> {
+    // If the cluster was bootstrapped in place, our log may not have got that far yet.
+    let is_ours =
+        |cluster| identity.cluster == Some(cluster) || identity.predecessors.contains(&cluster);
+    let part = if rosters_in(log).last().is_some_and(|(_, roster)| !is_ours(roster.cluster)) {
+        "the file `node`"
+    } else if state.is_foreign_to(log) {
+        "the directory `state`"
+    } else {
+        return Ok(());
+    };
+    let text = format!(
+        "the log and {part} in {} belong to different clusters. {}",
+        config.data_dir.display(),
+        replacement_advice(config)
+    );
+    Err(Error::new(ErrorKind::Corrupt, text))
 }
 
 /// Tells the operator how to replace a data directory that is unusable.
@@ -164,11 +217,11 @@ impl MetadataKeeper {
         self.next.identity.cluster
     }
 
-    /// Records that this replica belongs to `cluster`, which is permanent.
-    pub(super) fn join(&mut self, cluster: ClusterID) {
-        let previous = self.next.identity.cluster.replace(cluster);
-        debug_assert!(previous.is_none_or(|it| it == cluster), "a replica never changes clusters");
-        self.is_dirty |= previous.is_none();
+    /// Replaces our identity with the one that we have in a cluster which we are joining.
+    pub(super) fn join(&mut self, identity: Identity) {
+        debug_assert!(self.cluster().is_none() || identity.succeeds(&self.next.identity));
+        self.next.identity = identity;
+        self.is_dirty = true;
     }
 
     /// The request that this replica makes if auto-join is enabled. It says whether we were a
@@ -182,87 +235,50 @@ impl MetadataKeeper {
         self.next.has_joined = true;
     }
 
-    /// Remembers a peer's current incarnation. Returns true once that is durable. `address_index`
-    /// is the index of the log entry that gave the peer its address, and `own` is our own
-    /// handshake.
-    pub(super) fn remember(
-        &mut self, peer: &PeerInfo, address_index: Index, own: &PeerInfo,
-    ) -> bool {
-        let replica = peer.identity.replica;
-        let incarnation = peer.identity.incarnation();
+    /// The incarnations for our handshake: our latest ones, and those that `peers` have met.
+    pub(super) fn incarnations<'p>(
+        &self, peers: impl Iterator<Item = &'p PeerInfo>,
+    ) -> BTreeSet<Incarnation> {
+        let history = self.durable.history.iter().enumerate();
+        let recent = history.rev().take(RECENT);
+        let recent = recent.map(|(counter, &token)| Incarnation { counter, token });
+        // A peer may have met this directory at another address, and so as another replica.
+        let met = peers.flat_map(|peer| peer.identity.peers.values().copied());
+        recent.chain(met.filter(|met| self.includes(*met))).collect()
+    }
+
+    /// Whether `incarnation` was a start of our own copy of the data directory.
+    pub(super) fn includes(&self, incarnation: Incarnation) -> bool {
+        self.durable.includes(incarnation)
+    }
+
+    /// Whether `witness` has met another copy of our data directory at our address.
+    pub(super) fn is_stale_to(&self, witness: &PeerInfo) -> bool {
+        self.durable.is_stale_to(&witness.identity)
+    }
+
+    /// Whether `peer` has shown us the incarnation of it that we last met.
+    pub(super) fn recognizes(&self, peer: &PeerInfo) -> bool {
+        peer.continues(peer.identity.replica, &self.next.identity)
+    }
+
+    /// Records a peer's current incarnation. `own` is our own handshake.
+    pub(super) fn remember(&mut self, peer: &PeerInfo, own: &PeerInfo) {
         let peers = &mut self.next.identity.peers;
-        // Never lower the index. After a restart, we may not know yet that the peer's move is
-        // committed, and so be given the index of its previous address. A sighting with that index
-        // would no longer count as proof of a rollback.
-        let address_index = peers
-            .get(&replica)
-            .map_or(address_index, |earlier| earlier.address_index.max(address_index));
-        let sighting = Sighting { incarnation, address_index };
-        if peers.get(&replica) != Some(&sighting) {
-            if peers.len() >= MAX_PEERS {
-                // Either we or the peer may have an outdated roster, so keep anybody who is in
-                // either.
-                peers.retain(|it, _| own.members.contains_key(it) || peer.members.contains_key(it));
-            }
-            peers.insert(replica, sighting);
-            self.is_dirty = true;
+        if peers.get(&peer.identity.replica) == Some(&peer.incarnation()) {
+            return;
         }
-        self.identity().met(replica) == Some(incarnation)
-    }
-
-    /// Whether we have met another copy of this peer. See [`Identity::is_stale_to`].
-    pub(super) fn finds_stale(&self, peer: &Identity, address_index: Index) -> bool {
-        peer.is_stale_to(&self.next.identity, address_index)
-    }
-
-    /// The address at which a roll call has found a peer, until the log has a newer one.
-    pub(super) fn agreed_address(
-        &self, peer: ReplicaID, listing: &Listing,
-    ) -> Option<&AgreedAddress> {
-        let agreed = self.next.agreed.get(&peer)?;
-        (!listing.has_replaced(peer, agreed.address_index)).then_some(agreed)
-    }
-
-    /// Whether we have completed a roll call whose result is not in the log yet.
-    pub(super) fn has_agreed_addresses(&self) -> bool {
-        !self.next.agreed.is_empty()
-    }
-
-    pub(super) fn agree(&mut self, peer: ReplicaID, agreed: AgreedAddress) {
-        self.next.agreed.insert(peer, agreed);
+        if peers.len() >= MAX_PEERS {
+            // Either we or the peer may have an outdated roster, so keep anybody who is in either.
+            peers.retain(|it, _| own.members.contains_key(it) || peer.members.contains_key(it));
+        }
+        peers.insert(peer.identity.replica, peer.incarnation());
         self.is_dirty = true;
     }
 
-    /// Whether we would still know after a crash that the committed membership is committed.
-    pub(super) fn has_recorded_membership(&self, raft: &NodeRaft) -> bool {
-        !has_membership_change(raft, self.durable.commit.index, raft.commit)
-    }
-
-    /// Stores the applied position if it has passed a move or a membership change (see
-    /// [`Metadata::commit`]), and forgets the agreed addresses that the log has replaced up to there.
-    /// Both go into the same write, so after a crash we find each new address either here or in the
-    /// committed part of our log.
-    pub(super) fn record_committed_changes(&mut self, raft: &NodeRaft, rosters: &Rosters) {
-        let Some(position) = raft.log.id(raft.applied) else { return };
-        let Metadata { agreed, commit, .. } = &mut self.next;
-        if position.index < commit.index {
-            return;
-        }
-        let agreed_before = agreed.len();
-        // The listing goes by the commit index, which may be ahead of what is on our disk.
-        if !agreed.is_empty() && raft.applied == raft.commit {
-            let listing = rosters.listing(raft);
-            agreed.retain(|peer, address| !listing.has_replaced(*peer, address.address_index));
-        }
-        let has_passed_a_move = position.index > commit.index
-            && rosters.at(position.index).is_some_and(|roster| {
-                roster.moves > 0 && roster.replicas.values().any(|entry| entry.since > commit.index)
-            });
-        let has_other_members = has_membership_change(raft, commit.index, position.index);
-        if has_passed_a_move || has_other_members || agreed.len() < agreed_before {
-            *commit = position;
-            self.is_dirty = true;
-        }
+    /// Whether we would still know a peer's current incarnation after a crash.
+    pub(super) fn has_met(&self, peer: &PeerInfo) -> bool {
+        self.identity().met(peer.identity.replica) == Some(peer.incarnation())
     }
 
     /// Persists the proof that this directory is stale, because the peer that supplied it may be
@@ -275,7 +291,7 @@ impl MetadataKeeper {
             config.node,
             replacement_advice(config)
         );
-        self.next.stale = Some(text.clone());
+        self.next.identity.stale.insert(self.next.identity.replica, text.clone());
         io.push(Action::PersistMetadata(self.next.clone()));
         Error::new(ErrorKind::StaleData, text)
     }
@@ -292,10 +308,4 @@ impl MetadataKeeper {
             self.durable = metadata;
         }
     }
-}
-
-/// Whether the membership changes between two indices. We leave out a change that the snapshot covers,
-/// because a snapshot is known to be committed.
-fn has_membership_change(raft: &NodeRaft, after: Index, up_to: Index) -> bool {
-    raft.log.membership_index(up_to) > after.max(raft.log.snapshot_last().index)
 }

@@ -1,38 +1,37 @@
 //! How this node comes to belong to a cluster, and when it stops taking part in one.
 //!
 //! ```text
-//!            `bootstrap`            the first entry is durable
-//!   Empty ──────────────► Founding ──────────────────────────► Member ◄──► Superseded
-//!     └───────────────────────────────────────────────────────►
-//!                    a member's roster lists our replica ID
+//!            `bootstrap`            the log and the metadata are durable
+//!   Empty ──────────────► Founding ─────────────────────────────────────► Member ◄──► Superseded
+//!     │                       ▲                                            ▲  │            │
+//!     │                       └─────────── `bootstrap --in-place` ─────────│──┴────────────┘
+//!     └──────────────── a member's roster lists our replica ID ────────────┘
 //! ```
 //!
-//! `bootstrap`, `admin`, `moves`, `lone_move` and `forks` have the rules. This file applies them to
-//! the server.
+//! `identity`, `bootstrap`, `in_place` and `admin` have the rules. This file applies them to the
+//! server.
 
 use super::admin::Admin;
 use super::admin::Incomplete::{self, Blocked, Failed, InProgress, Refused};
+use super::bootstrap::{Bootstrap, Founder, Listed};
 use super::consensus::load_raft;
-use super::io::Action;
-use super::lone_move::LoneMove;
-use super::moves::is_only_voter;
+use super::io::{Action, Party};
 use super::reads::Read;
-use super::rosters::Rosters;
-use super::{Phase, Server, bootstrap, forks};
+use super::{Phase, Server, bootstrap, in_place};
+use crate::codec::encoding::encoded;
 use crate::codec::values::packed_unit;
 use crate::error::{Error, ErrorKind};
-use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
-use crate::proto::handshake::PeerInfo;
-use crate::proto::log::{Incarnation, NodeUpdate};
+use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin};
+use crate::proto::handshake::{Identity, PeerInfo};
+use crate::proto::log::{NodeEntry, NodeUpdate};
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk};
-use little_raft::LogId;
 use rand::RngExt;
-use std::collections::BTreeSet;
 
 /// The reply while we are still persisting a new cluster's first entry. We must not say yet that
 /// the cluster exists. The operator would stop asking, and after a crash all nodes would be empty
 /// again.
 const STILL_FOUNDING: &str = "an earlier `bootstrap` has not finished yet: try again in a moment";
+const NO_LEADER_YET: &str = "the new cluster has no leader yet";
 
 impl Server {
     pub(super) fn handle_peer_info(
@@ -42,38 +41,31 @@ impl Server {
             self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
         }
         self.peers.handle_handshake(self.now.monotonic, connection, peer, &mut self.io);
-        if let Some(original) = self.find_original() {
-            return self.stop_as_clone(original.identity.incarnation());
+        if let Some(error) = self.check_superfluous() {
+            return self.stop(Err(error));
         }
         self.update_phase();
-        if !self.is_member() {
-            self.publish();
-        }
+        self.publish();
     }
 
-    /// If this node is a clone, returns the copy that answers at its address and should stay.
-    ///
-    /// Finding another copy there is not enough, because we may be the one that has moved, and the old
-    /// machine has booted again.
-    fn find_original(&self) -> Option<&PeerInfo> {
-        let own = self.peers.own();
-        let other = self.peers.at(&own.entry()?.address)?;
-        let has_missed_a_move = other.moves < own.moves;
-        if !other.identity.is_clone_of(&own.identity) || has_missed_a_move {
+    /// A copy at a new address normally waits to be added. But if its original has been started again
+    /// since, and is serving, then the move is off, and we would wait forever. We leave the directory as
+    /// it is, in case the operator comes back to it.
+    fn check_superfluous(&self) -> Option<Error> {
+        let (replica, entry) = self.peers.own().former_replica()?;
+        let original = self.peers.at(&entry.address).filter(|it| it.identity.replica == replica)?;
+        let is_serving = original.leader.is_some() && !original.members.contains_key(&self.raft.id);
+        if !is_serving || self.metadata.includes(original.incarnation()) {
             return None;
         }
-        // Both copies of the only voter can elect themselves, so we give way at once.
-        if is_only_voter(&self.raft) {
-            return Some(other);
-        }
-        // Otherwise the other voters choose, by giving one copy a leader or by accepting it in a roll
-        // call. Nobody listens to us until then, so it does no harm to wait.
-        let is_chosen = self.schedule.has_had_leader || self.metadata.has_agreed_addresses();
-        (other.leader.is_some() && !is_chosen).then_some(other)
-    }
-
-    pub(super) fn lone_move(&self) -> Option<LoneMove> {
-        LoneMove::of(&self.raft, &self.peers)
+        let text = format!(
+            "node {} is running at {}, and has been restarted there since {} was copied from it. To \
+             move the node here, stop it there first",
+            entry.node,
+            entry.address,
+            self.config.data_dir.display()
+        );
+        Some(Error::new(ErrorKind::StaleData, text))
     }
 
     /// Updates our routes and what we remember of our peers, and stops if one of them proves that
@@ -83,7 +75,6 @@ impl Server {
         if let Some(node) = self.peers.poll(now, &self.config, &mut self.metadata, &mut self.io) {
             return self.stop_as_stale(&format!("node {node} has seen a later incarnation of it"));
         }
-        self.metadata.record_committed_changes(&self.raft, &self.rosters);
         self.metadata.persist(&mut self.io);
     }
 
@@ -92,28 +83,11 @@ impl Server {
         self.stop(Err(error));
     }
 
-    fn stop_as_clone(&mut self, original: Incarnation) {
-        // If our directory was copied from that very process, it lacks whatever the process has done
-        // since. We record that, because the original may be down at our next start. In any other
-        // case, we may be the copy that the operator wants to keep.
-        if self.metadata.identity().history.contains(&original) {
-            let node = self.config.node;
-            return self.stop_as_stale(&format!(
-                "node {node} is running twice, and was not stopped before this copy was made"
-            ));
-        }
-        let text = format!(
-            "node {} is running twice: another process with a copy of {} is listening at its \
-             registered address. Keep whichever of the two has the latest data, and stop the other",
-            self.config.node,
-            self.config.data_dir.display()
-        );
-        self.stop(Err(Error::new(ErrorKind::StaleData, text)));
-    }
-
     pub(super) fn tick_membership(&mut self) {
         let now = self.now.monotonic;
-        self.bootstrap.tick(now, self.config.timeouts.request);
+        if !matches!(self.phase, Phase::Founding(_)) {
+            self.bootstrap.tick(now, self.config.timeouts.request);
+        }
         self.upload.tick(now, self.config.timeouts.stalled_transfer);
         self.catch_up.tick(now, &self.raft);
         self.update_phase();
@@ -141,7 +115,21 @@ impl Server {
         own.contains(&self.raft.id) || reported.any(|members| members.contains(&self.raft.id))
     }
 
+    /// Whether our cluster was bootstrapped in place, and our state has not got that far yet. It may
+    /// then lack writes that clients have seen, and they cannot tell, because they don't compare
+    /// indices across clusters.
+    pub(super) fn has_predecessors_state(&self) -> bool {
+        let roster = self.rosters.at(self.raft.applied);
+        roster.is_some_and(|roster| Some(roster.cluster) != self.metadata.cluster())
+    }
+
     fn update_phase(&mut self) {
+        if self.may_found()
+            && let Some(identity) = in_place::invitation(&self.raft, &self.peers)
+        {
+            info!("joining the cluster that was bootstrapped in place");
+            return self.continue_in_place(identity, None);
+        }
         match self.phase {
             Phase::Empty(_) => self.join_or_wait(),
             // Restoring an old backup must never stop a cluster that is running, so only nodes that
@@ -158,13 +146,14 @@ impl Server {
         }
     }
 
-    /// Looks for a node that was restored from a backup of our cluster, and has taken the place of
-    /// a member. At any other address, it is just somebody's test of that backup.
+    /// Looks for a node of a cluster that has replaced ours, at the address of a member. At any other
+    /// address, it is just somebody's test of a backup.
     fn find_successor(&self) -> Option<&PeerInfo> {
         let own = self.peers.own();
-        let listed = own.members.values().filter_map(|it| self.config.seeds.get(&it.node));
+        let listed = own.members.values().filter_map(|it| self.config.nodes.get(&it.node));
         let addresses = own.members.values().map(|it| &it.address).chain(listed);
-        addresses.filter_map(|it| self.peers.at(it)).find(|peer| forks::is_successor(peer, own))
+        let mut answers = addresses.filter_map(|address| self.peers.at(address));
+        answers.find(|peer| peer.identity.succeeds(&own.identity))
     }
 
     /// On an empty node, joins the cluster of any peer whose roster lists us. Failing that, tries
@@ -176,9 +165,13 @@ impl Server {
             peer.identity.cluster_name == self.config.cluster
                 && entry.is_some_and(|entry| entry.node == self.config.node)
         };
-        let cluster = self.peers.inbound().filter(lists_us).find_map(|it| it.identity.cluster);
-        if let Some(cluster) = cluster {
-            self.metadata.join(cluster);
+        let member = self.peers.inbound().filter(lists_us).find(|it| it.identity.cluster.is_some());
+        if let Some(PeerInfo { identity: member, .. }) = member {
+            self.metadata.join(Identity {
+                cluster: member.cluster,
+                predecessors: member.predecessors.clone(),
+                ..self.metadata.identity().clone()
+            });
             self.phase = Phase::Member;
             return;
         }
@@ -186,7 +179,7 @@ impl Server {
         if self.config.bootstraps || (self.config.is_standalone && !self.config.auto_joins) {
             let request = BootstrapRequest::new(self.random.random());
             match self.found_cluster(&request) {
-                Ok(()) => return,
+                Ok(_) => return,
                 Err(_) if bootstrap::find_cluster_member(&self.config, &self.peers).is_some() => {}
                 Err(obstacle) => {
                     notice = format!("is empty, and is trying to bootstrap: {}", obstacle.reason());
@@ -204,30 +197,52 @@ impl Server {
                     self.files.add(&file.name);
                 }
             }
-            Phase::Founding { .. } => self.io.reply(origin, Code::Refused, STILL_FOUNDING),
+            Phase::Founding(_) => self.io.reply(origin, Code::Refused, STILL_FOUNDING),
             _ => self.io.reply(origin, Code::Refused, bootstrap::has_data(self.config.node)),
         }
     }
 
     /// Takes the next step of a `bootstrap` request. The request carries the ID of the new cluster,
     /// which lets us tell a retry from an attempt to bootstrap a cluster that already existed.
-    fn handle_bootstrap(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
-        let cluster = match &self.phase {
-            Phase::Empty(_) => {
-                self.found_cluster(request)?;
-                Some(request.cluster)
+    fn handle_bootstrap(&mut self, origin: Origin, request: &BootstrapRequest) {
+        let result = match &self.phase {
+            Phase::Founding(identity) if identity.cluster != Some(request.cluster) => {
+                Err(Blocked(STILL_FOUNDING.into()))
             }
-            Phase::Founding { cluster, .. } if *cluster != request.cluster => {
-                return Err(Blocked(STILL_FOUNDING.into()));
+            Phase::Founding(_) => Err(InProgress(NO_LEADER_YET.into())),
+            _ if self.metadata.cluster() == Some(request.cluster) => self.check_serving(request),
+            _ if self.metadata.cluster().is_some() && !request.in_place => {
+                Err(Refused(bootstrap::has_data(self.config.node)))
             }
-            Phase::Founding { cluster, .. } => Some(*cluster),
-            _ => self.metadata.cluster(),
+            _ => match self.found_cluster(request) {
+                Ok(Some(founder)) => return self.forward_bootstrap(origin, request, &founder),
+                Ok(None) => Err(InProgress(NO_LEADER_YET.into())),
+                Err(incomplete) => Err(incomplete),
+            },
         };
-        if cluster != Some(request.cluster) {
-            return Err(Refused(bootstrap::has_data(self.config.node)));
+        match result {
+            Ok(()) => self.io.reply(origin, Code::Done, packed_unit()),
+            Err(incomplete) => self.io.reply(origin, incomplete.code(), incomplete.reason()),
         }
-        // This is the cluster that the client asked for. What remains is to wait until it can serve
-        // calls, which takes a migration if the program is newer than the data.
+    }
+
+    /// Passes a request on to the founder, with our list, because it may have another one.
+    fn forward_bootstrap(&mut self, origin: Origin, request: &BootstrapRequest, founder: &str) {
+        let mut request = request.clone();
+        request.nodes.get_or_insert_with(|| self.config.nodes.clone());
+        let body = &encoded(&AdminRequest::Bootstrap(request));
+        let frame = Frame { kind: Kind::Admin, tag: origin.tag, body };
+        let through = self.peers.connection_at(founder);
+        self.forwarder.forward_through(through, origin, frame, Vec::new(), &mut self.io);
+    }
+
+    /// Checks that a new cluster can serve calls, which takes a migration if the program is newer
+    /// than the data.
+    fn check_serving(&self, request: &BootstrapRequest) -> Result<(), Incomplete> {
+        if request.in_place {
+            let is_serving = self.leader().is_some() && !self.has_predecessors_state();
+            return if is_serving { Ok(()) } else { Err(InProgress(NO_LEADER_YET.into())) };
+        }
         if let Some(error) = self.upgrade.migration_error() {
             return Err(Failed(format!(
                 "{error}. The cluster has its data, but cannot serve it yet. Either run a program \
@@ -235,7 +250,7 @@ impl Server {
             )));
         }
         if self.leader().is_none() || !self.upgrade.has_enabled_capabilities() {
-            return Err(InProgress("the new cluster has no leader yet".into()));
+            return Err(InProgress(NO_LEADER_YET.into()));
         }
         for (replica, entry) in self.rosters.members(&self.raft) {
             let is_current = self.peers.info(replica).is_some_and(|peer| peer.is_current);
@@ -246,10 +261,23 @@ impl Server {
         Ok(())
     }
 
-    /// Takes the next step towards founding a cluster. Returns `Ok` once we have begun to write its
-    /// first entry.
-    fn found_cluster(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
+    /// Whether we can replace our core now. A write in flight would be reported to the wrong one.
+    fn may_found(&self) -> bool {
+        let is_running =
+            matches!(self.phase, Phase::Empty(_) | Phase::Member | Phase::Superseded(_));
+        is_running && self.wal.is_idle()
+    }
+
+    /// Takes the next step towards founding a cluster. Returns `None` once we have begun to write its
+    /// first entry, or the address of another node if that one has to do it.
+    fn found_cluster(&mut self, request: &BootstrapRequest) -> Result<Option<String>, Incomplete> {
         let now = self.now.monotonic;
+        if !self.may_found() {
+            return Err(Blocked("the node is waiting for its disk, or is stopping".into()));
+        }
+        if request.in_place && request.backup.is_some() {
+            return Err(Refused("a cluster starts either from a backup or in place".into()));
+        }
         if let Some(backup) = &request.backup {
             if !self.upload.confirm(now, &backup.file) {
                 return Err(Refused("the node no longer has the backup: try again".into()));
@@ -261,32 +289,71 @@ impl Server {
                 )));
             }
         }
-        let roster =
-            self.bootstrap.step(now, request, &self.config, &mut self.peers, &mut self.io)?;
-        let nodes: BTreeSet<_> = roster.replicas.values().map(|entry| entry.node).collect();
-        info!("bootstrapping a new cluster with nodes {nodes:?}");
-        let update = bootstrap::first_update(self.now, roster, request.backup.as_ref());
-        self.io.push(Action::PersistLog(update.clone()));
-        self.phase = Phase::Founding { cluster: request.cluster, update };
-        Ok(())
+        let Server { bootstrap, config, peers, io, .. } = self;
+        let nodes = request.nodes.as_ref().unwrap_or(&config.nodes);
+        match bootstrap.step(now, request, nodes, config, peers, io)? {
+            Founder::Other(address) => return Ok(Some(address)),
+            Founder::Own(listed) if request.in_place => self.found_in_place(request, &listed),
+            Founder::Own(listed) => self.found_empty(request, &listed),
+        }
+        Ok(None)
     }
 
-    /// Called when the first update of the new cluster is durable. Restarts the core from it.
-    pub(super) fn finish_founding(&mut self, update: NodeUpdate) {
-        let seed = self.random.random();
-        match load_raft(&self.config, self.raft.id, Some(update), LogId::default(), seed) {
+    fn found_empty(&mut self, request: &BootstrapRequest, listed: &Listed) {
+        info!("bootstrapping a new cluster with nodes {:?}", listed.keys());
+        let roster = bootstrap::first_roster(request, listed);
+        let identity = Identity {
+            cluster: Some(roster.cluster),
+            predecessors: roster.predecessors.clone(),
+            ..self.metadata.identity().clone()
+        };
+        let update = bootstrap::first_update(self.now, roster, request.backup.as_ref());
+        self.begin_founding(identity, update.clone(), update);
+    }
+
+    fn found_in_place(&mut self, request: &BootstrapRequest, listed: &Listed) {
+        let Some(roster) = self.rosters.latest() else { return };
+        info!("bootstrapping a new cluster in place, with nodes {:?}", listed.keys());
+        let own = self.peers.own();
+        let (identity, entry) =
+            in_place::founding_entry(self.now, request.cluster, &self.raft, roster, own, listed);
+        self.continue_in_place(identity, Some(&entry));
+    }
+
+    /// Takes our log into a cluster that is bootstrapped in place. The founder also appends `entry`.
+    fn continue_in_place(&mut self, identity: Identity, entry: Option<&NodeEntry>) {
+        let log = in_place::log_from(&self.raft, 0, entry);
+        let mut update = in_place::log_from(&self.raft, self.raft.log.durable + 1, entry);
+        update.snapshot.clone_from(&self.raft.new_snapshot);
+        self.begin_founding(identity, log, update);
+    }
+
+    /// Restarts the core from `log` under a new identity, and writes `update`, which is the part of
+    /// that log that the WAL lacks.
+    fn begin_founding(&mut self, identity: Identity, log: NodeUpdate, update: NodeUpdate) {
+        let applied = self.raft.log.id(self.raft.applied).unwrap_or_default();
+        match load_raft(&self.config, identity.replica, Some(log), applied, self.random.random()) {
             Ok(raft) => self.raft = raft,
             Err(error) => return self.stop(Err(error)),
         }
-        self.rosters = Rosters::of(&self.raft);
-        self.phase = Phase::Member;
-        if let Some(roster) = self.rosters.latest() {
-            self.metadata.join(roster.cluster);
+        self.io.push(Action::PersistLog(update));
+        self.phase = Phase::Founding(Box::new(identity));
+        self.handle_leader_change();
+    }
+
+    pub(super) fn handle_metadata_persisted(&mut self) {
+        self.metadata.persisted();
+        if let Phase::Founding(identity) = &self.phase
+            && identity.cluster == self.metadata.identity().cluster
+        {
+            self.phase = Phase::Member;
+            self.bootstrap = Bootstrap::default();
+            self.rosters.scan(&self.raft);
+            // Only the founder knows that it is a voter, so there is no risk of a split vote. Instead
+            // of an election timeout, we only wait for the connections to come up.
+            self.raft.campaign_at(self.now.monotonic + self.config.timeouts.heartbeat);
         }
-        // The other nodes have empty logs, so they don't know that they are voters and cannot
-        // campaign. There is no risk of a split vote, so instead of an election timeout we only
-        // wait for the connections to come up.
-        self.raft.campaign_at(self.now.monotonic + self.config.timeouts.heartbeat);
+        self.publish();
     }
 
     fn admin(&mut self) -> Admin<'_> {
@@ -300,32 +367,24 @@ impl Server {
     pub(super) fn handle_admin(
         &mut self, origin: Origin, frame: Frame<'_>, request: &AdminRequest,
     ) {
-        let result = match request {
-            AdminRequest::Bootstrap(request) => self.handle_bootstrap(request),
-            _ if self.leads() => self.admin().handle(request),
-            _ => return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io),
-        };
-        // Adding or moving a node removes its previous replica if a different one answers for it now.
-        let may_remove = matches!(
-            request,
-            AdminRequest::Remove { .. }
-                | AdminRequest::Add { .. }
-                | AdminRequest::AddInTerm { .. }
-                | AdminRequest::MoveInTerm { .. }
-        );
-        match result {
-            Ok(()) if matches!(request, AdminRequest::Bootstrap(_)) => {
-                self.io.reply(origin, Code::Done, packed_unit());
+        // The nodes of a bootstrap in place are not members yet. No other stranger gets anything.
+        let is_stranger = self.io.party(origin.connection) == Party::Peer
+            && !self.peers.is_member_connection(origin.connection);
+        match request {
+            AdminRequest::Bootstrap(request) if request.in_place || !is_stranger => {
+                self.handle_bootstrap(origin, request);
             }
-            // The operator is about to discard the replica, so a crash must not make us count on it again.
-            Ok(()) if may_remove && !self.metadata.has_recorded_membership(&self.raft) => {
-                self.io.reply(origin, Code::InProgress, "the leader is still storing the change");
+            _ if is_stranger => return self.io.reply(origin, Code::NoLeader, ""),
+            _ if !self.leads() => {
+                return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
             }
-            // Concluding that there is nothing left to do is a read, and could be stale. For
-            // example, we may have been deposed, and the new leader may have added the node that we
-            // are asked to remove. So we confirm our leadership before we reply (thesis §6.4).
-            Ok(()) => self.reads.add_linearizable(self.now.monotonic, Read::Admin(origin)),
-            Err(incomplete) => self.io.reply(origin, incomplete.code(), incomplete.reason()),
+            _ => match self.admin().handle(request) {
+                // Concluding that there is nothing left to do is a read, and could be stale. For
+                // example, we may have been deposed, and the new leader may have added the node that
+                // we are asked to remove. So we confirm our leadership before we reply (thesis §6.4).
+                Ok(()) => self.reads.add_linearizable(self.now.monotonic, Read::Admin(origin)),
+                Err(incomplete) => self.io.reply(origin, incomplete.code(), incomplete.reason()),
+            },
         }
         self.publish();
     }

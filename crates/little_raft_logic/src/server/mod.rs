@@ -26,15 +26,13 @@ mod consensus;
 mod divergence;
 mod download;
 mod files;
-mod forks;
 mod forwarder;
 mod frames;
 pub mod identity;
+mod in_place;
 pub mod io;
 mod lifecycle;
-mod lone_move;
 mod membership;
-mod moves;
 mod peers;
 mod proposals;
 mod reads;
@@ -63,7 +61,8 @@ use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
 use crate::fsm::tasks::Report;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin};
-use crate::proto::log::{ClusterID, NodeRaft, NodeUpdate};
+use crate::proto::handshake::Identity;
+use crate::proto::log::NodeRaft;
 use crate::proto::message::PeerMessage;
 use crate::proto::status::NodeStatus;
 use crate::time::{Interval, Now, Warning};
@@ -80,7 +79,7 @@ use download::{Download, FETCH_TAG};
 use files::Files;
 use forwarder::Forwarder;
 use frames::Unhandled;
-use identity::{MetadataKeeper, Stored};
+use identity::{MetadataKeeper, Stored, check_same_cluster};
 use io::{Action, Event, Outbox};
 use little_raft::{Membership, ReplicaID, Term};
 use peers::Peers;
@@ -94,6 +93,7 @@ use resignation::Resignation;
 use rosters::Rosters;
 use space::Space;
 use status::{Meters, Publisher};
+use std::cmp::max_by_key;
 use std::sync::Arc;
 use std::time::Duration;
 use transfers::Transfers;
@@ -149,12 +149,12 @@ pub struct Server {
 enum Phase {
     /// The node belongs to no cluster yet. The text tells the operator what it is waiting for.
     Empty(String),
-    /// The node is founding `cluster`, and is waiting for `update`, the first write to its WAL, to
-    /// become durable.
-    Founding { cluster: ClusterID, update: NodeUpdate },
+    /// The node is entering a new cluster, in which it has this identity. It takes part in none
+    /// until first its log and then its metadata are durable.
+    Founding(Box<Identity>),
     /// The node takes part in its cluster.
     Member,
-    /// The node with this ID belongs to a cluster that was restored from ours, so we serve nothing.
+    /// The node with this ID belongs to a cluster that has taken the place of ours, so we serve nothing.
     Superseded(NodeID),
     /// The WAL or the applier failed. The node serves nothing, and stops once it is connected to
     /// its peers and can tell them why, or has given up on connecting.
@@ -202,7 +202,7 @@ struct Schedule {
     pings: Interval,
     /// The last tick at which nothing was holding up a promotion or an auto-join.
     unobstructed_at: Duration,
-    /// Rate-limits the warning about whatever is holding up a promotion, an auto-join or a move.
+    /// Rate-limits the warning about whatever is holding up a promotion or an auto-join.
     obstacles: Warning,
     /// Rate-limits the warnings about connections that violate the protocol.
     malformed: Warning,
@@ -224,33 +224,17 @@ impl Server {
     ) -> Result<Server, Error> {
         let no_metadata = || Error::new(ErrorKind::Corrupt, "the data directory has no metadata");
         let metadata = stored.metadata.ok_or_else(no_metadata)?;
-        // The recorded commit position is not fsynced, so the metadata or a durable state's checkpoint
-        // may be ahead of it. All three only ever name committed entries, so we take the latest.
-        let positions = [stored.commit, metadata.commit, stored.checkpoint.last];
-        let commit = positions.into_iter().max_by_key(|id| id.index).unwrap_or_default();
-        let mut metadata = MetadataKeeper::new(metadata);
+        if let Some(log) = &stored.log {
+            check_same_cluster(&config, &metadata.identity, log, stored.checkpoint)?;
+        }
+        // The recorded commit position is not fsynced, so a durable state's checkpoint may be ahead
+        // of it. Both only ever name committed entries, so we take the later one.
+        let commit = max_by_key(stored.commit, stored.checkpoint.last, |id| id.index);
+        let metadata = MetadataKeeper::new(metadata);
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let replica = metadata.identity().replica;
         let raft = load_raft(&config, replica, stored.log, commit, random.random())?;
         let rosters = Rosters::of(&raft);
-        // A founder writes its first entry before its metadata, and may have crashed in between.
-        if let Some(roster) = rosters.latest() {
-            let mismatch = |part| {
-                let text = format!(
-                    "the log and {part} in {} belong to different clusters. {}",
-                    config.data_dir.display(),
-                    identity::replacement_advice(&config)
-                );
-                Error::new(ErrorKind::Corrupt, text)
-            };
-            if metadata.cluster().is_some_and(|cluster| cluster != roster.cluster) {
-                return Err(mismatch("the file `node`"));
-            }
-            if stored.checkpoint.is_foreign_to(roster.cluster) {
-                return Err(mismatch("the directory `state`"));
-            }
-            metadata.join(roster.cluster);
-        }
         let mut server = Server {
             now: Now::default(),
             io: Outbox::new(shared.budget.clone()),
@@ -347,10 +331,7 @@ impl Server {
             Event::Unsent { connection, bytes } => self.io.set_unsent(connection, bytes),
             Event::Read { consistency, read } => self.handle_local_read(consistency, read),
             Event::LogPersisted => self.handle_log_persisted(),
-            Event::MetadataPersisted => {
-                self.metadata.persisted();
-                self.publish();
-            }
+            Event::MetadataPersisted => self.handle_metadata_persisted(),
             Event::Report(report) => self.handle_report(report),
             Event::SnapshotCorrupt(name) => self.handle_snapshot_corrupt(&name),
             Event::SnapshotWritten { purpose, result } => {
@@ -376,8 +357,8 @@ impl Server {
     }
 
     fn handle_log_persisted(&mut self) {
-        if let Phase::Founding { update, .. } = &self.phase {
-            self.finish_founding(update.clone());
+        if let Phase::Founding(identity) = &self.phase {
+            self.metadata.join(Identity::clone(identity));
         } else {
             let messages = self.wal.persisted(self.now.monotonic, &mut self.raft);
             self.route(messages);
@@ -414,16 +395,19 @@ impl Server {
             Kind::Handshake => self.handle_handshake(connection, frame)?,
             Kind::Raft => self.handle_raft(connection, frame.decode()?)?,
             Kind::Peer => self.handle_peer_message(connection, frame.decode()?),
-            // We only send requests to members, so we ignore replies from anybody else. Three
-            // components send requests, and the top two bits of the tag say whose reply this is.
-            Kind::Reply | Kind::Result if !self.peers.is_member_connection(connection) => {}
+            // Three components send requests, and the top two bits of the tag say whose reply this is.
+            // Only the forwarder may send one to a node that is not a member.
+            Kind::Reply | Kind::Result if self.forwarder.awaits(origin) => {
+                self.forwarder.handle_reply(frame, &mut self.io);
+            }
+            Kind::Reply if !self.peers.is_member_connection(connection) => {}
             Kind::Reply if frame.tag & FETCH_TAG != 0 => {
                 self.download.handle_reply(now, frame, &mut self.io);
             }
             Kind::Reply if frame.tag & READ_TAG != 0 => {
                 self.reads.handle_reply(now, frame, &mut self.io);
             }
-            Kind::Reply | Kind::Result => self.forwarder.handle_reply(frame, &mut self.io),
+            Kind::Reply | Kind::Result => {}
             Kind::Command => self.handle_command(origin, party, frame)?,
             Kind::Query => self.handle_query(origin, party, frame)?,
             Kind::ReadIndex if self.leads() && self.peers.is_member_connection(connection) => {

@@ -10,48 +10,27 @@
 //!   Inbound  ◄─ dials, then sends Subscribe ───  Link        carries node 1's messages to node 2
 //! ```
 //!
-//! We look for a replica at several addresses, and try a later one only while the earlier ones
-//! fail: the one in its own roster if that is newer than ours, the one in our roster, the one from
-//! a roll call, and the one in our list of nodes. Finding it at the last of these is not enough to
-//! accept its messages. That takes a roll call, which `moves` explains.
+//! We dial the members in our roster. But we may have been down while a member was added, and that
+//! one may now be the leader that we have to catch up from. So we also dial back any node whose own
+//! roster has both of us. A node that is not a member dials its list too, to look for its cluster.
 //!
-//! If all of those fail, we try the address from a move that we don't know to be committed. The commit
-//! index is not durable, so after an outage, all nodes may have forgotten that the move was complete.
-//!
-//! A node also dials the address that the roster has for the node itself. If it answers its own
-//! call, all is well. If another process with its replica ID answers, one of the two is a clone.
-//! And if nobody answers, the node has moved, unless a peer says that it reaches the node there.
-//! That happens behind NAT, where a node often cannot dial its own public address.
-//!
-//! We subscribe only to an incarnation whose history includes the last one that we met, and only
-//! after our metadata has recorded it durably. `forks` explains why.
-//!
-//! Five words have a fixed meaning here:
-//!
-//! * A replica is *found* while it answers at an address that we dial, and is not an old copy.
-//! * We have *met* an incarnation once our metadata has recorded it.
-//! * An address is *listed* if our roster, or the replica's own newer one, has it for the replica.
-//! * An address is *agreed* if a roll call has put the replica there. Our metadata records it.
-//! * A replica is *accepted* if we found it at a listed or agreed address, and the address in its own
-//!   list has not changed since. We only take messages from accepted replicas.
+//! We only subscribe to a process that we recognize, and only once our metadata has recorded its
+//! incarnation durably. `identity` explains why.
 
-use super::forks;
 use super::identity::MetadataKeeper;
 use super::io::Outbox;
-use super::moves::{Listing, RollCall, has_unrecorded_address};
 use crate::config::{Config, NodeID, Timeouts};
 use crate::proto::frame::{ConnectionID, Kind, write_value};
-use crate::proto::handshake::{AgreedAddress, Handshake, PeerInfo};
-use crate::proto::log::{Incarnation, RosterEntry};
+use crate::proto::handshake::{Handshake, PeerInfo};
+use crate::proto::log::RosterEntry;
 use crate::proto::message::PeerMessage;
 use crate::time::{Interval, Warning};
-use little_raft::{Index, ReplicaID};
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use little_raft::ReplicaID;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The most addresses that we probe at a time. The value is arbitrary, but each probe needs a
-/// thread and a socket, and clients decide what we probe.
+/// The most addresses outside our list that we probe at a time. The value is arbitrary, but each
+/// probe needs a thread and a socket, and clients decide what we probe.
 const MAX_PROBES: usize = 8;
 /// A node that wants to join dials at most this many of the members that others tell it about. The
 /// value is arbitrary, and far larger than a real cluster.
@@ -61,29 +40,20 @@ const MAX_REPORTED_MEMBERS: usize = 64;
 pub(super) struct Peers {
     /// Our own handshake, as we last sent it to all peers.
     own: PeerInfo,
-    listing: Listing,
     /// The addresses that this node dials.
     links: BTreeMap<String, Link>,
     /// The connections that peers have dialed.
     inbound: BTreeMap<ConnectionID, Inbound>,
-    /// Where each replica answers.
-    found: BTreeMap<ReplicaID, Found>,
-    /// The replicas in `found` that we exchange messages with.
+    /// The replicas that we exchange messages with.
     routes: BTreeMap<ReplicaID, Route>,
     /// Addresses that we are dialing for `add` or `bootstrap`, each with the node that we expect
     /// there and the time at which we stop.
     probes: BTreeMap<String, (NodeID, Duration)>,
     /// The members without a route.
     outages: BTreeMap<ReplicaID, Outage>,
-    /// The address at which we last dialed ourselves, if we reached this very process there.
-    found_itself_at: Option<String>,
-    /// We are dialing `found_itself_at` again, to check that it still leads to us. `tick` starts such
-    /// a check, and `handle_handshake` ends it if we answer. If we don't, `poll` forgets the address.
-    is_rechecking: bool,
     /// Something has changed that may change the routes.
     is_dirty: bool,
     keepalives: Interval,
-    clones: Warning,
     timeouts: Timeouts,
 }
 
@@ -94,8 +64,10 @@ struct Link {
     /// The handshake of whoever answers there.
     peer: Option<PeerInfo>,
     is_subscribed: bool,
-    heard_at: Duration,
-    /// When we dialed the current connection or, if there is none, when we will dial next.
+    /// When we will close the connection. Only a peer that we have subscribed to can put that off
+    /// by sending something. If anybody else answers, the address may lead elsewhere next time.
+    expires_at: Duration,
+    /// When we will dial again if there is no connection.
     dial_at: Duration,
     backoff: Duration,
     /// Why the last connection failed. The next successful handshake clears this.
@@ -104,17 +76,12 @@ struct Link {
     last_replica: Option<ReplicaID>,
 }
 
-impl Link {
-    fn has_been_tried(&self) -> bool {
-        self.peer.is_some() || self.error.is_some()
-    }
-}
-
 #[derive(Debug)]
 struct Inbound {
     peer: PeerInfo,
     is_subscribed: bool,
-    heard_at: Duration,
+    /// When we will close the connection, unless something arrives before.
+    expires_at: Duration,
 }
 
 /// The pair of connections between us and one replica.
@@ -139,33 +106,6 @@ struct Outage {
     warning: Warning,
 }
 
-/// An address at which a replica answers, from a data directory that we have no reason to doubt.
-#[derive(Debug)]
-struct Found {
-    address: String,
-    /// The newest [`RosterEntry::since`] that we know for the replica.
-    address_index: Index,
-    standing: Standing,
-}
-
-impl Found {
-    fn is_accepted(&self) -> bool {
-        self.standing == Standing::Accepted
-    }
-}
-
-/// Whether we take messages from a replica that we have found.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
-    /// We do, because a roster or a roll call has put it at this address.
-    Accepted,
-    /// We will once its move is committed, or a roll call is complete.
-    Moved,
-    /// We only know of it from a third node's roster. It counts in a roll call, but we have nothing
-    /// to say to it until our log has caught up.
-    Hearsay,
-}
-
 /// What we found at an address.
 #[derive(Debug)]
 pub(super) enum Probe<'a> {
@@ -181,18 +121,13 @@ impl Peers {
     pub(super) fn new(timeouts: Timeouts) -> Peers {
         Peers {
             own: PeerInfo::default(),
-            listing: Listing::default(),
             links: BTreeMap::new(),
             inbound: BTreeMap::new(),
-            found: BTreeMap::new(),
             routes: BTreeMap::new(),
             probes: BTreeMap::new(),
             outages: BTreeMap::new(),
-            found_itself_at: None,
-            is_rechecking: false,
             is_dirty: true,
             keepalives: Interval::default(),
-            clones: Warning::default(),
             timeouts,
         }
     }
@@ -245,16 +180,6 @@ impl Peers {
         Some(self.info(*replica)?.identity.node)
     }
 
-    /// Where a replica is reached at the moment.
-    pub(super) fn address(&self, replica: ReplicaID) -> Option<&String> {
-        self.routes.get(&replica).map(|route| &route.address)
-    }
-
-    /// A member's address in our roster, leaving out a move that is not committed yet.
-    pub(super) fn listed_address(&self, replica: ReplicaID) -> Option<&String> {
-        self.listing.entries.get(&replica).map(|entry| &entry.address)
-    }
-
     /// When a member became unreachable, or `None` if we can reach it.
     pub(super) fn down_since(&self, replica: ReplicaID) -> Option<Duration> {
         self.outages.get(&replica).map(|outage| outage.since)
@@ -271,59 +196,15 @@ impl Peers {
         self.routed().find(|peer| peer.leads())
     }
 
-    /// The handshake of a replica that we have found, even if we don't accept its messages yet. It
-    /// may be this node.
-    pub(super) fn found(&self, replica: ReplicaID) -> Option<&PeerInfo> {
-        if replica == self.own.identity.replica {
-            return Some(&self.own);
-        }
-        self.at(&self.found.get(&replica)?.address)
+    pub(super) fn found(&self) -> BTreeSet<ReplicaID> {
+        self.routes.keys().copied().collect()
     }
 
-    /// The handshakes of all peers that we have found.
-    pub(super) fn all_found(&self) -> impl Iterator<Item = &PeerInfo> {
-        self.found.keys().filter_map(|replica| self.found(*replica))
-    }
-
-    pub(super) fn found_incarnations(&self) -> BTreeMap<ReplicaID, Incarnation> {
-        self.all_found().map(|peer| (peer.identity.replica, peer.identity.incarnation())).collect()
-    }
-
-    /// See [`PeerInfo::refused`].
-    pub(super) fn refused_incarnations(&self) -> Vec<Incarnation> {
-        let missing =
-            self.listing.entries.iter().filter(|(replica, _)| self.found(**replica).is_none());
-        let copies = missing.filter_map(|(replica, entry)| {
-            self.at(&entry.address).filter(|peer| peer.identity.replica == *replica)
-        });
-        copies.map(|peer| peer.identity.incarnation()).collect()
-    }
-
-    pub(super) fn roll_call(&self) -> RollCall<'_> {
-        let handshakes = self.all_found().chain([&self.own]);
-        let found = handshakes.map(|peer| (peer.identity.replica, peer)).collect();
-        RollCall { own: &self.own, found }
-    }
-
-    /// Whether this node seems to have moved away from its address in the roster.
-    pub(super) fn may_have_moved(&self) -> bool {
-        let Some(RosterEntry { address: listed, .. }) = self.own.entry() else { return false };
-        if *listed == self.own.address {
-            return false;
-        }
-        // The only voter has nobody to confirm its address, so it always goes by its own list.
-        if self.listing.is_only_voter {
-            return true;
-        }
-        // Both addresses may lead here, through NAT or a second DNS name.
-        let is_still_there = self.found_itself_at.as_ref() == Some(listed)
-            || self.all_found().any(|peer| peer.reaches(&self.own.identity, listed));
-        !is_still_there
-    }
-
-    /// Whether we know who answers, if anybody, at every address that we are dialing.
+    /// Whether we know who answers, if anybody, at the address of every other member.
     pub(super) fn has_tried_all(&self) -> bool {
-        self.links.values().all(Link::has_been_tried)
+        let others = self.own.members.iter().filter(|(id, _)| **id != self.own.identity.replica);
+        let mut links = others.map(|(_, entry)| self.links.get(&entry.address));
+        links.all(|link| link.is_some_and(|link| link.peer.is_some() || link.error.is_some()))
     }
 
     /// The handshake of whoever answers at `address`, if we are dialing it.
@@ -331,29 +212,9 @@ impl Peers {
         self.links.get(address)?.peer.as_ref()
     }
 
-    /// Whether our log has a new address for us that is not committed yet.
-    pub(super) fn has_uncommitted_move(&self) -> bool {
-        self.listing.entries.get(&self.own.identity.replica) != self.own.entry()
-    }
-
-    /// The members that are not at their address in the roster, and where they are instead. The
-    /// leader records a move once a quorum reports the same new address.
-    pub(super) fn found_elsewhere(&self) -> BTreeMap<ReplicaID, String> {
-        let mut found = BTreeMap::new();
-        for (replica, RosterEntry { address: listed, .. }) in &self.own.members {
-            let address = if *replica == self.own.identity.replica {
-                // Don't report a move before we know who answers at our listed address.
-                let has_tried = self.found_itself_at.as_ref() == Some(listed)
-                    || self.links.get(listed).is_some_and(Link::has_been_tried);
-                (has_tried && self.may_have_moved()).then_some(&self.own.address)
-            } else {
-                self.found.get(replica).map(|found| &found.address)
-            };
-            if let Some(address) = address.filter(|address| *address != listed) {
-                found.insert(*replica, address.clone());
-            }
-        }
-        found
+    /// The connection that we have dialed to `address`.
+    pub(super) fn connection_at(&self, address: &str) -> Option<ConnectionID> {
+        self.links.get(address)?.connection
     }
 
     pub(super) fn is_dialed(&self, connection: ConnectionID) -> bool {
@@ -381,11 +242,6 @@ impl Peers {
         io.write(connection, |to| Handshake::Peer(Box::new(self.own.clone())).write(to));
     }
 
-    pub(super) fn set_listing(&mut self, listing: Listing) {
-        self.is_dirty |= self.listing.entries != listing.entries;
-        self.listing = listing;
-    }
-
     /// Resends our handshake to all peers if it has changed.
     pub(super) fn announce(&mut self, own: PeerInfo, io: &mut Outbox) {
         if self.own != own {
@@ -399,8 +255,11 @@ impl Peers {
 
     /// Dials an address for a while, to see what is there. Returns false if too many probes are
     /// already running.
-    pub(super) fn begin_probe(&mut self, now: Duration, node: NodeID, address: &str) -> bool {
-        if self.probes.len() >= MAX_PROBES && !self.probes.contains_key(address) {
+    pub(super) fn begin_probe(
+        &mut self, now: Duration, node: NodeID, address: &str, config: &Config,
+    ) -> bool {
+        let is_full = self.probes.len() >= MAX_PROBES + config.nodes.len();
+        if is_full && !self.probes.contains_key(address) {
             return false;
         }
         let until = now + self.timeouts.peer_silence;
@@ -441,15 +300,22 @@ impl Peers {
                 "node {} answers at {address}, not node {node}: correct that address",
                 found.node
             )
-        } else if forks::is_successor(peer, &self.own) {
+        } else if !found.is_at(address) {
             format!(
-                "node {node} at {address} belongs to a newer cluster, which was restored from a \
-                 backup of this one"
+                "node {node} answers at {address}, but has {} for itself in its own list. The two \
+                 must be the same: correct one of them, and use the `listen` option if the node has \
+                 to listen elsewhere",
+                found.address
             )
-        } else if forks::is_successor(&self.own, peer) {
+        } else if found.succeeds(own) {
             format!(
-                "node {node} at {address} still has the data from before the restore. To bring it \
-                 into this cluster, start it with an empty data directory"
+                "node {node} at {address} belongs to a newer cluster, which has taken over the data \
+                 of this one"
+            )
+        } else if own.succeeds(found) {
+            format!(
+                "node {node} at {address} still belongs to the cluster that this one has replaced. \
+                 To bring it into this one, start it with an empty data directory"
             )
         } else if is_other_cluster {
             format!("node {node} at {address} belongs to another cluster with the same name")
@@ -460,10 +326,11 @@ impl Peers {
 
     /// Records that bytes have arrived on a connection.
     pub(super) fn heard(&mut self, now: Duration, connection: ConnectionID) {
+        let expires_at = now + self.timeouts.peer_silence;
         if let Some(inbound) = self.inbound.get_mut(&connection) {
-            inbound.heard_at = now;
-        } else if let Some(link) = self.link_mut(connection) {
-            link.heard_at = now;
+            inbound.expires_at = expires_at;
+        } else if let Some(link) = self.link_mut(connection).filter(|link| link.is_subscribed) {
+            link.expires_at = expires_at;
         }
     }
 
@@ -475,17 +342,11 @@ impl Peers {
         &mut self, now: Duration, connection: ConnectionID, peer: PeerInfo, io: &mut Outbox,
     ) {
         self.is_dirty = true;
-        let is_itself = peer.identity.incarnation() == self.own.identity.incarnation();
-        let mut links = self.links.iter_mut();
-        if let Some((address, link)) = links.find(|(_, it)| it.connection == Some(connection)) {
+        if let Some(link) = self.link_mut(connection) {
             link.last_replica = Some(peer.identity.replica);
             link.peer = Some(peer);
             link.error = None;
             link.backoff = Duration::ZERO;
-            if is_itself {
-                self.found_itself_at = Some(address.clone());
-                self.is_rechecking = false;
-            }
         } else if let Some(inbound) = self.inbound.get_mut(&connection) {
             inbound.peer = peer;
         } else {
@@ -494,7 +355,8 @@ impl Peers {
             for link in self.links.values_mut().filter(|link| link.connection.is_none()) {
                 link.dial_at = now;
             }
-            self.inbound.insert(connection, Inbound { peer, is_subscribed: false, heard_at: now });
+            let expires_at = now + self.timeouts.peer_silence;
+            self.inbound.insert(connection, Inbound { peer, is_subscribed: false, expires_at });
             self.send_handshake(connection, io);
         }
     }
@@ -507,7 +369,7 @@ impl Peers {
     }
 
     /// Handles a closed connection. Returns the replica that may be down, which is the one that
-    /// last answered at this address, unless we can reach it at another.
+    /// last answered at this address, unless it did so by mistake and we still reach it at its own.
     pub(super) fn handle_closed(
         &mut self, now: Duration, connection: ConnectionID, reason: &str,
     ) -> Option<ReplicaID> {
@@ -539,21 +401,11 @@ impl Peers {
         }
         self.broadcast(&PeerMessage::Keepalive, io);
         self.warn_of_outages(now, metadata);
-        self.warn_of_clones(now);
-        // After a move, our old address may keep leading to us for a while, for example through a
-        // DNS cache. Losing touch with a member suggests that the old address no longer works, so
-        // we dial it again to check. Otherwise we would never report our own move.
-        self.is_rechecking |= !self.reaches_all()
-            && self.found_itself_at.as_ref().is_some_and(|address| *address != self.own.address);
-        // If we have not subscribed to whoever answered, we count the silence from when we dialed,
-        // whatever they send. That closes the link after a while, and the address may lead to the
-        // right process next time.
-        let heard_at = |link: &Link| if link.is_subscribed { link.heard_at } else { link.dial_at };
         let dialed =
-            self.links.values().filter_map(|link| Some((link.connection?, heard_at(link))));
-        let inbound = self.inbound.iter().map(|(id, inbound)| (*id, inbound.heard_at));
-        for (connection, heard_at) in dialed.chain(inbound).collect::<Vec<_>>() {
-            if now - heard_at > self.timeouts.peer_silence {
+            self.links.values().filter_map(|link| Some((link.connection?, link.expires_at)));
+        let inbound = self.inbound.iter().map(|(id, inbound)| (*id, inbound.expires_at));
+        for (connection, expires_at) in dialed.chain(inbound).collect::<Vec<_>>() {
+            if now > expires_at {
                 io.close(connection);
                 self.handle_closed(now, connection, "it is not responding");
             }
@@ -563,7 +415,10 @@ impl Peers {
     }
 
     fn warn_of_outages(&mut self, now: Duration, metadata: &MetadataKeeper) {
-        let is_waiting = |replica| self.found.get(replica).is_some_and(|it| !it.is_accepted());
+        // Nobody connects to a node that is not a member, and its status says why.
+        if self.own.entry().is_none() {
+            return;
+        }
         for (replica, RosterEntry { node, address, .. }) in &self.own.members {
             let Some(since) = self.down_since(*replica) else { continue };
             let text = match self.probe(*node, address) {
@@ -575,21 +430,10 @@ impl Peers {
                     "node {node} at {address} is using a different data directory than the member \
                      with that ID. If the old one is lost, run `add {node}={address}`"
                 ),
-                Probe::Found(_) if self.examine(*replica, address, metadata).is_none() => {
+                Probe::Found(peer) if !metadata.recognizes(peer) => {
                     format!(
                         "node {node} at {address} is running from a different copy of its data \
                          directory than the one this node last saw"
-                    )
-                }
-                Probe::Found(peer) if is_waiting(replica) => format!(
-                    "node {node} at {address} now has {} in its own list, and the cluster has not \
-                     accepted that move yet. It may need all members to be running",
-                    peer.address
-                ),
-                Probe::Found(_) if has_unrecorded_address(&self.own) || self.may_have_moved() => {
-                    format!(
-                        "node {node} at {address} has not accepted this node at {}",
-                        self.own.address
                     )
                 }
                 Probe::Found(_) => {
@@ -602,47 +446,20 @@ impl Peers {
         }
     }
 
-    fn warn_of_clones(&mut self, now: Duration) {
-        let is_clone = |peer: &&PeerInfo| {
-            let original = self.info(peer.identity.replica);
-            original.is_some_and(|original| peer.identity.is_clone_of(&original.identity))
-        };
-        let clone = self.inbound().find(is_clone).map(|peer| peer.identity.node);
-        if let Some(node) = clone {
-            let text = format!(
-                "a clone of node {node} is running at another address, and is being ignored"
-            );
-            self.clones.remind(now, &text);
-        }
-    }
-
-    /// The addresses at which to look for each replica, in order of preference.
-    fn candidates(
-        &self, config: &Config, metadata: &MetadataKeeper,
-    ) -> BTreeMap<ReplicaID, (NodeID, Vec<String>)> {
-        let mut entries = Vec::new();
+    /// The replicas that we want a route to: our members, and those that we dial back.
+    fn wanted_replicas(&self) -> BTreeMap<ReplicaID, RosterEntry> {
+        let own = &self.own.identity;
+        let mut replicas = self.own.members.clone();
         for peer in self.inbound() {
-            if peer.identity.cluster == self.own.identity.cluster {
-                let newer = self.listing.newer_entry(peer, &self.own);
-                entries.extend(newer.map(|entry| (&peer.identity.replica, entry)));
+            if peer.identity.cluster == own.cluster
+                && peer.members.contains_key(&own.replica)
+                && let Some(entry) = peer.entry()
+            {
+                replicas.entry(peer.identity.replica).or_insert_with(|| entry.clone());
             }
         }
-        entries.sort_by_key(|(_, entry)| Reverse(entry.since));
-        entries.extend(&self.listing.entries);
-        let roll = self.roll_call().roll();
-        entries.extend(roll.iter().filter(|(id, _)| !self.listing.entries.contains_key(id)));
-        let mut candidates: BTreeMap<ReplicaID, (NodeID, Vec<String>)> = BTreeMap::new();
-        for (replica, entry) in entries {
-            let (_, addresses) = candidates.entry(*replica).or_insert((entry.node, Vec::new()));
-            addresses.push(entry.address.clone());
-        }
-        for (replica, (node, addresses)) in &mut candidates {
-            let agreed = metadata.agreed_address(*replica, &self.listing);
-            addresses.extend(agreed.map(|it| it.address.clone()));
-            addresses.extend(config.seeds.get(node).cloned());
-        }
-        candidates.remove(&self.own.identity.replica);
-        candidates
+        replicas.remove(&own.replica);
+        replicas
     }
 
     /// The addresses at which a node that is not a member looks for its cluster: those in its own
@@ -663,15 +480,15 @@ impl Peers {
                 }
             }
         }
-        if asks_to_join || own.cluster.is_none() {
-            addresses.extend(config.seeds.iter().map(|(node, address)| (address.clone(), *node)));
+        if asks_to_join || self.own.entry().is_none() {
+            addresses.extend(config.nodes.iter().map(|(node, address)| (address.clone(), *node)));
         }
         addresses.retain(|_, node| *node != config.node);
         addresses
     }
 
-    /// Chooses a route to each replica, and opens and closes connections, if anything has changed.
-    /// If a peer proves that our data directory is an old copy, returns that peer.
+    /// Updates the routes, and opens and closes connections, if anything has changed. If a peer
+    /// proves that our data directory is an old copy, returns that peer.
     pub(super) fn poll(
         &mut self, now: Duration, config: &Config, metadata: &mut MetadataKeeper, io: &mut Outbox,
     ) -> Option<NodeID> {
@@ -679,23 +496,51 @@ impl Peers {
             return None;
         }
         self.is_dirty = false;
-        let mut wanted = self.addresses_for_joining(config);
-        wanted.extend(self.find_replicas(config, metadata));
-        self.advance_roll_call(metadata);
-        self.rebuild_routes(metadata, io);
-        wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
-        // Dial our own address too, as the top of this file explains.
-        if let Some(own) = self.own.entry()
-            && (self.is_rechecking || self.found_itself_at.as_ref() != Some(&own.address))
-        {
-            let answer = self.at(&own.address).map(|peer| peer.identity.incarnation());
-            let has_tried = self.links.get(&own.address).is_some_and(Link::has_been_tried);
-            if has_tried && answer != Some(self.own.identity.incarnation()) {
-                self.found_itself_at = None;
+        let mut addresses = self.addresses_for_joining(config);
+        addresses.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
+        self.routes.clear();
+        for (replica, RosterEntry { node, address, .. }) in self.wanted_replicas() {
+            // Only a member that we have dialed and recognized can be a witness. Anybody can connect
+            // to us, and an old copy may have met other old copies.
+            if let Some(peer) = self.at(&address)
+                && peer.identity.replica == replica
+                && peer.identity.cluster == self.own.identity.cluster
+                && metadata.recognizes(peer)
+            {
+                if metadata.is_stale_to(peer) {
+                    return Some(node);
+                }
+                metadata.remember(peer, &self.own);
+                // If we subscribed any sooner, we could count the peer's votes, forget its
+                // incarnation in a crash, and then accept an older copy of it.
+                if metadata.has_met(peer) {
+                    self.add_route(&address, io);
+                }
             }
-            wanted.insert(own.address.clone(), own.node);
+            addresses.insert(address, node);
         }
-        self.dial(now, &wanted, io);
+        self.dial(now, &addresses, io);
+        self.update_outages(now);
+        None
+    }
+
+    /// Subscribes to the replica that answers at `address`, and finds our connection for sending to it.
+    fn add_route(&mut self, address: &str, io: &mut Outbox) {
+        let Some(link) = self.links.get_mut(address) else { return };
+        let (Some(receive), Some(peer)) = (link.connection, &link.peer) else { return };
+        if !link.is_subscribed {
+            link.is_subscribed = true;
+            io.write(receive, |to| write_value(to, Kind::Peer, 0, &PeerMessage::Subscribe));
+        }
+        // Find the newest connection that the same process has dialed to us.
+        let send = self.inbound.iter().rev().find(|(_, inbound)| {
+            inbound.is_subscribed && inbound.peer.incarnation() == peer.incarnation()
+        });
+        let send = send.map(|(connection, _)| *connection);
+        self.routes.insert(peer.identity.replica, Route { address: address.into(), receive, send });
+    }
+
+    fn update_outages(&mut self, now: Duration) {
         let mut outages = BTreeMap::new();
         for replica in self.own.members.keys().copied() {
             if replica != self.own.identity.replica && self.connection_to(replica).is_none() {
@@ -704,156 +549,6 @@ impl Peers {
             }
         }
         self.outages = outages;
-        self.find_witness()
-    }
-
-    /// Works out where each replica answers. Returns the addresses that we have tried along the
-    /// way, all of which we want to keep dialing.
-    fn find_replicas(
-        &mut self, config: &Config, metadata: &MetadataKeeper,
-    ) -> BTreeMap<String, NodeID> {
-        let mut tried = BTreeMap::new();
-        let mut all_found = BTreeMap::new();
-        for (replica, (node, addresses)) in self.candidates(config, metadata) {
-            let latest = self.own.members.get(&replica).map(|entry| &entry.address);
-            let unconfirmed = latest.filter(|address| !addresses.contains(address));
-            for address in addresses.iter().chain(unconfirmed) {
-                tried.insert(address.clone(), node);
-                // An unconfirmed address must not start a roll call, so it only counts if the replica's
-                // own roster has it too.
-                if let Some(found) = self.examine(replica, address, metadata)
-                    && (found.is_accepted() || Some(address) != unconfirmed)
-                {
-                    all_found.insert(replica, found);
-                    break;
-                }
-                // Don't fall back to the next address until we know the outcome of dialing this
-                // one.
-                if !self.links.get(address).is_some_and(Link::has_been_tried) {
-                    break;
-                }
-            }
-        }
-        self.found = all_found;
-        tried
-    }
-
-    /// Checks that the process at `address` is `replica`, and not an old copy of it.
-    fn examine(
-        &self, replica: ReplicaID, address: &str, metadata: &MetadataKeeper,
-    ) -> Option<Found> {
-        let peer = self.at(address)?;
-        let identity = &peer.identity;
-        if identity.replica != replica || identity.cluster != self.own.identity.cluster {
-            return None;
-        }
-        // Up to three rosters have an entry for the replica. We prefer its own if that is newer
-        // than ours, then ours, and as a last resort the most up-to-date one among our peers.
-        let listed = self.listing.entries.get(&replica);
-        let newer = self.listing.newer_entry(peer, &self.own);
-        let best = newer.or(listed).or_else(|| self.roll_call().roll().get(&replica))?;
-        let address_index = best.since;
-        // There are two ways to recognize an old copy. It may lack the incarnation that the log
-        // recorded when it added or moved the replica, or one that we have met ourselves. For the
-        // first, we go by our own roster if we can, so that a copy cannot vouch for itself.
-        let has_stayed_behind = identity.lacks(listed.unwrap_or(best).incarnation);
-        if has_stayed_behind || metadata.finds_stale(identity, address_index) {
-            return None;
-        }
-        let agreed = metadata.agreed_address(replica, &self.listing);
-        let is_listed = newer.into_iter().chain(listed).any(|entry| entry.address == address);
-        let is_agreed = agreed.is_some_and(|agreed| agreed.address == address);
-        // The address alone proves nothing, because it may be forwarded to a new machine. We only
-        // compare with the newest record, since going back to an earlier machine is a move too.
-        let is_same_machine = match agreed {
-            Some(agreed) if agreed.address_index >= address_index => {
-                agreed.own_address == peer.address
-            }
-            _ => best.own_address == peer.address,
-        };
-        let standing = match newer.or(listed) {
-            Some(_) if (is_listed || is_agreed) && is_same_machine => Standing::Accepted,
-            Some(_) => Standing::Moved,
-            None => Standing::Hearsay,
-        };
-        Some(Found { address: address.into(), address_index, standing })
-    }
-
-    /// Takes the next step for each replica that we have found, but not accepted.
-    fn advance_roll_call(&mut self, metadata: &mut MetadataKeeper) {
-        let roll_call = self.roll_call();
-        let mut accepted = Vec::new();
-        for (replica, Found { address, address_index, standing }) in &self.found {
-            let Some(peer) = self.found(*replica) else { continue };
-            if *standing == Standing::Accepted {
-                continue;
-            }
-            if roll_call.may_remember(peer) {
-                metadata.remember(peer, *address_index, &self.own);
-            }
-            let has_moved = *standing == Standing::Moved
-                && !self.listing.has_replaced(*replica, *address_index);
-            if has_moved && roll_call.may_accept(peer) {
-                let agreed = AgreedAddress {
-                    address: address.clone(),
-                    address_index: *address_index,
-                    own_address: peer.address.clone(),
-                };
-                metadata.agree(*replica, agreed);
-                accepted.push(*replica);
-            }
-        }
-        for (replica, found) in &mut self.found {
-            if accepted.contains(replica) {
-                found.standing = Standing::Accepted;
-            }
-        }
-    }
-
-    /// Looks for a peer that has met another copy of our data directory, and that we have to
-    /// believe.
-    fn find_witness(&self) -> Option<NodeID> {
-        let is_moving = self.may_have_moved();
-        // We normally believe the peers whose messages we accept. While we are moving, we believe
-        // nobody: a peer may just have met the machine that we left behind, and the log may still
-        // choose us over it. The exception is the only voter, which believes every peer that it has
-        // found, because its old machine could have committed writes all by itself.
-        let is_believed = |found: &Found| {
-            if is_moving { self.listing.is_only_voter } else { found.is_accepted() }
-        };
-        let believed = self.found.values().filter(|found| is_believed(found));
-        let mut peers = believed.filter_map(|found| self.at(&found.address));
-        peers.find(|peer| forks::proves_stale(peer, &self.own)).map(|peer| peer.identity.node)
-    }
-
-    /// Subscribes to each replica that we have found at an address that we accept.
-    fn rebuild_routes(&mut self, metadata: &mut MetadataKeeper, io: &mut Outbox) {
-        self.routes.clear();
-        for (replica, found) in self.found.iter().filter(|(_, found)| found.is_accepted()) {
-            let Some(link) = self.links.get_mut(&found.address) else { continue };
-            let (Some(receive), Some(peer)) = (link.connection, &link.peer) else { continue };
-            // Only subscribe once this incarnation is durable in our metadata. Otherwise we could
-            // count its votes, forget it in a crash, and then accept an older copy of the replica.
-            if !metadata.remember(peer, found.address_index, &self.own) {
-                continue;
-            }
-            let incarnation = peer.identity.incarnation();
-            debug_assert_eq!(
-                metadata.identity().met(*replica),
-                Some(incarnation),
-                "we take messages only from an incarnation that we will remember after a crash"
-            );
-            if !link.is_subscribed {
-                link.is_subscribed = true;
-                io.write(receive, |to| write_value(to, Kind::Peer, 0, &PeerMessage::Subscribe));
-            }
-            // Find the newest connection that the same process has dialed to us.
-            let send = self.inbound.iter().rev().find(|(_, inbound)| {
-                inbound.is_subscribed && inbound.peer.identity.incarnation() == incarnation
-            });
-            let send = send.map(|(connection, _)| *connection);
-            self.routes.insert(*replica, Route { address: found.address.clone(), receive, send });
-        }
     }
 
     /// Dials the `wanted` addresses that are due, and closes our connections to all other
@@ -869,8 +564,7 @@ impl Peers {
             if link.connection.is_none() && now >= link.dial_at {
                 let connection = io.dial(*node, address);
                 link.connection = Some(connection);
-                link.dial_at = now;
-                link.heard_at = now;
+                link.expires_at = now + self.timeouts.peer_silence;
                 self.send_handshake(connection, io);
             }
         }

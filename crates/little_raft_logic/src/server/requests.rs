@@ -55,13 +55,9 @@ impl Server {
             let bytes = frame.body.len();
             proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
-        } else if !self.upgrade.has_enabled_capabilities()
-            || self.lone_move().is_some()
-            || is_excess
-            || is_log_full
-        {
-            // All of these are temporary. A new cluster is about to enable its methods, a move will
-            // be recorded, and the applier, the divergence check and compaction will make room.
+        } else if !self.upgrade.has_enabled_capabilities() || is_excess || is_log_full {
+            // All of these are temporary. A new cluster is about to enable its methods, and the
+            // applier, the divergence check and compaction will make room.
             self.io.retry([origin]);
         } else {
             // If our program cannot decode the call, we log a `Refuse` in its place. We cannot just

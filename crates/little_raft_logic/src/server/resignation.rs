@@ -89,7 +89,7 @@ fn needs_hidden_voters(
         let mut witnesses = useful.filter_map(|voter| reached(peers, *voter));
         id != raft.id
             && reached(peers, id).is_none()
-            && witnesses.any(|peer| peer.found.contains_key(&id))
+            && witnesses.any(|peer| peer.found.contains(&id))
     };
     !membership.reached_by_quorum(&is_useful)
         && membership.reached_by_quorum(|id| is_useful(id) || is_hidden(id))

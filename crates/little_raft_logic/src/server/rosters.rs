@@ -1,10 +1,8 @@
 //! The rosters in the log: who the members are, where they are, and whether they should vote.
 //!
 //! A roster takes effect when it is appended, like a membership (§6), and is undone if that entry
-//! is truncated. A new replica always appears in a roster before it appears in a membership. Only a
-//! member's new address has to be committed first, for a reason that `moves` explains.
+//! is truncated. A new replica always appears in a roster before it appears in a membership.
 
-use super::moves::{Listing, is_only_voter};
 use crate::config::NodeID;
 use crate::proto::log::{Batch, Command, NodeRaft, Roster, RosterEntry};
 use little_raft::{Index, LogId, ReplicaID};
@@ -59,23 +57,6 @@ impl Rosters {
         self.at(Index::MAX)
     }
 
-    /// The addresses that are in force.
-    pub(super) fn listing(&self, raft: &NodeRaft) -> Listing {
-        let mut entries = self.members(raft);
-        for (replica, entry) in &mut entries {
-            // Until a move is committed, we use the member's previous entry. That one is committed,
-            // because a leader never moves a member while its previous move is pending.
-            if entry.since > raft.commit
-                && let Some(previous) =
-                    self.at(entry.since - 1).and_then(|it| it.replicas.get(replica))
-            {
-                entry.clone_from(previous);
-            }
-        }
-        let moves = self.at(raft.commit).map_or(0, |roster| roster.moves);
-        Listing { entries, commit: raft.commit, moves, is_only_voter: is_only_voter(raft) }
-    }
-
     /// The index from which the latest roster is in force.
     pub(super) fn latest_index(&self) -> Index {
         self.by_index.last_key_value().map_or(0, |(index, _)| *index)
@@ -119,18 +100,9 @@ impl Rosters {
 
     /// On the leader, appends a roster that sets the entry for `replica`, and drops the replicas
     /// that are no longer members.
-    pub(super) fn propose(
-        &mut self, raft: &mut NodeRaft, replica: ReplicaID, mut entry: RosterEntry,
-    ) {
+    pub(super) fn propose(&mut self, raft: &mut NodeRaft, replica: ReplicaID, entry: RosterEntry) {
         let Some(latest) = self.latest() else { return };
-        if latest.replicas.get(&replica).is_none_or(|old| !old.has_location_of(&entry)) {
-            entry.since = raft.log.last().index + 1;
-        }
         let mut roster = Roster { replicas: self.members(raft), ..Roster::clone(latest) };
-        if roster.replicas.get(&replica).is_some_and(|old| !old.has_location_of(&entry)) {
-            info!("node {} has moved, and is reached at {}", entry.node, entry.address);
-            roster.moves = roster.moves.saturating_add(1);
-        }
         roster.replicas.insert(replica, entry);
         raft.propose(Arc::new(vec![Batch { roster: Some(Arc::new(roster)), ..Batch::default() }]));
         self.scan(raft);

@@ -2,22 +2,21 @@
 
 use super::catch_up::CatchUp;
 use super::io::{Action, Outbox};
-use super::moves::has_unrecorded_address;
 use super::peers::Peers;
 use super::rosters::Rosters;
-use super::{Phase, Server, bootstrap, forks};
+use super::{Phase, Server, bootstrap, in_place};
 use crate::codec::encoding::encoded_with_names;
 use crate::config::NodeID;
 use crate::meter::Meter;
 use crate::metrics::Metrics;
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
 use crate::proto::handshake::PeerInfo;
-use crate::proto::handshake::{Handshake, ServerInfo};
-use crate::proto::log::{NodeRaft, RosterEntry};
+use crate::proto::handshake::{Handshake, LogEnd, ServerInfo};
+use crate::proto::log::NodeRaft;
 use crate::proto::status::{
     CatchUpStep, Lineage, Member, MemberState, NodeStatus, describe_other_engine,
 };
-use little_raft::{ReplicaID, Role};
+use little_raft::{Membership, ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
@@ -132,10 +131,7 @@ impl Members<'_> {
             membership.outgoing.iter().chain(&membership.voters).chain(&membership.learners)
         {
             let Some(entry) = self.rosters.get(replica) else { continue };
-            // We only show a new address once it is in force. An operator who saw it any sooner might
-            // stop a node that is still needed to commit it.
-            let address = self.peers.address(replica).or(self.peers.listed_address(replica));
-            let address = address.unwrap_or(&entry.address).clone();
+            let address = entry.address.clone();
             let is_voter = membership.voters.contains(&replica);
             let durable_index = match &self.raft.role {
                 Role::Leader { .. } if replica == self.raft.id => Some(self.raft.log.durable),
@@ -275,46 +271,36 @@ impl Server {
         self.io.reply(origin, Code::Done, encoded_with_names(self.publisher.status()));
     }
 
-    /// Tells peers, clients and the program what has changed.
-    ///
-    /// This is more than reporting. It also gives `peers` our own handshake and the addresses from
-    /// the roster, so a new roster only affects whom we dial and accept once this has run.
-    pub(super) fn publish(&mut self) {
-        let identity = self.metadata.identity().clone();
+    /// What we tell our peers about ourselves. `peers` also goes by it to decide whom to dial.
+    fn handshake(&self) -> PeerInfo {
         let is_empty = matches!(self.phase, Phase::Empty(_));
-        let latest = self.rosters.latest().cloned().unwrap_or_default();
         let members = self.rosters.members(&self.raft);
-        let last = self.raft.log.last();
-        // Keep the old position for as long as the members and the term of our last entry stay the
-        // same. Otherwise every write would change our handshake, and we would have to resend it.
-        let members_as_of = match self.peers.own().members_as_of {
-            (term, index) if term == last.term && members == self.peers.own().members => {
-                (term, index)
-            }
-            _ => (last.term, last.index),
+        let log = &self.raft.log;
+        let log_end = match self.phase {
+            // The core already has the new cluster's log, but that is not durable yet.
+            Phase::Founding(_) => self.peers.own().log_end.clone(),
+            _ if self.leader().is_some() || log.durable < log.last().index => None,
+            _ => Some(LogEnd {
+                term: self.raft.term,
+                last: log.last(),
+                membership: Membership::clone(log.membership()),
+            }),
         };
         let awaits_vote = self.raft.log.membership().learners.contains(&self.raft.id)
             && members.get(&self.raft.id).is_some_and(|entry| entry.should_vote);
-        let own = PeerInfo {
-            address: self.config.address().into(),
+        PeerInfo {
+            identity: self.metadata.identity().clone(),
+            incarnations: self
+                .metadata
+                .incarnations(self.peers.dialed().chain(self.peers.inbound())),
             members,
-            members_as_of,
-            predecessors: latest.predecessors.clone(),
-            moves: latest.moves,
-            found: self.peers.found_incarnations(),
-            refused: self.peers.refused_incarnations(),
-            found_elsewhere: self.peers.found_elsewhere(),
+            found: self.peers.found(),
+            log_end,
             leader: self.leader(),
-            // Peers only learn our cluster ID once it is durable. Until then we would look empty to
-            // them, so we keep the flag up.
-            is_bootstrapping: match is_empty {
-                true => self.bootstrap.is_bootstrapping(),
-                false => identity.cluster.is_none(),
-            },
+            is_bootstrapping: self.bootstrap.is_bootstrapping(),
             has_just_started: is_empty
                 && bootstrap::has_just_started(self.now.monotonic, &self.config),
             listed_by: is_empty.then(|| bootstrap::listed_by(&self.config, &self.peers)).flatten(),
-            identity,
             capabilities: self.upgrade.program.capabilities.clone(),
             engine: self.upgrade.program.engine.map(String::from),
             loading: self.recovery.loading(&self.raft),
@@ -326,9 +312,12 @@ impl Server {
                 || self.download.error(&self.raft).is_some(),
             checkpoint_seconds: self.watchdog.checkpoint_seconds(),
             applied_as_learner: awaits_vote.then(|| self.recovery.stored_and_applied(&self.raft)),
-        };
-        self.peers.set_listing(self.rosters.listing(&self.raft));
-        self.peers.announce(own, &mut self.io);
+        }
+    }
+
+    /// Tells peers, clients and the program what has changed.
+    pub(super) fn publish(&mut self) {
+        self.peers.announce(self.handshake(), &mut self.io);
         let status = self.current_status();
         let info = ServerInfo {
             cluster_name: self.config.cluster.clone(),
@@ -356,14 +345,19 @@ impl Server {
         let is_forgotten = self.is_member()
             && raft.log.last().index == 0
             && !peers.inbound().any(|peer| peer.members.contains_key(&raft.id));
+        let moved = match leader {
+            None => in_place::waiting_for(&self.config, raft, peers),
+            Some(_) => None,
+        };
         let notice = match &self.phase {
             Phase::Empty(notice) => Some(notice.clone()),
             Phase::Superseded(node) => Some(format!(
                 "is not voting or serving clients, because node {node} belongs to a newer cluster \
-                 that was restored from a backup of this one. To join it, start this node with an \
-                 empty data directory, and `add` it. If the restore was a mistake, stop node \
-                 {node}, and restart this one"
+                 that has taken over the data of this one. To join it, start this node with an empty \
+                 data directory, and `add` it. If the newer cluster was a mistake, stop node {node}, \
+                 and restart this one"
             )),
+            _ if moved.is_some() => moved,
             // A node that is being added may also be missing from the leader's handshake for a
             // moment. So we don't report a removal while a leader is still replicating to us, or
             // before we have seen our first term.
@@ -382,10 +376,8 @@ impl Server {
                  or with a program that needs no migration"
                     .into(),
             ),
-            _ if leader.is_none() => self.move_notice().or_else(|| self.pending_move_notice()),
             _ => None,
         };
-        let committed = rosters.at(raft.commit).cloned().unwrap_or_default();
         let max_skew = self.config.timeouts.max_clock_skew;
         let time_ahead =
             if self.leads() { self.clock.ahead(self.now, raft, max_skew) } else { None };
@@ -393,8 +385,7 @@ impl Server {
             id: self.config.node,
             lineage: Lineage {
                 cluster: self.metadata.identity().cluster,
-                predecessors: committed.predecessors.clone(),
-                moves: committed.moves,
+                predecessors: self.metadata.identity().predecessors.clone(),
             },
             leader,
             term: raft.term,
@@ -402,9 +393,9 @@ impl Server {
             committed: raft.commit,
             applied: self.shared.progress.applied(),
             is_current: self.shared.is_current() && self.is_member(),
-            is_caught_up: catch_up.is_close(now, raft.id),
+            // Until a new replica has the entry that adds it, `members` shows the one that it replaces.
+            is_caught_up: catch_up.is_close(now, raft.id) && rosters.get(raft.id).is_some(),
             notice,
-            is_moving: self.lone_move().is_some(),
             engine: self.upgrade.program.engine.map(String::from),
             // A stuck divergence check also blocks compaction, so we report it in the same field.
             snapshot_error: compaction.alert().or_else(|| self.divergence.alert()),
@@ -421,58 +412,6 @@ impl Server {
             migration_error: self.upgrade.migration_error().cloned(),
             old_programs: self.upgrade.old_programs().clone(),
         }
-    }
-
-    /// If this node has no leader because its move has not been accepted, says what to do about it.
-    fn move_notice(&self) -> Option<String> {
-        let own = self.peers.own();
-        let address = &own.address;
-        let RosterEntry { address: listed, own_address, should_vote, .. } = own.entry()?;
-        let is_elsewhere = own.found_elsewhere.contains_key(&self.raft.id);
-        if !is_elsewhere && !has_unrecorded_address(own) {
-            return None;
-        }
-        let situation = match is_elsewhere {
-            true => format!("is at {address}, but the cluster has it on record at {listed}"),
-            false => format!("has changed its address in its list from {own_address} to {address}"),
-        };
-        let mut found = self.peers.all_found();
-        if let Some(witness) = found.find(|peer| forks::proves_stale(peer, own)) {
-            return Some(format!(
-                "{situation}, and node {} has met another copy of its data directory since this one \
-                 was made. To move the node, stop that copy for good, and copy it here again",
-                witness.identity.node
-            ));
-        }
-        let obstacle = self.peers.roll_call().obstacle()?;
-        if !is_elsewhere {
-            return Some(format!(
-                "{situation}. To accept that move, the other nodes need a leader, or all members must \
-                 be running, but {obstacle}. If the node has not moved, change that address back, \
-                 and use the `listen` option if it has to listen elsewhere"
-            ));
-        }
-        let add = if *should_vote { "add" } else { "add-learner" };
-        Some(format!(
-            "{situation}. If the other nodes have a leader, run `{add} {}={address}`. Otherwise, \
-             all members must be running with the new addresses in their lists, but {obstacle}. If \
-             a member is lost for good, see \"A new cluster from one directory\" in the runbook",
-            self.config.node
-        ))
-    }
-
-    /// Explains why we don't ask a peer for its vote, if `moves::is_withheld` keeps us from it.
-    fn pending_move_notice(&self) -> Option<String> {
-        self.peers.all_found().find_map(|peer| {
-            let latest = self.rosters.get(peer.identity.replica)?;
-            let RosterEntry { node, address, incarnation, .. } = latest;
-            peer.identity.lacks(*incarnation).then(|| {
-                format!(
-                    "cannot count on node {node}, because its move to {address} may have been \
-                     committed. To settle that, start enough other nodes to form a quorum without it"
-                )
-            })
-        })
     }
 
     /// Periodically logs why this node is not serving, unless it has only just started. Also warns

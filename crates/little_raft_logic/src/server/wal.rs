@@ -60,6 +60,10 @@ impl Wal {
         self.snapshot
     }
 
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_none()
+    }
+
     /// Whether to propose new commands now. While a write is in flight, we let them accumulate into
     /// one entry instead, unless that write is taking longer than `slow_fsync`.
     pub(super) fn admits_entries(&self, now: Duration) -> bool {

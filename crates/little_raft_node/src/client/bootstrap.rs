@@ -28,6 +28,7 @@ use std::time::Duration;
 pub struct Bootstrap {
     nodes: Option<BTreeMap<NodeID, String>>,
     backup: Option<PathBuf>,
+    in_place: bool,
 }
 
 impl Bootstrap {
@@ -37,8 +38,8 @@ impl Bootstrap {
         Bootstrap::default()
     }
 
-    /// Makes these nodes the members instead. They must include the node that you ask, and the
-    /// addresses must be the ones at which the nodes reach each other.
+    /// Makes these nodes the members instead. They must include the node that you ask, and each
+    /// address must be the one that its node has for itself.
     pub fn nodes(
         mut self, nodes: impl IntoIterator<Item = (impl Into<NodeID>, impl Into<String>)>,
     ) -> Self {
@@ -55,6 +56,20 @@ impl Bootstrap {
         self
     }
 
+    /// Starts the cluster from the data that the nodes already have. Use this when the only voter, or
+    /// so many voters that the rest have no quorum, have new addresses. The members keep their roles.
+    /// One that is not listed or has lost its data stays unreachable until you replace or remove it.
+    ///
+    /// Like a restore, this creates a new cluster, and cannot be undone. If you have copied the data
+    /// directories, the originals must not have run since, and must never run again.
+    ///
+    /// The call fails with `NotDone`, having changed nothing, if a listed node is down, if the nodes
+    /// don't have the directories of a quorum, or if a quorum is still running at the old addresses.
+    pub fn in_place(mut self) -> Self {
+        self.in_place = true;
+        self
+    }
+
     /// Sends the request to the node at the first address, and blocks until it is done.
     pub(super) fn run(self, cluster: &Cluster, timeout: Duration) -> Result<(), CallError> {
         let address = cluster.addresses.first().map_or("", String::as_str);
@@ -62,6 +77,7 @@ impl Bootstrap {
         let node = cluster.connect(address);
         let mut request =
             BootstrapRequest { nodes: self.nodes, ..BootstrapRequest::new(rand::random()) };
+        request.in_place = self.in_place;
         if let Some(path) = &self.backup {
             let uploaded =
                 upload(&node, path).map_err(|error| CallError::NotDone(error.to_string()));

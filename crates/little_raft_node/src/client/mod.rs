@@ -319,7 +319,8 @@ impl Client {
     /// accepts writes. See [`Bootstrap`] for an example.
     ///
     /// It fails with `NotDone`, having changed nothing, if a node is down, already has data or is a
-    /// member of a running cluster, or if the backup cannot be used.
+    /// member of a running cluster, or if the backup cannot be used. [`Bootstrap::in_place`] is for
+    /// nodes that do have data.
     ///
     /// Unlike other calls, this one does not continue after `Unknown`. Check the status to see what
     /// happened.
@@ -370,15 +371,6 @@ impl Client {
     ) -> Call<()> {
         let request =
             AdminRequest::AddInTerm { node: id.into(), address: address.into(), votes, term };
-        self.call(Request::Admin(request), LONG_TIMEOUT)
-    }
-
-    /// Like [`add_in_term`](Self::add_in_term), but only gives a member a new address. The member keeps
-    /// its role, and the call fails if it has been removed.
-    pub fn move_in_term(
-        &self, id: impl Into<NodeID>, address: impl Into<String>, term: usize,
-    ) -> Call<()> {
-        let request = AdminRequest::MoveInTerm { node: id.into(), address: address.into(), term };
         self.call(Request::Admin(request), LONG_TIMEOUT)
     }
 

@@ -111,23 +111,25 @@ impl<S: Service> NodeBuilder<S> {
     ///
     /// An empty node waits until you [bootstrap](Node::bootstrap) a cluster or
     /// [add](crate::Client::add_node) it to one. From then on, the members and their addresses come
-    /// from the log, and this list is only a fallback for addresses that don't work.
+    /// from the log. Only this node's own address still matters: it must be the one at which the others
+    /// reach it, and with any other one, the node is not a member until you add it again.
     pub fn member(
         mut self, id: impl Into<NodeID>,
         nodes: impl IntoIterator<Item = (impl Into<NodeID>, impl Into<String>)>,
     ) -> Self {
         self.setup.config.is_standalone = false;
         self.setup.config.node = id.into();
-        self.setup.config.seeds =
+        self.setup.config.nodes =
             nodes.into_iter().map(|(id, address)| (id.into(), address.into())).collect();
         self
     }
 
     /// Makes an empty node join by itself. When it finds a cluster with the right
     /// [name](Self::cluster), it asks the leader to make it a voter. If a member already has its ID
-    /// and its address, the node replaces that member, whose disk must have been lost. A node that
-    /// an operator has removed says that it was a member before, so the leader does not add it
-    /// back.
+    /// and its address, the node replaces that member, whose disk must have been lost. If it has
+    /// a member's data directory at a new address, it takes that member's place once that has been
+    /// unreachable for 5 s. A node that an operator has removed says that it was a member before, so
+    /// the leader does not add it back.
     pub fn auto_join(mut self) -> Self {
         self.setup.config.auto_joins = true;
         self
@@ -276,10 +278,6 @@ impl Setup {
         let mut shared = Shared::new(&self.config, self.program.commands);
         let (mut stored, mut wal, snapshots) = self.open_data_dir(&shared)?;
         let mut network = Network::open(socket, self.host.tls.clone()).map_err(cannot_listen)?;
-        // Only record a new incarnation once we have the port. Say that an old copy of the data
-        // directory keeps being restarted while the original holds the port. The history of
-        // incarnations is bounded, so if each failed start added one, the copy would soon forget
-        // the point at which the two diverged, and peers could no longer prove that it is stale.
         self.begin_incarnation(&mut stored, &mut wal)?;
         if !self.accepts_clients {
             network.refuse_clients();
@@ -340,7 +338,7 @@ impl Setup {
         published.update(|it: &mut Published| it.status = server.status().clone());
         // The program's metrics recorder may be local to this thread, so register as many metrics
         // as we can here rather than on the event loop.
-        let others = config.seeds.keys().filter(|id| **id != config.node);
+        let others = config.nodes.keys().filter(|id| **id != config.node);
         let event_loop = EventLoop {
             traffic: others.map(|id| (*id, shared.metrics.traffic(*id))).collect(),
             certificate: host.tls.clone().map(|tls| Certificate::new(tls, &shared.metrics)),

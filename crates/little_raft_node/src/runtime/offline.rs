@@ -293,12 +293,13 @@ pub(super) fn with_large_stack<R: Send + 'static>(
 fn read_data_dir(dir: &Path) -> Result<(DataDirSummary, NodeUpdate), Error> {
     let corrupt = |what| Error::new(ErrorKind::Corrupt, format!("{} {what}", dir.display()));
     let metadata = read_metadata(dir)?.ok_or_else(|| corrupt("is not a data directory"))?;
-    let Metadata { identity, stale, commit, .. } = metadata;
+    let Metadata { identity, .. } = metadata;
     let log = Wal::read(dir.join("log"))?.ok_or_else(|| corrupt("has lost its log"))?;
     let index = log.base.index + log.entries.len();
     let last = log.entries.last().map_or(log.base, |entry| LogId { term: entry.term, index });
     let snapshot_index = log.snapshot.as_ref().map_or(0, |it| it.last_included_index);
-    let commit = commit.index.max(read_commit(dir)?.index);
+    let commit = read_commit(dir)?.index;
+    let stale = identity.stale().cloned();
     let is_cut = commit > last.index;
     let cut = is_cut.then(|| format!("its log was cut short: it used to contain entry {commit}"));
     let summary = DataDirSummary {

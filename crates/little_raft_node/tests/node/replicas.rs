@@ -9,8 +9,6 @@ use little_raft_node::testing::NodeExt;
 use little_raft_node::{Bootstrap, CallError, Connect, ErrorKind, Node, NodeID};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
-use std::net::TcpListener;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::mpsc;
@@ -81,15 +79,6 @@ fn grow(cluster: &mut Cluster, id: u64) {
     cluster.nodes.insert(id, node.start().unwrap());
     cluster.client().client().add_node(id, &address).wait().unwrap();
     cluster.addresses.insert(id, address);
-}
-
-#[test]
-fn a_lone_node_does_not_take_its_own_handshake_for_another_cluster() {
-    // It dials itself while its cluster ID is being persisted.
-    let clusters: Vec<_> = (0..20).map(|_| Cluster::new(1, None)).collect();
-    for cluster in &clusters {
-        assert_eq!(cluster.client().draw("a").wait(), Ok(1));
-    }
 }
 
 #[test]
@@ -318,21 +307,6 @@ fn a_running_node_does_not_write_its_identity_into_another_directory() {
     assert_eq!(fs::read(&file).unwrap(), foreign);
 }
 
-/// A node only remembers its latest starts, and needs the old ones to notice a rollback.
-#[test]
-fn a_start_that_cannot_listen_is_not_recorded() {
-    let mut cluster = Cluster::new(1, None);
-    assert_eq!(cluster.client().draw("a").wait(), Ok(1));
-    cluster.halt(1);
-    let metadata = cluster.directory(1).join("node");
-    let before = fs::read(&metadata).unwrap();
-    let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
-    let taken = other_program.local_addr().unwrap().to_string();
-    let error = cluster.builder(1).listen(taken).start().err().unwrap();
-    assert_eq!(error.kind(), ErrorKind::Io(io::ErrorKind::AddrInUse), "{error}");
-    assert_eq!(fs::read(&metadata).unwrap(), before);
-}
-
 #[test]
 fn a_node_that_has_lost_what_it_had_acknowledged_stops() {
     let mut cluster = Cluster::prepare(3, None);
@@ -434,8 +408,12 @@ fn a_clone_is_ignored() {
         }
         let mut addresses = cluster.addresses.clone();
         addresses.insert(3, free_address());
-        let error = error_of(Node::<Tickets>::open(clone).member(3, addresses).bootstrap().start());
-        assert_eq!(error.kind(), ErrorKind::StaleData, "{error}");
+        let started = Node::<Tickets>::open(clone).member(3, addresses).bootstrap().start();
+        if is_recent {
+            wait_for_notice(started.as_ref().unwrap(), "is not a member");
+        } else {
+            assert_eq!(error_of(started).kind(), ErrorKind::StaleData);
+        }
 
         // The cluster needs the original now, and its restart is no clone.
         cluster.halt(2);
@@ -511,10 +489,10 @@ fn all_nodes_move_at_once() {
         cluster.start(id);
     }
     let tickets = cluster.client();
+    wait_for_notice(&cluster.nodes[&2], "`bootstrap --in-place`");
+    assert_accepts_no_writes(&cluster);
+    tickets.client().bootstrap(Bootstrap::new().in_place()).wait().unwrap();
     assert_eq!(tickets.draw("b").wait(), Ok(2));
-    for (id, address) in &cluster.addresses {
-        tickets.client().add_node(*id, address).wait().unwrap();
-    }
     wait_until_connected(&cluster);
     assert_eq!(tickets.draw("c").wait(), Ok(3));
 

@@ -129,6 +129,20 @@ fn one_directory_is_enough_when_two_are_lost() {
 }
 
 #[test]
+fn all_nodes_get_new_addresses_and_keep_their_data() {
+    let mut cluster = Cluster::new();
+    for id in 1..=3 {
+        cluster.shell.kill(id);
+    }
+    cluster.addresses = (0..3).map(|_| free_address()).collect();
+    let nodes: Vec<_> =
+        (1..).zip(&cluster.addresses).map(|(id, at)| format!("{id}={at}")).collect();
+    cluster.shell.set("nodes", nodes.join(","));
+    cluster.follow("New addresses for a quorum");
+    cluster.assert_has_jobs(JOBS);
+}
+
+#[test]
 fn after_a_divergence_the_operator_goes_on_with_the_directory_that_is_trusted() {
     let cluster = Cluster::new();
     cluster.shell.run("touch wrong.2 wrong.3");

@@ -4,6 +4,7 @@ use super::rig::{BEGIN, Rig, SECOND, address, node_id};
 use crate::config::NodeID;
 use crate::fsm::snapshot::describe;
 use crate::proto::frame::{Code, Kind};
+use crate::proto::log::directory_id;
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk};
 use crate::server::io::Action;
 
@@ -57,7 +58,7 @@ fn a_member_that_has_lost_its_disk_cannot_be_bootstrapped_before_its_peers_have_
     let mut rig = Rig::cluster(3);
     rig.crash(3);
     rig.advance(10 * SECOND);
-    rig.host(3).config.seeds = [(NodeID(3), address(3))].into();
+    rig.host(3).config.nodes = [(NodeID(3), address(3))].into();
     rig.wipe(3);
     assert_eq!(rig.admin(3, &request(2)).code, Code::Refused);
     assert!(is_empty(&rig, 3));
@@ -125,11 +126,23 @@ fn a_wrong_list_is_refused() {
 }
 
 #[test]
+fn a_node_that_has_another_address_for_itself_is_refused() {
+    let mut rig = Rig::empty(2);
+    rig.aliases.extend([(11, 1), (12, 2)]);
+    for list in [[(1, 11), (2, 2)], [(1, 1), (2, 12)]] {
+        let nodes = Some(list.map(|(node, host)| (node_id(node), address(host))).into());
+        let request = BootstrapRequest { nodes, ..BootstrapRequest::new(1) };
+        assert_eq!(rig.bootstrap(1, &request).code, Code::Refused);
+    }
+}
+
+#[test]
 fn two_nodes_with_one_replica_id_are_refused() {
     let mut rig = Rig::empty(2);
     let replica = rig.server(1).raft().id;
     rig.crash(2);
-    rig.host(2).disk.stored.metadata.as_mut().unwrap().identity.replica = replica;
+    rig.host(2).disk.stored.metadata.as_mut().unwrap().identity.directory =
+        directory_id(replica, &address(2));
     rig.start(2);
     assert_eq!(rig.admin(1, &request(1)).code, Code::Refused);
 }
@@ -158,13 +171,11 @@ fn a_founder_that_crashed_halfway_keeps_others_from_founding() {
     rig.host(2).hold(|action| matches!(action, Action::PersistMetadata(_)));
     rig.until(|rig| rig.admin_once(2, &request(2)).code == Code::InProgress);
     // Its log has the first entry, but its metadata, and so its handshake, has no cluster yet.
-    rig.restart(2);
-    rig.host(2).hold(|action| matches!(action, Action::PersistMetadata(_)));
     for _ in 0..20 {
         assert_eq!(rig.admin_once(1, &request(1)).code, Code::Blocked);
-        rig.advance(SECOND / 10);
+        rig.advance(SECOND / 5);
     }
-    rig.host(2).release();
+    rig.restart(2);
     rig.until(|rig| rig.is_ready(1) && rig.is_ready(2));
 }
 

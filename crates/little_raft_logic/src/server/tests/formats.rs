@@ -12,20 +12,19 @@ use crate::config::NodeID;
 use crate::fsm::machine::Machine;
 use crate::fsm::program::Program;
 use crate::proto::frame::{Code, Kind, write_value};
-use crate::proto::handshake::{
-    AgreedAddress, Handshake, Identity, Join, ListedBy, Metadata, Sighting,
-};
+use crate::proto::handshake::{Handshake, Identity, Join, ListedBy, LogEnd, Metadata};
 use crate::proto::handshake::{PeerInfo, ServerInfo};
 use crate::proto::log::{
     Batch, Command, Digest, IdempotencyKey, Incarnation, Layout, RaftMessage, Roster,
 };
-use crate::proto::log::{RosterEntry, SessionCall, SnapshotFile, SnapshotHeader};
+use crate::proto::log::{RosterEntry, SessionCall, SnapshotFile, SnapshotHeader, replica_id};
 use crate::proto::message::{AdminRequest, Backup, BootstrapRequest, Chunk, Consistency, Fetch};
 use crate::proto::message::{PeerMessage, Query, ReadPoint};
 use crate::proto::status::{
     CallSite, CatchUpStep, Lineage, Member, MemberState, NodeStatus, Progress,
 };
 use little_raft::{Body, Entry, LogId, Membership, Snapshot};
+use little_raft_protocol::founding_membership;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -79,19 +78,11 @@ fn file() -> SnapshotFile {
 }
 
 fn roster() -> Arc<Roster> {
-    let entry = RosterEntry {
-        node: NodeID(2),
-        address: "host:1".into(),
-        should_vote: true,
-        since: 85,
-        incarnation: INCARNATION,
-        own_address: "host:5".into(),
-    };
+    let entry = RosterEntry { node: NodeID(2), address: "host:1".into(), should_vote: true };
     Arc::new(Roster {
         cluster: 24,
         predecessors: vec![25],
         replicas: [(26, entry)].into(),
-        moves: 27,
         capabilities: ["add".into()].into(),
         time_epoch: 28,
     })
@@ -109,15 +100,18 @@ fn identity() -> Identity {
     Identity {
         cluster_name: "test".into(),
         cluster: Some(29),
+        predecessors: vec![41],
         node: NodeID(2),
+        directory: 31,
+        address: "host:1".into(),
         replica: 30,
-        history: vec![Incarnation { counter: 31, token: 32 }],
-        peers: [(33, Sighting { incarnation: INCARNATION, address_index: 86 })].into(),
+        stale: [(32, "proof".into())].into(),
+        peers: [(33, INCARNATION)].into(),
     }
 }
 
 fn lineage() -> Lineage {
-    Lineage { cluster: Some(36), predecessors: vec![37], moves: 38 }
+    Lineage { cluster: Some(36), predecessors: vec![37] }
 }
 
 fn call_site() -> CallSite {
@@ -165,14 +159,14 @@ fn handshakes(samples: &mut Samples) {
     };
     let peer = PeerInfo {
         identity: identity(),
-        address: "host:1".into(),
+        incarnations: [INCARNATION].into(),
         members: roster().replicas.clone(),
-        members_as_of: (97, 98),
-        predecessors: vec![41],
-        moves: 42,
-        found: [(43, INCARNATION)].into(),
-        refused: vec![INCARNATION],
-        found_elsewhere: [(44, "host:2".into())].into(),
+        found: [43].into(),
+        log_end: Some(LogEnd {
+            term: 42,
+            last: LogId { term: 97, index: 98 },
+            membership: founding_membership([44]),
+        }),
         leader: Some(45),
         is_bootstrapping: true,
         has_just_started: false,
@@ -284,6 +278,7 @@ fn requests(samples: &mut Samples) {
         cluster: 74,
         nodes: Some([(NodeID(2), "host:1".into())].into()),
         backup: Some(Backup { file: file(), clusters: vec![75], term: 76, version: 77 }),
+        in_place: true,
     };
     let requests = [
         AdminRequest::Add { node: NodeID(2), address: "host:1".into(), votes: true },
@@ -298,7 +293,6 @@ fn requests(samples: &mut Samples) {
             votes: true,
             term: 99,
         },
-        AdminRequest::MoveInTerm { node: NodeID(2), address: "host:1".into(), term: 102 },
     ];
     samples.values("AdminRequest", requests);
     samples.values("Chunk", [Chunk { file: file(), bytes: b"chunk" }]);
@@ -350,16 +344,10 @@ fn values(samples: &mut Samples) {
 }
 
 fn files(samples: &mut Samples) {
-    let agreed =
-        AgreedAddress { address: "host:3".into(), address_index: 87, own_address: "host:4".into() };
-    let metadata = Metadata {
-        identity: identity(),
-        stale: Some("proof".into()),
-        has_joined: true,
-        agreed: [(33, agreed)].into(),
-        commit: LogId { term: 100, index: 101 },
-    };
+    let metadata = Metadata { identity: identity(), history: vec![87], has_joined: true };
     samples.values("Metadata", [metadata]);
+    let taken_over = identity().taken_over(100, &[29], LogId { term: 101, index: 102 });
+    samples.values("ReplicaID", [replica_id(31, "Host:1"), taken_over.replica]);
     samples.values("CallSite", [call_site()]);
 
     // The session's ID is the time at which it was opened.

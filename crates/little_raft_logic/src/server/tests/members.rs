@@ -4,7 +4,7 @@ use super::rig::{Rig, SECOND, address, node_id};
 use super::snapshots::small_log;
 use crate::config::NodeID;
 use crate::proto::frame::{Code, Kind};
-use crate::proto::log::RaftMessage;
+use crate::proto::log::{RaftMessage, directory_id};
 use crate::proto::message::AdminRequest;
 use crate::proto::status::{ClusterStatus, MemberState};
 use crate::server::io::{Action, Event};
@@ -14,7 +14,7 @@ pub(super) fn add(node: usize, host: usize) -> AdminRequest {
     AdminRequest::Add { node: node_id(node), address: address(host), votes: true }
 }
 
-fn add_learner(node: usize) -> AdminRequest {
+pub(super) fn add_learner(node: usize) -> AdminRequest {
     AdminRequest::Add { node: node_id(node), address: address(node), votes: false }
 }
 
@@ -312,8 +312,9 @@ fn add_refuses_a_directory_that_has_the_replica_id_of_a_member() {
     start_new(&mut rig, 3);
     rig.crash(3);
     let replica = rig.server(2).raft().id;
-    rig.host(3).disk.stored.metadata.as_mut().unwrap().identity.replica = replica;
-    rig.host(3).config.seeds.remove(&NodeID(1));
+    rig.host(3).disk.stored.metadata.as_mut().unwrap().identity.directory =
+        directory_id(replica, &address(3));
+    rig.host(3).config.nodes.remove(&NodeID(1));
     rig.start(3);
     assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Refused);
 }
@@ -472,19 +473,4 @@ fn a_change_that_was_meant_for_an_earlier_leader_is_refused() {
     let current = rig.status(2).term;
     assert_eq!(rig.admin(1, &demote(current)).code, Code::Done);
     assert_eq!(rig.status(2).voters().len(), 2);
-}
-
-#[test]
-fn a_move_undoes_neither_a_demotion_nor_a_removal() {
-    let mut rig = Rig::cluster(3);
-    rig.aliases.insert(13, 3);
-    let node = NodeID(3);
-    let moving = AdminRequest::MoveInTerm { node, address: address(13), term: rig.status(1).term };
-    let demotion = AdminRequest::Add { node, address: address(3), votes: false };
-    assert_eq!(rig.admin(1, &demotion).code, Code::Done);
-    assert_eq!(rig.admin(1, &moving).code, Code::Done);
-    assert_eq!(rig.status(1).members[&node].address, address(13));
-    assert_eq!(rig.status(1).voters().len(), 2);
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node }).code, Code::Done);
-    assert_eq!(rig.admin(1, &moving).code, Code::Refused);
 }

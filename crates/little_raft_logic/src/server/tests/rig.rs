@@ -251,12 +251,12 @@ impl Rig {
     pub(super) fn add_host(
         &mut self, host: usize, node: usize, list: &[(usize, usize)],
     ) -> &mut Host {
-        let seeds = list.iter().map(|(node, host)| (node_id(*node), address(*host))).collect();
+        let nodes = list.iter().map(|(node, host)| (node_id(*node), address(*host))).collect();
         self.hosts.entry(host).or_insert(Host {
             config: Config {
                 cluster: "test".into(),
                 node: node_id(node),
-                seeds,
+                nodes,
                 ..Config::default()
             },
             program: Program::of::<Counter>(),

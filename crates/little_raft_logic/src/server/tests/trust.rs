@@ -5,7 +5,7 @@ use crate::config::NodeID;
 use crate::proto::frame::{Code, HEADER, Kind, write_frame};
 use crate::proto::handshake::{Handshake, PeerInfo};
 use crate::proto::log::{Command, IdempotencyKey, SessionCall};
-use crate::proto::message::{AdminRequest, PeerMessage};
+use crate::proto::message::{AdminRequest, BootstrapRequest, PeerMessage};
 use crate::server::io::{Allowed, Event};
 
 fn is_open(rig: &Rig, host: usize, end: End) -> bool {
@@ -43,6 +43,7 @@ fn a_stranger_that_claims_to_be_a_node_gets_no_service_and_little_memory() {
     let stranger = pose_as(&mut rig, 1, PeerInfo::default());
     for sent in [
         rig.request(stranger, Kind::Admin, &AdminRequest::Remove { node: NodeID(2) }),
+        rig.request(stranger, Kind::Admin, &AdminRequest::Bootstrap(BootstrapRequest::new(2))),
         rig.request(stranger, Kind::ReadIndex, &()),
     ] {
         assert_eq!(rig.wait(sent).code, Code::NoLeader);
@@ -60,7 +61,7 @@ fn a_node_that_we_have_not_dialed_proves_nothing() {
     let mut rig = Rig::cluster(2);
     let mut witness = rig.server(2).peers.own().clone();
     for met in witness.identity.peers.values_mut() {
-        met.incarnation.counter += 1;
+        met.counter += 1;
     }
     let stranger = pose_as(&mut rig, 1, witness);
     rig.request(stranger, Kind::Peer, &PeerMessage::LostEntries { acknowledged: 9 });

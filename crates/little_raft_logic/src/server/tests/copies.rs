@@ -5,20 +5,9 @@ use super::rig::{Rig, SECOND, address};
 use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::proto::frame::Code;
-use crate::proto::handshake::Sighting;
+use crate::proto::log::Incarnation;
 use crate::proto::message::{AdminRequest, BootstrapRequest, Consistency};
 use crate::server::io::Action;
-
-/// Copies the directories of these stopped nodes to the machines 11, 12 and so on, and starts them
-/// there with a list of the new addresses.
-pub(super) fn move_nodes(rig: &mut Rig, nodes: &[usize]) {
-    let list: Vec<_> = nodes.iter().map(|node| (*node, 10 + node)).collect();
-    for &node in nodes {
-        let disk = rig.host(node).disk.clone();
-        rig.add_host(10 + node, node, &list).disk = disk;
-        rig.start(10 + node);
-    }
-}
 
 /// A cluster of three whose sum is 1, with all nodes stopped.
 pub(super) fn stopped_cluster() -> Rig {
@@ -59,12 +48,45 @@ fn a_directory_that_was_rolled_back_stops_and_stays_stopped_without_a_witness() 
 }
 
 #[test]
-fn restarts_that_no_peer_sees_are_no_rollback() {
+fn no_number_of_restarts_makes_a_node_look_like_a_copy() {
     let mut rig = Rig::cluster(3);
-    for _ in 0..100 {
+    // Node 2 sees none of them, and node 1 sees every tenth.
+    rig.crash(2);
+    for round in 0..200 {
         rig.restart(3);
+        if round % 10 == 0 {
+            rig.settle();
+        }
     }
-    until_ready(&mut rig, &[3]);
+    rig.crash(1);
+    rig.start(2);
+    until_ready(&mut rig, &[2, 3]);
+}
+
+#[test]
+fn no_number_of_restarts_at_any_address_hides_an_old_copy() {
+    for spare in [3, 13] {
+        let mut rig = Rig::cluster(3);
+        let copy = rig.host(3).disk.clone();
+        rig.restart(3);
+        until_ready(&mut rig, &[3]);
+        rig.crash(2);
+        rig.write(1, 1);
+        rig.crash(1);
+        rig.crash(3);
+        rig.host(3).disk = copy;
+        rig.host(3).config.nodes.insert(NodeID(3), address(spare));
+        for _ in 0..200 {
+            rig.restart(3);
+        }
+        rig.host(3).config.nodes.insert(NodeID(3), address(3));
+        rig.restart(3);
+        rig.start(2);
+        let term = rig.status(2).term;
+        rig.advance(5 * SECOND);
+        assert_eq!(error_kind(&mut rig, 3), Some(ErrorKind::StaleData));
+        assert_eq!(rig.status(2).term, term, "the copy has helped with an election");
+    }
 }
 
 #[test]
@@ -79,59 +101,26 @@ fn a_node_takes_no_messages_from_an_incarnation_that_it_could_forget() {
 }
 
 #[test]
-fn a_clone_stops_and_its_original_goes_on() {
-    let mut rig = Rig::cluster(3);
-    move_nodes(&mut rig, &[3]);
-    rig.advance(2 * SECOND);
-    assert_eq!(error_kind(&mut rig, 13), Some(ErrorKind::StaleData));
-    assert!(rig.is_ready(3));
-}
-
-#[test]
-fn the_clone_of_the_only_node_stops_although_the_original_has_no_leader_yet() {
-    let mut rig = Rig::cluster(1);
-    rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
-    rig.restart(1);
-    assert_eq!(rig.status(1).leader, None);
-    move_nodes(&mut rig, &[1]);
-    rig.advance(2 * SECOND);
-    assert_eq!(error_kind(&mut rig, 11), Some(ErrorKind::StaleData));
-}
-
-#[test]
-fn a_node_that_has_just_moved_does_not_stop_for_an_old_copy_that_runs_alone() {
+fn a_node_that_has_talked_to_a_clone_of_the_whole_cluster_is_refused() {
     let mut rig = stopped_cluster();
+    let disks = [1, 2].map(|host| rig.host(host).disk.clone());
+    // In another network, with the same addresses.
+    (1..=3).for_each(|host| rig.start(host));
+    until_ready(&mut rig, &[1, 2, 3]);
+    (1..=3).for_each(|host| rig.crash(host));
+    for (host, disk) in (1..).zip(disks) {
+        rig.host(host).disk = disk;
+        (0..20).for_each(|_| rig.restart(host));
+    }
+    until_ready(&mut rig, &[1, 2]);
+    rig.host(3).config.nodes.insert(NodeID(3), address(13));
+    rig.aliases.insert(13, 3);
     rig.start(3);
-    move_nodes(&mut rig, &[3]);
-    rig.advance(5 * SECOND);
-    assert!(rig.runs(13));
-}
-
-#[test]
-fn a_node_does_not_stop_for_an_old_copy_to_which_its_new_address_leads_by_mistake() {
-    let mut rig = Rig::cluster(1);
-    rig.crash(1);
-    move_nodes(&mut rig, &[1]);
-    rig.until(|rig| rig.status(11).lineage.moves == 1);
-    rig.start(1);
-    until_ready(&mut rig, &[1]);
-    rig.aliases.insert(11, 1);
-    rig.restart(11);
-    until_ready(&mut rig, &[11]);
-}
-
-#[test]
-fn a_clone_does_not_take_the_place_of_an_original_that_is_down() {
-    let mut rig = Rig::cluster(3);
-    rig.crash(3);
-    move_nodes(&mut rig, &[3]);
-    rig.advance(10 * SECOND);
-    assert_eq!(rig.status(1).members[&NodeID(3)].address, address(3));
-    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done, "unless an operator says so");
-    rig.start(3);
-    rig.advance(2 * SECOND);
-    assert_eq!(error_kind(&mut rig, 3), Some(ErrorKind::StaleData));
-    assert!(rig.is_ready(13));
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Unavailable);
+    rig.advance(SECOND);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Unavailable);
+    rig.wipe(3);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
 }
 
 #[test]
@@ -140,7 +129,7 @@ fn a_cluster_survives_any_number_of_replacements() {
     rig.crash(1);
     // A handshake that names all of these is close to the limit.
     let metadata = rig.host(1).disk.stored.metadata.as_mut().unwrap();
-    metadata.identity.peers.extend((0..1000).map(|former| (former, Sighting::default())));
+    metadata.identity.peers.extend((0..1000).map(|former| (former, Incarnation::default())));
     rig.start(1);
     rig.restart(2);
     until_ready(&mut rig, &[1, 2, 3]);
