@@ -378,8 +378,7 @@ async fn a_cloned_machine_does_not_take_the_place_of_the_original() {
     std::fs::create_dir(&data).unwrap();
     copy_third_node(&processes, &data);
     clone.spawn(2);
-    assert_eq!(clone.wait(2), Some(5), "{}", clone.logs());
-    assert!(clone.logs().contains("node 3 is running twice"), "{}", clone.logs());
+    wait_for_notice(&clone.http[2], "is not a member").await;
 
     // Only the first node and the original have this write. Afterwards, only the original and the
     // second node are running.
@@ -427,11 +426,7 @@ async fn all_nodes_can_move_at_once_even_if_some_have_joined_later() {
         processes.write_config(index, 1);
         processes.spawn(index);
     }
-    eventually("the notice", async || {
-        let response = try_send(&http, "GET", "/readyz", &[], "", CALL_TIMEOUT).await;
-        response.is_ok_and(|response| response.text().contains("bootstrap --in-place`"))
-    })
-    .await;
+    wait_for_notice(&http, "bootstrap --in-place`").await;
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
     let output = command.args(["bootstrap", "--in-place"]).env("KV_NODES", &http).output().unwrap();
     assert!(output.status.success(), "{output:?}\n{}", processes.logs());
@@ -448,6 +443,14 @@ async fn change_members(processes: &Processes, arguments: &[&str]) {
     assert!(output.status.success(), "{output:?}\n{}", processes.logs());
 }
 
+async fn wait_for_notice(http: &str, notice: &str) {
+    eventually("the notice", async || {
+        let response = try_send(http, "GET", "/readyz", &[], "", CALL_TIMEOUT).await;
+        response.is_ok_and(|response| response.text().contains(notice))
+    })
+    .await;
+}
+
 /// Restarts a node with an empty disk, and waits until it tells the operator what to do.
 async fn wipe(processes: &mut Processes, index: usize, notice: &str) {
     processes.kill(index);
@@ -455,11 +458,7 @@ async fn wipe(processes: &mut Processes, index: usize, notice: &str) {
     std::fs::remove_dir_all(processes.dir.path().join("data").join(name)).unwrap();
     processes.spawn(index);
     let http = &processes.http[index];
-    eventually("the notice", async || {
-        let response = try_send(http, "GET", "/readyz", &[], "", CALL_TIMEOUT).await;
-        response.is_ok_and(|response| response.text().contains(notice))
-    })
-    .await;
+    wait_for_notice(http, notice).await;
     assert_eq!(send(http, "GET", "/kv/ready?consistency=stale", &[], "").await.status, 503);
 }
 

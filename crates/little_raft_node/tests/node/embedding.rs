@@ -74,7 +74,7 @@ fn terms_do_not_go_back_when_a_cluster_is_restored() {
     let directory = tempfile::tempdir().unwrap();
     let backup = directory.path().join("backup");
     let open =
-        |name| Node::<Probe>::open(directory.path().join(name)).member(1, [(1, free_address())]);
+        |name| Node::<Probe>::open(directory.path().join(name)).member(1, [(1, "127.0.0.1:0")]);
     open("old").bootstrap().start().unwrap().backup(&backup).unwrap();
     let old = wait_for("the directory is free", || open("old").start().ok());
     let latest = old.client().claim().wait().unwrap();
