@@ -9,6 +9,7 @@ pub use crate::fsm::program::Program;
 pub use crate::fsm::shared::Shared;
 pub use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
 pub use crate::fsm::timers::try_timers;
+pub use crate::fsm::views::ViewQuery;
 pub use crate::proto::frame::{Code, HEADER, Origin, fill_checksums};
 pub use crate::proto::handshake::Metadata;
 pub use crate::proto::log::{
@@ -26,9 +27,16 @@ use crate::codec::structure::{Between, structure_of};
 use crate::codec::values::{
     MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_footer,
 };
+use crate::fsm::activity::CHECKPOINT;
 use crate::fsm::state::Capture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+/// Shows the watchdog a checkpoint that lasts until the applier's next [`Applier::flush`]. A simulated
+/// store writes its checkpoint at once, and only waits for the disk afterwards.
+pub fn wait_in_checkpoint(shared: &Shared) {
+    shared.activity.begin(CHECKPOINT, shared.progress.applied(), None);
+}
 
 /// Encodes arguments the way a typed client does.
 pub fn arguments<A: Serialize + Deserialize<'static>>(arguments: &A) -> Vec<u8> {

@@ -1,5 +1,5 @@
-//! The service on which we test the node itself. It is a ledger with a timer, a blocking query and
-//! two versions, so that a run exercises all that a node does for a service.
+//! The service on which we test the node itself. It is a ledger with a timer, a blocking query, a
+//! slow one and two versions, so that a run exercises all that a node does for a service.
 //!
 //! The simulator lives in `little_raft_check`. A seed repeats a run exactly:
 //!
@@ -19,7 +19,7 @@ macro_rules! ledger {
     ($module:ident, $version:literal, $($migrate:tt)*) => {
         #[allow(unreachable_pub)] // Only public methods can be called over the network.
         mod $module {
-            use little_raft_node::{now, replicated};
+            use little_raft_node::{now, replicated, yield_to_writes};
             use serde::{Deserialize, Serialize};
             use std::task::Poll;
             use std::time::{Duration, SystemTime};
@@ -51,6 +51,11 @@ macro_rules! ledger {
                 }
 
                 pub fn balance(&self) -> u64 {
+                    self.balance
+                }
+
+                pub fn slow_balance(&self) -> u64 {
+                    yield_to_writes();
                     self.balance
                 }
 
@@ -103,6 +108,7 @@ impl Workload for Ledger {
                     is_command: true,
                 }
             }
+            6..9 if random.random_ratio(1, 10) => query("slow_balance"),
             6..9 => query("balance"),
             _ => query("even_balance"),
         })

@@ -10,7 +10,7 @@ use little_raft::LogId;
 use little_raft_logic::fsm::snapshot::{Captured, describe};
 use little_raft_logic::simulation::{
     Action, Applier, Batch, Config, DiskUsage, Event, NodeEntry, Now, Purpose, Report, Server,
-    Shared, SnapshotFile, Stored, Task,
+    Shared, SnapshotFile, Stored, Task, ViewQuery, wait_in_checkpoint,
 };
 use little_raft_node::Error;
 use little_raft_node::transport::ConnectionID;
@@ -71,13 +71,6 @@ impl Disk {
     pub(super) fn read(&self, file: &SnapshotFile) -> Option<&[u8]> {
         let bytes = self.files.get(&file.name)?;
         is_sound(bytes, file).then_some(bytes)
-    }
-
-    /// Keeps the checkpoint that a durable state has just written.
-    pub(super) fn sync_state(&mut self) {
-        if let Some(checkpoint) = CHECKPOINT.take() {
-            self.checkpoint = Some(checkpoint);
-        }
     }
 
     /// The snapshot with which the WAL begins.
@@ -246,6 +239,9 @@ pub(super) struct Process {
     files: Queue<Action>,
     apply: Queue<Action>,
     captures: Queue<(Purpose, Captured)>,
+    views: Queue<ViewQuery>,
+    /// The checkpoint of a durable state for which the apply thread is waiting, and when it ends.
+    checkpoint: Option<(Duration, Checkpoint)>,
     flushed_at: Duration,
     /// The apply thread has ended, or is in a call that never returns.
     has_halted: bool,
@@ -261,7 +257,11 @@ pub(super) struct Host {
     pub(super) has_power: bool,
     pub(super) paused_until: Duration,
     pub(super) max_fsync: Duration,
+    /// What the disk adds to every fsync, and on top of that to those of the WAL and of checkpoints.
     pub(super) fsync_delay: Duration,
+    pub(super) wal_delay: Duration,
+    pub(super) checkpoint_delay: Duration,
+    pub(super) exports_fail: bool,
     pub(super) max_apply: Duration,
     pub(super) disk_hangs_until: Duration,
     pub(super) disk_full_until: Duration,
@@ -291,6 +291,9 @@ impl Host {
             paused_until: Duration::ZERO,
             max_fsync,
             fsync_delay: Duration::ZERO,
+            wal_delay: Duration::ZERO,
+            checkpoint_delay: Duration::ZERO,
+            exports_fail: false,
             max_apply: Duration::from_micros(100),
             disk_hangs_until: Duration::ZERO,
             disk_full_until: Duration::ZERO,
@@ -348,6 +351,8 @@ impl Host {
             files: Queue { jobs: VecDeque::new() },
             apply: Queue { jobs: VecDeque::new() },
             captures: Queue { jobs: VecDeque::new() },
+            views: Queue { jobs: VecDeque::new() },
+            checkpoint: None,
             flushed_at: now,
             has_halted: false,
         });
@@ -362,6 +367,9 @@ impl Host {
         if let Some(write) = process.wal.pop(Duration::MAX).filter(|_| random.random()) {
             self.disk.write(write);
         }
+        if let Some((_, checkpoint)) = process.checkpoint.take().filter(|_| random.random()) {
+            self.disk.checkpoint = Some(checkpoint);
+        }
         if loses_power {
             self.has_power = false;
             let is_torn = random.random_ratio(1, 4);
@@ -370,6 +378,26 @@ impl Host {
             self.disk.part = None;
         }
         Some(process)
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| !process.wal.jobs.is_empty())
+    }
+
+    /// How long it takes to write or to read the whole state.
+    fn time_for_state(&self, random: &mut Random) -> Duration {
+        self.fsync_delay + 10 * up_to(self.max_fsync, random)
+    }
+
+    /// When the apply thread can go on. Checkpoints and imports wait for a disk that hangs.
+    fn apply_at(&self, process: &Process) -> Duration {
+        match (&process.checkpoint, process.apply.jobs.front()) {
+            _ if process.has_halted => Duration::MAX,
+            (Some((at, _)), _) | (None, Some((at, Action::Restore(_)))) => {
+                self.disk_hangs_until.max(*at)
+            }
+            _ => process.apply.next().min(process.views.next().max(self.disk_hangs_until)),
+        }
     }
 
     /// Does all that is due. `wall` is the true time. Returns when to do this again.
@@ -399,9 +427,10 @@ impl Host {
                 Action::Send { .. } => outputs.push(Output::Network(action)),
                 Action::Resume(connection) => process.offer(clock, connection),
                 Action::PersistLog(_) | Action::PersistMetadata(_) => {
-                    process.wal.push(fsync_at, action)
+                    process.wal.push(fsync_at + self.wal_delay, action)
                 }
-                Action::Apply(_) | Action::Restore(_) | Action::WriteSnapshot(_) => {
+                Action::Restore(_) => process.apply.push(now + self.time_for_state(random), action),
+                Action::Apply(_) | Action::WriteSnapshot(_) => {
                     process.apply.push(now + up_to(self.max_apply, random), action);
                 }
                 Action::Publish(_) => {}
@@ -420,8 +449,7 @@ impl Host {
         let deadline = now + until_deadline.div_f64(self.clock_rate);
         let captures = process.captures.next();
         let disk = process.wal.next().min(process.files.next()).min(captures);
-        let apply = if process.has_halted { Duration::MAX } else { process.apply.next() };
-        let next = deadline.min(apply).min(disk.max(self.disk_hangs_until));
+        let next = deadline.min(self.apply_at(&process)).min(disk.max(self.disk_hangs_until));
         self.process = Some(process);
         next
     }
@@ -456,6 +484,10 @@ impl Host {
             }
         }
         while let Some((purpose, captured)) = process.captures.pop(now) {
+            if self.exports_fail && purpose == Purpose::Export {
+                events.push(Event::SnapshotWritten { purpose, result: Err("it fails".into()) });
+                continue;
+            }
             let mut file = Cursor::new(Vec::new());
             let room =
                 free(disk).saturating_sub(if purpose == Purpose::Checkpoint { 0 } else { reserve });
@@ -542,16 +574,19 @@ impl Host {
         &mut self, now: Duration, monotonic: Duration, process: &mut Process, random: &mut Random,
         outputs: &mut Vec<Output>,
     ) {
-        let is_idle = now - process.flushed_at < self.config.timeouts.query_again;
-        if process.has_halted || (is_idle && process.apply.next() > now) {
+        let is_flush_due = now - process.flushed_at >= self.config.timeouts.query_again;
+        if self.apply_at(process) > now && !(is_flush_due && process.can_apply()) {
             return;
         }
+        self.finish_checkpoint(now, process, random);
         DIVERGES.set(self.diverges);
         FAILS.set(now < self.methods_fail_until);
-        while !process.has_halted
+        while process.can_apply()
+            && self.apply_at(process) <= now
             && let Some(action) = process.apply.pop(now)
         {
             WAS_CALLED.set(false);
+            let is_import = matches!(action, Action::Restore(_));
             let result = match action {
                 Action::Apply(task) => {
                     if let Task::Apply { id, .. } = &task {
@@ -567,13 +602,17 @@ impl Host {
                     None => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
                 },
                 Action::WriteSnapshot(purpose) => {
-                    let written_at = now + 10 * up_to(self.max_fsync, random);
+                    let written_at = now + self.checkpoint_delay + self.time_for_state(random);
                     let captured = process.fsm.capture();
                     captured.map(|captured| process.captures.push(written_at, (purpose, captured)))
                 }
                 action => unreachable!("{action:?} is not for the apply thread"),
             };
-            self.disk.sync_state();
+            // An import has already taken its time, and is durable when it returns.
+            if is_import && let Some(checkpoint) = CHECKPOINT.take() {
+                self.disk.checkpoint = Some(checkpoint);
+            }
+            self.begin_checkpoint(now, process, random);
             process.has_halted = self.gets_stuck && WAS_CALLED.get();
             process.check(result);
             if let Some(shown) = process.shown.take() {
@@ -583,32 +622,64 @@ impl Host {
                 self.disk.shown = (self.binary.position)(process.fsm.state());
             }
         }
-        if !process.has_halted {
-            let result = process.flush(monotonic);
+        while process.can_apply()
+            && now >= self.disk_hangs_until
+            && let Some(query) = process.views.pop(now)
+        {
+            outputs.push(Output::Count("slow queries"));
+            let result = process.fsm.finish(monotonic, query.run());
             process.check(result);
+            self.begin_checkpoint(now, process, random);
         }
-        self.disk.sync_state();
+        if process.can_apply() {
+            let result = process.fsm.flush(monotonic);
+            process.check(result);
+            self.begin_checkpoint(now, process, random);
+        }
+        for query in process.fsm.take_view_queries() {
+            process.views.push(now + self.time_for_state(random), query);
+        }
         FAILS.set(false);
         process.flushed_at = now;
         outputs.extend(take_executions().into_iter().map(Output::Executed));
-        for report in process.reports.take() {
+        let mut reports = process.reports.take();
+        // The server must not hear of a checkpoint before it is on the disk.
+        if process.checkpoint.is_some()
+            && let Some(first) = reports.iter().position(|it| matches!(it, Report::Checkpoint(_)))
+        {
+            process.reports.replace(reports.split_off(first));
+        }
+        for report in reports {
             if let Report::Timer(Some(time)) = report {
                 outputs.push(Output::Timer(time));
             }
             process.inbox.push(Input::Event(Event::Report(report)));
         }
     }
+
+    /// If a durable state has just written a checkpoint, makes the apply thread wait for the disk.
+    fn begin_checkpoint(&self, now: Duration, process: &mut Process, random: &mut Random) {
+        let Some(checkpoint) = CHECKPOINT.take() else { return };
+        let duration = self.checkpoint_delay + self.fsync_delay + up_to(self.max_fsync, random);
+        process.checkpoint = Some((now + duration, checkpoint));
+        wait_in_checkpoint(&process.shared);
+    }
+
+    fn finish_checkpoint(&mut self, now: Duration, process: &mut Process, random: &mut Random) {
+        let Some((_, checkpoint)) = process.checkpoint.take() else { return };
+        // Like a WAL, a store can reuse old space for a while.
+        if now < self.disk_full_until && random.random_ratio(1, 4) {
+            process.reports.take();
+            process.check(Err(io::Error::from(io::ErrorKind::StorageFull).into()));
+        } else {
+            self.disk.checkpoint = Some(checkpoint);
+        }
+    }
 }
 
 impl Process {
-    /// Queries on views take no time here.
-    fn flush(&mut self, now: Duration) -> Result<(), Error> {
-        self.fsm.flush(now)?;
-        for query in self.fsm.take_view_queries() {
-            self.fsm.finish(now, query.run())?;
-            self.flush(now)?;
-        }
-        Ok(())
+    fn can_apply(&self) -> bool {
+        !self.has_halted && self.checkpoint.is_none()
     }
 
     /// The apply thread ends at an error.

@@ -4,7 +4,7 @@
 //! [`check`](crate::check) runs your struct in these clusters. The package `node_sim` in the
 //! repository runs them for much longer and with more kinds of faults, to test the node itself.
 //!
-//! [`Fault`] lists what goes wrong. These invariants are checked:
+//! [`Fault`] and [`Epilogue`] list what goes wrong. These invariants are checked:
 //!
 //! | Invariant | |
 //! | --- | --- |
@@ -26,11 +26,15 @@
 //! | lost entries are noticed | a node does not start with a WAL that ends before its commit position |
 //! | the log is bounded | no log takes more memory than `limits.md` allows |
 //! | disks do not fill | a node keeps only a few snapshots, and never leaves its WAL without space |
+//! | queues are bounded | messages do not pile up behind a disk that hangs |
+//! | a quorum is enough | while a minority stays faulty, a write succeeds at least every 30 s |
+//! | timeouts recover | once the disks have been fast for 35 s, a failover is as quick as ever |
 //! | clients keep addresses | no handshake makes a client forget all nodes |
 //! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up and delete the files that they do not need |
 
 mod backup;
 mod bootstrap;
+mod epilogue;
 pub(crate) mod held;
 mod history;
 mod host;
@@ -46,7 +50,7 @@ mod violation;
 
 pub(crate) use history::SAME_RESULTS;
 pub use history::{Call, History};
-pub use scenario::{Fault, Scenario};
+pub use scenario::{Epilogue, Fault, Scenario};
 pub(crate) use traced::term_at;
 pub use traced::{Binary, Execution};
 pub use violation::Violation;
@@ -222,6 +226,9 @@ pub struct Cluster<'w> {
     /// The first call that was made after the last fault, and whether such a call has succeeded.
     first_calm_call: Option<usize>,
     has_recovered: bool,
+    /// When a write last succeeded.
+    written_at: Duration,
+    epilogue: Option<epilogue::Stage>,
     /// The size of the largest snapshot that any node has had.
     largest_snapshot: u64,
     history: History,
@@ -254,6 +261,8 @@ impl<'w> Cluster<'w> {
             keyed_call: None,
             first_calm_call: None,
             has_recovered: false,
+            written_at: Duration::ZERO,
+            epilogue: None,
             largest_snapshot: 0,
             history: History::default(),
             coverage: Coverage::default(),
@@ -304,17 +313,23 @@ impl<'w> Cluster<'w> {
                 Due::Start(host) => self.start(host)?,
                 Due::NextCall(client) => self.call(client),
                 Due::Fault => self.inject_fault()?,
+                // This would end a partition from before the epilogue.
+                Due::Heal if self.epilogue.is_some() => {}
                 Due::Heal => self.network.heal(at),
                 Due::Operator => {
                     self.operate()?;
                     self.check_limits()?;
+                    self.speed_up_disks();
+                    self.tick_epilogue()?;
                     match self.obstacle() {
+                        _ if self.epilogue.is_some() => {}
                         None => return Ok(()),
                         Some(why) if at > self.scenario.duration + RECOVERY => {
                             return violation("liveness", why);
                         }
-                        Some(_) => self.schedule(at + Duration::from_millis(100), Due::Operator),
+                        Some(_) => {}
                     }
+                    self.schedule(at + Duration::from_millis(100), Due::Operator);
                 }
             }
             for (at, socket) in std::mem::take(&mut self.network.due) {
@@ -658,7 +673,9 @@ impl<'w> Cluster<'w> {
 
     fn call(&mut self, number: usize) {
         self.schedule_within(2 * self.scenario.call_interval, Due::NextCall(number));
-        if self.clients[number].in_flight.len() >= IN_FLIGHT || self.operator.pauses_clients() {
+        let is_paused = self.operator.pauses_clients()
+            || self.epilogue.as_ref().is_some_and(epilogue::Stage::pauses_clients);
+        if self.clients[number].in_flight.len() >= IN_FLIGHT || is_paused {
             return;
         }
         if self.random.random_ratio(1, 10) {
@@ -806,6 +823,9 @@ impl<'w> Cluster<'w> {
             let is_new = self.first_calm_call.is_some_and(|first| id >= first);
             let counts = self.history.call(id).is_command || self.history.commands.is_empty();
             self.has_recovered |= outcome.is_ok() && is_new && counts;
+            if outcome.is_ok() && counts {
+                self.written_at = self.now;
+            }
             if let Some(seen) = self.history.ends(id, outcome, self.workload)? {
                 self.clients[number].seen = self.clients[number].seen.max(seen.position);
                 self.workload.observe(id, &seen.result.unwrap_or_default());

@@ -132,6 +132,17 @@ impl Cluster<'_> {
         }
     }
 
+    /// The disks in [`Scenario::fsync_delays`](super::Scenario::fsync_delays) stay slow until the
+    /// cluster has shown that it can serve with them. A node that is slower than the quorum would
+    /// never count as caught up.
+    pub(super) fn speed_up_disks(&mut self) {
+        if self.has_recovered && !self.scenario.fsync_delays.is_empty() {
+            self.coverage.count("recoveries on slow disks");
+            self.scenario.fsync_delays.clear();
+            self.set_fsync_delays(Duration::ZERO);
+        }
+    }
+
     pub(super) fn hosts_in_use(&self) -> Vec<usize> {
         (0..self.hosts.len()).filter(|host| self.operator.roles[*host] != Role::Retired).collect()
     }

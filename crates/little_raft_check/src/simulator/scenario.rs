@@ -2,12 +2,16 @@
 //! deeper.
 
 use super::Random;
+use super::operator::MAX_MEMBERS;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
 /// The longest that the applier of an ordinary machine takes for a task.
 const FAST_APPLIER: Duration = Duration::from_micros(100);
+/// What slow disks add to each fsync. The cluster must recover with them in the usual time, so they
+/// are faster than those of an [`Epilogue`].
+const SLOW_FSYNCS: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(1)];
 
 /// Something that goes wrong, or that an operator does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -139,6 +143,17 @@ impl Fault {
     };
 }
 
+/// What happens after a cluster of at least three voters has recovered from its [`Fault`]s.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Epilogue {
+    /// A minority of the voters gets faults that last: a hung, full or slow disk, slow checkpoints,
+    /// failing exports, a stuck call, or cuts to some of the others. Writes must go on.
+    FaultyMinority,
+    /// All disks become slow, and a write must still succeed. After the disks have been fast again
+    /// for a while, the leader fails, and must be replaced as quickly as ever.
+    SlowDisks,
+}
+
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
@@ -162,8 +177,8 @@ pub struct Scenario {
     pub bandwidth: Option<u64>,
     /// The longest fsync of a healthy disk.
     pub max_fsync: Duration,
-    /// What each machine adds to every fsync, even after the faults have ended. Machines beyond the
-    /// list add nothing.
+    /// What each machine adds to every fsync, until a write has succeeded after the last fault.
+    /// Machines beyond the list add nothing.
     pub fsync_delays: Vec<Duration>,
     /// The longest that each node's applier takes for a task, by machine. Machines beyond the list
     /// begin it again. Unlike [`Fault::SlowNode`], this lasts after the faults have ended.
@@ -182,6 +197,8 @@ pub struct Scenario {
     pub compare: Duration,
     /// The period of a node's ticks.
     pub tick: Duration,
+    /// What follows once the cluster has recovered, if anything.
+    pub epilogue: Option<Epilogue>,
 }
 
 impl Scenario {
@@ -213,12 +230,35 @@ impl Scenario {
             is_durable: false,
             compare: Duration::from_millis(200),
             tick: Duration::from_millis(100),
+            epilogue: None,
         }
     }
 
     /// The scenario of a seed.
     pub fn draw(seed: u64) -> Scenario {
         let random = &mut Random::seed_from_u64(seed);
+        let mut scenario = Scenario::draw_from(random);
+        match random.random_range(0..16) {
+            0..3 => scenario.epilogue = Some(Epilogue::FaultyMinority),
+            3 => scenario.epilogue = Some(Epilogue::SlowDisks),
+            4 => scenario.fsync_delays = vec![pick(&SLOW_FSYNCS, random); MAX_MEMBERS],
+            5 => scenario.fsync_delays = vec![Duration::ZERO, SLOW_FSYNCS[0], SLOW_FSYNCS[1]],
+            _ => {}
+        }
+        // An epilogue is long, so we keep the rest of its run short.
+        if scenario.epilogue.is_some() {
+            scenario.founders = pick(&[3, 5], random);
+            scenario.duration = Duration::from_secs(2);
+        }
+        scenario
+    }
+
+    /// Like [`draw`](Self::draw), but without lasting faults. Tests use it as a basis for their own.
+    pub fn without_lasting_faults(seed: u64) -> Scenario {
+        Scenario::draw_from(&mut Random::seed_from_u64(seed))
+    }
+
+    fn draw_from(random: &mut Random) -> Scenario {
         let mut faults = Fault::ALL.to_vec();
         let is_rare = |fault: &Fault| matches!(fault, Fault::Restore | Fault::Recover);
         faults.retain(|fault| random.random_ratio(1, if is_rare(fault) { 12 } else { 2 }));
@@ -250,6 +290,7 @@ impl Scenario {
             is_durable,
             compare: Duration::from_secs(1),
             tick: Duration::from_millis(20),
+            epilogue: None,
         }
     }
 

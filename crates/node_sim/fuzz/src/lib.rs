@@ -101,7 +101,7 @@ fn edited(valid: &[u8], edits: &[u8]) -> Vec<u8> {
 /// its seed. Raft does not survive forged messages, so a violated invariant is no defect.
 pub fn connections(input: &[u8]) {
     let Some((&seed, edits)) = input.split_first() else { return };
-    let drawn = Scenario::draw(seed.into());
+    let drawn = Scenario::without_lasting_faults(seed.into());
     let scenario = Scenario {
         founders: drawn.founders.min(3),
         clients: 1,
