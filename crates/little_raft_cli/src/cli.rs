@@ -443,7 +443,7 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
             let status = status.map_err(|error| format!("no status from {address}: {error}"))?;
             match status.health() {
                 Ok(()) => format!("node {} is healthy", status.id),
-                Err(why) if *live && status.stuck_in.is_none() => {
+                Err(why) if *live && (status.stuck_in.is_none() || status.is_migrating) => {
                     format!("node {} {why}", status.id)
                 }
                 Err(why) => return Err(format!("node {} {why}", status.id).into()),

@@ -147,22 +147,19 @@ pub struct Timeouts {
     /// Commands that arrive during an fsync normally wait for the next one. If the fsync takes
     /// longer than this, we send them to the followers right away, since their disks may be faster.
     pub slow_fsync: Duration,
-    /// A node whose WAL trails the commit index for this long goes silent, so that another node can
-    /// take over as leader.
-    pub max_disk_lag: Duration,
     /// An election has to wait for fsyncs, so a node with a slow disk extends its election timeout.
     /// For that purpose, we cap the measured duration of an fsync at this value.
     pub max_fsync: Duration,
     /// A disk that has held up a node for this long counts as stalled rather than slow. It has to
-    /// be well above `max_fsync`, because one write can take several fsyncs.
+    /// be well above `max_fsync`, because one write can take several fsyncs. This is also how long
+    /// a leader abstains after it has resigned, and how long members have to show that they work.
     pub stalled_disk: Duration,
     /// How often we record the commit position.
     pub record_commit: Duration,
     /// The leader repeats one of its own proposals if it has had no effect after this long.
     pub propose_again: Duration,
-    /// A leader that is still loading its state after this long hands over the leadership.
-    pub max_loading: Duration,
-    /// A call that runs for longer than this counts as stuck.
+    /// A call that runs for longer than this counts as stuck, and a leader that finishes nothing for
+    /// this long resigns.
     pub stuck: Duration,
     /// How often we checkpoint a durable state while it is changing.
     pub checkpoint: Duration,
@@ -173,12 +170,6 @@ pub struct Timeouts {
     /// We abandon the transfer of a snapshot or a backup if it makes no progress for this long. It
     /// is also the longest that we wait before retrying a failed export.
     pub stalled_transfer: Duration,
-    /// A leader that cannot write snapshots tries to hand over the leadership at most this often. The
-    /// same limit applies to resigning.
-    pub hand_over_again: Duration,
-    /// For this long after a leader has made way for another node, a slow disk does not make it do so
-    /// again. If it is back in office that soon, the others may well be no faster.
-    pub hand_over_backoff: Duration,
     /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,
     /// How long the leader waits for a quorum to confirm the results in an export before it offers
@@ -258,13 +249,11 @@ impl Timeouts {
         // Below `min_election`, because this is also when a node starts telling its peers that it
         // is waiting for its disk, and they have to hear that before they give up on it.
         slow_fsync: Duration::from_millis(100),
-        max_disk_lag: Duration::from_millis(1500),
         max_fsync: Duration::from_secs(3),
         // Enough for a write with three fsyncs that each take `max_fsync`.
         stalled_disk: Duration::from_secs(10),
         record_commit: Duration::from_millis(100),
         propose_again: Duration::from_secs(1),
-        max_loading: Duration::from_secs(1),
         stuck: Duration::from_secs(5),
         // Calls wait during each checkpoint, but with fewer of them, a restart has more to replay.
         checkpoint: Duration::from_secs(1),
@@ -272,10 +261,6 @@ impl Timeouts {
         // Long, because each check reads the whole file.
         scrub: Duration::from_secs(600),
         stalled_transfer: Duration::from_secs(30),
-        // Long enough for each leader to make several attempts at a snapshot.
-        hand_over_again: Duration::from_secs(30),
-        // Several times as long as an election takes on the slowest disks.
-        hand_over_backoff: Duration::from_secs(180),
         compare: Duration::from_secs(1),
         // Five times `compare`, so that several markers get a chance to confirm the results.
         export_confirmation: Duration::from_secs(5),

@@ -37,13 +37,10 @@ impl Activity {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The call that is running, for the watchdog. Returns `None` during a migration, which may
-    /// legitimately take a long time. If we reported it as stuck, a liveness probe would kill the
-    /// node, and the migration would have to start over.
+    /// The call that is running, for the watchdog.
     pub(crate) fn running(&self) -> Option<Running> {
         let running = self.lock();
-        let counts = !running.site.method.is_empty() && !self.is_migrating();
-        counts.then(|| running.clone())
+        (!running.site.method.is_empty()).then(|| running.clone())
     }
 
     pub(crate) fn is_migrating(&self) -> bool {

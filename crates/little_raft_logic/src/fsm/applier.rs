@@ -153,7 +153,7 @@ impl Applier {
         })?;
         // If this entry raised the cluster version, `Machine::migrate_to` has left the flag set.
         // Committing a migration can take as long as running it, so we take the checkpoint before
-        // we clear the flag, or the watchdog could report the checkpoint as stuck.
+        // we clear the flag, or a liveness probe could kill the node just before it is done.
         if self.shared.activity.is_migrating() {
             self.checkpoint()?;
             self.shared.activity.set_migrating(false);

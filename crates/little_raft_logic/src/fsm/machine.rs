@@ -178,10 +178,7 @@ impl Machine {
         &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
     ) -> Result<Option<Digest>, Error> {
         let index = id.index;
-        let last = replace(&mut self.system.header.last, id);
-        if id.term != last.term {
-            self.interrupt_migration();
-        }
+        self.system.header.last = id;
         if let Some(roster) = &batch.roster {
             // The cluster only changes in the middle of a log if it was bootstrapped in place.
             if last.index > 0 && roster.cluster != self.system.header.cluster {
@@ -642,21 +639,6 @@ impl Machine {
             attempt.error = Some(error.into());
             self.has_upgraded = true;
         }
-    }
-
-    /// Called when a new term begins. The verdict of any pending trial was lost with the old
-    /// leader, so we abort the attempt.
-    fn interrupt_migration(&mut self) {
-        let header = &mut self.system.header;
-        // If nothing is enabled yet, the cluster is new, and another trial would not hold up any
-        // calls. So we forget the attempt instead of marking it as failed, which lets the new
-        // leader retry without an operator.
-        if header.is_new() && header.pending_migration().is_some() {
-            header.migration = None;
-            self.has_upgraded = true;
-        }
-        // This does nothing if no attempt is pending, which includes the case above.
-        self.abort_migration("the leader changed while it was trying the migration");
     }
 }
 

@@ -68,8 +68,6 @@ pub(crate) struct PeerInfo {
     pub(crate) incarnations: BTreeSet<Incarnation>,
     /// The members, according to the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
-    /// The peers that the node reaches.
-    pub(crate) found: BTreeSet<ReplicaID>,
     /// Where the node's log ends. This is `None` until that is durable, and also while the node has a
     /// leader, so that writes don't change the handshake.
     pub(crate) log_end: Option<LogEnd>,
@@ -99,25 +97,16 @@ pub(crate) struct PeerInfo {
     /// release does not report them. Unlike `members`, these cannot be lost with a leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) committed_members: Option<BTreeSet<ReplicaID>>,
-    /// The node's own snapshots fail or stall, or it cannot store the one from the leader.
+    /// The node's latest checkpoint has failed, or its disk has no room for the next one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) cannot_compact: bool,
-    /// How long the node's recent checkpoints took, rounded down, if that was a second or more.
+    pub(crate) cannot_checkpoint: bool,
+    /// While the node's attempt to migrate is waiting for a verdict, the cluster time at which it
+    /// began. See `server/upgrade.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) checkpoint_seconds: Option<u64>,
-    /// While the node is waiting for its promotion, the last index that it has both stored and applied.
-    /// Other nodes leave this out, so that writes don't change their handshake.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) applied_as_learner: Option<Index>,
+    pub(crate) own_attempt: Option<u64>,
 }
 
 impl PeerInfo {
-    /// Whether the node can apply entries and compact its log. If not, it still acknowledges writes for a
-    /// while, but stops once its log is full.
-    pub(crate) fn is_sound(&self) -> bool {
-        !self.is_stuck && !self.cannot_compact
-    }
-
     pub(crate) fn leads(&self) -> bool {
         self.leader == Some(self.identity.replica)
     }

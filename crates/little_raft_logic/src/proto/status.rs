@@ -302,7 +302,9 @@ impl NodeStatus {
     /// too.
     ///
     /// Use this for a readiness probe. A liveness probe should only look at
-    /// [`stuck_in`](Self::stuck_in), because that is the only problem that a restart fixes.
+    /// [`stuck_in`](Self::stuck_in), because that is the only problem that a restart fixes. It should
+    /// also pass while the node [`is_migrating`](Self::is_migrating), or a long migration could never
+    /// finish.
     ///
     /// # Errors
     /// The reason why the node is not ready. The text completes the sentence "node 1 ...".

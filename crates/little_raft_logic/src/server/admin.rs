@@ -21,6 +21,8 @@
 
 use super::catch_up::CatchUp;
 use super::peers::{Peers, Probe};
+use super::progress_check::ProgressCheck;
+use super::proposals::Proposals;
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
 use crate::config::{Config, NodeID};
@@ -29,8 +31,7 @@ use crate::proto::frame::Code;
 use crate::proto::handshake::{Identity, Join, PeerInfo};
 use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
-use little_raft::{Index, Membership, ReplicaID, Request, Role};
-use std::cmp::Reverse;
+use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -77,6 +78,8 @@ pub(super) struct Admin<'a> {
     pub(super) peers: &'a mut Peers,
     pub(super) upgrade: &'a mut Upgrade,
     pub(super) catch_up: &'a CatchUp,
+    pub(super) progress_check: &'a mut ProgressCheck,
+    pub(super) proposals: &'a mut Proposals,
     pub(super) config: &'a Config,
     /// The time on the clocks of a quorum, if the cluster time is far ahead of it.
     pub(super) time_reset_target: Option<u64>,
@@ -127,11 +130,11 @@ impl Admin<'_> {
     /// one, there is nothing left to do. That is also how the request completes after a successful
     /// migration.
     fn migrate(&mut self, id: u64) -> Result<(), Incomplete> {
-        if !self.upgrade.is_past_barrier(self.raft) {
-            return Err(Blocked("the leader has only just been elected".into()));
-        }
         if self.upgrade.is_migration_pending() {
             return Err(InProgress("the migration is running".into()));
+        }
+        if !self.upgrade.is_past_barrier(self.raft) {
+            return Err(Blocked("the leader has only just been elected".into()));
         }
         let next = self.upgrade.version() + 1;
         let mut members = self.raft.log.membership().members();
@@ -334,11 +337,12 @@ impl Admin<'_> {
         if keeps_vote || !should_vote {
             return Ok(());
         }
-        // In an idle cluster, a node with a broken disk looks caught up, and so does one that is about to
-        // fail on its backlog. So we wait until it has stored and applied the entries that added it.
-        let added_at =
-            self.rosters.latest_index().max(self.raft.log.membership_index(self.raft.commit));
-        if self.info(replica).and_then(|it| it.applied_as_learner) < Some(added_at) {
+        if self.info(replica).is_some_and(|peer| peer.cannot_checkpoint) {
+            return Err(Blocked(format!(
+                "node {node} cannot write its next checkpoint: look at its status and its disk space"
+            )));
+        }
+        if !self.working_members().contains(&replica) {
             return Err(InProgress(format!("node {node} is catching up")));
         }
         next.learners.remove(&replica);
@@ -438,48 +442,33 @@ impl Admin<'_> {
             // The membership is unchanged, so the client may still report `NotDone`.
             return Err(Blocked("the leadership is being transferred".into()));
         }
-        self.check_quorum(&voters)?;
+        if voters != self.raft.log.membership().voters {
+            self.check_quorum(&voters)?;
+        }
         match self.raft.request(Request::ChangeMembers { voters, learners }) {
             Ok(()) => Err(InProgress("the membership is not committed yet".into())),
+            Err(RejectionReason::NoQuorum) => Err(Blocked("the new voters are catching up".into())),
             Err(_) => Err(Blocked("the leadership is being transferred".into())),
         }
     }
 
-    /// Checks that a majority of the new `voters` can take writes, both now and once the log has grown.
-    fn check_quorum(&self, voters: &BTreeSet<ReplicaID>) -> Result<(), Incomplete> {
+    /// Checks that a majority of the new `voters` stores and applies entries.
+    fn check_quorum(&mut self, voters: &BTreeSet<ReplicaID>) -> Result<(), Incomplete> {
+        let unproven = voters - self.working_members();
+        if 2 * unproven.len() < voters.len() {
+            return Ok(());
+        }
         let all = self.nodes(voters.iter());
-        let up_to_date = || voters.iter().filter(|id| self.is_up_to_date(**id));
-        if 2 * up_to_date().count() <= voters.len() {
-            let ready = self.nodes(up_to_date());
-            return Err(Blocked(format!(
-                "the voters would be {all:?}, but only {ready:?} are responding and up to date"
-            )));
-        }
-        let is_sound = |id| self.info(id).is_some_and(PeerInfo::is_sound);
-        // If the present quorum needs a faulty node too, the change may well be the repair.
-        let has_sound_quorum = self.raft.log.membership().reached_by_quorum(is_sound);
-        if has_sound_quorum && 2 * up_to_date().filter(|id| is_sound(**id)).count() <= voters.len()
-        {
-            let faulty = self.nodes(up_to_date().filter(|id| !is_sound(**id)));
-            return Err(Blocked(format!(
-                "the voters would be {all:?}, but {faulty:?} are stuck in a call or cannot write \
-                 snapshots: remove those nodes first, or repair and restart them"
-            )));
-        }
-        Ok(())
+        let unproven = self.nodes(unproven.iter());
+        Err(Blocked(format!(
+            "the voters would be {all:?}, but {unproven:?} have not applied the latest entries yet. If \
+             they are stuck, remove those nodes first, or repair and restart them"
+        )))
     }
 
-    /// Whether a member has loaded its state, and is keeping up with the log.
-    ///
-    /// The core only counts the entries that it lacks. But ours can be large, so even a member that lacks
-    /// few of them may be waiting for an export, or have stopped taking entries because its log is full.
-    fn is_up_to_date(&self, replica: ReplicaID) -> bool {
-        if replica == self.raft.id {
-            return true;
-        }
-        follows_log(self.raft, replica)
-            && self.catch_up.is_close(self.now, replica)
-            && self.info(replica).is_some_and(|peer| peer.loading.is_none())
+    /// The members that have just shown that they store and apply entries. This is empty at first.
+    fn working_members(&mut self) -> &BTreeSet<ReplicaID> {
+        self.progress_check.poll(self.now, self.raft, self.proposals, &self.config.timeouts)
     }
 
     fn nodes<'a>(&self, replicas: impl Iterator<Item = &'a ReplicaID>) -> BTreeSet<NodeID> {
@@ -504,7 +493,7 @@ impl Admin<'_> {
             return Err(Refused(format!("node {to} is stuck in a call")));
         }
         // The core would wait for the transferee to catch up, and accept no commands meanwhile.
-        if !self.is_up_to_date(replica) {
+        if !self.working_members().contains(&replica) {
             return Err(Blocked(format!("node {to} is not responding, or has not caught up")));
         }
         match self.raft.request(Request::TransferLeadership(replica)) {
@@ -514,43 +503,17 @@ impl Admin<'_> {
     }
 }
 
-/// On the leader, whether a member is caught up, and needs no entries that we have compacted away.
-pub(super) fn follows_log(raft: &NodeRaft, replica: ReplicaID) -> bool {
-    raft.is_caught_up(replica) && has_stored(raft, replica, raft.log.base.index)
-}
-
-/// On the leader, whether our log is durable on a member up to `index`.
-fn has_stored(raft: &NodeRaft, replica: ReplicaID, index: Index) -> bool {
-    stored_index(raft, replica) >= Some(index)
-}
-
-/// How far our log is durable on a member, or `None` if we are not the leader.
-pub(super) fn stored_index(raft: &NodeRaft, replica: ReplicaID) -> Option<Index> {
-    let Role::Leader { peers, .. } = &raft.role else { return None };
-    Some(peers.get(&replica).map_or(raft.log.durable, |peer| peer.matched))
-}
-
-/// Whether a peer reaches enough voters to win an election.
-pub(super) fn could_be_elected(raft: &NodeRaft, peer: &PeerInfo) -> bool {
-    let reaches = |id| id == peer.identity.replica || peer.found.contains(&id);
-    raft.log.membership().reached_by_quorum(reaches)
-}
-
-/// The voter that could take over from this leader with the least delay: it responds, is not stuck
-/// in a call, and has the highest match index. One that is still loading its state or reaches no
-/// quorum is the last choice. We also avoid one that cannot compact its log or has a slow store,
-/// if another is caught up.
-pub(super) fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
+/// The voter that could take over from this leader with the least delay: it responds, its state is
+/// neither loading nor stuck, and it has the highest match index (thesis §3.10).
+fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
     let rank = |id: &ReplicaID| {
         let progress = progress.get(id).filter(|progress| progress.active_at >= recently)?;
-        let peer = peers.info(*id).filter(|peer| !peer.is_stuck)?;
-        let is_healthy = follows_log(raft, *id) && peer.is_sound();
-        let is_ready = peer.loading.is_none() && could_be_elected(raft, peer);
-        Some((is_ready, is_healthy, Reverse(peer.checkpoint_seconds), progress.matched, *id))
+        let peer = peers.info(*id)?;
+        (!peer.is_stuck && peer.loading.is_none()).then_some((progress.matched, *id))
     };
-    raft.log.membership().voters.iter().filter_map(rank).max().map(|(.., id)| id)
+    raft.log.membership().voters.iter().filter_map(rank).max().map(|(_, id)| id)
 }
 
 /// Transfers the leadership to the [`next_leader`]. Returns whether there is one.

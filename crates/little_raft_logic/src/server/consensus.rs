@@ -1,9 +1,7 @@
 //! Drives the Raft core: feeds it messages and proposals, and passes on what comes out of it.
 
-use super::admin::{could_be_elected, follows_log, next_leader, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
-use super::peers::Peers;
 use super::reads::Readiness;
 use super::upgrade::Cluster;
 use super::window::MIN_LAG;
@@ -12,7 +10,6 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::Task;
 use crate::proto::frame::ConnectionID;
-use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{NodeRaft, NodeUpdate, RaftMessage};
 use crate::proto::message::PeerMessage;
 use little_raft::{Body, Hint, LogId, ReplicaID, Term};
@@ -74,6 +71,11 @@ impl Server {
             self.peers.send(from, &PeerMessage::LostEntries { acknowledged }, &mut self.io);
             return Ok(());
         }
+        // Our responses wait for the disk, so they would pile up for as long as it hangs.
+        let is_append = matches!(message.body, Body::Append { .. });
+        if is_append && message.term == self.raft.term && self.wal.is_stalled(self.now.monotonic) {
+            return Ok(());
+        }
         let Some(mut message) = self.hold_back_snapshot(message)? else { return Ok(()) };
         // Once we hold one Append, later ones have to queue behind it. When `hold` keeps a
         // message's entries, it leaves a heartbeat in `message`, so we step the core either way.
@@ -114,9 +116,7 @@ impl Server {
     }
 
     pub(super) fn send_to_peer(&mut self, message: RaftMessage) {
-        if self.schedule.resignation.abstains(self.now.monotonic)
-            && replication::is_request(&message)
-        {
+        if self.resignation.abstains(self.now.monotonic) && replication::is_request(&message) {
             return;
         }
         if let Some(connection) = self.peers.connection_to(message.to_id) {
@@ -124,13 +124,15 @@ impl Server {
         }
     }
 
-    /// Tells the nodes that are waiting for our disk not to give up on us.
+    /// Adapts the election timeout to our disk, and tells the nodes that are waiting for that disk not
+    /// to give up on us.
     ///
     /// Each node scales its timeouts to its own disk. Without this, a candidate with a fast disk
     /// would start the next term just before our vote arrived, over and over (§5.6). And if it did
     /// win, it would step down while we were still writing its first entry.
     pub(super) fn tick_slow_disk(&mut self) {
         let now = self.now.monotonic;
+        self.wal.adapt_election_timeout(now, &mut self.raft);
         let period = self.config.timeouts.heartbeat;
         if !self.wal.is_slow(now) || !self.schedule.persisting.fire_if_due(now, period) {
             return;
@@ -140,9 +142,6 @@ impl Server {
         } else if self.wal.holds_vote(&self.raft) {
             // The other voters must not start an election of their own either.
             self.peers.broadcast(&PeerMessage::Busy, &mut self.io);
-        } else if let Some(predecessor) = self.peers.leader() {
-            // It may have handed over to us, and only hears of our election once our own vote is durable.
-            self.peers.send(predecessor.identity.replica, &PeerMessage::Busy, &mut self.io);
         }
     }
 
@@ -155,11 +154,6 @@ impl Server {
         let now = self.now.monotonic;
         if self.leads() {
             self.raft.hint(now, Hint::Streaming(from));
-            // Writes wait during a transfer, so we only give a slow successor more time if they would
-            // have to wait anyway.
-            if self.schedule.cannot_serve {
-                self.raft.extend_transfer(now, from);
-            }
         } else if self.leader().is_none() {
             let timeout = self.random.random_range(self.raft.election_timeout.clone());
             self.raft.campaign_at(now + timeout);
@@ -221,20 +215,16 @@ impl Server {
             }
         }
 
-        // The core may have a new snapshot, which is about to go to the applier and the WAL. Note
-        // its file first, so that we keep it for as long as a restart could need it.
-        self.files.observe(&self.raft);
         // The core only hands a snapshot over once it is durable in the WAL. So although this comes
         // before the WAL write below, the applier never discards its state too early.
         if self.raft.take_restore().is_some() {
             self.import();
         }
 
-        if let Some(mut messages) = self.wal.poll(now, &mut self.raft, &mut self.io) {
-            self.windows.fill(&mut messages, &self.raft, &self.archive);
-            self.archive.load(&self.windows.next_in_archive(&self.raft), &mut self.io);
-            self.route(messages);
-        }
+        let mut messages = self.wal.poll(now, &mut self.raft, &mut self.io);
+        self.windows.fill(&mut messages, &self.raft, &self.archive);
+        self.archive.load(&self.windows.next_in_archive(&self.raft), &mut self.io);
+        self.route(messages);
         self.rosters.scan(&self.raft);
         self.handle_leader_change();
 
@@ -298,17 +288,10 @@ impl Server {
         self.proposals.apply(self.now.monotonic, id, batch, is_replay, metrics, &mut self.io);
     }
 
-    /// The leader's periodic work: upgrades, the cluster time, timers, and stepping aside if it
-    /// cannot serve.
+    /// The leader's periodic work: upgrades, the cluster time and timers.
     pub(super) fn tick_leader(&mut self) {
         let now = self.now.monotonic;
-        if !self.recovery.is_loading(&self.raft) {
-            self.schedule.loaded_at = now;
-        }
         self.upgrade.find_rollbacks(&self.raft, &self.peers);
-        let Server { schedule, raft, peers, divergence, config, .. } = self;
-        let cannot_serve = schedule.cannot_serve;
-        schedule.resignation.tick(now, raft, peers, divergence, cannot_serve, &config.timeouts);
         if !self.leads() {
             return;
         }
@@ -325,42 +308,6 @@ impl Server {
         {
             proposals.force();
         }
-        // A leader cannot answer anything while its state is loading or a call is stuck, so it
-        // hands over to a node that can.
-        let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
-        // It also hands over if writes have stopped because it cannot write a snapshot: either its log
-        // is full, or the quorum needs a follower that is waiting for an export. The next leader's
-        // snapshots may fail too, so we hand over at most once per `timeouts.hand_over_again`,
-        // which gives each leader time for several attempts.
-        let cannot_compact = self.compaction.is_full() && self.compaction.alert().is_some();
-        let cannot_export = self.transfers.error().is_some()
-            && !raft.log.membership().reached_by_quorum(|id| follows_log(raft, id));
-        let cannot_answer = is_loading || self.watchdog.stuck_in().is_some();
-        self.schedule.cannot_serve = cannot_answer || cannot_compact || cannot_export;
-        if self.schedule.cannot_serve
-            && successor(raft, peers).is_some()
-            && (cannot_answer || self.schedule.handovers.fire_if_due(now, timeouts.hand_over_again))
-        {
-            transfer_leadership(raft, peers);
-        }
-    }
-
-    /// Looks for a stuck call. A follower's clients could go to the leader, and a leader's to its
-    /// successor.
-    pub(super) fn tick_watchdog(&mut self) {
-        let now = self.now.monotonic;
-        let alternative = if !self.leads() {
-            self.leader().and_then(|leader| self.peers.info(leader))
-        } else if now < self.schedule.backs_off_until {
-            None
-        } else {
-            successor(&self.raft, &self.peers)
-        };
-        let timeouts = &self.config.timeouts;
-        self.watchdog.tick(now, alternative, &self.shared, timeouts, &mut self.io);
-        if self.leads() && self.watchdog.stuck_in().is_some() {
-            self.schedule.backs_off_until = now + timeouts.hand_over_backoff;
-        }
     }
 
     /// Called when the applier reaches the barrier of `term`, so that the state contains everything
@@ -373,13 +320,4 @@ impl Server {
             self.clock.see(self.now.monotonic, epoch, time, &self.rosters);
         }
     }
-}
-
-/// The [`next_leader`], if it is ready to take over from a leader that cannot serve.
-///
-/// It must have stored an entry of our term. If an earlier one was too slow to stay in office and we
-/// were elected again, that makes us choose the fastest follower this time.
-fn successor<'p>(raft: &NodeRaft, peers: &'p Peers) -> Option<&'p PeerInfo> {
-    let next = next_leader(raft, peers).filter(|next| follows_log(raft, *next))?;
-    peers.info(next).filter(|peer| peer.loading.is_none() && could_be_elected(raft, peer))
 }

@@ -85,11 +85,6 @@ impl Divergence {
         self.progress.unconfirmed_bytes() > self.limit
     }
 
-    /// On the leader, whether a replica has reported a digest that is still waiting for a quorum.
-    pub(super) fn has_report_from(&self, replica: ReplicaID) -> bool {
-        self.reports.values().any(|reports| reports.contains_key(&replica))
-    }
-
     /// Why the check is stuck, for the operator.
     pub(super) fn alert(&self) -> Option<String> {
         let cause = match self.dispute {
@@ -193,6 +188,7 @@ impl Server {
 
     pub(super) fn handle_digest(&mut self, from: ReplicaID, digest: Digest) {
         if self.leads() {
+            self.progress_check.observe(from, digest.index);
             self.divergence.report(from, digest, &self.raft, &mut self.proposals);
         }
     }

@@ -294,6 +294,7 @@ impl Server {
 
     pub(super) fn handle_chunk_stored(&mut self, result: Result<u64, String>) {
         if let Some(message) = self.download.stored(self.now.monotonic, result, &mut self.io) {
+            self.space.measure_soon();
             self.step(message);
         }
     }

@@ -11,7 +11,7 @@ use super::compaction::latest_file;
 use super::download::MAX_CHUNKS;
 use super::io::{Action, Outbox, Purpose};
 use crate::proto::frame::{Code, Kind, Origin, write_frame};
-use crate::proto::log::{NodeRaft, SnapshotFile};
+use crate::proto::log::SnapshotFile;
 use crate::proto::message::Fetch;
 use little_raft::LogId;
 use std::collections::BTreeSet;
@@ -20,16 +20,11 @@ use std::collections::BTreeSet;
 pub(super) struct Files {
     /// The files that may be on the disk, in whole or in part.
     known: BTreeSet<String>,
-    /// The file of the log's snapshot, plus those of earlier snapshots that the WAL on disk may
-    /// still refer to. A restart would need them.
-    of_log: BTreeSet<String>,
 }
 
 impl Files {
-    pub(super) fn new(found: BTreeSet<String>, raft: &NodeRaft) -> Files {
-        let mut files = Files { known: found, of_log: BTreeSet::new() };
-        files.observe(raft);
-        files
+    pub(super) fn new(found: BTreeSet<String>) -> Files {
+        Files { known: found }
     }
 
     /// Starts tracking a file, so that we delete it once nobody needs it.
@@ -39,18 +34,8 @@ impl Files {
         }
     }
 
-    /// Protects the file of the log's current snapshot from deletion. Call this before handing that
-    /// snapshot to the WAL or the applier.
-    pub(super) fn observe(&mut self, raft: &NodeRaft) {
-        if let Some(file) = latest_file(raft).filter(|file| !self.of_log.contains(&file.name)) {
-            self.of_log.insert(file.name.clone());
-            self.add(&file.name);
-        }
-    }
-
     fn delete_unless(&mut self, is_needed: impl Fn(&str) -> bool, io: &mut Outbox) {
-        let is_unused = |name: &String| !self.of_log.contains(name) && !is_needed(name);
-        for name in self.known.extract_if(.., is_unused) {
+        for name in self.known.extract_if(.., |name| !is_needed(name)) {
             io.push(Action::DeleteFile(name));
         }
     }
@@ -59,15 +44,8 @@ impl Files {
 impl Server {
     /// Deletes the files that nobody needs.
     pub(super) fn tick_files(&mut self) {
-        let latest = self.raft.log.snapshot_last().index;
-        // Once the WAL has the latest snapshot, a restart no longer needs the earlier files.
-        // `observe` adds the latest one back.
-        if self.wal.snapshot() == latest {
-            self.files.of_log.clear();
-        }
-        self.files.observe(&self.raft);
-        let in_use =
-            self.transfers.files().chain(self.compaction.file()).chain(self.backups.files());
+        let in_use = self.wal.files().chain(latest_file(&self.raft)).chain(self.compaction.file());
+        let in_use = in_use.chain(self.transfers.files()).chain(self.backups.files());
         let in_use = in_use.chain(self.upload.file());
         let partial = self.download.file(&self.raft);
         let in_use = in_use.map(|file| file.name.as_str()).chain(partial);

@@ -361,7 +361,20 @@ impl Server {
         let limit = config.timeouts.max_clock_skew;
         let time_reset_target = self.clock.time_reset_target(self.now, raft, limit);
         let now = self.now.monotonic;
-        Admin { now, raft, rosters, peers, upgrade, catch_up, config, time_reset_target }
+        let progress_check = &mut self.progress_check;
+        let proposals = &mut self.proposals;
+        Admin {
+            now,
+            raft,
+            rosters,
+            peers,
+            upgrade,
+            catch_up,
+            progress_check,
+            proposals,
+            config,
+            time_reset_target,
+        }
     }
 
     pub(super) fn handle_admin(

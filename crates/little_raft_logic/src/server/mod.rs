@@ -34,6 +34,7 @@ pub mod io;
 mod lifecycle;
 mod membership;
 mod peers;
+mod progress_check;
 mod proposals;
 mod reads;
 mod recovery;
@@ -83,6 +84,7 @@ use identity::{MetadataKeeper, Stored, check_same_cluster};
 use io::{Action, Event, Outbox};
 use little_raft::{Membership, ReplicaID, Term};
 use peers::Peers;
+use progress_check::ProgressCheck;
 use proposals::Proposals;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -123,6 +125,8 @@ pub struct Server {
     bootstrap: Bootstrap,
     upload: Upload,
     catch_up: CatchUp,
+    progress_check: ProgressCheck,
+    resignation: Resignation,
     admission: Admission,
     proposals: Proposals,
     reads: Reads,
@@ -182,16 +186,6 @@ struct Schedule {
     /// Rate-limits those empty entries, so that we don't propose one on every tick until the first
     /// has been applied.
     timer_entries: Interval,
-    /// The last tick at which the state was fully loaded, which tells us how long it has been
-    /// loading.
-    loaded_at: Duration,
-    /// Rate-limits the leadership transfers of a leader that cannot compact its log.
-    handovers: Interval,
-    /// On the leader, whether the last tick found that it cannot serve writes, and should hand over.
-    cannot_serve: bool,
-    /// See `Timeouts::hand_over_backoff`.
-    backs_off_until: Duration,
-    resignation: Resignation,
     /// When we were asked to shut down.
     shutdown_at: Option<Duration>,
     /// Rate-limits the signs of life that we send while a long Append is arriving.
@@ -242,7 +236,7 @@ impl Server {
                 Some(_) => Phase::Member,
                 None => Phase::Empty("is empty".into()),
             },
-            wal: Wal::new(config.timeouts),
+            wal: Wal::new(config.timeouts, &raft),
             // The window is half of what a follower accepts, so that it can apply one half while
             // the other arrives.
             windows: Windows::new(shared.budget.replication.limit / 2),
@@ -253,6 +247,8 @@ impl Server {
             bootstrap: Bootstrap::default(),
             upload: Upload::default(),
             catch_up: CatchUp::new(config.timeouts),
+            progress_check: ProgressCheck::default(),
+            resignation: Resignation::default(),
             admission: Admission::new(shared.budget.clone()),
             proposals: Proposals::new(shared.budget.clone()),
             reads: Reads::default(),
@@ -265,7 +261,7 @@ impl Server {
             transfers: Transfers::default(),
             archive: Archive::default(),
             space: Space::default(),
-            files: Files::new(stored.files, &raft),
+            files: Files::new(stored.files),
             backups: Backups::default(),
             divergence: Divergence::new(&config, shared.progress.clone()),
             upgrade: Upgrade::new(program),
@@ -492,7 +488,8 @@ impl Server {
         self.peers.tick(now, &self.metadata, &mut self.io);
         self.download.tick(now, &self.config.timeouts);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
-        self.tick_watchdog();
+        let has_calls = self.upgrade.has_enabled_capabilities();
+        self.watchdog.tick(now, has_calls, &self.shared, &self.config.timeouts, &mut self.io);
         self.backups.tick(now, self.config.timeouts.stalled_transfer, &self.io);
         self.admission.tick(now, &mut self.io);
         self.forwarder.tick(&mut self.io);
@@ -507,6 +504,7 @@ impl Server {
         self.tick_transfers();
         self.tick_progress();
         self.tick_files();
+        self.tick_resignation();
         self.tick_leader();
         self.tick_clients();
         self.publish();

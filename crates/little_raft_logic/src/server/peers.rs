@@ -196,10 +196,6 @@ impl Peers {
         self.routed().find(|peer| peer.leads())
     }
 
-    pub(super) fn found(&self) -> BTreeSet<ReplicaID> {
-        self.routes.keys().copied().collect()
-    }
-
     /// Whether we know who answers, if anybody, at the address of every other member.
     pub(super) fn has_tried_all(&self) -> bool {
         let others = self.own.members.iter().filter(|(id, _)| **id != self.own.identity.replica);

@@ -73,11 +73,6 @@ impl Recovery {
         }
     }
 
-    /// The last index that is both in the state and on the disk.
-    pub(super) fn stored_and_applied(&self, raft: &NodeRaft) -> Index {
-        self.progress.applied().min(raft.log.durable)
-    }
-
     pub(super) fn is_loading(&self, raft: &NodeRaft) -> bool {
         self.progress.applied() < self.load_up_to.min(raft.commit)
     }

@@ -43,7 +43,6 @@ impl Server {
         // We cannot pause a peer's connection as we would a client's. If peers forward more than
         // their share, we tell them to retry instead.
         let is_excess = party == Party::Peer && !self.shared.budget.replication.has_capacity();
-        let is_log_full = self.divergence.is_full() || self.compaction.is_full();
         let mut checked = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER));
         if let Command::KeyedCall { key, .. } = &command {
             checked = checked.and(check_key(key.text, Duration::from_micros(key.ttl)));
@@ -55,7 +54,7 @@ impl Server {
             let bytes = frame.body.len();
             proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
-        } else if !self.upgrade.has_enabled_capabilities() || is_excess || is_log_full {
+        } else if !self.upgrade.has_enabled_capabilities() || is_excess || self.refuses_writes() {
             // All of these are temporary. A new cluster is about to enable its methods, and the
             // applier, the divergence check and compaction will make room.
             self.io.retry([origin]);
@@ -78,6 +77,11 @@ impl Server {
             self.proposals.add(origin, party, &bytes, result_bytes);
         }
         Ok(())
+    }
+
+    /// Whether the log has no room for the commands of clients.
+    pub(super) fn refuses_writes(&self) -> bool {
+        self.divergence.is_full() || self.compaction.is_full()
     }
 
     pub(super) fn handle_query(

@@ -1,101 +1,100 @@
-//! Makes a leader resign if it is all that keeps a healthy quorum from serving.
+//! A leader that finishes nothing resigns.
 //!
-//! The core only steps down when a quorum stops responding (thesis §6.2). But a node can respond and
-//! still be of no use, for example because its log is full. If the leader is also cut off from a healthy
-//! voter, it may be unable to commit anything, while its heartbeats keep the others from replacing it.
-//! It may not even reach a node to which it could hand over.
+//! The core only steps down when a quorum stops responding (thesis §6.2). But a leader can send
+//! heartbeats and still be of no use. Its disk may hang, a call may be stuck, its log may be full, or
+//! it may only reach followers that have such a problem. Meanwhile, its heartbeats keep the others
+//! from replacing it. We don't try to tell these cases apart, or to work out who would do better. We
+//! only look at whether the state applies what is waiting for it.
 //!
-//! So it stops sending heartbeats, and does not campaign for a while. It still votes, and follows
-//! whoever wins. That costs an election, so we only do it if a follower reaches the missing voters.
+//! ```text
+//!   leading ── useless for ──► handing over ── two election ──► abstaining ── 10 s ──► as usual
+//!              its patience                    timeouts
+//! ```
+//!
+//! The transfer is the quick way out. It fails if our disk hangs or we reach no healthy node, so we
+//! then *abstain*: we send no heartbeats and ask for no votes, which lets the others elect a leader.
+//! We still vote, and follow the winner.
+//!
+//! If all nodes are slow, resigning does not help, and would keep any write from ever finishing. So
+//! each resignation doubles our patience, until the trouble is over.
 
-use super::admin::stored_index;
-use super::divergence::Divergence;
-use super::peers::Peers;
+use super::Server;
+use super::admin::transfer_leadership;
 use crate::config::Timeouts;
-use crate::proto::handshake::PeerInfo;
-use crate::proto::log::NodeRaft;
-use crate::time::Interval;
-use little_raft::{Index, ReplicaID};
+use little_raft::Index;
 use std::mem::replace;
+use std::ops::Range;
 use std::time::Duration;
+
+/// By default, the patience grows to at most 80 s, which is twice what a checkpoint may take.
+const MAX_DOUBLINGS: u32 = 4;
+/// The trouble is over once we have had a leader, and nothing has waited long, for this much time. The
+/// value is arbitrary.
+const CALM: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Resignation {
-    /// The commit index at the previous tick.
-    commit: Index,
-    /// The last tick at which we had no reason to resign.
+    /// How far the state had got at the previous tick.
+    applied: Index,
+    /// The last tick at which the state had applied another entry, or had nothing to do.
     useful_at: Duration,
-    abstains_until: Duration,
-    /// The missing voters may be faulty too, and then resigning again would not help.
-    attempts: Interval,
+    /// The last tick at which we had no office to resign from.
+    out_of_office_at: Duration,
+    /// The last tick at which we had no leader, or had used up half of the initial patience.
+    troubled_at: Duration,
+    /// How often the patience has doubled.
+    doublings: u32,
+    /// When we abstain after our latest resignation. Before that, we try to hand over.
+    abstention: Range<Duration>,
 }
 
 impl Resignation {
     /// Whether this node must send no heartbeats or entries, and ask for no votes.
     pub(super) fn abstains(&self, now: Duration) -> bool {
-        now < self.abstains_until
+        self.abstention.contains(&now)
     }
 
-    /// `cannot_serve` says whether this node, if it leads, is faulty itself.
-    pub(super) fn tick(
-        &mut self, now: Duration, raft: &NodeRaft, peers: &Peers, divergence: &Divergence,
-        cannot_serve: bool, timeouts: &Timeouts,
-    ) {
-        let has_committed = replace(&mut self.commit, raft.commit) < raft.commit;
-        let is_stalled = cannot_serve || (!has_committed && raft.commit < raft.log.last().index);
-        // Writes also stop if a quorum stores them but does not apply them.
-        let others_could_confirm = divergence.is_full()
-            && needs_hidden_voters(raft, peers, |id| divergence.has_report_from(id));
-        let is_in_the_way = raft.leader == Some(raft.id)
-            && (others_could_confirm
-                || (is_stalled && others_could_serve(raft, peers, cannot_serve)));
-        // A cluster with slow disks may go for almost `stalled_disk` between two commits.
-        if !is_in_the_way {
-            self.useful_at = now;
-        } else if now - self.useful_at > timeouts.stalled_disk
-            && self.attempts.fire_if_due(now, timeouts.hand_over_again)
-        {
-            warn!(
-                "this node is resigning as leader: it cannot serve writes, and other nodes reach voters \
-                 that it does not"
-            );
-            // Followers with slow disks wait longer before they campaign.
-            self.abstains_until = now + timeouts.stalled_disk;
+    fn resign_if_due(&mut self, now: Duration, timeouts: &Timeouts) {
+        let patience = timeouts.stuck.saturating_mul(1 << self.doublings);
+        if now - self.useful_at.max(self.out_of_office_at) <= patience {
+            return;
+        }
+        warn!("this node is resigning as leader, because it has finished nothing for {patience:?}");
+        self.doublings = MAX_DOUBLINGS.min(self.doublings + 1);
+        // The core abandons a transfer after one election timeout, so this allows two attempts.
+        let start = now + 2 * timeouts.max_election;
+        // Followers wait for their disks before they campaign.
+        self.abstention = start..start + timeouts.stalled_disk;
+    }
+}
+
+impl Server {
+    pub(super) fn tick_resignation(&mut self) {
+        let now = self.now.monotonic;
+        let applied = self.shared.progress.applied();
+        let has_work = applied < self.raft.log.last().index || self.watchdog.is_in_long_call();
+        let has_advanced = replace(&mut self.resignation.applied, applied) < applied;
+        // Our own entries still get applied while we refuse those of our clients.
+        let is_useful = (has_advanced || !has_work) && !self.refuses_writes();
+        let has_leader = self.leader().is_some();
+        let can_resign = self.leads() && self.raft.log.membership().all_voters().len() > 1;
+
+        let Server { resignation, config, .. } = self;
+        if is_useful {
+            resignation.useful_at = now;
+        }
+        if !has_leader || now - resignation.useful_at > config.timeouts.stuck / 2 {
+            resignation.troubled_at = now;
+        }
+        if now - resignation.troubled_at > CALM {
+            resignation.doublings = 0;
+        }
+        if !can_resign || now < resignation.abstention.end {
+            resignation.out_of_office_at = now;
+        }
+        resignation.resign_if_due(now, &config.timeouts);
+        if now < resignation.abstention.start {
+            transfer_leadership(&mut self.raft, &self.peers);
         }
     }
-}
-
-/// Whether another node would have enough healthy voters, although we do not.
-fn others_could_serve(raft: &NodeRaft, peers: &Peers, cannot_serve: bool) -> bool {
-    let is_sound = |id| match id == raft.id {
-        true => !cannot_serve,
-        false => reached(peers, id).is_some_and(PeerInfo::is_sound),
-    };
-    // A node does not always know that it is faulty. So we also go by what it does: if we are waiting
-    // for a quorum to store an entry, only the nodes that have stored it are of any use.
-    let stored_by_quorum = raft.log.membership().reached_by_quorum(|id| stored_index(raft, id));
-    let keeps_up = |id| is_sound(id) && stored_index(raft, id) > stored_by_quorum;
-    needs_hidden_voters(raft, peers, is_sound) || needs_hidden_voters(raft, peers, keeps_up)
-}
-
-/// Whether the useful voters are not a quorum, but would be together with the voters that they reach
-/// and we do not.
-fn needs_hidden_voters(
-    raft: &NodeRaft, peers: &Peers, is_useful: impl Fn(ReplicaID) -> bool,
-) -> bool {
-    let membership = raft.log.membership();
-    let is_hidden = |id| {
-        let useful = membership.voters.iter().filter(|voter| is_useful(**voter));
-        let mut witnesses = useful.filter_map(|voter| reached(peers, *voter));
-        id != raft.id
-            && reached(peers, id).is_none()
-            && witnesses.any(|peer| peer.found.contains(&id))
-    };
-    !membership.reached_by_quorum(&is_useful)
-        && membership.reached_by_quorum(|id| is_useful(id) || is_hidden(id))
-}
-
-/// What a peer has told us about itself, if we are connected to it.
-fn reached(peers: &Peers, id: ReplicaID) -> Option<&PeerInfo> {
-    peers.connection_to(id).and(peers.info(id))
 }

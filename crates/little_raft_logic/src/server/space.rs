@@ -24,17 +24,34 @@ pub(super) struct Space {
     /// An [`Action::MeasureDisk`] is in flight. We only allow one, or they would pile up behind a
     /// disk that hangs.
     is_measuring: bool,
+    /// The free space at the latest measurement.
+    free: Option<u64>,
     alert: Option<String>,
     warnings: Warning,
 }
 
 impl Space {
+    /// Makes the next tick measure the disk, because a large file has arrived.
+    pub(super) fn measure_soon(&mut self) {
+        self.measurements = Interval::default();
+    }
+
     pub(super) fn alert(&self) -> Option<&String> {
         self.alert.as_ref()
     }
 }
 
 impl Server {
+    /// Whether our latest checkpoint has failed, or the next one would not fit on the disk along with
+    /// the entries that lead up to it. We would then stop taking entries before long.
+    pub(super) fn cannot_checkpoint(&self) -> bool {
+        let snapshot = self.compaction.snapshot_size(&self.raft);
+        // On a tiny disk, the reserve is less than the log grows between two checkpoints.
+        let needed =
+            self.shared.disk.reserve().min(snapshot.saturating_add(self.config.snapshot_growth));
+        self.compaction.alert().is_some() || self.space.free.is_some_and(|free| free < needed)
+    }
+
     pub(super) fn tick_space(&mut self) {
         let period = self.config.timeouts.measure_disk;
         if !self.space.is_measuring
@@ -48,6 +65,7 @@ impl Server {
     pub(super) fn handle_disk_usage(&mut self, usage: Option<DiskUsage>) {
         self.space.is_measuring = false;
         let Some(DiskUsage { free, size, store }) = usage else { return };
+        self.space.free = Some(free);
         let now = self.now.monotonic;
         // There are three thresholds, from lowest to highest. Below `for_log` we delete files,
         // below `reserve` we stop writing them, and below `needed` we alert the operator.

@@ -286,15 +286,12 @@ impl Server {
                 membership: Membership::clone(log.membership()),
             }),
         };
-        let awaits_vote = self.raft.log.membership().learners.contains(&self.raft.id)
-            && members.get(&self.raft.id).is_some_and(|entry| entry.should_vote);
         PeerInfo {
             identity: self.metadata.identity().clone(),
             incarnations: self
                 .metadata
                 .incarnations(self.peers.dialed().chain(self.peers.inbound())),
             members,
-            found: self.peers.found(),
             log_end,
             leader: self.leader(),
             is_bootstrapping: self.bootstrap.is_bootstrapping(),
@@ -308,10 +305,8 @@ impl Server {
             is_stuck: self.watchdog.stuck_in().is_some(),
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
             committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
-            cannot_compact: self.compaction.alert().is_some()
-                || self.download.error(&self.raft).is_some(),
-            checkpoint_seconds: self.watchdog.checkpoint_seconds(),
-            applied_as_learner: awaits_vote.then(|| self.recovery.stored_and_applied(&self.raft)),
+            cannot_checkpoint: self.cannot_checkpoint(),
+            own_attempt: self.upgrade.own_attempt(),
         }
     }
 

@@ -40,6 +40,9 @@ use std::time::Duration;
 /// After an export has failed, we pause for this many times as long as it took. The usual cause is
 /// a disk without room for it, which should not be kept busy with further attempts.
 const PAUSE: u32 = 10;
+/// We wait for a disconnected follower for at most this many times `stalled_transfer`. Otherwise one
+/// whose disk had hung for a week would keep its files for another week. The value is arbitrary.
+const MAX_WAIT: u32 = 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
@@ -264,8 +267,9 @@ impl Transfers {
             transfer.offer.take_if(|offer| !archive.contains(offer.last(), raft));
             // The longer a transfer has run, the more it would cost to start over, so the longer we
             // wait for a disconnected follower to come back.
+            let shortest = timeouts.stalled_transfer;
             let patience =
-                (transfer.connected_at - transfer.began_at).max(timeouts.stalled_transfer);
+                (transfer.connected_at - transfer.began_at).clamp(shortest, MAX_WAIT * shortest);
             !is_done && now.saturating_sub(transfer.connected_at) < patience
         });
         if self.followers.values().all(|transfer| transfer.is_past_snapshot) {

@@ -12,7 +12,7 @@
 //! ```text
 //!                                          ┌─► Enable: every node migrates, and the new version
 //!   Prepare ──► the leader migrates, and ──┤           and the new methods begin
-//!               undoes it again            └─► Abort(error), or a new term: nothing changes
+//!               undoes it again            └─► Abort(error): nothing changes
 //! ```
 //!
 //! From `Prepare` on, the state runs no calls or timers, so the migration at `Enable` gets the same
@@ -20,9 +20,11 @@
 //! runs any user code, so the old release can replay a failed attempt. The price is that writes
 //! wait for the migration twice.
 //!
-//! After a failure, only the operator can start another attempt. A change of leader counts as a
-//! failure, because the trial may be what killed the old leader, and retrying automatically would
-//! then kill one node after another.
+//! A trial that takes long looks just like one that hangs, so its leader resigns. The next leader then
+//! begins a trial of its own. The state is still frozen, so every trial stays valid, and the first
+//! node to lead with a verdict logs it. But if the node that began the attempt is gone, the trial may
+//! be what killed it, and repeating it would kill one node after another. That counts as a failure,
+//! and after a failure, only the operator can start another attempt.
 //!
 //! This file also tracks a new leader's *barrier*, a task that it queues for the applier behind the
 //! first entry of its term. Once the applier reaches the barrier, the state contains everything
@@ -47,7 +49,6 @@ use crate::proto::log::{Command, NodeRaft, SessionCall};
 use crate::time::{Interval, Warning};
 use little_raft::{Role, Term};
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::replace;
 use std::time::Duration;
 
 /// The reason for a refusal or an abort may quote the data, and goes into the log. We truncate it
@@ -87,6 +88,8 @@ pub(super) struct Upgrade {
     /// What the state has last reported about its capabilities, its version and its migration.
     state: StateHeader,
     trial: Trial,
+    /// Whether the latest attempt to migrate is one that this process has proposed.
+    has_prepared: bool,
     /// The operator's latest request to try the migration again, until the state has seen it.
     request: Option<u64>,
     /// The latest term for which we have sent the applier a barrier.
@@ -103,7 +106,7 @@ pub(super) struct Upgrade {
     warning: Warning,
 }
 
-/// On the leader, the progress of the pending migration's trial.
+/// The progress of our own trial of the pending migration.
 #[derive(Debug)]
 enum Trial {
     NotBegun,
@@ -117,6 +120,7 @@ impl Upgrade {
             program,
             state: StateHeader::default(),
             trial: Trial::NotBegun,
+            has_prepared: false,
             request: None,
             barrier_sent: 0,
             barrier_reached: 0,
@@ -129,6 +133,7 @@ impl Upgrade {
 
     pub(super) fn set_state(&mut self, state: StateHeader) {
         if state.migration != self.state.migration {
+            self.has_prepared &= state.pending_migration().is_some();
             self.trial = Trial::NotBegun;
             self.request = None;
             self.proposals = Interval::default();
@@ -161,6 +166,11 @@ impl Upgrade {
 
     pub(super) fn is_migration_pending(&self) -> bool {
         self.state.pending_migration().is_some()
+    }
+
+    /// If this process has begun the pending attempt to migrate, the cluster time that identifies it.
+    pub(super) fn own_attempt(&self) -> Option<u64> {
+        self.state.pending_migration().filter(|_| self.has_prepared).map(|attempt| attempt.time)
     }
 
     /// Why the latest attempt to migrate was aborted.
@@ -239,8 +249,7 @@ impl Upgrade {
         proposals: &mut Proposals, io: &mut Outbox,
     ) {
         self.old_programs.clear();
-        // The first entry of a term aborts the trial of an earlier leader. So past the barrier, a
-        // pending migration is one that this leader has prepared.
+        // Until the barrier, an earlier leader may have ended the attempt that looks pending to us.
         if !self.is_past_barrier(cluster.raft) {
             return;
         }
@@ -249,12 +258,10 @@ impl Upgrade {
         let error: String;
         let command = if let Some(attempt) = self.state.pending_migration() {
             // The state is frozen. Start the trial, wait for it, and log its verdict.
-            let Trial::Over(verdict) = &mut self.trial else {
-                if let Trial::NotBegun = replace(&mut self.trial, Trial::Running) {
-                    io.push(Action::Apply(Task::TryMigration));
-                }
-                return;
-            };
+            if let Trial::NotBegun = self.trial {
+                self.trial = self.begin_trial(attempt, cluster.peers, io);
+            }
+            let Trial::Over(verdict) = &mut self.trial else { return };
             // A trial may take long enough for the operator to downgrade a node, so check the
             // members' capabilities again. A failure is final. If an `Enable` followed our `Abort`,
             // it would migrate whatever was written in between, without a trial.
@@ -279,6 +286,7 @@ impl Upgrade {
             // our program has dropped the migration, because other nodes may still have it.
             return;
         } else if raises_version && self.program.has_migration {
+            self.has_prepared = true;
             Command::Prepare { request: self.request, capabilities: names(&common) }
         } else {
             // No data has to be migrated, so we need no trial.
@@ -287,6 +295,20 @@ impl Upgrade {
         if self.proposals.fire_if_due(now, timeouts.propose_again) {
             proposals.add_own(&command);
         }
+    }
+
+    fn begin_trial(&self, attempt: &Attempt, peers: &Peers, io: &mut Outbox) -> Trial {
+        if let Some(missing) = attempt.capabilities.difference(&self.program.capabilities).next() {
+            return Trial::Over(Err(format!("the leader {}", lacks(None, missing))));
+        }
+        let has_survived =
+            self.has_prepared || peers.dialed().any(|it| it.own_attempt == Some(attempt.time));
+        // A new cluster serves no calls yet, so it has nothing to lose by trying again.
+        if !has_survived && !self.state.is_new() {
+            return Trial::Over(Err("the node that was trying the migration has stopped".into()));
+        }
+        io.push(Action::Apply(Task::TryMigration));
+        Trial::Running
     }
 
     /// Returns the capabilities of our program that may be enabled: those that already are, and those
@@ -355,6 +377,7 @@ impl Upgrade {
     pub(super) fn abandon(&mut self) {
         self.old_programs.clear();
         self.request = None;
+        self.has_prepared &= self.is_migration_pending();
     }
 }
 

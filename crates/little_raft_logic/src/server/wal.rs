@@ -3,33 +3,30 @@
 //!
 //! Invariant: we never send a message from `Ready::after_persist` before its update is durable.
 
+use super::compaction::latest_file;
 use super::io::{Action, Outbox};
 use crate::config::Timeouts;
-use crate::proto::log::{NodeRaft, RaftMessage};
+use crate::proto::log::{NodeRaft, RaftMessage, SnapshotFile};
 use crate::time::Interval;
-use little_raft::{Body, Index, Term};
+use little_raft::{Body, Index};
 use std::time::Duration;
+
+/// We forget a slow write over this many times its duration. That is long enough for the elections
+/// which wait for it, whose timeout is about six times that duration.
+const DECAY: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Wal {
     in_flight: Option<Write>,
-    /// The last index of the latest snapshot that we know to be in the WAL.
-    snapshot: Index,
-    /// The last time at which all committed entries were durable on this node.
-    kept_up_at: Duration,
-    /// Set if we have gone silent as the leader, and no other node has led since.
-    silence: Option<Silence>,
+    /// The file of the snapshot with which the WAL on the disk begins.
+    snapshot: Option<SnapshotFile>,
+    /// How long the latest write took, and when it ended.
+    latest_duration: Duration,
+    idle_since: Duration,
     /// The commit position that was last recorded.
     recorded: Index,
     records: Interval,
     timeouts: Timeouts,
-}
-
-/// When a leader went silent to make way for another node.
-#[derive(Debug)]
-struct Silence {
-    term: Term,
-    at: Duration,
 }
 
 /// An update that is being persisted.
@@ -39,25 +36,26 @@ struct Write {
     /// The messages to send once the update is durable.
     messages: Vec<RaftMessage>,
     /// The value that `Wal::snapshot` takes once the update is durable.
-    snapshot: Index,
+    snapshot: Option<SnapshotFile>,
 }
 
 impl Wal {
-    pub(super) fn new(timeouts: Timeouts) -> Wal {
-        let records = Interval::default();
+    pub(super) fn new(timeouts: Timeouts, raft: &NodeRaft) -> Wal {
         Wal {
             in_flight: None,
-            snapshot: 0,
-            kept_up_at: Duration::ZERO,
-            silence: None,
+            snapshot: latest_file(raft).cloned(),
+            latest_duration: Duration::ZERO,
+            idle_since: Duration::ZERO,
             recorded: 0,
-            records,
+            records: Interval::default(),
             timeouts,
         }
     }
 
-    pub(super) fn snapshot(&self) -> Index {
-        self.snapshot
+    /// The snapshots that a restart could need, depending on whether the write in flight survives.
+    pub(super) fn files(&self) -> impl Iterator<Item = &SnapshotFile> {
+        let next = self.in_flight.as_ref().and_then(|write| write.snapshot.as_ref());
+        self.snapshot.iter().chain(next)
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -70,23 +68,9 @@ impl Wal {
         self.in_flight.as_ref().is_none_or(|write| now - write.began > self.timeouts.slow_fsync)
     }
 
-    /// Whether our disk is so far behind that we should go silent and let another node lead.
-    ///
-    /// We normally notice because the others commit entries that we have not persisted yet. But our
-    /// disk can also keep them from committing anything. For example, we ignore a restarted
-    /// follower until we have persisted its new incarnation, and that write is queued behind the
-    /// one that hangs. So we also go silent if a single write takes longer than `stalled_disk`.
-    ///
-    /// If we have tried that recently and were elected again, it seems that nobody else can win. A slow
-    /// leader is better than none, so then we only go silent for a stalled disk.
-    fn is_lagging(&self, now: Duration, raft: &NodeRaft) -> bool {
-        let must_stay_leader = self.silence.as_ref().is_some_and(|silence| {
-            raft.term > silence.term && now - silence.at < self.timeouts.hand_over_backoff
-        });
-        self.in_flight.as_ref().is_some_and(|write| {
-            (now - self.kept_up_at > self.timeouts.max_disk_lag && !must_stay_leader)
-                || now - write.began > self.timeouts.stalled_disk
-        })
+    /// Whether the write in flight has taken so long that our disk counts as down.
+    pub(super) fn is_stalled(&self, now: Duration) -> bool {
+        self.in_flight.as_ref().is_some_and(|write| now - write.began >= self.timeouts.stalled_disk)
     }
 
     /// Whether the write in flight is slow, but is still worth waiting for.
@@ -102,34 +86,17 @@ impl Wal {
         waiting.any(|message| matches!(message.body, Body::Vote { pre_vote: false }))
     }
 
-    /// Ends an iteration of the core, and begins the next write. Returns the messages to send now,
-    /// or `None` if this node must stay silent.
+    /// Ends an iteration of the core, and begins the next write. Returns the messages to send now.
     pub(super) fn poll(
         &mut self, now: Duration, raft: &mut NodeRaft, io: &mut Outbox,
-    ) -> Option<Vec<RaftMessage>> {
-        if raft.commit <= raft.log.durable {
-            self.kept_up_at = now;
-        }
-        if raft.leader.is_some_and(|leader| leader != raft.id) {
-            self.silence = None;
-        }
+    ) -> Vec<RaftMessage> {
         // The core stamps each heartbeat with the time, and only lets it confirm reads that started
         // strictly earlier. A read may have started in this very poll, so make sure that the core's
         // clock advances.
         let mut ready = raft.ready(now.max(raft.now + Duration::from_nanos(1)));
-        // We call `ready` even when we are going to stay silent, because it runs the core's timers.
-        // That makes a silent leader step down for lack of a quorum, instead of holding on to its
-        // clients until it hears of a successor. Dropping `ready` only loses messages: a write is
-        // in flight, so the core has not handed us another update.
-        if self.is_lagging(now, raft) {
-            if raft.leader == Some(raft.id) {
-                self.silence = Some(Silence { term: raft.term, at: now });
-            }
-            return None;
-        }
         if let Some(update) = ready.update {
             debug_assert!(self.in_flight.is_none(), "one write is in flight at a time");
-            let snapshot = raft.log.snapshot_last().index;
+            let snapshot = latest_file(raft).cloned();
             self.in_flight = Some(Write { began: now, messages: ready.after_persist, snapshot });
             io.push(Action::PersistLog(update));
         } else {
@@ -138,7 +105,7 @@ impl Wal {
             // earlier write is in flight, the core holds on to them, and this list is empty.
             ready.before_persist.append(&mut ready.after_persist);
         }
-        Some(ready.before_persist)
+        ready.before_persist
     }
 
     /// Called when the write in flight is durable. Returns the messages that were waiting for it.
@@ -146,16 +113,29 @@ impl Wal {
         let Some(write) = self.in_flight.take() else { return Vec::new() };
         self.snapshot = write.snapshot;
         raft.persisted();
-        // An election waits for two fsyncs, the candidate's and then the voters', and the timeout
-        // has to be longer than that (§5.6). So we add twice the duration of this write to the
-        // minimum. We add six times its duration to the maximum, so that the range is wide enough
-        // for one election to finish before the next candidate starts. A leader adds nothing,
-        // because it uses the timeout to notice that it is partitioned.
-        let Timeouts { min_election, max_election, max_fsync, .. } = self.timeouts;
-        let leads = raft.leader == Some(raft.id);
-        let fsync = if leads { Duration::ZERO } else { max_fsync.min(now - write.began) };
-        raft.set_election_timeout(min_election + 2 * fsync..=max_election + 6 * fsync);
+        self.latest_duration = now - write.began;
+        self.idle_since = now;
+        self.adapt_election_timeout(now, raft);
         write.messages
+    }
+
+    /// An election waits for two fsyncs, the candidate's and then the voters', and the timeout has to
+    /// be longer than that (§5.6). So we add twice the duration of a write to the minimum. We add six
+    /// times its duration to the maximum, so that the range is wide enough for one election to finish
+    /// before the next candidate starts.
+    pub(super) fn adapt_election_timeout(&self, now: Duration, raft: &mut NodeRaft) {
+        let Timeouts { min_election, max_election, max_fsync, .. } = self.timeouts;
+        let fsync = if raft.leader == Some(raft.id) {
+            // A leader uses the timeout to notice that it is partitioned.
+            Duration::ZERO
+        } else {
+            // An idle node cannot tell whether its disk is still slow. If it assumed so, one slow
+            // write would delay a failover that comes days later.
+            let idle_until = self.in_flight.as_ref().map_or(now, |write| write.began);
+            let forgotten = (idle_until - self.idle_since) / DECAY;
+            self.latest_duration.min(max_fsync).saturating_sub(forgotten)
+        };
+        raft.set_election_timeout(min_election + 2 * fsync..=max_election + 6 * fsync);
     }
 
     /// Records the commit position for the next restart. We use the applied index, because it is

@@ -222,7 +222,8 @@ impl<S: Service> NodeBuilder<S> {
     }
 
     /// Sets how long a call may run before it counts as [stuck](NodeStatus::stuck_in). A node with
-    /// a stuck call reports itself as unhealthy and hands over the leadership. If the call is a
+    /// a stuck call reports itself as unhealthy. A leader also resigns if it finishes nothing for
+    /// this long, whatever the reason. If the call is a
     /// read, its client gets an error. The default is 5 s.
     pub fn stuck_after(mut self, limit: Duration) -> Self {
         self.setup.config.timeouts.stuck = limit;

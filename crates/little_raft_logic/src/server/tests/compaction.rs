@@ -1,15 +1,14 @@
 //! When the log is compacted, and which files stay on the disk.
 
 use super::log::has_entries;
-use super::members::add;
-use super::rig::{Rig, SECOND, address, node_id};
+use super::members::{add, start_new};
+use super::rig::{Rig, SECOND, address};
 use super::snapshots::{is_digest, small_log};
 use crate::config::NodeID;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::log::{Command, FOUNDING, SnapshotFile};
 use crate::proto::message::AdminRequest;
 use crate::server::io::{Action, DiskUsage, Event, Purpose};
-use little_raft::Role;
 
 #[test]
 fn the_log_is_compacted_up_to_the_previous_snapshot_whose_file_is_deleted() {
@@ -253,39 +252,12 @@ fn a_full_log_stays_full_while_snapshots_fail_and_they_are_tried_again_now_and_t
 }
 
 #[test]
-fn a_leader_whose_snapshot_stalls_while_its_log_is_full_says_so_and_hands_over() {
+fn a_leader_whose_snapshot_stalls_while_its_log_is_full_says_so_and_resigns() {
     let mut rig = Rig::cluster_with(3, small_log);
     rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
     assert!(fill_log(&mut rig));
     rig.until(|rig| rig.leads(2) || rig.leads(3));
-    assert!(rig.status(1).snapshot_error.is_some());
-}
-
-#[test]
-fn a_leader_that_cannot_compact_its_full_log_hands_over() {
-    let mut rig = Rig::cluster_with(3, small_log);
-    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
-    assert!(fill_log(&mut rig));
-    assert!(rig.leads(1));
-    fail_snapshots(&mut rig, 1);
-    rig.until(|rig| rig.leads(2) || rig.leads(3));
-}
-
-#[test]
-fn a_leader_that_cannot_serve_waits_for_the_disk_of_its_successor_but_not_forever() {
-    let is_transferring =
-        |rig: &Rig| matches!(rig.server(1).raft.role, Role::Leader { transferee: Some(_), .. });
-    let mut rig = Rig::cluster_with(3, small_log);
-    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
-    assert!(fill_log(&mut rig));
-    for host in [2, 3] {
-        rig.host(host).hold(|action| matches!(action, Action::PersistLog(_)));
-    }
-    fail_snapshots(&mut rig, 1);
-    rig.advance(3 * SECOND);
-    assert!(is_transferring(&rig));
-    rig.advance(9 * SECOND);
-    assert!(!is_transferring(&rig));
+    rig.until(|rig| rig.status(1).snapshot_error.is_some());
 }
 
 /// Writes until a snapshot of this node has failed, and its peers know that.
@@ -293,17 +265,6 @@ fn break_snapshots(rig: &mut Rig, host: usize) {
     rig.host(host).hold(|action| matches!(action, Action::WriteSnapshot(_)));
     rig.write_until(|rig| fail_snapshots(rig, host) > 0);
     rig.advance(SECOND);
-}
-
-#[test]
-fn a_removal_does_not_make_the_quorum_depend_on_a_node_whose_snapshots_fail() {
-    for broken in [1, 2] {
-        let mut rig = Rig::cluster_with(3, small_log);
-        break_snapshots(&mut rig, broken);
-        let remove = |host| AdminRequest::Remove { node: node_id(host) };
-        assert_eq!(rig.admin_once(1, &remove(3)).code, Code::Blocked);
-        assert_eq!(rig.admin(3, &remove(broken)).code, Code::Done);
-    }
 }
 
 #[test]
@@ -321,35 +282,27 @@ fn a_learner_whose_snapshots_fail_does_not_become_the_second_voter() {
 }
 
 #[test]
-fn a_leader_that_needs_a_full_follower_resigns_if_the_others_have_a_quorum_without_it() {
-    for is_partition in [true, false] {
-        let mut rig = Rig::cluster_with(5, small_log);
-        break_snapshots(&mut rig, 3);
-        rig.write_until(|rig| rig.server(3).compaction.is_full());
-        let term = rig.status(1).term;
-        for host in [4, 5] {
-            if is_partition { rig.cut(1, host) } else { rig.crash(host) }
-        }
-        rig.ask(1, Kind::Command, &Command::Open);
-        rig.advance(15 * SECOND);
-        if is_partition {
-            rig.write(2, 1);
-        } else {
-            assert_eq!(rig.status(1).term, term, "an election would only interrupt the reads");
-        }
-    }
+fn a_learner_without_room_for_its_next_checkpoint_gets_no_vote() {
+    let mut rig = Rig::cluster(1);
+    start_new(&mut rig, 2);
+    let with_free = |free| Some(DiskUsage { free, size: 1 << 30, store: 0 });
+    rig.host(2).disk.usage = with_free(1 << 20);
+    rig.until(|rig| rig.admin_once(1, &add(2, 2)).code == Code::InProgress);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.status(1).voters(), [NodeID(1)]);
+    rig.host(2).disk.usage = with_free(20 << 20);
+    rig.until(|rig| rig.status(1).voters().len() == 2);
 }
 
 #[test]
-fn a_leader_resigns_even_if_a_follower_that_it_needs_reports_no_fault() {
+fn a_leader_that_needs_a_full_follower_resigns_if_the_others_have_a_quorum_without_it() {
     let mut rig = Rig::cluster_with(5, small_log);
     break_snapshots(&mut rig, 3);
     rig.write_until(|rig| rig.server(3).compaction.is_full());
-    rig.host(4).hold(|it| matches!(it, Action::PersistLog(_)));
+    rig.cut(1, 4);
     rig.cut(1, 5);
     rig.ask(1, Kind::Command, &Command::Open);
-    rig.advance(15 * SECOND);
-    assert!(rig.server(4).peers.own().is_sound());
+    rig.advance(10 * SECOND);
     rig.write(2, 1);
 }
 

@@ -326,7 +326,7 @@ mod watchdog {
         /// Ticks once after this time. Returns whether the node counts as stuck.
         fn tick_after(&mut self, time: Duration) -> bool {
             self.now += time;
-            self.watchdog.tick(self.now, None, &self.shared, &Timeouts::DEFAULT, &mut self.io);
+            self.watchdog.tick(self.now, true, &self.shared, &Timeouts::DEFAULT, &mut self.io);
             self.watchdog.stuck_in().is_some()
         }
 
@@ -345,7 +345,7 @@ mod watchdog {
     }
 
     #[test]
-    fn without_a_fast_peer_a_checkpoint_is_only_stuck_after_forty_seconds() {
+    fn a_checkpoint_is_only_stuck_after_forty_seconds() {
         let mut node = Watched::new();
         node.shared.activity.begin("Durable::checkpoint", 5, None);
         assert_eq!(node.tick_each_second(40), [false; 40]);

@@ -161,7 +161,6 @@ fn handshakes(samples: &mut Samples) {
         identity: identity(),
         incarnations: [INCARNATION].into(),
         members: roster().replicas.clone(),
-        found: [43].into(),
         log_end: Some(LogEnd {
             term: 42,
             last: LogId { term: 97, index: 98 },
@@ -176,17 +175,15 @@ fn handshakes(samples: &mut Samples) {
         loading: Some(PROGRESS),
         is_current: true,
         is_stuck: false,
-        checkpoint_seconds: Some(104),
         join: Some(Join::New),
         committed_members: Some([105].into()),
-        cannot_compact: true,
-        applied_as_learner: Some(106),
+        cannot_checkpoint: true,
+        own_attempt: Some(106),
     };
     let without_optional_fields = PeerInfo {
-        checkpoint_seconds: None,
         committed_members: None,
-        cannot_compact: false,
-        applied_as_learner: None,
+        cannot_checkpoint: false,
+        own_attempt: None,
         ..peer.clone()
     };
     for handshake in [

@@ -1,11 +1,10 @@
 //! What a leader does with commands and upgrades, and how it leaves office.
 
-use super::log::has_entries;
 use super::rig::{Rig, SECOND};
 use crate::codec::values::pack_untyped;
 use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
-use crate::proto::frame::{Code, Frame, Kind};
+use crate::proto::frame::{Code, Kind};
 use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{Command, RaftMessage, SessionCall};
 use crate::proto::message::{AdminRequest, BootstrapRequest};
@@ -119,7 +118,7 @@ fn a_leader_that_still_loads_its_state_allows_no_new_methods() {
 }
 
 #[test]
-fn a_leader_that_still_loads_its_state_hands_over() {
+fn a_leader_that_still_loads_its_state_resigns() {
     let mut rig = Rig::cluster(2);
     rig.write(1, 1);
     for host in [1, 2] {
@@ -127,39 +126,9 @@ fn a_leader_that_still_loads_its_state_hands_over() {
         rig.host(host).hold(|action| matches!(action, Action::Apply(_)));
     }
     rig.until(|rig| rig.leads(1) || rig.leads(2));
-    let (leader, other) = if rig.leads(1) { (1, 2) } else { (2, 1) };
-    let term = rig.status(leader).term;
-    rig.advance(3 * SECOND);
-    assert_eq!(rig.status(leader).term, term, "the other one is no better");
+    let other = if rig.leads(1) { 2 } else { 1 };
     rig.host(other).release();
     rig.until(|rig| rig.leads(other));
-}
-
-#[test]
-fn a_new_leader_that_cannot_serve_hands_over_to_the_first_follower_that_has_its_entry() {
-    for fast in [2, 3] {
-        let mut rig = Rig::cluster(3);
-        let session = rig.open_session(1);
-        // Node 1 will still be loading its state when it is elected again.
-        rig.hold_frames(|_, _, frame| frame.kind == Kind::Raft);
-        rig.begin_write(1, session, 1);
-        rig.restart(1);
-        rig.host(1).hold(|action| matches!(action, Action::Apply(_)));
-        rig.advance(2 * SECOND);
-        rig.held.clear();
-        rig.hold_frames(|from, _, frame| has_entries(frame) || (from != 1 && asks_for_vote(frame)));
-        rig.until(|rig| rig.leads(1));
-        rig.host(5 - fast).hold(|action| matches!(action, Action::PersistLog(_)));
-        rig.advance(SECOND / 10);
-        rig.release_frames();
-        rig.advance(2 * SECOND);
-        assert!(rig.leads(fast));
-    }
-}
-
-fn asks_for_vote(frame: Frame<'_>) -> bool {
-    let message = frame.decode::<RaftMessage>().ok().filter(|_| frame.kind == Kind::Raft);
-    message.is_some_and(|it| matches!(it.body, Body::RequestVote { .. }))
 }
 
 #[test]
@@ -221,73 +190,49 @@ fn a_node_that_was_stopped_has_its_state_again_without_a_leader() {
     rig.until(|rig| rig.status(2).is_current);
 }
 
-#[test]
-fn a_leader_with_a_slow_checkpoint_hands_over_to_the_node_whose_store_is_fast() {
-    for (slow, fast) in [(2, 3), (3, 2)] {
-        let mut rig = Rig::cluster(3);
-        let term = rig.status(1).term;
-        rig.host(1).hang_in_checkpoint();
-        rig.advance(SECOND);
-        rig.host(slow).hang_in_checkpoint();
-        rig.advance(7 * SECOND);
-        assert!(rig.leads(fast));
-        assert_eq!(rig.status(fast).term, term + 1);
-        assert!(rig.status(slow).stuck_in.is_some());
-    }
+/// Makes node 1 lead and hang in a checkpoint. Returns for how many seconds it stays in office.
+fn seconds_until_resignation(rig: &mut Rig) -> u64 {
+    assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
+    let began = rig.now;
+    rig.host(1).hang_in_checkpoint();
+    rig.until(|rig| rig.leads(2) || rig.leads(3));
+    rig.host(1).release();
+    (rig.now - began).as_secs()
 }
 
 #[test]
-fn no_node_is_stuck_while_the_checkpoints_of_all_are_slow() {
+fn a_leader_doubles_its_patience_with_each_resignation_until_the_trouble_is_over() {
     let mut rig = Rig::cluster(3);
-    for host in 1..=3 {
-        rig.host(host).hang_in_checkpoint();
-        rig.advance(SECOND);
-    }
-    rig.advance(30 * SECOND);
-    assert!(rig.leads(1));
-    assert!((1..=3).all(|host| rig.status(host).stuck_in.is_none()));
-}
-
-#[test]
-fn a_slow_leader_stays_if_no_other_node_reaches_a_quorum() {
-    let mut rig = Rig::cluster(5);
-    for one in 2..=5 {
-        for other in one + 1..=5 {
-            rig.cut(one, other);
-        }
+    for expected in [5, 10, 20] {
+        assert_eq!(seconds_until_resignation(&mut rig), expected);
+        rig.advance(15 * SECOND);
     }
     rig.advance(20 * SECOND);
-    // It makes way once, and is elected again.
-    for stays in [false, true] {
-        let session = rig.open_session(1);
-        rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
-        rig.begin_write(1, session, 1);
-        rig.advance(8 * SECOND);
-        assert_eq!(rig.leads(1), stays);
-        rig.host(1).release();
-        rig.advance(30 * SECOND);
-    }
+    assert_eq!(seconds_until_resignation(&mut rig), 5);
+}
+
+#[test]
+fn a_slow_leader_stays_for_as_long_as_it_finishes_something() {
+    let mut rig = Rig::cluster(3);
     let term = rig.status(1).term;
-    rig.host(1).hang_in_checkpoint();
-    rig.advance(8 * SECOND);
-    assert!(rig.leads(1));
+    let is_wal_write = |action: &Action| matches!(action, Action::PersistLog(_));
+    rig.host(1).hold(is_wal_write);
+    for _ in 0..5 {
+        for _ in 0..4 {
+            rig.ask(1, Kind::Command, &Command::Open);
+            rig.advance(SECOND);
+        }
+        // This completes one write, and the entries that came later are still waiting.
+        rig.host(1).release();
+        rig.host(1).hold(is_wal_write);
+    }
     assert_eq!(rig.status(1).term, term);
 }
 
 #[test]
-fn a_slow_leader_hands_over_to_a_node_that_is_twice_as_fast_but_not_again_at_once() {
-    let mut rig = Rig::cluster(2);
-    rig.host(2).hang_in_checkpoint();
-    rig.advance(3 * SECOND);
-    rig.host(2).release();
+fn the_only_voter_never_resigns() {
+    let mut rig = Rig::cluster(1);
     rig.host(1).hang_in_checkpoint();
-    rig.advance(10 * SECOND);
-    assert!(rig.leads(2));
-
-    rig.host(1).release();
-    rig.advance(SECOND);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
-    rig.host(1).hang_in_checkpoint();
-    rig.advance(30 * SECOND);
-    assert!(rig.leads(1));
+    rig.advance(7 * SECOND);
+    assert!(!rig.server(1).resignation.abstains(rig.server(1).now.monotonic));
 }

@@ -79,17 +79,6 @@ fn a_leader_whose_disk_hangs_is_replaced_even_if_nothing_is_committed_without_it
 }
 
 #[test]
-fn a_silent_leader_steps_down_even_if_it_never_hears_of_its_successor() {
-    let mut rig = Rig::cluster(3);
-    let session = rig.open_session(1);
-    rig.host(1).hold(is_wal_write);
-    rig.begin_write(1, session, 1);
-    rig.advance(SECOND);
-    rig.isolate(1);
-    rig.until(|rig| !rig.leads(1));
-}
-
-#[test]
 fn nodes_with_fast_disks_wait_for_the_slow_one_that_their_quorum_needs() {
     for (nodes, down) in [(3, 1), (5, 2)] {
         let mut rig = Rig::cluster(nodes);
@@ -131,6 +120,11 @@ fn a_follower_with_a_slow_disk_waits_longer_before_it_campaigns() {
     rig.host(3).release();
     rig.settle();
     assert!(*rig.server(3).raft().election_timeout.start() > 2 * SECOND);
+    rig.advance(11 * SECOND);
+    assert!(
+        *rig.server(3).raft().election_timeout.end() < SECOND,
+        "it forgets that when it is idle"
+    );
 }
 
 #[test]

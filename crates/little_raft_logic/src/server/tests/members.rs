@@ -174,6 +174,21 @@ fn a_removal_waits_while_the_new_quorum_would_need_a_node_that_is_loading() {
 }
 
 #[test]
+fn a_removal_does_not_make_the_quorum_depend_on_a_hung_disk_even_in_an_idle_cluster() {
+    let mut rig = Rig::cluster(3);
+    let remove = |host| AdminRequest::Remove { node: node_id(host) };
+    // Node 2 passes the check for an earlier change, which must not count for this one.
+    assert_eq!(rig.admin(1, &add_learner(3)).code, Code::Done);
+    assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Done);
+    hold_log(&mut rig, 2);
+    for _ in 0..30 {
+        assert_eq!(rig.admin_once(1, &remove(3)).code, Code::Blocked);
+        rig.advance(SECOND / 2);
+    }
+    assert_eq!(rig.admin(1, &remove(2)).code, Code::Done);
+}
+
+#[test]
 fn a_learner_whose_state_is_not_loaded_gets_no_vote() {
     let mut rig = Rig::cluster(1);
     start_new(&mut rig, 2);
@@ -361,7 +376,10 @@ fn a_leader_hands_over_before_it_is_removed() {
 #[test]
 fn a_change_is_not_reported_as_done_before_it_is_committed() {
     let mut rig = Rig::cluster(3);
-    hold_log(&mut rig, 2);
+    rig.host(2).hold(|action| {
+        let Action::PersistLog(update) = action else { return false };
+        update.entries.iter().any(|entry| entry.membership.is_some())
+    });
     let remove = AdminRequest::Remove { node: NodeID(3) };
     assert_eq!(rig.admin_once(1, &remove).code, Code::InProgress);
     assert_eq!(rig.admin_once(1, &remove).code, Code::Blocked);

@@ -28,7 +28,7 @@ thread_local! {
     static SABOTAGE: Cell<fn()> = const { Cell::new(|| {}) };
     /// From this time on, the timer of [`Cents`] is due.
     static BONUS_AT: Cell<Option<SystemTime>> = const { Cell::new(None) };
-    /// The activity of one node, and whether its watchdog saw each step of [`OnDisk`].
+    /// The activity of one node, and whether it showed a migration during each step of [`OnDisk`].
     static WATCHED: RefCell<Option<(Activity, Vec<bool>)>> = const { RefCell::new(None) };
 }
 
@@ -93,7 +93,7 @@ struct OnDisk<const CAN_ROLL_BACK: bool> {
 fn note_watchdog() {
     WATCHED.with_borrow_mut(|watched| {
         if let Some((activity, seen)) = watched {
-            seen.push(activity.running().is_some());
+            seen.push(activity.running().is_some() && activity.is_migrating());
         }
     });
 }
@@ -517,7 +517,7 @@ fn a_node_on_which_the_migration_fails_after_a_good_trial_stops() {
 }
 
 #[test]
-fn the_watchdog_sees_neither_the_trial_nor_the_migration_nor_its_checkpoint() {
+fn the_watchdog_sees_the_trial_the_migration_and_its_checkpoint_for_what_they_are() {
     let mut rig = Rig::cluster(1);
     rig.write(1, 2);
     rig.restart_with::<OnDisk<true>>(1);
@@ -525,9 +525,56 @@ fn the_watchdog_sees_neither_the_trial_nor_the_migration_nor_its_checkpoint() {
     WATCHED.set(Some((activity.clone(), Vec::new())));
     rig.until(|rig| rig.status(1).version == 2);
     rig.advance(2 * SECOND);
-    assert_eq!(WATCHED.take().unwrap().1, [false; 3]);
-    activity.begin_write("add", 9);
-    assert!(activity.running().is_some(), "it sees the calls afterwards");
+    assert_eq!(WATCHED.take().unwrap().1, [true; 3]);
+    assert!(!activity.is_migrating());
+}
+
+#[test]
+fn a_leader_that_hangs_in_its_trial_resigns_and_the_others_migrate_without_it() {
+    let mut rig = nearly_upgraded::<Cents>(2);
+    hold_trial::<Cents>(&mut rig);
+    rig.host(1).hang_in("Service::MIGRATE");
+    rig.until(|rig| rig.status(2).version == 2);
+    assert!(rig.status(1).stuck_in.is_some() && rig.status(1).is_migrating);
+    assert_eq!(rig.write(2, 1), 201);
+}
+
+#[test]
+fn a_trial_that_takes_long_on_every_node_outlasts_their_resignations() {
+    let mut rig = nearly_upgraded::<Cents>(2);
+    hold_trial::<Cents>(&mut rig);
+    rig.host(1).hang_in("Service::MIGRATE");
+    for host in [2, 3] {
+        rig.host(host).hold(|action| matches!(action, Action::Apply(Task::TryMigration)));
+    }
+    let mut waiting = vec![2, 3];
+    while !waiting.is_empty() {
+        rig.until(|rig| waiting.iter().any(|host| !rig.host(*host).held.is_empty()));
+        for host in
+            waiting.extract_if(.., |host| !rig.host(*host).held.is_empty()).collect::<Vec<_>>()
+        {
+            rig.host(host).hang_in("Service::MIGRATE");
+        }
+    }
+    rig.advance(30 * SECOND);
+    rig.host(1).release();
+    rig.until(|rig| rig.status(1).version == 2);
+    assert_eq!(runs(), 2, "node 1 has run one trial, and then the migration");
+    rig.host(2).release();
+    rig.host(3).release();
+    until_version(&mut rig, 2);
+    assert_eq!(sums(&mut rig), [200; 3]);
+}
+
+#[test]
+fn a_leader_with_the_old_program_aborts_the_migration() {
+    let mut rig = nearly_upgraded::<Cents>(2);
+    hold_trial::<Cents>(&mut rig);
+    rig.host(1).hang_in("Service::MIGRATE");
+    rig.crash(2);
+    rig.restart_with::<Counter>(3);
+    rig.until(|rig| rig.status(3).migration_error.is_some());
+    assert_eq!(rig.write(3, 1), 3);
 }
 
 #[test]

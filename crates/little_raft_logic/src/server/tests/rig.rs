@@ -124,9 +124,14 @@ impl Host {
 
     /// Makes the applier begin a checkpoint that lasts until [`release`](Self::release).
     pub(super) fn hang_in_checkpoint(&mut self) {
+        self.hang_in(CHECKPOINT);
+    }
+
+    /// The same for a call of this method.
+    pub(super) fn hang_in(&mut self, method: &str) {
         self.hold(|action| matches!(action, Action::Apply(_)));
         let process = self.process.as_mut().expect("it runs");
-        process.server.shared.activity.begin(CHECKPOINT, process.applier.last().index, None);
+        process.server.shared.activity.begin(method, process.applier.last().index, None);
         process.is_applier_hanging = true;
     }
 
@@ -807,9 +812,21 @@ impl Rig {
         self.wait(sent).sum()
     }
 
-    /// Sends an administrative request once.
+    /// Takes one step of an administrative request. A leader may first append a marker to see which
+    /// members work, which does not count as a step.
     #[track_caller]
     pub(super) fn admin_once(&mut self, host: usize, request: &AdminRequest) -> Reply {
+        let before = self.server(host).raft.log.last();
+        let reply = self.send_admin(host, request);
+        let has_appended = self.runs(host) && self.server(host).raft.log.last() != before;
+        if reply.code == Code::Blocked && has_appended && self.leads(host) {
+            return self.send_admin(host, request);
+        }
+        reply
+    }
+
+    #[track_caller]
+    fn send_admin(&mut self, host: usize, request: &AdminRequest) -> Reply {
         let sent = self.ask(host, Kind::Admin, request);
         let reply = self.wait(sent);
         self.close(sent.client);

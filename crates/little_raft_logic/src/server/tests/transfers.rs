@@ -192,13 +192,13 @@ fn a_download_goes_on_after_the_disk_has_refused_a_chunk() {
 }
 
 #[test]
-fn a_follower_whose_disk_hangs_during_a_download_tells_its_peers() {
+fn a_follower_whose_disk_hangs_during_a_download_says_so() {
     let mut rig = Rig::with_follower_left_behind();
     rig.start(3);
     rig.host(3).hold(|it| matches!(it, Action::StoreChunk { .. }));
-    rig.until(|rig| !rig.server(3).peers.own().is_sound());
+    rig.until(|rig| rig.status(3).transfer_error.is_some());
     rig.host(3).release();
-    rig.until(|rig| rig.has_caught_up(3) && rig.server(3).peers.own().is_sound());
+    rig.until(|rig| rig.has_caught_up(3) && rig.status(3).transfer_error.is_none());
 }
 
 #[test]
@@ -411,7 +411,7 @@ fn a_failed_export_shows_in_the_status_and_is_tried_again_after_a_pause() {
 }
 
 #[test]
-fn a_leader_that_cannot_export_hands_over_once_the_quorum_needs_that_follower() {
+fn a_leader_that_cannot_export_resigns_once_the_quorum_needs_that_follower() {
     let mut rig = Rig::cluster_with(4, small_log);
     rig.crash(3);
     rig.compact_all_so_far();
@@ -426,6 +426,7 @@ fn a_leader_that_cannot_export_hands_over_once_the_quorum_needs_that_follower() 
     rig.advance(2 * SECOND);
     assert!(rig.leads(1));
     rig.crash(4);
+    rig.ask(1, Kind::Command, &Command::Open);
     rig.until(|rig| rig.leads(2) && rig.is_ready(3));
 }
 
