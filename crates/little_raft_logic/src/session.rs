@@ -693,7 +693,10 @@ impl<T: Clone> Session<T> {
 
     fn handle_reply(&mut self, now: Duration, tag: u64, index: Index, code: Code, body: &[u8]) {
         if matches!(code, Code::Retry | Code::NoLeader) {
-            if self.failing_since.is_none() {
+            // If we left while the node is working on an earlier command, we would lose its result. With
+            // a slow disk and a log that is often full, that could happen to every command.
+            let is_oldest = !self.calls.range(..tag).any(|(_, earlier)| earlier.is_command());
+            if is_oldest && self.failing_since.is_none() {
                 self.failing_since = Some(now);
                 self.error = Some(format!("{}: {ACCEPTS_NO_CALLS}", self.addresses.current));
             }

@@ -9,7 +9,7 @@ use super::scenario::pick;
 use super::violation::{Violation, violation};
 use super::{Cluster, Due, Epilogue};
 use rand::RngExt;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use std::time::Duration;
 
 /// While a minority is faulty, there may be no longer gap between two successful writes.
@@ -112,7 +112,7 @@ impl Cluster<'_> {
 
     fn begin_epilogue(&mut self) -> Option<Stage> {
         let epilogue = self.scenario.epilogue?;
-        if self.obstacle().is_some() || !self.operator.can_spare_a_node {
+        if self.obstacle().is_some() || !self.operator.is_idle() || self.operator.voters.len() < 3 {
             return None;
         }
         self.scenario.epilogue = None;
@@ -182,9 +182,10 @@ impl Cluster<'_> {
             StuckCall => host.gets_stuck = true,
             Cuts => {}
         }
-        let mut unreachable = Vec::new();
+        let mut unreachable: Vec<usize> = Vec::new();
         if matches!(fault, Cuts) || self.random.random() {
-            unreachable.extend(healthy.iter().copied().filter(|_| self.random.random()));
+            let count = self.random.random_range(1..=healthy.len());
+            unreachable.extend(healthy.sample(&mut self.random, count));
         }
         for &other in &unreachable {
             self.network.cuts.insert((Place::Host(number), Place::Host(other)));

@@ -239,16 +239,18 @@ impl Scenario {
         let random = &mut Random::seed_from_u64(seed);
         let mut scenario = Scenario::draw_from(random);
         match random.random_range(0..16) {
-            0..3 => scenario.epilogue = Some(Epilogue::FaultyMinority),
-            3 => scenario.epilogue = Some(Epilogue::SlowDisks),
-            4 => scenario.fsync_delays = vec![pick(&SLOW_FSYNCS, random); MAX_MEMBERS],
-            5 => scenario.fsync_delays = vec![Duration::ZERO, SLOW_FSYNCS[0], SLOW_FSYNCS[1]],
+            0..2 => scenario.epilogue = Some(Epilogue::FaultyMinority),
+            2 => scenario.epilogue = Some(Epilogue::SlowDisks),
+            3 => scenario.fsync_delays = vec![pick(&SLOW_FSYNCS, random); MAX_MEMBERS],
+            4 => scenario.fsync_delays = vec![Duration::ZERO, SLOW_FSYNCS[0], SLOW_FSYNCS[1]],
             _ => {}
         }
-        // An epilogue is long, so we keep the rest of its run short.
+        // An epilogue is long, so we keep the rest of its run short, and let its nodes tick less often.
         if scenario.epilogue.is_some() {
             scenario.founders = pick(&[3, 5], random);
             scenario.duration = Duration::from_secs(2);
+            scenario.tick = Duration::from_millis(100);
+            scenario.snapshot_growth = pick(&[1_500, scenario.snapshot_growth], random);
         }
         scenario
     }
