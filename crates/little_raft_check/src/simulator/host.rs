@@ -528,13 +528,14 @@ impl Host {
                     let chunk = rest.map(|rest| rest[..rest.len().min(CHUNK)].to_vec());
                     events.push(Event::ChunkRead { origin, name, chunk });
                 }
-                Action::StoreChunk { file, chunk, .. } => {
+                Action::StoreChunk { file, chunk, is_backup } => {
                     let stored = match free(disk) > chunk.len() as u64 {
                         true => disk.store_chunk(&file, &chunk),
                         false => Err(io::ErrorKind::StorageFull),
                     };
                     outputs.extend((stored == Ok(file.size)).then_some(Output::SnapshotFetched));
-                    events.push(Event::ChunkStored(stored.map_err(|error| error.to_string())));
+                    let result = stored.map_err(|error| error.to_string());
+                    events.push(Event::ChunkStored { is_backup, result });
                 }
                 Action::VerifySnapshot(file) if disk.read(&file).is_none() => {
                     events.push(Event::SnapshotCorrupt(file.name));

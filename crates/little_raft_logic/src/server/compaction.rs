@@ -36,6 +36,7 @@
 //! divergence check has its own limit for that stage.
 
 use super::Server;
+use super::consensus::last_queued;
 use super::io::{Action, Outbox, Purpose};
 use super::replication::memory_size;
 use crate::config::Config;
@@ -47,7 +48,7 @@ use rand::{Rng, RngExt};
 use std::mem::take;
 use std::time::Duration;
 
-/// The log is full at this many times the nominal growth between two checkpoints. It normally spans
+/// The limit of the log is this many times the nominal growth between two checkpoints. It normally spans
 /// two intervals, each of up to 1.5 times that growth, which makes 3. We allow twice that before
 /// writes have to wait.
 const LIMIT: u64 = 6;
@@ -74,7 +75,7 @@ pub(super) struct Compaction {
     threshold: u64,
     /// The memory that the applied entries in the log take.
     bytes: u64,
-    /// The log is full at this many bytes.
+    /// Beyond this many bytes, a checkpoint is urgent, and entries have to wait for it.
     limit: u64,
     is_durable: bool,
     /// The name of the last checkpoint file that we found to be corrupt.
@@ -112,7 +113,7 @@ impl Compaction {
         self.bytes >= self.limit
     }
 
-    /// Whether the node must stop accepting entries for now.
+    /// Whether the log is *full*, which means that the node must stop accepting entries for now.
     ///
     /// Being over the limit is not enough. We only stop while our own applier or disk is holding up
     /// the compaction, because a checkpoint is in progress or has failed. In `Unconfirmed` we are
@@ -197,7 +198,7 @@ impl Compaction {
     /// Starts a checkpoint if one is due, and returns the new stage.
     fn begin(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) -> Stage {
         // The core only accepts a checkpoint that is newer than its latest one.
-        if raft.applied <= raft.log.snapshot_last().index {
+        if last_queued(raft) <= raft.log.snapshot_last().index {
             return Stage::Idle;
         }
         // After an import, a durable state has its data twice, in its store and in the file. We can
@@ -271,7 +272,9 @@ impl Server {
                 Stage::Confirmed(next)
             }
             Stage::Confirmed(next) if !archive.is_writing() => {
-                debug_assert!(raft.log.contains(next.last()) && next.last().index <= raft.applied);
+                debug_assert!(
+                    raft.log.contains(next.last()) && next.last().index <= last_queued(raft)
+                );
                 shared.metrics.snapshot_bytes.set(next.data.size() as f64);
                 // Compacting deletes the previous checkpoint's file, unless a follower is still
                 // fetching it. The archive may count that space as free, or a tight disk would
@@ -285,7 +288,7 @@ impl Server {
                     self.files.add(name);
                 }
                 raft.compact(next);
-                compaction.recount(raft.applied, raft);
+                compaction.recount(last_queued(raft), raft);
                 compaction.set_threshold(raft, config, &mut self.random);
                 // If the log is still over its limit, start the next checkpoint right away.
                 // `is_full` is false in `Idle`, so waiting for the next tick would let more entries

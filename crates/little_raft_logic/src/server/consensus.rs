@@ -12,7 +12,7 @@ use crate::fsm::tasks::Task;
 use crate::proto::frame::ConnectionID;
 use crate::proto::log::{NodeRaft, NodeUpdate, RaftMessage};
 use crate::proto::message::PeerMessage;
-use little_raft::{Body, Hint, LogId, ReplicaID, Term};
+use little_raft::{Body, Hint, Index, LogId, ReplicaID, Term};
 use rand::RngExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,6 +43,12 @@ pub(super) fn load_raft(
         return Err(Error::new(ErrorKind::Corrupt, text));
     }
     Ok(raft)
+}
+
+/// The last entry that we have queued for the applier. The core calls that one applied. Everywhere
+/// else, "applied" says how far the applier has really got, which is in `Shared::progress`.
+pub(super) fn last_queued(raft: &NodeRaft) -> Index {
+    raft.applied
 }
 
 impl Server {
@@ -77,10 +83,9 @@ impl Server {
             return Ok(());
         }
         let Some(mut message) = self.hold_back_snapshot(message)? else { return Ok(()) };
-        // Once we hold one Append, later ones have to queue behind it. When `hold` keeps a
-        // message's entries, it leaves a heartbeat in `message`, so we step the core either way.
+        // Once we hold one Append, later ones have to queue behind it.
         if !self.held_appends.is_empty() || !self.has_room_for_entries() {
-            self.held_appends.hold(&mut message, self.windows.limit(), &self.raft);
+            message = self.held_appends.hold(message, self.windows.limit(), &self.raft);
         }
         self.step(message);
         Ok(())
@@ -229,8 +234,6 @@ impl Server {
         self.handle_leader_change();
 
         let is_loading = self.recovery.is_loading(&self.raft);
-        // To the core, an entry is applied as soon as we queue it for the applier. How far the
-        // applier has really got is in `shared.progress`.
         while self.raft.next_to_apply().is_some() {
             let id = self.raft.entry_applied();
             self.apply(id.index, is_loading);

@@ -81,7 +81,7 @@ impl Divergence {
     }
 
     /// Whether the unconfirmed log has reached its bound, so that clients' commands must wait.
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn blocks_commands(&self) -> bool {
         self.progress.unconfirmed_bytes() > self.limit
     }
 
@@ -93,14 +93,14 @@ impl Divergence {
                  no quorum agrees. Find out which node is right, and replace the others: see the \
                  runbook"
             ),
-            None if self.is_full() => {
+            None if self.blocks_commands() => {
                 "no quorum has confirmed the latest results. Look for voters that are \
                  down, stuck or still loading their state"
                     .into()
             }
             None => return None,
         };
-        Some(if self.is_full() {
+        Some(if self.blocks_commands() {
             format!("{cause}. Writes are blocked until this is resolved")
         } else {
             cause

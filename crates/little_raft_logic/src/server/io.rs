@@ -65,8 +65,8 @@ pub enum Event {
     /// [`Action::ReadChunk`] finished. `chunk` is `None` if the file is gone or unreadable.
     ChunkRead { origin: Origin, name: String, chunk: Option<Vec<u8>> },
     /// [`Action::StoreChunk`] finished. On success, we get the number of bytes that the file has so
-    /// far.
-    ChunkStored(Result<u64, String>),
+    /// far. `is_backup` is the same as in the action.
+    ChunkStored { is_backup: bool, result: Result<u64, String> },
     /// [`Action::WriteEntries`] finished.
     EntriesWritten(Result<(), String>),
     /// [`Action::ReadEntries`] finished.

@@ -1,6 +1,7 @@
 //! How a node stops: because it was told to, or because its disk or its applier has failed.
 
 use super::admin::transfer_leadership;
+use super::consensus::last_queued;
 use super::io::Action;
 use super::{Phase, Server};
 use crate::error::Error;
@@ -46,7 +47,7 @@ impl Server {
         if let Err(error) = &result {
             self.peers.broadcast(&PeerMessage::Stopped(error.to_string()), &mut self.io);
         }
-        if let Some(position) = self.raft.log.id(self.raft.applied) {
+        if let Some(position) = self.raft.log.id(last_queued(&self.raft)) {
             self.io.push(Action::RecordCommit(position));
         }
         self.io.stop(result);

@@ -336,14 +336,10 @@ impl Server {
             Event::ChunkRead { origin, name, chunk } => {
                 self.handle_chunk_read(origin, &name, chunk)
             }
-            // The event does not say whether the chunk was part of a client's backup or of the
-            // leader's snapshot, but the order does. We only accept a backup while we are empty,
-            // and only fetch snapshots later, as a member. The disk stores chunks in order, so if
-            // the upload is waiting for a result, this is it.
-            Event::ChunkStored(result) if self.upload.is_storing() => {
+            Event::ChunkStored { is_backup: true, result } => {
                 self.upload.stored(now, result, &mut self.io);
             }
-            Event::ChunkStored(result) => self.handle_chunk_stored(result),
+            Event::ChunkStored { is_backup: false, result } => self.handle_chunk_stored(result),
             Event::EntriesWritten(result) => self.archive.written(now, result),
             Event::EntriesRead { name, result } => self.archive.read(now, &name, result),
             Event::DiskMeasured(usage) => self.handle_disk_usage(usage),

@@ -10,6 +10,7 @@
 //! before the state is current.
 
 use super::backups::Backups;
+use super::consensus::last_queued;
 use super::io::{Action, Outbox};
 use crate::budget::Reservation;
 use crate::codec::encoding::encoded;
@@ -193,7 +194,7 @@ impl Reads {
         }
         let mut held = Vec::new();
         while let Some(first) = self.behind.first_entry()
-            && *first.key() <= raft.applied
+            && *first.key() <= last_queued(raft)
             && readiness != Readiness::NotCurrent
         {
             for pending in first.remove() {
@@ -217,7 +218,7 @@ impl Reads {
             }
         }
         if !held.is_empty() {
-            self.behind.entry(raft.applied).or_default().append(&mut held);
+            self.behind.entry(last_queued(raft)).or_default().append(&mut held);
         }
     }
 

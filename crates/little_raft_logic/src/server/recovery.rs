@@ -7,6 +7,7 @@
 //! found at startup, so it is enough to apply that whole log or to catch up with a leader.
 
 use super::compaction::latest_file;
+use super::consensus::last_queued;
 use super::io::{Action, Outbox};
 use super::replication::bytes_at;
 use super::{Server, identity};
@@ -23,69 +24,65 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Recovery {
     progress: ApplierProgress,
-    /// The last index of the log at startup. The state is current once it has got that far. If the
-    /// log was empty, this is `None` rather than 0, because a new node would otherwise count as
-    /// current right away, and show its empty state.
-    last_at_startup: Option<Index>,
+    /// Before the restart, this replica has shown no state beyond this index, which is where its log
+    /// ended. `None` if the log was empty, so that a new node does not show its empty state.
+    shown_at_most: Option<Index>,
     /// The term of the latest leader, and the commit index in its first Append.
     leader_term: Term,
     leader_commit: Index,
     is_marked_current: bool,
-    /// The last index of the log when we started, or when we last began to import a snapshot. The
-    /// state counts as loading until it has applied all committed entries up to here.
-    load_up_to: Index,
-    /// The bytes of the snapshot, and of the entries after it.
+    load: Load,
+}
+
+/// The work of loading a snapshot and replaying the log after it, at startup or for an import.
+#[derive(Debug)]
+struct Load {
+    /// The last entry to replay, provided that it is committed.
+    last: Index,
+    /// The bytes of the snapshot and of those entries.
     size: u64,
-    /// The value of `progress.bytes()` when the loading began.
-    bytes_before_load: u64,
+    /// The value of `ApplierProgress::bytes` when the loading began.
+    bytes_before: u64,
     meter: Meter,
+}
+
+impl Load {
+    fn begin(raft: &NodeRaft, progress: &ApplierProgress) -> Load {
+        let log = &raft.log;
+        let last = log.last().index;
+        let mut size = log.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.size());
+        for index in log.snapshot_last().index + 1..=last {
+            size += bytes_at(raft, index) as u64;
+        }
+        Load { last, size, bytes_before: progress.bytes(), meter: Meter::default() }
+    }
 }
 
 impl Recovery {
     pub(super) fn new(raft: &NodeRaft, progress: ApplierProgress) -> Recovery {
-        let last_at_startup = Some(raft.log.last().index).filter(|last| *last > 0);
-
-        let mut recovery = Recovery {
-            progress,
-            last_at_startup,
+        Recovery {
+            shown_at_most: Some(raft.log.last().index).filter(|last| *last > 0),
             leader_term: 0,
             leader_commit: 0,
             is_marked_current: false,
-            load_up_to: 0,
-            size: 0,
-            bytes_before_load: 0,
-            meter: Meter::default(),
-        };
-        recovery.begin_loading(raft);
-        recovery
-    }
-
-    /// Starts measuring the progress of loading the latest snapshot, if there is one, and the log
-    /// after it.
-    fn begin_loading(&mut self, raft: &NodeRaft) {
-        let log = &raft.log;
-        self.load_up_to = log.last().index;
-        self.meter = Meter::default();
-        self.bytes_before_load = self.progress.bytes();
-        self.size = log.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.size());
-        for index in log.snapshot_last().index + 1..=self.load_up_to {
-            self.size += bytes_at(raft, index) as u64;
+            load: Load::begin(raft, &progress),
+            progress,
         }
     }
 
     pub(super) fn is_loading(&self, raft: &NodeRaft) -> bool {
-        self.progress.applied() < self.load_up_to.min(raft.commit)
+        self.progress.applied() < self.load.last.min(raft.commit)
     }
 
     /// The progress of loading the state, or `None` if it is loaded.
     pub(super) fn loading(&self, raft: &NodeRaft) -> Option<status::Progress> {
-        self.is_loading(raft).then(|| self.meter.progress())
+        self.is_loading(raft).then(|| self.load.meter.progress())
     }
 
     pub(super) fn measure(&mut self, now: Duration, raft: &NodeRaft) {
         if self.is_loading(raft) {
-            let done = self.progress.bytes() - self.bytes_before_load;
-            self.meter.record(now, done, Some(self.size.saturating_sub(done)));
+            let done = self.progress.bytes() - self.load.bytes_before;
+            self.load.meter.record(now, done, Some(self.load.size.saturating_sub(done)));
         }
     }
 
@@ -112,11 +109,12 @@ impl Recovery {
         // Catching up with a leader takes two things. Applying an entry from the current term gives
         // us everything that earlier leaders committed (§5.4.2). Reaching the commit index from
         // this leader's first Append gives us whatever it committed before we restarted.
-        let has_term = raft.log.id(raft.applied).is_some_and(|id| id.term == raft.term);
+        let has_term = raft.log.id(last_queued(raft)).is_some_and(|id| id.term == raft.term);
         let has_commit = raft.leader == Some(raft.id)
-            || (self.leader_term == raft.term && raft.applied >= self.leader_commit);
-        let has_caught_up = raft.leader.is_some() && has_term && has_commit;
-        if has_caught_up || self.last_at_startup.is_some_and(|last| raft.applied >= last) {
+            || (self.leader_term == raft.term && last_queued(raft) >= self.leader_commit);
+        let has_all_from_leader = raft.leader.is_some() && has_term && has_commit;
+        let has_whole_log = self.shown_at_most.is_some_and(|last| last_queued(raft) >= last);
+        if has_all_from_leader || has_whole_log {
             self.is_marked_current = true;
             io.push(Action::Apply(Task::MarkCurrent));
         }
@@ -139,11 +137,11 @@ impl Server {
         // Load the snapshot if the state is older. The exception is a snapshot that is ahead of the
         // recorded commit position. The core does not count that one as applied, and asks us to
         // load it through `take_restore`.
-        if checkpoint < last && self.raft.applied >= last {
+        if checkpoint < last && last_queued(&self.raft) >= last {
             self.import();
         }
         self.compaction.recount(last, &self.raft);
-        for index in last + 1..=self.raft.applied {
+        for index in last + 1..=last_queued(&self.raft) {
             if index > checkpoint {
                 self.apply(index, true);
             } else {
@@ -159,7 +157,7 @@ impl Server {
         debug_assert!(import.is_some(), "a snapshot that is newer than the state has a file");
         let Some(import) = import else { return };
         self.shared.metrics.snapshot_bytes.set(import.file.size as f64);
-        self.recovery.begin_loading(&self.raft);
+        self.recovery.load = Load::begin(&self.raft, &self.shared.progress);
         self.compaction.recount(import.last.index, &self.raft);
         self.io.push(Action::Restore(import));
     }

@@ -5,7 +5,7 @@ use super::io::Outbox;
 use crate::proto::frame::{ConnectionID, Kind, write_value};
 use crate::proto::log::{ENTRY_OVERHEAD, NodeEntry, NodeRaft, RaftMessage};
 use crate::proto::message::PeerMessage;
-use little_raft::{Body, Index, LogId, Progress, Role};
+use little_raft::{Body, Index, LogId, Message, Progress, Role, Term};
 use std::collections::VecDeque;
 use std::iter::once;
 
@@ -68,37 +68,30 @@ impl HeldAppends {
         self.messages.is_empty()
     }
 
-    /// Queues a copy of an Append for later, and turns `message` into a heartbeat that the core can
-    /// answer now. If we already hold `limit` bytes, we drop the entries after all. The leader
-    /// finds that out later, and resends them.
-    pub(super) fn hold(&mut self, message: &mut RaftMessage, limit: usize, raft: &NodeRaft) {
-        let original = message.clone();
-        let Body::Append { prev, entries, .. } = &mut message.body else { return };
+    /// Queues an Append for later, and returns a heartbeat that the core can answer now. If we
+    /// already hold `limit` bytes, we drop the entries after all. The leader finds that out later,
+    /// and resends them. A message that need not wait is returned as it is.
+    pub(super) fn hold(
+        &mut self, message: RaftMessage, limit: usize, raft: &NodeRaft,
+    ) -> RaftMessage {
+        let Body::Append { prev, ref entries, commit, sent_at } = message.body else {
+            return message;
+        };
         if self.messages.front().is_some_and(|held| held.term < message.term) {
             *self = HeldAppends::default();
         }
-        // Let an Append through if the core is going to reject it anyway. The sooner the leader
-        // learns where our log ends, the better.
-        if self.is_empty() && !raft.log.contains_or_compacted(*prev) {
-            return;
+        if self.is_empty() && is_urgent(message.term, prev, entries, raft) {
+            return message;
         }
-        let last = raft.log.last();
-        let is_new_leader = last.term != message.term;
-        // A new leader cannot even serve reads until its no-op is committed, so we let entries
-        // without commands through.
-        if is_new_leader && self.is_empty() && entries.iter().all(|it| command_bytes(it) == 0) {
-            return;
-        }
+        // The core would reject the original `prev` if that is an entry which we are still holding.
+        let prev = shared_entry(message.term, raft).unwrap_or(prev);
+        let body = Body::Append { prev, entries: Vec::new(), commit, sent_at };
+        let heartbeat = Message::new(message.from_id, message.to_id, message.term, body);
         if !entries.is_empty() && self.bytes < limit as u64 {
             self.bytes += entries.iter().map(wire_size).sum::<u64>();
-            self.messages.push_back(original);
+            self.messages.push_back(message);
         }
-        // The original `prev` may be an entry that we are still holding, and the core would reject
-        // that. So we point the heartbeat at an entry that both logs are sure to have: our last one
-        // if it is from this leader's term (§5.3), and otherwise our last committed one (§5.4.3).
-        // The leader could have sent exactly this heartbeat itself.
-        *prev = if is_new_leader { raft.log.id(raft.commit).unwrap_or(*prev) } else { last };
-        entries.clear();
+        heartbeat
     }
 
     pub(super) fn pop(&mut self) -> Option<RaftMessage> {
@@ -109,6 +102,22 @@ impl HeldAppends {
         debug_assert!(self.bytes == 0 || !self.is_empty());
         Some(message)
     }
+}
+
+/// Whether an Append takes no room, and its leader needs the response to get on.
+fn is_urgent(term: Term, prev: LogId, entries: &[NodeEntry], raft: &NodeRaft) -> bool {
+    // The sooner the leader learns where our log ends, the better.
+    let will_be_rejected = !raft.log.contains_or_compacted(prev);
+    // A new leader cannot even serve reads until its no-op is committed.
+    let is_no_op = raft.log.last().term != term && entries.iter().all(|it| command_bytes(it) == 0);
+    will_be_rejected || is_no_op
+}
+
+/// An entry that the leader of `term` is sure to have too: our last one if it is from that term
+/// (§5.3), and otherwise our last committed one (§5.4.3).
+fn shared_entry(term: Term, raft: &NodeRaft) -> Option<LogId> {
+    let last = raft.log.last();
+    if last.term == term { Some(last) } else { raft.log.id(raft.commit) }
 }
 
 /// On the leader, checks whether `message` rejects an Append, and if so, returns where the

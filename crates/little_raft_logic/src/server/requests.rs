@@ -7,6 +7,7 @@
 //! | once a quorum has answered | `Task::Apply` | `Task::Query` |
 
 use super::admission::Need;
+use super::consensus::last_queued;
 use super::frames::{MAX_CALL_HEADER, Unhandled, malformed};
 use super::io::{Action, Party};
 use super::reads::Read;
@@ -79,9 +80,9 @@ impl Server {
         Ok(())
     }
 
-    /// Whether the log has no room for the commands of clients.
+    /// Whether the commands of clients have to wait for the divergence check or for compaction.
     pub(super) fn refuses_writes(&self) -> bool {
-        self.divergence.is_full() || self.compaction.is_full()
+        self.divergence.blocks_commands() || self.compaction.is_full()
     }
 
     pub(super) fn handle_query(
@@ -96,7 +97,8 @@ impl Server {
         };
         // A query that has to wait for a log index is charged to `parked`, so that it does not
         // crowd out the queries that can run right away.
-        let waits = matches!(consistency, Consistency::AtLeast(index) if index > self.raft.applied);
+        let waits =
+            matches!(consistency, Consistency::AtLeast(index) if index > last_queued(&self.raft));
         let budget = &self.shared.budget;
         let share = if waits { &budget.parked } else { &budget.queries };
         let needs_leader = matches!(consistency, Consistency::Leader | Consistency::Local);

@@ -26,8 +26,6 @@ use super::Server;
 use super::archive::Archive;
 use super::compaction::latest_file;
 use super::io::{Action, Outbox, Purpose};
-use super::peers::Peers;
-use super::window::Windows;
 use crate::config::Timeouts;
 use crate::fsm::shared::ApplierProgress;
 use crate::proto::log::{NodeRaft, NodeSnapshot, RaftMessage, SnapshotFile};
@@ -98,6 +96,28 @@ impl Transfer {
 
     fn is_waiting(&self) -> bool {
         self.request.is_some() && self.offer.is_none()
+    }
+
+    /// Notes that the follower's log ends at `matched`, and drops what is of no use to it any more.
+    fn advance(&mut self, matched: Index, raft: &NodeRaft, archive: &Archive) {
+        self.matched = matched;
+        self.is_past_snapshot = matched >= archive.base(raft);
+        // The core does not know about the archive, so it keeps asking for a snapshot while we are
+        // sending the follower archived entries.
+        if self.is_past_snapshot {
+            self.request = None;
+            self.offer = None;
+        }
+        // A snapshot is useless once we have dropped the entries that follow it.
+        self.offer.take_if(|offer| !archive.contains(offer.last(), raft));
+    }
+
+    /// Whether the follower has been disconnected for too long. The longer a transfer has run, the
+    /// more it would cost to start over, so the longer we wait.
+    fn is_abandoned(&self, now: Duration, timeouts: &Timeouts) -> bool {
+        let shortest = timeouts.stalled_transfer;
+        let limit = (self.connected_at - self.began_at).clamp(shortest, MAX_WAIT * shortest);
+        now.saturating_sub(self.connected_at) >= limit
     }
 }
 
@@ -228,50 +248,8 @@ impl Transfers {
         }
     }
 
-    /// Notes the followers' progress, and forgets those that are done or have been disconnected for
-    /// too long.
-    fn update(
-        &mut self, now: Duration, raft: &NodeRaft, archive: &Archive, windows: &Windows,
-        connections: &Peers, timeouts: &Timeouts,
-    ) {
-        self.followers.retain(|follower, transfer| {
-            let is_done = match &raft.role {
-                // A transfer lasts until the follower has left or has reached our latest
-                // checkpoint. Installing the file is not enough, because the next compaction drops
-                // the entries up to that checkpoint, and we must archive those that it still needs
-                // even if it is briefly disconnected.
-                Role::Leader { peers, .. } => {
-                    let latest = raft.log.snapshot_last().index;
-                    peers.get(follower).is_none_or(|peer| peer.matched >= latest)
-                }
-                // We are no longer the leader, but we only give up once another node is. If we need
-                // this follower for a quorum, any hiccup makes us step down, and we may well be the
-                // only node that can be elected. A snapshot only contains committed entries, so the
-                // transfer is still valid then.
-                _ => raft.leader.is_some(),
-            };
-            // A follower counts as alive while it is connected, even if it is not responding. On a
-            // thin link, heartbeats queue up behind chunks, so a response can take a long time.
-            if connections.connection_to(*follower).is_some() {
-                transfer.connected_at = now;
-            }
-            transfer.matched = windows.matched(*follower).unwrap_or(transfer.matched);
-            transfer.is_past_snapshot = transfer.matched >= archive.base(raft);
-            // The core does not know about the archive, so it keeps asking for a snapshot while we
-            // are sending the follower archived entries. Drop those requests.
-            if transfer.is_past_snapshot {
-                transfer.request = None;
-                transfer.offer = None;
-            }
-            // A snapshot is useless once we have dropped the entries that follow it.
-            transfer.offer.take_if(|offer| !archive.contains(offer.last(), raft));
-            // The longer a transfer has run, the more it would cost to start over, so the longer we
-            // wait for a disconnected follower to come back.
-            let shortest = timeouts.stalled_transfer;
-            let patience =
-                (transfer.connected_at - transfer.began_at).clamp(shortest, MAX_WAIT * shortest);
-            !is_done && now.saturating_sub(transfer.connected_at) < patience
-        });
+    /// Forgets the export, or the error of the last attempt, once no follower can use it.
+    fn drop_unused_export(&mut self, raft: &NodeRaft, archive: &Archive) {
         if self.followers.values().all(|transfer| transfer.is_past_snapshot) {
             self.error = None;
         }
@@ -331,11 +309,33 @@ impl Transfers {
     }
 }
 
+/// Whether we no longer have to keep anything for a follower.
+fn is_done(follower: ReplicaID, raft: &NodeRaft) -> bool {
+    // If we have stepped down, we only give up once another node leads. If we need this follower for
+    // a quorum, any hiccup makes us step down, and we may well be the only node that can be elected.
+    let Role::Leader { peers, .. } = &raft.role else { return raft.leader.is_some() };
+    // Installing the file is not enough. The next compaction drops the entries up to our latest
+    // checkpoint, and we must archive those that the follower lacks even if it is briefly disconnected.
+    peers.get(&follower).is_none_or(|peer| peer.matched >= raft.log.snapshot_last().index)
+}
+
 impl Server {
     pub(super) fn tick_transfers(&mut self) {
         let now = self.now.monotonic;
         let Server { raft, transfers, archive, config, shared, io, .. } = self;
-        transfers.update(now, raft, archive, &self.windows, &self.peers, &config.timeouts);
+        for (&follower, transfer) in &mut transfers.followers {
+            // A follower counts as alive while it is connected, even if it is not responding. On a
+            // thin link, heartbeats queue up behind chunks, so a response can take a long time.
+            if self.peers.connection_to(follower).is_some() {
+                transfer.connected_at = now;
+            }
+            let matched = self.windows.matched(follower).unwrap_or(transfer.matched);
+            transfer.advance(matched, raft, archive);
+        }
+        transfers.followers.retain(|follower, transfer| {
+            !is_done(*follower, raft) && !transfer.is_abandoned(now, &config.timeouts)
+        });
+        transfers.drop_unused_export(raft, archive);
         transfers.state_size = transfers.state_size.max(shared.disk.written());
         let available = if latest_file(raft).is_some() && !self.compaction.is_corrupt(raft) {
             raft.log.snapshot.clone()

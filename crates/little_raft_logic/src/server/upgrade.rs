@@ -32,6 +32,7 @@
 //!
 //! Invariant: a call enters the log only if the leader's program can read it.
 
+use super::consensus::last_queued;
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::proposals::Proposals;
@@ -237,7 +238,7 @@ impl Upgrade {
     /// term.
     pub(super) fn poll(&mut self, raft: &NodeRaft, io: &mut Outbox) {
         let Role::Leader { since, .. } = raft.role else { return };
-        if self.barrier_sent < raft.term && raft.applied >= since {
+        if self.barrier_sent < raft.term && last_queued(raft) >= since {
             self.barrier_sent = raft.term;
             io.push(Action::Apply(Task::Barrier { term: raft.term }));
         }

@@ -56,11 +56,6 @@ impl Upload {
         io.push(Action::StoreChunk { file, chunk: chunk.bytes.to_vec(), is_backup: true });
     }
 
-    /// Whether the next [`Event::ChunkStored`](super::io::Event::ChunkStored) is ours.
-    pub(super) fn is_storing(&self) -> bool {
-        self.transfer.as_ref().is_some_and(|transfer| transfer.state == State::Storing)
-    }
-
     /// Tells the client how many bytes of the file are here now.
     pub(super) fn stored(&mut self, now: Duration, result: Result<u64, String>, io: &mut Outbox) {
         let Some(transfer) = &mut self.transfer else { return };

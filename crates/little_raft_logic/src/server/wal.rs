@@ -4,6 +4,7 @@
 //! Invariant: we never send a message from `Ready::after_persist` before its update is durable.
 
 use super::compaction::latest_file;
+use super::consensus::last_queued;
 use super::io::{Action, Outbox};
 use crate::config::Timeouts;
 use crate::proto::log::{NodeRaft, RaftMessage, SnapshotFile};
@@ -138,11 +139,11 @@ impl Wal {
         raft.set_election_timeout(min_election + 2 * fsync..=max_election + 6 * fsync);
     }
 
-    /// Records the commit position for the next restart. We use the applied index, because it is
+    /// Records the commit position for the next restart. We use the last queued entry, which is
     /// both committed and durable on this node.
     pub(super) fn record_commit(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) {
-        if raft.applied > self.recorded
-            && let Some(position) = raft.log.id(raft.applied)
+        if last_queued(raft) > self.recorded
+            && let Some(position) = raft.log.id(last_queued(raft))
             && self.records.fire_if_due(now, self.timeouts.record_commit)
         {
             debug_assert!(position.index <= raft.commit);

@@ -338,7 +338,8 @@ impl EventLoop {
             }),
             Action::StoreChunk { file, chunk, is_backup } => bulk_io.run(move |snapshots| {
                 let result = snapshots.store_chunk(&file, &chunk, is_backup);
-                inputs.event(Event::ChunkStored(result.map_err(|error| error.to_string())));
+                let result = result.map_err(|error| error.to_string());
+                inputs.event(Event::ChunkStored { is_backup, result });
             }),
             Action::WriteEntries { name, entries, freed } => bulk_io.run(move |snapshots| {
                 let result = snapshots.write_entries(&name, &entries, freed);

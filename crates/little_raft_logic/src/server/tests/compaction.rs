@@ -315,7 +315,7 @@ fn a_leader_resigns_if_only_the_others_can_get_their_results_confirmed() {
     rig.write(1, 1);
     rig.until(|rig| {
         rig.ask(1, Kind::Command, &Command::Open);
-        rig.server(1).divergence.is_full()
+        rig.server(1).divergence.blocks_commands()
     });
     rig.advance(15 * SECOND);
     rig.write(2, 1);

@@ -651,8 +651,9 @@ impl Host {
                 let chunk = rest.map(|rest| rest[..rest.len().min(CHUNK)].to_vec());
                 return Ok(Some(Event::ChunkRead { origin, name, chunk }));
             }
-            Action::StoreChunk { file, chunk, .. } => {
-                return Ok(Some(Event::ChunkStored(disk.store_chunk(program, &file, &chunk))));
+            Action::StoreChunk { file, chunk, is_backup } => {
+                let result = disk.store_chunk(program, &file, &chunk);
+                return Ok(Some(Event::ChunkStored { is_backup, result }));
             }
             Action::WriteEntries { name, entries, .. } => {
                 disk.files.insert(name, encoded(&entries));

@@ -183,7 +183,7 @@ fn a_download_goes_on_after_the_disk_has_refused_a_chunk() {
     rig.until(|rig| !rig.host(3).held.is_empty());
     rig.host(3).held.clear();
     rig.host(3).release();
-    rig.event(3, Event::ChunkStored(Err("the disk is full".into())));
+    rig.event(3, Event::ChunkStored { is_backup: false, result: Err("the disk is full".into()) });
     rig.advance(SECOND / 10);
     assert!(rig.status(3).transfer_error.is_some());
     rig.advance(6 * SECOND);
