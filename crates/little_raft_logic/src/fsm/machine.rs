@@ -178,7 +178,7 @@ impl Machine {
         &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
     ) -> Result<Option<Digest>, Error> {
         let index = id.index;
-        self.system.header.last = id;
+        let last = replace(&mut self.system.header.last, id);
         if let Some(roster) = &batch.roster {
             // The cluster only changes in the middle of a log if it was bootstrapped in place.
             if last.index > 0 && roster.cluster != self.system.header.cluster {

@@ -13,7 +13,7 @@ use crate::proto::log::{
     ClusterID, DirectoryID, Incarnation, RosterEntry, directory_id, replica_id,
 };
 use crate::proto::status::Progress;
-use little_raft::{Index, LogId, Membership, ReplicaID, Term};
+use little_raft::{LogId, Membership, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,7 +14,7 @@
 use super::admin::Admin;
 use super::admin::Incomplete::{self, Blocked, Failed, InProgress, Refused};
 use super::bootstrap::{Bootstrap, Founder, Listed};
-use super::consensus::load_raft;
+use super::consensus::{last_queued, load_raft};
 use super::io::{Action, Party};
 use super::reads::Read;
 use super::{Phase, Server, bootstrap, in_place};
@@ -119,7 +119,7 @@ impl Server {
     /// then lack writes that clients have seen, and they cannot tell, because they don't compare
     /// indices across clusters.
     pub(super) fn has_predecessors_state(&self) -> bool {
-        let roster = self.rosters.at(self.raft.applied);
+        let roster = self.rosters.at(last_queued(&self.raft));
         roster.is_some_and(|roster| Some(roster.cluster) != self.metadata.cluster())
     }
 
@@ -331,7 +331,7 @@ impl Server {
     /// Restarts the core from `log` under a new identity, and writes `update`, which is the part of
     /// that log that the WAL lacks.
     fn begin_founding(&mut self, identity: Identity, log: NodeUpdate, update: NodeUpdate) {
-        let applied = self.raft.log.id(self.raft.applied).unwrap_or_default();
+        let applied = self.raft.log.id(last_queued(&self.raft)).unwrap_or_default();
         match load_raft(&self.config, identity.replica, Some(log), applied, self.random.random()) {
             Ok(raft) => self.raft = raft,
             Err(error) => return self.stop(Err(error)),

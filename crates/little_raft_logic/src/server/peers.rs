@@ -26,7 +26,7 @@ use crate::proto::log::RosterEntry;
 use crate::proto::message::PeerMessage;
 use crate::time::{Interval, Warning};
 use little_raft::ReplicaID;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The most addresses outside our list that we probe at a time. The value is arbitrary, but each

@@ -2,6 +2,7 @@
 
 use crate::support::{Cluster, Tickets, TicketsClient, error_of, wait_for};
 use little_raft_check::MemoryNetwork;
+use little_raft_node::status::NodeStatus;
 use little_raft_node::testing::NodeBuilderExt;
 use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
 use little_raft_node::{CallError, Connect, Node, NodeID, replicated};
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, Once, mpsc};
 use std::thread;
 use std::time::Duration;
 use test_support::free_address;
@@ -378,8 +379,16 @@ fn hang_if_told() {
 #[test]
 fn a_removal_that_is_given_up_before_it_commits_is_unknown_and_then_happens() {
     let mut cluster = Cluster::prepare(4, None);
+    // The disks have to work until the leader has checked the new voters, and appended the change.
+    static CHANGE: Once = Once::new();
+    let hang_at_change = |status: &NodeStatus| {
+        if status.voters().len() == 3 {
+            CHANGE.call_once(|| DISKS_HANG.store(true, Ordering::SeqCst));
+        }
+    };
     for id in 1..=4 {
-        let node = cluster.builder(id).before_fsync(hang_if_told).start().unwrap();
+        let node = cluster.builder(id).before_fsync(hang_if_told).on_status(hang_at_change);
+        let node = node.start().unwrap();
         cluster.nodes.insert(id, node);
     }
     let tickets = cluster.client();
@@ -388,7 +397,6 @@ fn a_removal_that_is_given_up_before_it_commits_is_unknown_and_then_happens() {
     let removed = leader % 4 + 1;
     let voters = || cluster.nodes[&leader].status().voters();
 
-    DISKS_HANG.store(true, Ordering::SeqCst);
     let removal = tickets.client().with_timeout(Duration::from_secs(1)).remove_node(removed);
     wait_for("the change is appended", || (!voters().contains(&NodeID(removed))).then_some(()));
     assert_eq!(removal.wait(), Err(CallError::Unknown));

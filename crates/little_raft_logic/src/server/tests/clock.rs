@@ -204,8 +204,9 @@ fn a_leader_resets_nothing_before_it_knows_the_time_of_its_state() {
 fn the_barrier_of_an_earlier_term_does_not_bring_the_old_time_back() {
     let mut rig = cluster_that_was_ahead();
     // The applier of node 2 stalls while that leads, and wakes up after node 1 has reset the time.
-    rig.host(2).hold(|action| matches!(action, Action::Apply(_)));
+    rig.host(2).hold(is_barrier);
     assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
+    rig.host(2).hold(|action| matches!(action, Action::Apply(_)));
     assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     assert_eq!(rig.admin(1, &AdminRequest::ResetTime).code, Code::Done);
     rig.host(2).release();

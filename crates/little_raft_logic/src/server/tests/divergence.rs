@@ -16,8 +16,8 @@ fn assert_stops_as_diverged(rig: &mut Rig, host: usize) {
 }
 
 /// A cluster whose unconfirmed log may have 32 KB, which is about a hundred small entries.
-fn cluster_with_small_bound() -> Rig {
-    Rig::cluster_with(3, |config| config.memory_budget = 64 << 10)
+fn cluster_with_small_bound(nodes: usize) -> Rig {
+    Rig::cluster_with(nodes, |config| config.memory_budget = 64 << 10)
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn lost_reports_are_made_up_for_and_then_the_log_stops_growing() {
 
 #[test]
 fn at_the_bound_writes_wait_but_membership_changes_do_not() {
-    let mut rig = cluster_with_small_bound();
+    let mut rig = cluster_with_small_bound(2);
     let session = rig.open_session(1);
     rig.hold_frames(|_, _, frame| is_digest(frame));
     let is_done = |_: &usize| {
@@ -125,16 +125,14 @@ fn at_the_bound_writes_wait_but_membership_changes_do_not() {
     assert!((100..128).contains(&done), "{done} writes");
     rig.advance(SECOND);
     assert!(rig.status(1).snapshot_error.is_some());
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(3) }).code, Code::Done);
-
-    rig.release_frames();
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Done);
     rig.until(|rig| rig.status(1).snapshot_error.is_none());
     assert_eq!(rig.write(1, 1), done as u64 + 1);
 }
 
 #[test]
 fn under_load_markers_come_early_enough_that_no_write_waits() {
-    let mut rig = cluster_with_small_bound();
+    let mut rig = cluster_with_small_bound(3);
     // This is about twice the bound in each second.
     for _ in 0..100 {
         rig.write(1, 1);

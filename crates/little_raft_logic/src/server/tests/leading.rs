@@ -4,7 +4,7 @@ use super::rig::{Rig, SECOND};
 use crate::codec::values::pack_untyped;
 use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
-use crate::proto::frame::{Code, Kind};
+use crate::proto::frame::{Code, Frame, Kind};
 use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{Command, RaftMessage, SessionCall};
 use crate::proto::message::{AdminRequest, BootstrapRequest};
@@ -43,11 +43,16 @@ fn a_follower_tells_its_clients_of_a_new_leader_without_being_asked() {
     assert_eq!((info.leader, info.term), (rig.status(2).leader, rig.status(2).term));
 }
 
+fn is_timeout_now(frame: Frame<'_>) -> bool {
+    let message = frame.decode::<RaftMessage>().ok().filter(|_| frame.kind == Kind::Raft);
+    message.is_some_and(|it| matches!(it.body, Body::TimeoutNow))
+}
+
 #[test]
 fn a_leader_that_is_handing_over_tells_its_clients_to_ask_again() {
     let mut rig = Rig::cluster(3);
     let session = rig.open_session(1);
-    rig.hold_frames(|from, _, frame| from == 2 && frame.kind == Kind::Raft);
+    rig.hold_frames(|_, _, frame| is_timeout_now(frame));
     assert_eq!(rig.admin_once(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::InProgress);
     let write = rig.begin_write(1, session, 1);
     assert_eq!(rig.reply(write).map(|reply| reply.code), Some(Code::Retry));
@@ -168,12 +173,7 @@ fn a_node_that_fails_while_it_starts_still_tells_the_others_why() {
 #[test]
 fn a_leader_shuts_down_even_if_the_handover_hangs() {
     let mut rig = Rig::cluster(2);
-    rig.hold_frames(|from, _, frame| {
-        let message = frame.decode::<RaftMessage>();
-        from == 1
-            && frame.kind == Kind::Raft
-            && message.is_ok_and(|it| matches!(it.body, Body::TimeoutNow))
-    });
+    rig.hold_frames(|_, _, frame| is_timeout_now(frame));
     rig.event(1, Event::Shutdown);
     rig.until(|rig| !rig.runs(1));
 }

@@ -103,7 +103,8 @@ fn nodes_with_fast_disks_wait_for_the_slow_one_that_their_quorum_needs() {
 fn a_healthy_leader_soon_abandons_a_transfer_to_a_node_whose_disk_hangs() {
     let mut rig = Rig::cluster(3);
     let session = rig.open_session(1);
-    rig.host(2).hold(is_wal_write);
+    // The disk hangs when the node votes for itself.
+    rig.host(2).hold(|it| matches!(it, Action::PersistLog(update) if update.entries.is_empty()));
     let transfer = AdminRequest::Transfer { to: NodeID(2) };
     rig.until(|rig| rig.admin_once(1, &transfer).code == Code::InProgress);
     rig.advance(SECOND);

@@ -821,6 +821,9 @@ impl Rig {
         let reply = self.send_admin(host, request);
         let has_appended = self.runs(host) && self.server(host).raft.log.last() != before;
         if reply.code == Code::Blocked && has_appended && self.leads(host) {
+            // The followers hear a little later that the marker is committed.
+            self.now += Duration::from_millis(2);
+            self.settle();
             return self.send_admin(host, request);
         }
         reply
