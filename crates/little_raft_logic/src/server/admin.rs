@@ -493,7 +493,7 @@ impl Admin<'_> {
             return Err(Refused(format!("node {to} is stuck in a call")));
         }
         // The core would wait for the transferee to catch up, and accept no commands meanwhile.
-        if !self.working_members().contains(&replica) {
+        if !self.working_members().contains(&replica) || !self.raft.is_caught_up(replica) {
             return Err(Blocked(format!("node {to} is not responding, or has not caught up")));
         }
         match self.raft.request(Request::TransferLeadership(replica)) {

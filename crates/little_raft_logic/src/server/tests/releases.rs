@@ -286,6 +286,7 @@ fn what_the_founders_had_does_not_count_once_they_have_been_rolled_back() {
     let mut rig = Rig::empty(3);
     for host in 1..=3 {
         rig.host(host).program.capabilities.insert("subtract".into());
+        rig.host(host).config.timeouts.stuck = 60 * SECOND;
         rig.restart(host);
         // Without its applier, a leader enables nothing.
         rig.host(host).hold(|action| matches!(action, Action::Apply(_)));
