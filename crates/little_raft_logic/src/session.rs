@@ -693,10 +693,11 @@ impl<T: Clone> Session<T> {
 
     fn handle_reply(&mut self, now: Duration, tag: u64, index: Index, code: Code, body: &[u8]) {
         if matches!(code, Code::Retry | Code::NoLeader) {
-            // If we left while the node is working on an earlier command, we would lose its result. With
-            // a slow disk and a log that is often full, that could happen to every command.
-            let is_oldest = !self.calls.range(..tag).any(|(_, earlier)| earlier.is_command());
-            if is_oldest && self.failing_since.is_none() {
+            // If we left while the node is working on our oldest command, we would lose its result.
+            // With a slow disk and a log that is often full, that could happen to every command.
+            let oldest = self.calls.iter().find(|(_, call)| call.is_command());
+            let is_holding_us_up = tag == OPEN || oldest.is_none_or(|(oldest, _)| *oldest == tag);
+            if is_holding_us_up && self.failing_since.is_none() {
                 self.failing_since = Some(now);
                 self.error = Some(format!("{}: {ACCEPTS_NO_CALLS}", self.addresses.current));
             }
@@ -1215,6 +1216,20 @@ mod tests {
         assert!(matches!(outcomes(&mut client)[..], [Err(CallError::NotDone(_))]));
         connect(&mut client, ZERO);
         assert_eq!(sent(&mut client), [quick, turned_away]);
+    }
+
+    #[test]
+    fn a_client_stays_with_a_node_that_has_accepted_its_oldest_command() {
+        let mut client = client();
+        connect(&mut client, ZERO);
+        let read = query(&mut client);
+        command(&mut client, 0);
+        let later = command(&mut client, 0);
+        for tag in [read, later] {
+            client.handle_reply(ZERO, tag, 0, Code::Retry, b"");
+        }
+        client.poll(millis(400));
+        assert!(client.is_connected());
     }
 
     #[test]

@@ -252,6 +252,12 @@ impl Scenario {
             scenario.tick = Duration::from_millis(100);
             scenario.snapshot_growth = pick(&[1_500, scenario.snapshot_growth], random);
         }
+        // A tiny log on such disks takes less than the clients send, whose calls would pile up.
+        if scenario.epilogue == Some(Epilogue::SlowDisks) {
+            scenario.snapshot_growth = 1 << 20;
+            scenario.memory_budget = 128 << 20;
+            scenario.disk_size = None;
+        }
         scenario
     }
 
