@@ -529,7 +529,7 @@ impl<T: Clone> Session<T> {
             // The node had nothing to say while we were idle, so its silence only counts from now.
             self.heard_at = now;
         }
-        // Another connection of this client may have seen a move or a restore since our handshake.
+        // Another connection of this client may have seen a restore since our handshake.
         if self.link == Link::Up
             && let Err(reason) = self.known.check_lineage(&self.lineage)
         {

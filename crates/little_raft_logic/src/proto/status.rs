@@ -394,12 +394,14 @@ impl ClusterStatus {
     /// us. The cluster may work without that link for now, but could need it to elect its next
     /// leader.
     fn broken_links(&self) -> Vec<(NodeID, NodeID)> {
-        let voters = self.best().map(NodeStatus::voters).unwrap_or_default();
+        let mut voters = self.best().map(NodeStatus::voters).unwrap_or_default();
+        // A notice explains better why a node is cut off, for example at a new address.
+        voters.retain(|id| self.nodes.get(id).is_some_and(|node| node.notice.is_none()));
         let mut links = Vec::new();
         for from in voters.iter().filter_map(|id| self.nodes.get(id)) {
             for (to, member) in &from.members {
                 let is_unreachable = matches!(member.state, MemberState::Unreachable { .. });
-                if is_unreachable && voters.contains(to) && self.nodes.contains_key(to) {
+                if is_unreachable && voters.contains(to) {
                     links.push((from.id, *to));
                 }
             }

@@ -77,7 +77,7 @@ impl Publisher {
         for node in status.stopped.keys().filter(|node| !status.members.contains_key(node)) {
             self.clear_stopped(*node, metrics);
         }
-        if self.status.voters() != status.voters() {
+        if self.status.voters() != status.voters() && !status.members.is_empty() {
             info!("these nodes vote: {:?}", status.voters());
         }
         match status.leader {
