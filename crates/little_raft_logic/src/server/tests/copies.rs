@@ -48,6 +48,23 @@ fn a_directory_that_was_rolled_back_stops_and_stays_stopped_without_a_witness() 
 }
 
 #[test]
+fn a_witness_ignores_a_copy_that_cannot_dial_it_and_so_keeps_running() {
+    let mut rig = Rig::cluster(2);
+    let replica = rig.server(2).raft().id;
+    let copy = rig.host(2).disk.clone();
+    rig.restart(2);
+    until_ready(&mut rig, &[2]);
+    rig.crash(2);
+    rig.host(2).disk = copy;
+    rig.aliases.insert(1, 99);
+    rig.start(2);
+    rig.advance(2 * SECOND);
+    assert!(rig.runs(2) && rig.server(1).peers.info(replica).is_none());
+    rig.aliases.clear();
+    rig.until(|rig| !rig.runs(2));
+}
+
+#[test]
 fn no_number_of_restarts_makes_a_node_look_like_a_copy() {
     let mut rig = Rig::cluster(3);
     // Node 2 sees none of them, and node 1 sees every tenth.

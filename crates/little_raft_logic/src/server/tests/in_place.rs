@@ -199,6 +199,7 @@ fn nodes_may_crash_between_any_two_steps() {
 #[test]
 fn nodes_that_lack_the_founding_entry_elect_nobody_and_serve_nothing() {
     let mut rig = Rig::cluster(5);
+    rig.advance(3 * SECOND);
     (1..=5).for_each(|host| rig.crash(host));
     start_copies(&mut rig, &[1, 2, 3]);
     rig.start(4);
@@ -207,6 +208,7 @@ fn nodes_that_lack_the_founding_entry_elect_nobody_and_serve_nothing() {
     begin(&mut rig, &[11, 12, 13, 4, 5]);
     rig.advance(SECOND);
     rig.restart(4);
+    assert!(rig.status(5).is_current, "it has applied all of its old log");
     let read = rig.begin_read(5, Consistency::Stale);
     rig.advance(5 * SECOND);
     for host in [12, 13, 4, 5] {
