@@ -787,7 +787,7 @@ async fn detect_stalls(database: Arc<Database>) {
     let mut detector = StallDetector::default();
     while let Some(status) = database.node_status() {
         let lacks_entries = status.applied < status.committed || !status.is_caught_up;
-        let is_behind = status.leader.is_some() && lacks_entries;
+        let is_behind = status.stuck_in.is_some() || (status.leader.is_some() && lacks_entries);
         let has_stalled = detector.check(TICK, status.applied, is_behind);
         if has_stalled != database.has_stalled() {
             if has_stalled {

@@ -1,8 +1,9 @@
 //! Parses the command line, and either runs a node or carries out an administrative command.
 
 use crate::files::raise_file_limit;
+use crate::logger::init_logger;
 use crate::ordinal::ordinal;
-use crate::signals::{request_shutdown, shutdown_signal};
+use crate::signals::{limit_shutdown, request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 use crossbeam_channel::{Receiver, bounded, never, select};
 use little_raft_node::offline::{
@@ -29,6 +30,8 @@ const REPORT_PERIOD: Duration = Duration::from_secs(2);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// After the node has stopped, how long we wait for a method or a snapshot that is still running.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Both of those, and two seconds for handing over the leadership.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
@@ -163,7 +166,8 @@ enum Command {
 
 /// Reads the command line and the environment, and then either runs a node until the process is
 /// told to stop, or carries out a command. `--help` lists the options and commands. This also
-/// installs `env_logger`, unless the program already has a logger.
+/// installs a [logger](init_logger) until it returns, unless the program already has one. Whatever
+/// hangs, the process ends at most 15 seconds after it was told to stop.
 ///
 /// ```no_run
 /// # use little_raft_cli::serve;
@@ -232,8 +236,7 @@ fn run<S: Service>(arguments: &[String], beside: Option<Beside<S>>) -> Result<()
             return Err(error.to_string().trim_start_matches("error: ").trim_end().into());
         }
     };
-    let filter = env_logger::Env::default().default_filter_or("info");
-    let _ = env_logger::Builder::from_env(filter).format_target(false).try_init();
+    let _logger = init_logger("info");
     match &arguments.command {
         Some(command) => println!("{}", administer::<S>(command, &arguments)?),
         None => run_node(configure::<S>(arguments)?, beside)?,
@@ -381,6 +384,7 @@ fn run_node<S: Service>(
         signal_hook::flag::register_conditional_shutdown(*signal, 0, is_starting.clone())?;
     }
     let signal = shutdown_signal();
+    limit_shutdown(EXIT_TIMEOUT)?;
     raise_file_limit();
     let node = builder.start()?;
     is_starting.store(false, Ordering::Relaxed);

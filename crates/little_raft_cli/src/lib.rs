@@ -8,10 +8,12 @@
 
 mod cli;
 mod files;
+mod logger;
 mod ordinal;
 mod signals;
 
 pub use cli::{serve, serve_while, serve_with};
 pub use files::raise_file_limit;
+pub use logger::{LoggerGuard, init_logger};
 pub use ordinal::ordinal;
-pub use signals::{StopSignal, shutdown_signal};
+pub use signals::{StopSignal, limit_shutdown, shutdown_signal};

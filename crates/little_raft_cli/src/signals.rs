@@ -4,6 +4,7 @@ use signal_hook::consts::TERM_SIGNALS;
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::task::{Context, Poll};
+use std::time::Duration;
 use std::{io, thread};
 
 /// One sender for each [`StopSignal`]. Nothing is ever sent: dropping the senders wakes all of
@@ -35,7 +36,7 @@ pub struct StopSignal {
 pub fn shutdown_signal() -> StopSignal {
     static LISTENER: Once = Once::new();
     LISTENER.call_once(|| {
-        if let Err(error) = listen() {
+        if let Err(error) = on_signal(request_shutdown) {
             log::warn!(
                 "cannot listen for signals, so they will kill this process immediately: {error}"
             );
@@ -50,16 +51,31 @@ pub fn shutdown_signal() -> StopSignal {
     StopSignal { receiver }
 }
 
+/// Ends this process with exit code 1 if it is still running `timeout` after Ctrl-C or SIGTERM. A
+/// graceful shutdown needs many threads to cooperate, and any of them may be stuck. That is as safe
+/// for the node as a crash. [`serve`](crate::serve) calls this for you.
+///
+/// # Errors
+/// If we cannot listen for signals, or start a thread.
+pub fn limit_shutdown(timeout: Duration) -> io::Result<()> {
+    on_signal(move || {
+        thread::sleep(timeout);
+        // Neither logging nor `process::exit`, which flushes standard output, is sure to return.
+        signal_hook::low_level::exit(1);
+    })
+}
+
+/// Runs `handle` on a new thread when this process is told to stop.
 #[cfg(unix)]
-fn listen() -> io::Result<()> {
+fn on_signal(handle: impl Fn() + Send + 'static) -> io::Result<()> {
     let mut signals = signal_hook::iterator::Signals::new(TERM_SIGNALS)?;
-    let forward = move || signals.forever().for_each(|_| request_shutdown());
+    let forward = move || signals.forever().for_each(|_| handle());
     thread::Builder::new().name("signals".into()).spawn(forward).map(drop)
 }
 
 /// On Windows, `signal_hook` can only set a flag, so we poll it faster than a person would notice.
 #[cfg(not(unix))]
-fn listen() -> io::Result<()> {
+fn on_signal(handle: impl Fn() + Send + 'static) -> io::Result<()> {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -69,9 +85,9 @@ fn listen() -> io::Result<()> {
     }
     let forward = move || {
         while !is_signalled.load(Ordering::Relaxed) {
-            thread::sleep(std::time::Duration::from_millis(20));
+            thread::sleep(Duration::from_millis(20));
         }
-        request_shutdown();
+        handle();
     };
     thread::Builder::new().name("signals".into()).spawn(forward).map(drop)
 }

@@ -1,9 +1,10 @@
 //! The one thread per process that keeps time for all replicas.
 //!
 //! A replica's own thread can hang on its disk or in the user's code. Its calls must still time
-//! out, and a future has no thread that could notice that, so this thread does it.
+//! out, and a future has no thread that could notice that, so this thread does it. It must never
+//! block, so it leaves logging to a second thread: the logger may be what a replica is stuck in.
 
-use crossbeam_channel::Sender;
+use crossbeam_channel::{Sender, bounded};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -11,10 +12,16 @@ use std::{io, thread};
 
 /// How often each replica gets a tick, and so how late a timeout can be. The value is arbitrary.
 const TICK: Duration = Duration::from_millis(25);
+/// How many warnings may wait for the logger. Any others come again with the next tick.
+const MAX_WARNINGS: usize = 64;
 
 /// Something that needs to look at the time regularly. It must not block.
 pub(crate) trait Timed: Send + Sync {
-    fn tick(&self, now: Instant);
+    /// Returns whether it is stuck.
+    fn tick(&self, now: Instant) -> bool;
+
+    /// Logs that it is stuck. This runs on another thread, and may block.
+    fn warn(&self);
 }
 
 struct Clock {
@@ -36,7 +43,10 @@ static NEW_ALARM: Condvar = Condvar::new();
 pub(crate) fn register(replica: Weak<dyn Timed>) -> io::Result<()> {
     let mut clock = CLOCK.lock();
     if !clock.is_running {
-        thread::Builder::new().name("raft clock".into()).spawn(run)?;
+        let (stuck, to_warn) = bounded::<Weak<dyn Timed>>(MAX_WARNINGS);
+        let warn = move || to_warn.iter().filter_map(|it| it.upgrade()).for_each(|it| it.warn());
+        thread::Builder::new().name("raft warnings".into()).spawn(warn)?;
+        thread::Builder::new().name("raft clock".into()).spawn(move || run(&stuck))?;
         clock.is_running = true;
     }
     clock.replicas.push(replica);
@@ -49,7 +59,7 @@ pub(crate) fn set_alarm(at: Instant, notify: Sender<()>) {
     NEW_ALARM.notify_one();
 }
 
-fn run() {
+fn run(stuck: &Sender<Weak<dyn Timed>>) {
     let mut clock = CLOCK.lock();
     let mut tick_at = Instant::now();
     while !clock.replicas.is_empty() {
@@ -62,8 +72,11 @@ fn run() {
             clock.replicas.retain(|replica| replica.strong_count() > 0);
             let replicas = clock.replicas.clone();
             MutexGuard::unlocked(&mut clock, || {
-                for replica in replicas.iter().filter_map(Weak::upgrade) {
-                    replica.tick(now);
+                for replica in replicas {
+                    let is_stuck = replica.upgrade().is_some_and(|replica| replica.tick(now));
+                    if is_stuck {
+                        let _ = stuck.try_send(replica);
+                    }
                 }
             });
         }

@@ -112,6 +112,40 @@ pub fn write_atomically<R>(
 #[derive(Debug)]
 pub struct Lock(File);
 
+impl Lock {
+    /// Fails unless the path `dir` still leads to the directory that we have locked.
+    ///
+    /// Open files keep working after their directory was moved, deleted or mounted over, so no write
+    /// would tell us. But the next start goes by the path, and would find none of those writes.
+    pub(crate) fn check_in_place(&self, dir: &Path) -> io::Result<()> {
+        let path = dir.join("lock");
+        match fs::metadata(&path) {
+            Ok(found) if is_same_file(&found, &self.0.metadata()?) => return Ok(()),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(explain(error, "find", &path));
+            }
+            _ => {}
+        }
+        Err(io::Error::other(format!(
+            "{} was moved, deleted or mounted over while it was in use. The latest writes are in the \
+             directory that used to be there: put that back and start again, or replace this replica",
+            dir.display()
+        )))
+    }
+}
+
+#[cfg(unix)]
+fn is_same_file(one: &fs::Metadata, other: &fs::Metadata) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    one.dev() == other.dev() && one.ino() == other.ino()
+}
+
+/// Windows does not let anybody replace a directory that has open files.
+#[cfg(not(unix))]
+fn is_same_file(_: &fs::Metadata, _: &fs::Metadata) -> bool {
+    true
+}
+
 impl Drop for Lock {
     fn drop(&mut self) {
         // Closing the file is not enough. If another thread is spawning a child process right now,

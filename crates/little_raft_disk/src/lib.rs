@@ -35,6 +35,7 @@
 
 mod files;
 mod identity;
+mod paced;
 mod record;
 mod segment;
 mod storage;
@@ -51,6 +52,8 @@ pub use files::{
 };
 #[doc(hidden)]
 pub use identity::{check_owner, create_empty, read_identity_file};
+#[doc(hidden)]
+pub use paced::{BeforeStep, Paced, STEP};
 #[doc(hidden)]
 pub use wal::{Wal, encode_sized};
 

@@ -30,10 +30,9 @@ const GROWTH_STEPS: u64 = 64;
 #[derive(Debug)]
 pub struct Wal<T, D = Vec<u8>> {
     dir: PathBuf,
-    identity: Identity,
     owner: Owner,
     /// Held while the directory is in use.
-    _lock: Option<Lock>,
+    lock: Option<Lock>,
     segment_size: u64,
     /// The segments, oldest first. We append to the last one.
     segments: VecDeque<Segment>,
@@ -72,11 +71,15 @@ impl<T, D> Wal<T, D> {
         self.segment_size = bytes.max(1);
     }
 
+    /// Fails if the directory has been moved, deleted or mounted over. Every write checks that too.
+    pub fn check_in_place(&self) -> io::Result<()> {
+        self.lock.as_ref().map_or(Ok(()), |lock| lock.check_in_place(&self.dir))
+    }
+
     fn new(dir: PathBuf, identity: Identity, lock: Option<Lock>) -> Wal<T, D> {
         Wal {
-            _lock: lock,
+            lock,
             dir,
-            identity,
             owner: Owner::of(identity),
             segment_size: SEGMENT_SIZE,
             segments: VecDeque::new(),
@@ -113,8 +116,6 @@ impl<T, D> Wal<T, D> {
 
     /// Starts the next segment, reusing the file of a fully compacted one if possible.
     fn begin_segment(&mut self) -> io::Result<()> {
-        // Somebody may have replaced the directory since we opened it.
-        check_owner(&self.dir, self.identity)?;
         let mut unused: Option<Segment> = None;
         // Of the fully compacted segments at the front, we reuse the last and delete the others. We
         // always keep the newest segment, because it holds the latest term and vote.
@@ -139,8 +140,6 @@ impl<T, D> Wal<T, D> {
     /// Writes the snapshot that goes with the next record. It only takes effect once that record is
     /// complete, which is what makes the update atomic.
     fn write_snapshot(&mut self, content: &[u8]) -> io::Result<()> {
-        // Somebody may have replaced the directory since we opened it.
-        check_owner(&self.dir, self.identity)?;
         let path = self.snapshot_path(self.next_record);
         let write = || {
             let mut file = BufWriter::new(open_patiently(|| {
@@ -196,6 +195,7 @@ where
             let message = format!("{dir} was not loaded, or a write has failed: open it again");
             return Err(io::Error::other(message));
         }
+        self.check_in_place()?;
         let last = last_index(&update)?;
         let snapshot = update.snapshot.take();
         if let Some(snapshot) = &snapshot {

@@ -5,6 +5,11 @@
 //! the client wants, so the client has to remember what it has seen. It stays with the first cluster
 //! that it reaches, and only follows that cluster through restores.
 //!
+//! A restored cluster cannot know whether it is meant to replace its predecessor, or is only a test
+//! of a backup. So a client asks for two things that a test does not bring about. The restored
+//! cluster must have taken over an address that led to one of our members, which this file checks.
+//! And no node of our own cluster may have a leader, which a session checks by trying them for a while.
+//!
 //! A client has several connections: one for the leader, one for local reads, and others for the
 //! status and backups. They all share one [`KnownCluster`], so that none of them goes back to nodes
 //! that another has left behind. It is also how a session hears what its scout has found out.
@@ -27,6 +32,9 @@ struct Learned {
     lineage: Lineage,
     /// The members and their addresses, as last reported.
     members: BTreeMap<NodeID, String>,
+    /// The addresses that lead to our members, each with that member's own address. The two differ
+    /// behind NAT or a load balancer.
+    places: BTreeMap<String, String>,
     /// The latest leader that any node has named, and its term. The term is 0 if there was none.
     leader: NodeID,
     term: Term,
@@ -68,6 +76,44 @@ impl KnownCluster {
     /// If the client must not use that node. The error is the reason.
     pub fn check_lineage(&self, found: &Lineage) -> Result<(), &'static str> {
         self.lock().check_lineage(found)
+    }
+
+    /// Whether a node belongs to a restored cluster that has taken the place of ours. We have dialed
+    /// it `at` this address, and it reports these `members`.
+    ///
+    /// # Errors
+    /// If the client must not use that node. The error is the reason.
+    pub fn is_successor(
+        &self, found: &Lineage, at: &str, members: &BTreeMap<NodeID, String>,
+    ) -> Result<bool, &'static str> {
+        let learned = self.lock();
+        learned.check_lineage(found)?;
+        let is_other = found.cluster.zip(learned.lineage.cluster).is_some_and(|(a, b)| a != b);
+        if !is_other || learned.places.is_empty() {
+            return Ok(false);
+        }
+        let was_ours = |address: &str| learned.places.contains_key(address);
+        if was_ours(at) || members.values().any(|address| was_ours(address)) {
+            return Ok(true);
+        }
+        Err(
+            "it was restored from a backup, but at none of this cluster's addresses, so it may be a \
+             test. If it is meant to take over, restart this client",
+        )
+    }
+
+    /// Records that the address `at` leads to `node`, which we have accepted.
+    pub fn learn_place(&self, at: &str, node: NodeID, members: &BTreeMap<NodeID, String>) {
+        let Some(own) = members.get(&node) else { return };
+        let places = &mut self.lock().places;
+        places.retain(|_, member| members.values().any(|address| address == member));
+        places.extend(members.values().map(|address| (address.clone(), address.clone())));
+        places.insert(at.into(), own.clone());
+    }
+
+    /// Lets the client follow a restore wherever that is, because it has asked for one itself.
+    pub fn expect_restore(&self) {
+        self.lock().places.clear();
     }
 
     /// Checks the cluster name and the lineage of a node, and remembers them.

@@ -126,6 +126,12 @@ impl Metrics {
         gauge_with("little_raft_stopped_member", &self.labels, &more).set(u8::from(is_stopped));
     }
 
+    /// Takes back the claims of a stuck event loop. It sets them again at its next tick.
+    pub fn set_stuck(&self) {
+        self.is_leader.set(0);
+        self.is_healthy.set(0);
+    }
+
     /// Updates the metrics that describe the status of the node.
     pub(crate) fn set_status(&self, before: &NodeStatus, status: &NodeStatus, connections: usize) {
         let is_unreachable = |state| matches!(state, MemberState::Unreachable { .. });

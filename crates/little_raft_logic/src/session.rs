@@ -203,6 +203,8 @@ pub struct Session<T> {
     dial_patience: Duration,
     /// If the node has been telling us that it cannot serve our calls, when that started.
     failing_since: Option<Duration>,
+    /// When we first met a restored cluster, unless our own has shown a leader since.
+    met_successor_at: Option<Duration>,
     /// Why we gave up on the last connection.
     error: Option<String>,
     /// The ID that the cluster has assigned to this session. `None` until we have opened one.
@@ -435,6 +437,7 @@ impl<T: Clone> Session<T> {
             link: Link::Down,
             heard_at: Duration::ZERO,
             failing_since: None,
+            met_successor_at: None,
             error: None,
             id: None,
             used_at: 0,
@@ -555,6 +558,18 @@ impl<T: Clone> Session<T> {
         }
     }
 
+    /// Whether we are waiting for a dial to this address.
+    pub fn is_dialing(&self, address: &str) -> bool {
+        self.link == Link::Dialing && self.addresses.current == address
+    }
+
+    /// Says which dial has succeeded, ahead of [`connected`](Self::connected). It may be an earlier
+    /// one than the latest. `began` is when its lookup was over, which is no part of a round trip.
+    pub fn answered(&mut self, address: String, began: Duration) {
+        self.addresses.current = address;
+        self.dialed_at = began;
+    }
+
     /// Reports that we have connected to the address that [`poll`](Self::poll) returned.
     pub fn connected(&mut self, now: Duration, is_encrypted: bool) {
         self.link = Link::Handshake { is_encrypted };
@@ -652,8 +667,29 @@ impl<T: Clone> Session<T> {
         Ok(())
     }
 
+    /// Fails unless we may use this node. `known_cluster` explains the rules.
+    fn accept(&mut self, now: Duration, info: &ServerInfo) -> Result<(), String> {
+        let at = &self.addresses.current;
+        let has_our_name = self.known.name().as_ref() == Some(&info.cluster_name);
+        // `bootstrap --in-place` changes the cluster of the very node that it is waiting for.
+        let is_same_node = self.routing == Routing::Direct && self.link == Link::Up;
+        if has_our_name
+            && !is_same_node
+            && self.known.is_successor(&info.lineage, at, &info.addresses)?
+        {
+            let since = *self.met_successor_at.get_or_insert(now);
+            if now - since < self.timeouts.request {
+                return Err("it was restored from a backup, and the original may be running".into());
+            }
+        }
+        self.known.accept(&info.cluster_name, &info.lineage)?;
+        self.known.learn_place(at, info.node, &info.addresses);
+        self.met_successor_at.take_if(|_| info.leader.is_some());
+        Ok(())
+    }
+
     fn handle_handshake(&mut self, now: Duration, info: &ServerInfo) {
-        if let Err(reason) = self.known.accept(&info.cluster_name, &info.lineage) {
+        if let Err(reason) = self.accept(now, info) {
             return self.disconnected(now, &reason);
         }
         if let Some(found) = info.lineage.cluster {
@@ -814,8 +850,8 @@ impl<T: Clone> Session<T> {
         self.leave(now, "the cluster has forgotten this client");
     }
 
-    /// Ends the waits that have timed out, and resends calls. If this returns an address, dial it,
-    /// and abandon any dial that is still in progress.
+    /// Ends the waits that have timed out, and resends calls. If this returns an address, dial it.
+    /// You may abandon a dial that is still in progress, or let the two race.
     pub fn poll(&mut self, now: Duration) -> Option<String> {
         self.due.take_if(|due| *due <= now)?;
         let is_overdue = |call: &Pending<T>| call.wait_ends_at.is_some_and(|at| at <= now);
@@ -1372,9 +1408,65 @@ mod tests {
         let mut client = waiting_client();
         client.scout().handle_handshake(ZERO, &member(2, 3, 6));
         let lineage = Lineage { cluster: Some(2), predecessors: vec![1] };
+        client.known.expect_restore();
         client.handle_handshake(ZERO, &ServerInfo { lineage, ..member(1, 1, 2) });
         client.poll(millis(800));
         assert!(client.is_up());
+    }
+
+    /// The handshake of the leader of a cluster with these members. Cluster 2 was restored from 1.
+    fn leader_of(cluster: u8, members: &[&str]) -> ServerInfo {
+        let mut info = ServerInfo { node: NodeID(1), leader: Some(NodeID(1)), ..member(1, 1, 1) };
+        info.addresses = (1..).map(NodeID).zip(members.iter().map(ToString::to_string)).collect();
+        info.lineage.cluster = Some(cluster.into());
+        info.lineage.predecessors = (1..cluster).map(Into::into).collect();
+        info
+    }
+
+    /// Whether the client stays with the node that it finds at an address after so many seconds.
+    fn uses(client: &mut Session<()>, seconds: u64, at: &str, info: &ServerInfo) -> bool {
+        let now = Duration::from_secs(seconds);
+        client.answered(at.into(), now);
+        client.connected(now, false);
+        client.handle_handshake(now, info);
+        client.is_up()
+    }
+
+    #[test]
+    fn a_client_ignores_a_test_of_a_backup_on_a_former_member_even_during_an_outage() {
+        let mut client = client();
+        assert!(uses(&mut client, 0, "b:1", &leader_of(1, &["b:1", "a:1"])));
+        assert!(uses(&mut client, 1, "a:1", &leader_of(1, &["a:1"])));
+        for seconds in [2, 100] {
+            assert!(!uses(&mut client, seconds, "b:1", &leader_of(2, &["b:1"])));
+        }
+        assert!(uses(&mut client, 101, "a:1", &leader_of(1, &["a:1"])));
+    }
+
+    #[test]
+    fn a_client_follows_a_restore_at_one_of_its_addresses_once_its_cluster_is_gone() {
+        // It has either the address of a member, or the one that we dial.
+        for (at, member) in [("other:1", "a:1"), ("balancer:1", "b:1")] {
+            let mut client = client();
+            let restored = leader_of(2, &[member]);
+            for seconds in [0, 10] {
+                assert!(uses(&mut client, seconds, "balancer:1", &leader_of(1, &["a:1"])));
+                assert!(!uses(&mut client, seconds + 1, at, &restored), "ours is running");
+            }
+            assert!(uses(&mut client, 14, at, &restored));
+        }
+    }
+
+    #[test]
+    fn a_slow_lookup_does_not_make_a_client_more_patient_with_its_node() {
+        let mut client = client();
+        command(&mut client, 0);
+        assert_eq!(client.poll(ZERO).as_deref(), Some("one:1"));
+        assert_eq!(client.poll(millis(300)).as_deref(), Some("two:1"));
+        client.answered("one:1".into(), millis(10_000));
+        connect(&mut client, millis(10_001));
+        client.poll(millis(11_000));
+        assert!(client.is_dialing("one:1"), "the node was silent for a second");
     }
 
     #[test]

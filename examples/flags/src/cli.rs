@@ -1,6 +1,7 @@
 //! The command line.
 
 use crate::{shards, web};
+use env_logger::{Builder, Env, Target};
 use futures_util::future::try_join_all;
 use little_raft_cluster::{ClusterID, Config, Host, create};
 use std::env;
@@ -17,7 +18,10 @@ const USAGE: &str = "usage: flags new-cluster
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 pub(crate) fn main() -> ExitCode {
-    env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
+    // A replica logs on its own thread, so it must not have to wait for whoever reads our output.
+    let (log, _guard) = tracing_appender::non_blocking(std::io::stderr());
+    let mut logger = Builder::from_env(Env::new().default_filter_or("info"));
+    logger.target(Target::Pipe(Box::new(log))).init();
     if let Err(error) = run_command(&Vec::from_iter(env::args().skip(1))) {
         eprintln!("{error}");
         return ExitCode::FAILURE;

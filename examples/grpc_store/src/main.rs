@@ -69,7 +69,7 @@ fn parse_member(text: &str) -> Result<(NodeID, String), String> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("info")).init();
+    let _logger = little_raft_cli::init_logger("info");
     let Err(error) = run(Arguments::parse()).await else { return ExitCode::SUCCESS };
     eprintln!("{error}");
     ExitCode::FAILURE

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{self, error::TrySendError};
+use tokio::time::timeout;
 use tonic::transport::Endpoint;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -91,11 +92,18 @@ impl GrpcTransport {
 
 /// Opens a stream to the node at `address`, and returns the half that comes back.
 async fn dial(
-    address: String, outgoing: BoxStream<'static, Chunk>,
+    address: String, outgoing: BoxStream<'static, Chunk>, still_dialing: impl Fn(),
 ) -> io::Result<Streaming<Chunk>> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(io::Error::other)?;
     let endpoint = endpoint.connect_timeout(PATIENCE).http2_keep_alive_interval(PATIENCE);
-    let channel = endpoint.connect().await.map_err(|error| root_cause(&error))?;
+    let mut connecting = Box::pin(endpoint.connect());
+    let channel = loop {
+        match timeout(Duration::from_secs(1), &mut connecting).await {
+            Ok(result) => break result.map_err(|error| root_cause(&error))?,
+            // The node must not take a slow name server for a silent peer.
+            Err(_) => still_dialing(),
+        }
+    };
     let mut peer = PeerClient::new(channel);
     let exchange: BoxFuture<'_, _> = Box::pin(peer.exchange(outgoing));
     Ok(exchange.await.map_err(io::Error::other)?.into_inner())
@@ -117,7 +125,9 @@ impl Transport for GrpcTransport {
     }
 
     fn connect(&mut self, connection: ConnectionID, _node: NodeID, address: &str) {
-        let dialing = dial(address.to_string(), self.open(connection));
+        let arrivals = self.arrivals().clone();
+        let still_dialing = move || arrivals.dialing(connection);
+        let dialing = dial(address.to_string(), self.open(connection), still_dialing);
         let transport = self.clone();
         self.runtime.spawn(async move {
             match dialing.await {

@@ -158,8 +158,8 @@ fn a_process_whose_replica_fails_exits_although_its_input_is_still_open() {
     let mut cluster = Cluster::found();
     let mut failing = cluster.running.remove(&3).unwrap();
     wait_for("a read", || Some(failing.ask("list")).filter(|list| list.starts_with("jobs")));
-    // The storage notices that this file is missing when it begins its next segment.
-    fs::remove_file(PathBuf::from(cluster.data(3)).join("groups/main/identity")).unwrap();
+    // The storage notices that this file is missing at its next write.
+    fs::remove_file(PathBuf::from(cluster.data(3)).join("groups/main/lock")).unwrap();
     let status = wait_for("the process to exit", || {
         cluster.ask(&format!("add {}", "long".repeat(1000)));
         failing.child.try_wait().unwrap()

@@ -172,6 +172,7 @@ impl Client {
         let mut not_done = None;
         // The failure of the latest attempt that got no answer.
         let mut unanswered = None;
+        let mut may_come_back = self.nodes.len() > 1;
         while !self.nodes.is_empty() {
             let first = self.preferred.load(Ordering::Relaxed);
             for asked in 0..self.nodes.len() {
@@ -182,9 +183,12 @@ impl Client {
                     // A node that was reached but did not answer is the likeliest culprit.
                     return Err(unanswered.or(not_done).unwrap_or_else(no_nodes));
                 }
+                // The first node may only be slow to look up, which goes on while we ask the others.
+                // So we keep a share of the time for coming back to it.
+                let shares = self.nodes.len() - asked + usize::from(may_come_back);
                 left = match repeat {
                     // Split the remaining time, so that a silent node cannot use it all up.
-                    Repeat::Yes => MIN_READ_TIMEOUT.max(left / (self.nodes.len() - asked) as u32),
+                    Repeat::Yes => MIN_READ_TIMEOUT.max(left / shares as u32),
                     Repeat::No => left + RESPONSE_GRACE,
                 };
                 if self.is_patient {
@@ -223,6 +227,7 @@ impl Client {
                     return Err(status.into());
                 }
             }
+            may_come_back = false;
             tokio::time::sleep(PAUSE).await;
         }
         Err(no_nodes())

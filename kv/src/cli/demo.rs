@@ -1,7 +1,7 @@
 //! `kv demo`: three nodes in one process, to try things out.
 
 use crate::cli::failure::{Failure, Kind};
-use crate::cli::serve::{listen, stop_signal};
+use crate::cli::serve::{limit_shutdown, listen, stop_signal};
 use clap::Args;
 use kv::config::{Config, NodeConfig};
 use kv::database::Database;
@@ -38,6 +38,7 @@ pub(crate) async fn demo(demo: Demo) -> Result<(), Failure> {
         },
     };
     let config = config(&listeners, dir.path())?;
+    limit_shutdown(&config)?;
     let mut nodes = Vec::new();
     let mut servers = Vec::new();
     for (node, listener) in config.nodes.iter().zip(listeners) {

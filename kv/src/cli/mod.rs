@@ -185,7 +185,7 @@ pub(crate) fn run() -> ExitCode {
         Command::Serve(_) => "info",
         _ => "error",
     };
-    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or(level)).init();
+    let logger = little_raft_cli::init_logger(level);
     let output = arguments.shared.output;
     let threads = match &arguments.command {
         Command::Serve(serve) => serve.client_threads(),
@@ -195,7 +195,10 @@ pub(crate) fn run() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(output, &error.into()),
     };
-    match runtime.block_on(execute(arguments)) {
+    let result = runtime.block_on(execute(arguments));
+    // The log comes before the error.
+    drop(logger);
+    match result {
         Ok(code) => code,
         Err(failure) if failure.is_harmless() => ExitCode::SUCCESS,
         Err(failure) => fail(output, &failure),

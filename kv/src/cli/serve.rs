@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -61,6 +62,7 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     resolve(&own.raft)?;
     let listener = listen(&resolve(&http)?.to_string()).await?;
     let stop = stop_signal()?;
+    limit_shutdown(&config)?;
     little_raft_cli::raise_file_limit();
     if config.root_token_sha256.is_some() && config.tls.is_none() {
         log::warn!(
@@ -71,14 +73,23 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     let database = Database::start(config, &name)
         .await
         .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;
-    // This goes to standard output rather than the log, so that scripts can wait for it.
-    println!("{name} serves clients at {scheme}://{http}/; press Ctrl-C to stop");
+    // This goes to standard output rather than the log, so that scripts can wait for it. We don't wait
+    // ourselves, because that may be a full pipe.
+    let greeting = format!("{name} serves clients at {scheme}://{http}/; press Ctrl-C to stop");
+    std::thread::spawn(move || println!("{greeting}"));
     if let Err(error) = notify_systemd() {
         log::warn!("cannot tell systemd that the node has started: {error}");
     }
     http::serve(database, listener, stop)
         .await
         .map_err(|error| Failure::other(format!("{name} has failed: {error}")))
+}
+
+/// Makes sure that SIGTERM ends the process, even if the node or its disk hangs.
+pub(crate) fn limit_shutdown(config: &Config) -> io::Result<()> {
+    /// After the last request has timed out, this is ample for a handover and a checkpoint.
+    const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+    little_raft_cli::limit_shutdown(config.request_timeout + STOP_TIMEOUT)
 }
 
 /// Tells systemd that the service has started, if it is of `Type=notify`. We do not wait for a leader,

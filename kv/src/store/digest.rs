@@ -5,9 +5,9 @@
 //! every checkpoint and export, and verify it when we load those, since that reads all keys anyway.
 //! It also goes into the outcome of every command, which the nodes compare with each other.
 //!
-//! It does not cover the contents of values, because an update would then have to read the old
-//! value from disk. Values have checksums of their own. The digest protects against accidents, not
-//! attackers, and misses about one accident in four billion.
+//! It covers each value through the checksum in its key's entry, so an update does not have to read
+//! the old value from disk. The digest protects against accidents, not attackers, and misses about
+//! one accident in four billion.
 
 /// The sum of the hashes of a set's elements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

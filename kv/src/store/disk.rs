@@ -27,7 +27,8 @@
 //! take as long as the store is large, and would still miss any later damage. So we check what we
 //! read ourselves. Damage can surface in three ways:
 //!
-//! * **A row has changed.** Every row has a checksum of ours, which also covers its key.
+//! * **A row has changed.** Every row has a checksum of ours, which also covers its key. That of a
+//!   value is in its [`Entry`] instead, so it also reveals damage from before the value was written.
 //! * **A row is missing,** because a pointer leads to the wrong page. Values and changes are looked
 //!   up by number, so we notice at once. The other tables are only read when the file is opened,
 //!   and by then a later commit may have given the bad pointer a valid checksum. So we compare them
@@ -433,11 +434,11 @@ impl Writer {
             let mut chunk_start = first;
             let mut chunk_offset = None;
             for (sequence, (change, value)) in (first..).zip(changes) {
-                if let Some(value) = value {
+                if let Some((value, entry)) = value.zip(change.new.as_ref()) {
+                    entry.verify(value)?;
                     row.resize(lz4_flex::block::get_maximum_output_size(value.len()), 0);
                     let length = lz4_flex::compress_into(value, &mut row).map_err(corrupt)?;
                     row.truncate(length);
-                    row = append_checksum(&sequence.to_le_bytes(), row);
                     end_of_values.insert_before(sequence, &row[..])?;
                 }
                 // We only learn a change's length by encoding it. So we append it to the chunk, and
@@ -548,8 +549,9 @@ impl Reader {
         self.fuse.guard(|| {
             let row = self.values.get(entry.value_id)?;
             let row = row.ok_or_else(|| corrupt("a value is missing"))?;
-            let compressed = verify_checksum(&entry.value_id.to_le_bytes(), row.value())?;
-            Ok(lz4_flex::decompress(compressed, entry.value_bytes).map_err(corrupt)?.into())
+            let value = lz4_flex::decompress(row.value(), entry.value_bytes).map_err(corrupt)?;
+            entry.verify(&value)?;
+            Ok(value.into())
         })
     }
 

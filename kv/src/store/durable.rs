@@ -272,11 +272,7 @@ mod tests {
     #[test]
     fn a_damaged_value_keeps_the_file_closed_even_if_its_page_has_been_rewritten() {
         let dir = TempDir::new().unwrap();
-        let mut store = DurableStore::open(dir.path()).unwrap();
-        let put =
-            PutRequest { key: "a".into(), value: "brown fox".into(), ..PutRequest::default() };
-        let success = vec![RequestOp { request: Some(Op::RequestPut(put)) }];
-        apply(&mut store, Action::Txn(TxnRequest { success, ..TxnRequest::default() }));
+        let mut store = store_with(&dir, "brown fox");
         store.checkpoint(&Records::new(), &[]).unwrap();
         drop(store);
         let path = dir.path().join("store.redb");
@@ -309,6 +305,46 @@ mod tests {
         export[key + 2] = b'd';
         let other = TempDir::new().unwrap();
         assert!(DurableStore::open(other.path()).unwrap().import(&mut &export[..]).is_err());
+    }
+
+    fn store_with(dir: &TempDir, value: &'static str) -> DurableStore {
+        let mut store = DurableStore::open(dir.path()).unwrap();
+        let put = PutRequest { key: "a".into(), value: value.into(), ..PutRequest::default() };
+        let success = vec![RequestOp { request: Some(Op::RequestPut(put)) }];
+        apply(&mut store, Action::Txn(TxnRequest { success, ..TxnRequest::default() }));
+        store
+    }
+
+    #[test]
+    fn a_value_that_differs_in_one_bit_changes_the_digest_that_nodes_compare() {
+        let digest = |value| store_with(&TempDir::new().unwrap(), value).store.digest();
+        assert_eq!(digest("brown fox"), digest("brown fox"));
+        assert_ne!(digest("brown fox"), digest("crown fox"));
+    }
+
+    #[test]
+    fn a_value_that_changes_in_memory_is_not_written() {
+        let dir = TempDir::new().unwrap();
+        let mut store = store_with(&dir, "brown fox");
+        let mut change = store.store.changes(0).unwrap().remove(0);
+        change.new.as_mut().unwrap().value_id = store.store.history.end();
+        store.store.history.add(change, Some("crown fox".into()));
+        assert!(store.checkpoint(&Records::new(), &[]).is_err());
+    }
+
+    #[test]
+    fn an_export_with_a_changed_value_is_not_imported() {
+        let dir = TempDir::new().unwrap();
+        let mut export = Vec::new();
+        store_with(&dir, "brown fox").export().unwrap()(&mut export).unwrap();
+        let import = |export: &[u8]| {
+            let other = TempDir::new().unwrap();
+            DurableStore::open(other.path()).unwrap().import(&mut &*export)
+        };
+        import(&export).unwrap();
+        let value = export.windows(9).position(|bytes| bytes == b"brown fox").unwrap();
+        export[value] = b'c';
+        assert!(import(&export).is_err());
     }
 
     #[test]

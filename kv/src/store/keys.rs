@@ -8,6 +8,7 @@
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse};
 use crate::store::digest::{Digest, hash};
+use crate::store::disk::corrupt;
 use crate::store::history::{Change, Sequence};
 use crate::store::index::{Iter, Keys};
 use crate::store::{COMPACTED, DiskError, Error, FUTURE, Store, refuse};
@@ -47,6 +48,8 @@ pub struct Entry {
     pub lease: i64,
     /// The length of the value, in bytes.
     pub value_bytes: usize,
+    /// The CRC-32 of the value, as it was in the command that put it.
+    pub(super) value_checksum: u32,
     /// The sequence number under which the value is stored. Loading a snapshot renumbers old
     /// values, so this can differ between nodes.
     pub(super) value_id: Sequence,
@@ -75,7 +78,16 @@ pub(crate) struct Allowance {
 impl Entry {
     /// Hashes this entry and its key for the digest. All nodes get the same result.
     pub(super) fn hash(&self, key: &[u8]) -> Digest {
-        hash(key, [self.created, self.modified, self.version, self.lease, self.value_bytes as i64])
+        let Entry { created, modified, version, lease, value_bytes, value_checksum, .. } = *self;
+        hash(key, [created, modified, version, lease, value_bytes as i64, value_checksum.into()])
+    }
+
+    /// Fails unless `value` is still the one that was put.
+    pub(super) fn verify(&self, value: &[u8]) -> Result<(), DiskError> {
+        match crc32fast::hash(value) == self.value_checksum {
+            true => Ok(()),
+            false => Err(corrupt("a value does not match its checksum")),
+        }
     }
 
     /// An upper bound on the size of this entry and its key in a response.

@@ -73,8 +73,8 @@ const LEASE_OVERHEAD: u64 = 200;
 /// the B-tree, in a branch above it, and once more in the history when it is deleted.
 const KEY_COPIES: u64 = 3;
 /// The most that a deletion writes in addition to its key. Its [`Change`] has nine numbers, which
-/// take up to ten bytes each.
-const DELETION_BYTES: u64 = 90;
+/// take up to ten bytes each, and a checksum.
+const DELETION_BYTES: u64 = 95;
 /// The shortest TTL of a lease, in seconds. Shorter ones are rounded up, as with etcd's defaults.
 const MIN_TTL: i64 = 2;
 /// The longest TTL of a lease, in seconds. This is etcd's limit.
@@ -487,6 +487,7 @@ impl Store {
         if let Some(value) = &value {
             entry.value_id = self.history.end();
             entry.value_bytes = value.len();
+            entry.value_checksum = crc32fast::hash(value);
         }
         let old = self.keys.insert(&key, entry);
         if let Some(old) = &old {

@@ -16,6 +16,7 @@
 //! | a client's order | commands of one client are executed in their order |
 //! | calls have results | no call is invalid, and no method panics |
 //! | cluster time | it never goes back |
+//! | right clocks are not blamed | until a clock is set, no node warns that they differ or that the cluster time is ahead, however late its messages are |
 //! | snapshots load | a state can be written and loaded again, unless the disk is full |
 //! | backups load | a backup that was fetched to its end can be restored |
 //! | one directory is enough | `recover` has all that its node has shown |
@@ -140,6 +141,8 @@ enum Due {
     Run(Place),
     /// A packet from this socket may have arrived.
     Packet(Socket),
+    /// A node is still looking up the name that it dials.
+    Dialing(Socket),
     /// An attempt to connect has timed out.
     Unreachable(Socket),
     Start(usize),
@@ -204,6 +207,8 @@ pub struct Cluster<'w> {
     now: Duration,
     /// How far the true wall clock has jumped, in microseconds.
     jumped: u64,
+    /// Whether any wall clock has been set, be it right or wrong.
+    has_set_clocks: bool,
     /// The latest cluster time at which a state has wanted an entry.
     timer: u64,
     agenda: BTreeMap<(Duration, u64), Due>,
@@ -245,6 +250,7 @@ impl<'w> Cluster<'w> {
             random: Random::seed_from_u64(seed),
             now: Duration::ZERO,
             jumped: 0,
+            has_set_clocks: false,
             timer: 0,
             agenda: BTreeMap::new(),
             wakeups: BTreeMap::new(),
@@ -309,6 +315,7 @@ impl<'w> Cluster<'w> {
                 }
                 Due::Run(_) => {}
                 Due::Packet(from) => self.deliver(from),
+                Due::Dialing(socket) => self.notify_dialing(socket),
                 Due::Unreachable(socket) => self.notify_closed(socket, false),
                 Due::Start(host) => self.start(host)?,
                 Due::NextCall(client) => self.call(client),
@@ -493,6 +500,7 @@ impl<'w> Cluster<'w> {
     /// Opens a connection. Bytes that are sent before it is accepted follow it.
     fn dial(&mut self, from: Socket, address: &str) {
         let (host, resolved_at) = self.look_up(address);
+        let resolved_at = self.prolong_lookup(from, resolved_at);
         let Some(host) = host else { return self.schedule(resolved_at, Due::Unreachable(from)) };
         let place = Place::Host(host);
         let cuts = &self.network.cuts;
@@ -506,6 +514,28 @@ impl<'w> Cluster<'w> {
         let to = Socket { place, process, connection: ConnectionID(2 * self.unique()) };
         self.network.join(from, to, resolved_at);
         self.send(from, Packet::Connect);
+    }
+
+    /// Lets a node's lookup take its time, and tells the node so as the runtime would. Returns when
+    /// the lookup ends.
+    fn prolong_lookup(&mut self, socket: Socket, resolved_at: Duration) -> Duration {
+        let Place::Host(_) = socket.place else { return resolved_at };
+        // Our operator would not wait long enough for a `bootstrap`, which dials everybody twice.
+        let lookup = if self.founding.is_some() { Duration::ZERO } else { self.scenario.lookup };
+        let resolved_at = resolved_at + lookup;
+        for second in 1..=(resolved_at - self.now).as_secs() {
+            self.schedule(self.now + Duration::from_secs(second), Due::Dialing(socket));
+        }
+        resolved_at
+    }
+
+    fn notify_dialing(&mut self, socket: Socket) {
+        if let Place::Host(host) = socket.place
+            && let Some(process) = &mut self.hosts[host].process
+            && process.number == socket.process
+        {
+            process.inbox.push(Input::Event(Event::Dialing(socket.connection)));
+        }
     }
 
     fn deliver(&mut self, from: Socket) {
@@ -588,6 +618,7 @@ impl<'w> Cluster<'w> {
         let wall = self.wall();
         let counts = !self.is_outdated(number);
         let host = &mut self.hosts[number];
+        self.has_set_clocks |= self.jumped > 0 || host.clock_offset != 0;
         let next = host.run(self.now, wall, &mut self.random, &mut outputs);
         let Some(process) = &host.process else { return Ok(()) };
         let node = host.config.node;
@@ -596,6 +627,15 @@ impl<'w> Cluster<'w> {
             return violation("applied means applied", format!("node {node} reports {applied}"));
         }
         let raft = process.server.raft();
+        if raft.leader == Some(raft.id) && !self.has_set_clocks {
+            let skew = process.server.clock_skew();
+            let ahead = process.server.status().time_ahead;
+            if skew > host.config.timeouts.max_clock_skew || ahead.is_some() {
+                let detail =
+                    format!("node {node} finds a skew of {skew:?}, and a lead of {ahead:?}");
+                return violation("right clocks are not blamed", detail);
+            }
+        }
         let place = Place::Host(number);
         let process = process.number;
         if counts && raft.leader == Some(raft.id) {

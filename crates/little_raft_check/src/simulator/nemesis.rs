@@ -1,7 +1,7 @@
 //! The faults of networks, disks, processes and clocks. Each ends by itself.
 
 use super::host::Input;
-use super::network::Place;
+use super::network::{Place, SlowLink};
 use super::operator::Role;
 use super::scenario::pick;
 use super::violation::Violation;
@@ -54,6 +54,10 @@ impl Cluster<'_> {
             Fault::Misrouting => self.names.misroutes_until = until,
             Fault::ReusedAddress => return self.reuse_address(number, until),
             Fault::SlowLookups => self.names.slow_until = until,
+            Fault::SlowLink => {
+                let from = Place::Host(number);
+                self.network.slow_link = Some(SlowLink { from, since: self.now, until });
+            }
             Fault::FlippedBits => self.flips_bits_until = until,
             Fault::SlowNode => {
                 host.max_fsync = Duration::from_millis(pick(&[1, 200, 2_000], &mut self.random));
@@ -115,6 +119,7 @@ impl Cluster<'_> {
         self.note(format_args!("the faults end"));
         self.network.heal(self.now);
         self.names.end_faults();
+        self.network.slow_link = None;
         self.flips_bits_until = self.now;
         self.first_calm_call = Some(self.history.len());
         self.upgrade_new_node();

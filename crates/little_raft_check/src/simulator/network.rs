@@ -56,8 +56,18 @@ struct Pipe {
     reported: usize,
 }
 
+/// A machine whose link has a quarter of the speed that it needs, so that a queue builds up.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SlowLink {
+    pub(super) from: Place,
+    pub(super) since: Duration,
+    /// At this time, whatever is left in the queue gets through.
+    pub(super) until: Duration,
+}
+
 #[derive(Debug)]
 pub(super) struct Network {
+    pub(super) slow_link: Option<SlowLink>,
     pipes: BTreeMap<Socket, Pipe>,
     /// Packets from the first place to the second one wait, as they would be retransmitted.
     pub(super) cuts: BTreeSet<(Place, Place)>,
@@ -72,7 +82,7 @@ impl Network {
     pub(super) fn new(max_latency: Duration, bandwidth: Option<u64>) -> Network {
         let pipes = BTreeMap::new();
         let cuts = BTreeSet::new();
-        Network { pipes, cuts, max_latency, bandwidth, due: Vec::new() }
+        Network { slow_link: None, pipes, cuts, max_latency, bandwidth, due: Vec::new() }
     }
 
     /// Creates a connection, whose first packet leaves at `opens_at`.
@@ -90,6 +100,11 @@ impl Network {
         let Some(pipe) = self.pipes.get_mut(&from) else { return };
         let latency = self.max_latency.mul_f64(random.random_range(0.2..1.0));
         pipe.busy_until = pipe.busy_until.max(now + latency);
+        if let Some(SlowLink { from: place, since, until }) = self.slow_link
+            && place == from.place
+        {
+            pipe.busy_until = pipe.busy_until.max(until.min(since + 4 * (now - since)));
+        }
         pipe.queued += packet.length();
         let packets = match (packet, self.bandwidth) {
             (Packet::Bytes(bytes), Some(_)) => {

@@ -26,6 +26,8 @@ pub enum Fault {
     ReusedAddress,
     /// For a while, it takes seconds to look up an address.
     SlowLookups,
+    /// For a while, what one node sends arrives ever later, but without a pause.
+    SlowLink,
     /// For a while, some packets arrive with a flipped bit.
     FlippedBits,
     /// Fsyncs and methods become slow on one node.
@@ -106,6 +108,7 @@ impl Fault {
             Misrouting,
             ReusedAddress,
             SlowLookups,
+            SlowLink,
             FlippedBits,
             SlowNode,
             HangingDisk,
@@ -199,6 +202,8 @@ pub struct Scenario {
     pub tick: Duration,
     /// What follows once the cluster has recovered, if anything.
     pub epilogue: Option<Epilogue>,
+    /// How long it takes a node to look up a name, even after the faults have ended.
+    pub lookup: Duration,
 }
 
 impl Scenario {
@@ -231,6 +236,7 @@ impl Scenario {
             compare: Duration::from_millis(200),
             tick: Duration::from_millis(100),
             epilogue: None,
+            lookup: Duration::ZERO,
         }
     }
 
@@ -243,6 +249,11 @@ impl Scenario {
             2 => scenario.epilogue = Some(Epilogue::SlowDisks),
             3 => scenario.fsync_delays = vec![pick(&SLOW_FSYNCS, random); MAX_MEMBERS],
             4 => scenario.fsync_delays = vec![Duration::ZERO, SLOW_FSYNCS[0], SLOW_FSYNCS[1]],
+            // A change takes many dials, so with such lookups it would not end in time.
+            5 if random.random() => {
+                scenario.lookup = Duration::from_secs(6);
+                scenario.faults = vec![Fault::Reset, Fault::Partition, Fault::Crash];
+            }
             _ => {}
         }
         // An epilogue is long, so we keep the rest of its run short, and let its nodes tick less often.
@@ -299,6 +310,7 @@ impl Scenario {
             compare: Duration::from_secs(1),
             tick: Duration::from_millis(20),
             epilogue: None,
+            lookup: Duration::ZERO,
         }
     }
 

@@ -9,9 +9,9 @@ use super::format::{corrupt, strip_format_line};
 use crate::entries::{SnapshotData, write_with_checksum};
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
-use little_raft_disk::{Identity, check_owner, explain, open_patiently, write_atomically};
+use little_raft_disk::{Identity, Paced, check_owner, explain, open_patiently, write_atomically};
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 const MAGIC: &str = "little_raft_cluster state";
@@ -49,7 +49,7 @@ impl SnapshotFiles {
         let header = format!("{MAGIC} 1\n{}", self.label(last));
         let written = write_atomically(&path, |file, _| {
             file.write_all(header.as_bytes())?;
-            write_data(&mut Paced { file, unsynced: 0 })?;
+            write_data(&mut Paced::new(file, &|| Ok(())))?;
             open_patiently(|| file.try_clone())
         });
         Ok((written.map_err(|error| explain(error, "write", &path))?, header.len() as u64))
@@ -111,43 +111,6 @@ impl SnapshotFiles {
     /// The second line of a file, which tells us if it was renamed or comes from elsewhere.
     fn label(&self, LogId { term, index }: LogId) -> String {
         format!("{} {index} {term}\n", self.identity.cluster)
-    }
-}
-
-/// A file that is fsynced every few megabytes. With a single fsync at the end, those of the log
-/// would have to wait for the whole snapshot.
-pub(crate) struct Paced<'a> {
-    file: &'a mut File,
-    unsynced: usize,
-}
-
-impl Write for Paced<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        /// A solid-state disk writes this much in a few milliseconds.
-        const STEP_BYTES: usize = 4 << 20;
-        if self.unsynced >= STEP_BYTES {
-            self.file.sync_data()?;
-            self.unsynced = 0;
-        }
-        let count = self.file.write(bytes)?;
-        self.unsynced += count;
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
-}
-
-impl Read for Paced<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read(buffer)
-    }
-}
-
-impl Seek for Paced<'_> {
-    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        self.file.seek(position)
     }
 }
 

@@ -49,7 +49,7 @@ impl<S: State> Shared<S> {
 }
 
 impl<S: State> Timed for Shared<S> {
-    fn tick(&self, now: Instant) {
+    fn tick(&self, now: Instant) -> bool {
         let mut wakers = Wakers::default();
         let mut calls = self.calls.lock();
         calls.expire(now, &mut wakers);
@@ -58,9 +58,14 @@ impl<S: State> Timed for Shared<S> {
             self.notify();
         }
         drop(calls);
-        if self.remote.is_stuck(now) {
+        let is_stuck = self.remote.is_stuck(now);
+        if is_stuck {
             self.publisher.publish(|update| update.leader = None);
-            self.remote.warn("is stuck on its disk, in `apply` or behind a slow read");
         }
+        is_stuck
+    }
+
+    fn warn(&self) {
+        self.remote.warn("is stuck on its disk, in `apply` or behind a slow read");
     }
 }

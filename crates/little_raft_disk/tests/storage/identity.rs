@@ -82,8 +82,20 @@ fn a_replica_leaves_a_directory_alone_that_has_taken_the_place_of_its_own() {
     storage.persist(next_vote(&None)).unwrap();
     fs::rename(&dir, parent.path().join("old")).unwrap();
     little_raft_disk::create(&dir, ClusterID::random(), 1).unwrap();
-    assert_eq!(storage.persist(with_snapshot()).unwrap_err().kind(), ErrorKind::InvalidInput);
+    assert!(storage.persist(with_snapshot()).is_err());
     assert!(read_files(&dir).values().all(Vec::is_empty));
+}
+
+#[cfg(unix)]
+#[test]
+fn nothing_is_acknowledged_once_the_directory_has_moved() {
+    let dir = new_dir();
+    let elsewhere = new_dir();
+    let mut storage = open(dir.path());
+    storage.load().unwrap();
+    storage.persist(next_vote(&None)).unwrap();
+    fs::rename(&dir, elsewhere.path().join("moved")).unwrap();
+    assert!(storage.persist(next_vote(&None)).is_err());
 }
 
 #[test]

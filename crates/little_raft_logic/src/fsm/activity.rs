@@ -11,6 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The name under which we report the checkpoint of a durable state.
 pub(crate) const CHECKPOINT: &str = "Durable::checkpoint";
 
+/// The name under which we report whatever the applier does between calls.
+const BETWEEN_CALLS: &str = "apply thread";
+
 /// Stores a call site where the next process can find it after a crash.
 pub(crate) type Journal = Arc<dyn Fn(&CallSite) + Send + Sync>;
 
@@ -51,6 +54,16 @@ impl Activity {
         self.is_migrating.store(is_migrating, Ordering::Relaxed);
     }
 
+    /// Records that the applier is no longer idle. It can hang outside of any call too, for example
+    /// in the logger. That is not worth a write to the journal.
+    pub(crate) fn wake(&self, index: Index) {
+        let mut running = self.lock();
+        if running.site.method.is_empty() {
+            running.serial += 1;
+            running.site = CallSite::thread(BETWEEN_CALLS, index);
+        }
+    }
+
     /// Records the start of a call that is not a write.
     pub(crate) fn begin(&self, method: &str, index: Index, origin: Option<Origin>) {
         self.set(method, index, false, origin);
@@ -82,12 +95,10 @@ impl Activity {
     /// hangs in that write, the watchdog must still see a call that does not return.
     pub(crate) fn end(&self) {
         let mut running = self.lock();
-        if running.site.method.is_empty() {
-            return;
-        }
+        let was_in_call = !matches!(running.site.method.as_str(), "" | BETWEEN_CALLS);
         running.origin = None;
         drop(running);
-        if let Some(journal) = &self.journal {
+        if was_in_call && let Some(journal) = &self.journal {
             journal(&CallSite::default());
         }
         self.lock().site = CallSite::default();

@@ -290,6 +290,7 @@ impl Applier {
     /// If the node has to stop, because its program cannot apply an entry, has diverged, or has
     /// reported a failure of the host, such as a full disk.
     pub fn perform(&mut self, now: Duration, task: Task) -> Result<(), Error> {
+        self.shared.activity.wake(self.last().index);
         match task {
             Task::Apply { id, batch, origins, reservations: _held } => {
                 self.apply(id, &batch, origins)?;
@@ -335,6 +336,7 @@ impl Applier {
     /// # Errors
     /// If the host has failed, for example because the disk of a durable state is full.
     pub fn flush(&mut self, now: Duration) -> Result<(), Error> {
+        self.shared.activity.wake(self.last().index);
         let is_due = self.reruns.fire_if_due(now, self.timeouts.query_again);
         if take(&mut self.has_news) || is_due {
             for query in take(&mut self.parked) {

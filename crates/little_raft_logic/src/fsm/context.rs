@@ -37,8 +37,8 @@ thread_local! {
 /// - `Node::watch` and `Node::read_when` see the time of the latest log entry. A read that is not
 ///   linearizable sees that or any later time.
 /// - It is the time that a quorum of the nodes' clocks has reached. One wrong clock out of three,
-///   or two out of five, have no effect, whether they are set wrong or run too fast. It lags behind
-///   the clocks by the time that a message takes from one node to another. A node that is down counts
+///   or two out of five, have no effect, whether they are set wrong or run too fast. It agrees
+///   with the clocks to within a round trip between the nodes. A node that is down counts
 ///   as a clock that is behind.
 /// - If the clocks of a quorum were ahead and get corrected, the time continues from where it was,
 ///   and runs 1% slower than the clocks until they catch up. If they were behind, it jumps ahead.
@@ -63,8 +63,8 @@ pub fn at<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
     with(&NOW, Some(time), run)
 }
 
-/// In a linearizable query on the leader's apply thread, the cluster time at which its ReadIndex
-/// began. Anywhere else, this is [`now`].
+/// In a query on the apply thread, the latest cluster time that the node knew of when the query
+/// arrived. On the leader, that is at most 20 ms old. Anywhere else, this is [`now`].
 ///
 /// Unlike `now`, it does not lag while writes are in flight, so it can be compared with another
 /// clock. But it must not be compared with the state, which lacks those writes.

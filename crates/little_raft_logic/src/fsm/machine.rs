@@ -12,14 +12,14 @@
 //! 3. If it has an idempotency key, the key must be new. Otherwise we return the first result.
 //! 4. Its method must have been enabled, which means that every member's program has it.
 //!
-//! Then we call the method, add its result to the digest for the divergence check, and remember the
-//! result for duplicates. A panic counts as a result, because it happens on every node. An error
+//! Then we call the method, add its arguments and its result to the digest for the divergence check,
+//! and remember the result for duplicates. A panic counts as a result, because it happens on every node. An error
 //! that only concerns this node, such as a full disk or a program that is too old, must not become
 //! a result, so we stop the node instead.
 
 use crate::codec::encoding::encode;
 use crate::codec::nesting::with_new_arguments;
-use crate::codec::structure::mix_bytes;
+use crate::codec::structure::{mix, mix_bytes};
 use crate::codec::values::{packed_unit, within_limit};
 use crate::error::{Error, ErrorKind};
 use crate::fsm::activity::{Activity, CHECKPOINT};
@@ -29,7 +29,7 @@ use crate::fsm::program::{AnyState, Program};
 use crate::fsm::results::{Difference, Results};
 use crate::fsm::service::{NoResult, PROTOCOL_PREFIX, query_capability, version_in, version_of};
 use crate::fsm::shared::Limits;
-use crate::fsm::snapshot::{self, Captured, Description, Import};
+use crate::fsm::snapshot::{self, Captured, Description, Format, Import, NextFormat};
 use crate::fsm::system::{StateHeader, System};
 use crate::fsm::timers::{call_due, stays_due};
 use crate::proto::frame::{Code, MAX_RESULT};
@@ -48,7 +48,7 @@ use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// The initial capacity of a reply. A small result fits, and allocators hand out little less anyway.
@@ -86,8 +86,7 @@ pub struct Machine {
     pub(crate) program: Program,
     state: Box<dyn AnyState>,
     system: System,
-    /// Set if the state does not survive MessagePack. See [`Captured::write`].
-    needs_ron: Arc<AtomicBool>,
+    next_format: NextFormat,
     /// This program's queries that have not been enabled yet. There are usually none.
     held_back: Vec<&'static str>,
     /// Always true, because a slow query on the apply thread must always make way for the writes.
@@ -128,7 +127,7 @@ impl Machine {
         Ok(Machine {
             program: program.clone(),
             state,
-            needs_ron: Arc::default(),
+            next_format: NextFormat::default(),
             held_back: held_back(program, &system.header),
             must_yield: Arc::new(AtomicBool::new(true)),
             system,
@@ -221,8 +220,8 @@ impl Machine {
         let text = format!(
             "{suspect} returned a different result on this node than on a quorum, between log \
              indices {since} and {}. If this node runs a new version of the program, go back to \
-             the previous one. Otherwise the method is not deterministic, or the state is corrupt: \
-             see \"Diverged\" in the runbook",
+             the previous one. Otherwise the method is not deterministic, or this node's data is \
+             corrupt: see \"Diverged\" in the runbook",
             agreed.index
         );
         Err(Error::new(ErrorKind::Diverged, text))
@@ -367,7 +366,9 @@ impl Machine {
             reply = vec![Code::Panicked as u8];
             0
         };
-        self.system.results.add(index, method, digest);
+        // The arguments count too. If they were damaged in our memory, a method may well store them
+        // and still return the same as on the other nodes.
+        self.system.results.add(index, method, mix(digest, crc32fast::hash(arguments).into()));
         self.limits.result_sizes.record(method, reply.len());
         // A result that is too large to be sent may also be too large to be stored with its session.
         if let Cow::Owned(error) = within_limit(&reply[1..], MAX_RESULT) {
@@ -471,13 +472,13 @@ impl Machine {
     /// Captures everything, so that another thread can write it out. A durable state must have just
     /// had a checkpoint.
     pub fn capture(&self) -> Captured {
-        let is_ron = self.needs_ron.load(Ordering::Relaxed);
+        let format = *self.next_format.lock();
         Captured {
             system: self.system.clone(),
-            state: self.state.capture(is_ron),
+            state: self.state.capture(format == Format::Ron),
             program: self.program.clone(),
-            is_ron,
-            needs_ron: self.needs_ron.clone(),
+            format,
+            next_format: self.next_format.clone(),
         }
     }
 

@@ -26,8 +26,7 @@ use little_raft::LogId;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The version is separate from that of the data directory, because backups outlive the directories
 /// that they came from.
@@ -94,14 +93,33 @@ impl Import {
     }
 }
 
+/// How an in-memory state is written. Some types survive only RON, which is much slower.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Format {
+    #[default]
+    MessagePack,
+    Ron,
+}
+
+/// The format for the next capture of a state. We only learn whether one works by trying it, on
+/// another thread, so each capture has a handle with which it can change the choice.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NextFormat(Arc<Mutex<Format>>);
+
+impl NextFormat {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Format> {
+        let NextFormat(format) = self;
+        format.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// A state as it was at one moment. Another thread can write it out while the state keeps changing.
 pub struct Captured {
     pub(super) system: System,
     pub(super) state: Capture,
     pub(super) program: Program,
-    pub(super) is_ron: bool,
-    /// Tells the machine which format its next capture should use.
-    pub(super) needs_ron: Arc<AtomicBool>,
+    pub(super) format: Format,
+    pub(super) next_format: NextFormat,
 }
 
 impl Captured {
@@ -113,14 +131,13 @@ impl Captured {
     /// Writes the state to an empty file, and then loads it from there on trial. That catches
     /// types which serialize but do not deserialize, while we still have the log.
     ///
-    /// Some types survive only RON, which is much slower than MessagePack. If the state is to
-    /// blame for a failure in MessagePack, this returns `None`: capture it again, and the machine
-    /// uses RON for as long as that works. A failure of the disk never changes the format.
+    /// Returns `None` if the state does not survive MessagePack. Capture it again then, and it will
+    /// be RON for as long as that works. A failure of the disk never changes the format.
     ///
     /// # Errors
     /// If the disk fails, or the state survives neither format.
     pub fn write(self, file: &mut (impl Read + Write + Seek)) -> io::Result<Option<Description>> {
-        let Captured { system, state, program, is_ron, needs_ron } = self;
+        let Captured { system, state, program, format, next_format } = self;
         let error = match write(file, &system, state)? {
             Ok(()) => {
                 file.rewind()?;
@@ -133,14 +150,17 @@ impl Captured {
             }
             Err(error) => error,
         };
-        // After a failure, the next capture tries the other format. That includes going back to
-        // MessagePack, because the state may have changed so that only MessagePack works now. The
-        // exception is a state that is nested too deeply. Cloning it would overflow the stack
-        // sooner or later, and only a capture as RON checks the depth first, so it stays with RON.
-        // The encoder reports too much nesting as `InvalidInput`.
+        if format == Format::MessagePack {
+            *next_format.lock() = Format::Ron;
+            return Ok(None);
+        }
+        // A later state may survive MessagePack again. But one that is nested too deeply stays with
+        // RON, because only that checks the depth before cloning it can overflow the stack.
         let is_too_deep = error.kind() == ErrorKind::InvalidInput;
-        needs_ron.store(!is_ron || is_too_deep, Ordering::Relaxed);
-        if is_ron { Err(error) } else { Ok(None) }
+        if !is_too_deep {
+            *next_format.lock() = Format::MessagePack;
+        }
+        Err(error)
     }
 }
 

@@ -51,7 +51,7 @@ pub struct PendingQuery {
     pub(crate) time: u64,
     /// When it was given that time, on the monotonic clock.
     pub(crate) since: Duration,
-    /// See [`leader_time`](crate::fsm::context::leader_time). It is 0 on a follower.
+    /// See [`leader_time`](crate::fsm::context::leader_time).
     pub(crate) leader_time: u64,
     /// Its reservation in the budget for parked queries, once it has been parked.
     pub(crate) parked: Option<Reservation>,
@@ -60,18 +60,10 @@ pub struct PendingQuery {
 }
 
 impl PendingQuery {
-    pub(crate) fn new(origin: Origin, body: &[u8]) -> PendingQuery {
+    pub(crate) fn new(origin: Origin, body: &[u8], leader_time: u64) -> PendingQuery {
         let body = Bytes::copy_from_slice(body);
         let since = Duration::ZERO;
-        PendingQuery {
-            origin,
-            body,
-            time: 0,
-            since,
-            leader_time: 0,
-            parked: None,
-            needs_view: false,
-        }
+        PendingQuery { origin, body, time: 0, since, leader_time, parked: None, needs_view: false }
     }
 
     pub(crate) fn call(&self) -> Query<'_> {

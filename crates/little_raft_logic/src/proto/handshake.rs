@@ -201,11 +201,6 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    /// Whether both were written by the same run of the same directory.
-    pub fn has_incarnation_of(&self, other: &Metadata) -> bool {
-        self.history.last() == other.history.last()
-    }
-
     /// Whether `incarnation` was a start of this copy of the directory.
     pub(crate) fn includes(&self, incarnation: Incarnation) -> bool {
         self.history.get(incarnation.counter) == Some(&incarnation.token)

@@ -146,9 +146,9 @@ pub(crate) enum PeerMessage {
     /// Keeps an idle connection open.
     Keepalive,
     /// The sender's wall clock and the latest cluster time that it knows of, both in microseconds
-    /// since 1970. `epoch` is how many resets that time has been through. This precedes each Raft
-    /// message.
-    Clock { wall: u64, epoch: u32, cluster_time: u64 },
+    /// since 1970. `echo` is the latest `wall` that it has got from the receiver, or 0. `epoch` is
+    /// how many resets the cluster time has been through. This precedes each Raft message.
+    Clock { wall: u64, echo: u64, epoch: u32, cluster_time: u64 },
     /// The sender is alive, but its response to an Append or its vote will take a while, because it
     /// is receiving a long message or waiting for its disk.
     Busy,

@@ -57,7 +57,8 @@ pub struct NodeStatus {
     pub disk_alert: Option<String>,
     /// The progress of an export or a backup that this node is writing.
     pub writing: Option<Progress>,
-    /// A call that has been running for longer than `NodeBuilder::stuck_after`.
+    /// A call that has been running for longer than `NodeBuilder::stuck_after`, or a thread of the
+    /// node that has stopped responding.
     pub stuck_in: Option<CallSite>,
     /// The call that was running when this node's previous process ended. This is cleared once the
     /// state has got past that call.
@@ -110,13 +111,20 @@ impl Lineage {
 pub struct CallSite {
     /// The name of the method. If the node was running some other part of your code, this is
     /// `Node::read_with`, `Node::watch`, `State::capture`, `State::view`, `Durable::checkpoint` or
-    /// `Service::MIGRATE`.
+    /// `Service::MIGRATE`. Otherwise, it names a thread: `event loop`, `apply thread` or `WAL`.
     pub method: String,
     /// The log index of the call or, for a read, of the state that it ran on.
     pub index: usize,
     /// True if the call is in the log, which means that every node runs it, and runs it again after
     /// a restart.
     pub is_write: bool,
+}
+
+impl CallSite {
+    /// Stands for a thread that is not in any particular call.
+    pub(crate) fn thread(name: &str, index: usize) -> CallSite {
+        CallSite { method: name.into(), index, is_write: false }
+    }
 }
 
 impl fmt::Display for CallSite {
@@ -333,6 +341,13 @@ impl NodeStatus {
             );
         }
         Ok(())
+    }
+
+    /// What is left of this status once the event loop has stopped confirming it.
+    #[doc(hidden)]
+    pub fn with_stuck_event_loop(&self) -> NodeStatus {
+        let stuck_in = Some(CallSite::thread("event loop", self.applied));
+        NodeStatus { stuck_in, leader: None, ..self.clone() }
     }
 
     /// The nodes that vote.

@@ -90,7 +90,10 @@ impl Bootstrap {
         let initial_nodes = match survey(now, request, nodes, config, peers) {
             Ok(Founder::Own(initial_nodes)) => initial_nodes,
             // Scripts start the nodes and bootstrap them right away, so give them some time.
-            Err(Unavailable(reason)) if now - began_at < config.timeouts.peer_silence => {
+            // A dial that is still looking up a name does not show that a node is down either.
+            Err(Unavailable(reason))
+                if now - began_at < config.timeouts.peer_silence || !peers.has_tried_all() =>
+            {
                 return Err(Blocked(reason));
             }
             other => {

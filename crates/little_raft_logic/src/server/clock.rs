@@ -27,6 +27,13 @@
 //! 1900 s later                12:33:10   12:33:11   19:33:30   12:33:11   12:33:11
 //! ```
 //!
+//! # Slow links
+//!
+//! A clock has moved on by the time its reading arrives, and behind a long queue that can be by a
+//! minute. So each message also echoes the receiver's own latest reading, which gives us a round
+//! trip as in NTP, and with it [`Bounds`] on the sender's clock. Within the bounds, the time follows
+//! the leader's monotonic clock. We only correct it, or warn about a clock, if they prove it wrong.
+//!
 //! # Resetting the time
 //!
 //! Slewing takes 100 minutes to absorb a lead of one minute, and a century to absorb a year. If a
@@ -67,10 +74,11 @@ impl Clock {
     /// Advances the cluster time and returns it, for the leader to stamp an entry or a read with.
     pub(super) fn advance(&mut self, now: Now, raft: &NodeRaft, rosters: &Rosters) -> u64 {
         self.follow_epoch(rosters);
-        // If we know too few clocks, we pass 0. That looks as if the clocks had been set far back,
-        // so the time carries on from where it was, following our monotonic clock.
-        let clocks = self.quorum_time(now, raft);
-        self.time.advance(clocks.unwrap_or_default(), now.monotonic)
+        let mut clocks = self.quorum_time(now, raft);
+        // A time that is too late can never be taken back. So where the bounds leave room, we don't
+        // let it get ahead of our own wall clock either.
+        clocks.latest = clocks.latest.min(now.wall).max(clocks.earliest);
+        self.time.advance(clocks, now.monotonic)
     }
 
     /// Records a cluster time that a leader has used in `epoch`.
@@ -89,29 +97,32 @@ impl Clock {
         }
     }
 
-    /// The time that the clocks of a quorum have reached, or `None` if we know too few of them.
-    fn quorum_time(&self, now: Now, raft: &NodeRaft) -> Option<u64> {
-        // This is the rule for the commit index, applied to clocks: the highest value that a quorum
-        // has reached. `None` sorts first, so an unknown clock counts as the earliest.
-        raft.log.membership().reached_by_quorum(|id| self.read(now, raft, id))
+    /// The time that the clocks of a quorum have reached. This is the rule for the commit index,
+    /// applied to clocks.
+    fn quorum_time(&self, now: Now, raft: &NodeRaft) -> Bounds {
+        let voters = raft.log.membership();
+        Bounds {
+            earliest: voters.reached_by_quorum(|id| self.read(now, raft, id).earliest),
+            latest: voters.reached_by_quorum(|id| self.read(now, raft, id).latest),
+        }
     }
 
-    /// Estimates a replica's wall clock from its last reading. Returns `None` if we have no recent
-    /// one.
+    /// What a replica's wall clock shows now, going by its last reading if that is recent.
     ///
     /// The reading of a node that is down, or that used to be the leader, can be months old. If
     /// that clock was wrong at the time, it would form a quorum with one that is wrong today. We
     /// can do without such readings, because a leader hears from a quorum all the time.
-    fn read(&self, now: Now, raft: &NodeRaft, replica: ReplicaID) -> Option<u64> {
+    fn read(&self, now: Now, raft: &NodeRaft, replica: ReplicaID) -> Bounds {
         if replica == raft.id {
-            return Some(now.wall);
+            return Bounds { earliest: now.wall, latest: now.wall };
         }
-        let reading = self.readings.get(&replica)?;
+        let Some(reading) = self.readings.get(&replica) else { return Bounds::UNKNOWN };
         let age = microseconds_between(reading.at, now.monotonic);
         if age > MAX_READING_AGE {
-            return None;
+            return Bounds::UNKNOWN;
         }
-        Some(reading.clock.saturating_add(age))
+        let earliest = reading.clock.saturating_add(age);
+        Bounds { earliest, latest: earliest.saturating_add(reading.round_trip) }
     }
 
     /// The latest cluster time that a leader has used, as far as this node knows.
@@ -119,12 +130,15 @@ impl Clock {
         self.time.latest
     }
 
-    pub(super) fn message(&self, now: Now) -> PeerMessage {
-        PeerMessage::Clock { wall: now.wall, epoch: self.epoch, cluster_time: self.time.latest }
+    pub(super) fn message(&self, now: Now, to: ReplicaID) -> PeerMessage {
+        let echo = self.readings.get(&to).map_or(0, |reading| reading.clock);
+        let Clock { epoch, time, .. } = self;
+        PeerMessage::Clock { wall: now.wall, echo, epoch: *epoch, cluster_time: time.latest }
     }
 
-    pub(super) fn set_reading(&mut self, now: Duration, replica: ReplicaID, clock: u64) {
-        self.readings.insert(replica, Reading { clock, at: now });
+    pub(super) fn set_reading(&mut self, now: Now, replica: ReplicaID, clock: u64, echo: u64) {
+        let round_trip = now.wall.saturating_sub(echo);
+        self.readings.insert(replica, Reading { clock, round_trip, at: now.monotonic });
     }
 
     /// Returns the time that `reset-time` should go back to, which is the time on a quorum's
@@ -132,7 +146,7 @@ impl Clock {
     pub(super) fn time_reset_target(
         &self, now: Now, raft: &NodeRaft, limit: Duration,
     ) -> Option<u64> {
-        let clocks = self.quorum_time(now, raft)?;
+        let clocks = self.quorum_time(now, raft).latest;
         (Duration::from_micros(self.time.latest.saturating_sub(clocks)) > limit).then_some(clocks)
     }
 
@@ -143,6 +157,16 @@ impl Clock {
         Some(Duration::from_secs((self.time.latest - clocks).div_ceil(1_000_000)))
     }
 
+    /// On the leader, how far each member's clock is ahead of the one that is furthest behind, at least.
+    pub(super) fn offsets(&self, now: Now, raft: &NodeRaft) -> BTreeMap<ReplicaID, Duration> {
+        let members = raft.log.membership().members().into_iter();
+        let mut clocks: BTreeMap<_, _> = members.map(|id| (id, self.read(now, raft, id))).collect();
+        clocks.retain(|_, clock| *clock != Bounds::UNKNOWN);
+        let first = clocks.values().map(|clock| clock.latest).min().unwrap_or_default();
+        let offset = |clock: Bounds| Duration::from_micros(clock.earliest.saturating_sub(first));
+        clocks.into_iter().map(|(id, clock)| (id, offset(clock))).collect()
+    }
+
     /// On the leader, warns if the clocks differ by more than `limit`, or if the cluster time is
     /// that far ahead of them. Returns the largest difference between two members' clocks.
     pub(super) fn check(
@@ -151,18 +175,18 @@ impl Clock {
         if let Some(ahead) = self.ahead(now, raft, limit) {
             self.ahead_warning.remind(now.monotonic, &describe_time_ahead(ahead));
         }
-        let members = raft.log.membership().members().into_iter();
-        let read = |id| Some((rosters.get(id)?.node, self.read(now, raft, id)?));
-        let clocks: BTreeMap<_, _> = members.filter_map(read).collect();
-        let first = clocks.values().min().copied().unwrap_or_default();
-        let ahead = |clock: &u64| Duration::from_micros(clock - first);
-        let skew = clocks.values().map(ahead).max().unwrap_or_default();
+        let offsets = self.offsets(now, raft);
+        let skew = offsets.values().max().copied().unwrap_or_default();
         if skew > limit {
-            let describe = |(node, clock)| format!("node {node}: {}", ahead(clock).as_secs());
+            let describe = |(replica, offset): (ReplicaID, Duration)| {
+                Some(format!("node {}: {}", rosters.get(replica)?.node, offset.as_secs()))
+            };
+            let mut parts: Vec<_> = offsets.into_iter().filter_map(describe).collect();
+            parts.sort();
             let text = format!(
                 "the clocks of the nodes differ. Offsets from the earliest clock, in seconds: {}. \
                  Fix the ones that are wrong",
-                clocks.iter().map(describe).collect::<Vec<_>>().join(", ")
+                parts.join(", ")
             );
             self.skew_warning.remind(now.monotonic, &text);
         }
@@ -170,9 +194,29 @@ impl Clock {
     }
 }
 
-/// If the clocks are further than this from where we expected them, somebody has set them. Smaller
-/// differences are jitter in the delay of messages. The value is a guess: 100 ms is well above the
-/// jitter of a healthy network, and about the precision that timers promise.
+/// What a peer's wall clock showed, and when we learned that on our monotonic clock.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    clock: u64,
+    at: Duration,
+    /// The reading was in transit for at most this long.
+    round_trip: u64,
+}
+
+/// A clock shows a time between these two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Bounds {
+    earliest: u64,
+    latest: u64,
+}
+
+impl Bounds {
+    const UNKNOWN: Bounds = Bounds { earliest: 0, latest: u64::MAX };
+}
+
+/// If the clocks are further behind than this from where we expected them, somebody has set them
+/// back. For anything less, the time just waits for them. 100 ms is about the precision that timers
+/// promise.
 const MAX_STEP: u64 = 100_000;
 
 /// Turns the clocks of a quorum into a time that never goes back and never stands still.
@@ -181,53 +225,31 @@ struct ClusterTime {
     latest: u64,
     /// When `latest` was set, on the monotonic clock.
     at: Duration,
-    /// How far the time is ahead of the clocks. Slewing shrinks this by 1% of the time that passes.
-    ahead: u64,
-    /// The time when the clocks last stepped, plus 99% of the monotonic time since.
-    by_monotonic: u64,
-}
-
-/// What a peer's wall clock showed, and when we learned that on our monotonic clock.
-#[derive(Clone, Copy, Debug)]
-struct Reading {
-    clock: u64,
-    at: Duration,
+    /// How far the time may be ahead of the clocks. This is 0 unless they were set back.
+    lead: u64,
 }
 
 impl ClusterTime {
-    /// Returns the cluster time, given the time on the clocks of a quorum.
-    ///
-    /// Normally that is just `clocks`. While we are ahead of them, there are two ways to tell what
-    /// the slewed time should be, `by_monotonic` and `clocks + ahead`. They agree as long as all
-    /// clocks run true, and we take the smaller one, because a time that is too late can never be
-    /// taken back. When the clocks step, both start again from where the time should be by now.
-    fn advance(&mut self, clocks: u64, now: Duration) -> u64 {
-        // Bring both estimates up to date. Slewed time runs at 99%, so it gives up 1% of its lead.
+    /// Advances the time by the monotonic clock, but to no less than the clocks of a quorum, and to
+    /// no more than `lead` beyond them. Slewing is simply `lead` shrinking.
+    fn advance(&mut self, clocks: Bounds, now: Duration) -> u64 {
         let passed = microseconds_between(self.at, now);
-        let slower = passed - passed / 100;
-        self.ahead = self.ahead.saturating_sub(passed / 100);
-        self.by_monotonic = self.by_monotonic.saturating_add(slower);
-        // If nobody has touched the clocks, `clocks + ahead` is about where our own time has got
-        // to. Say that they were just set back by 20 s. Then it is 20 s short, so `ahead` becomes
-        // 20 s and the time carries on from `expected`. If they were set forward past our time,
-        // `ahead` becomes 0 and the time jumps to `clocks` below.
-        let expected = self.latest.saturating_add(slower);
-        if expected.abs_diff(clocks.saturating_add(self.ahead)) > MAX_STEP {
-            self.ahead = expected.saturating_sub(clocks);
-            self.by_monotonic = expected;
+        let expected = self.latest.saturating_add(passed);
+        let mut lead = self.lead;
+        if expected.saturating_sub(clocks.latest) > lead.saturating_add(MAX_STEP) {
+            lead = expected - clocks.latest;
         }
-        // Either estimate can run too fast: `by_monotonic` if this machine's clock is bad, and
-        // `clocks` if messages start to arrive with less delay than before.
-        let by_both = self.by_monotonic.min(clocks.saturating_add(self.ahead));
-        self.latest = self.latest.max(clocks).max(by_both);
+        lead = lead.saturating_sub(passed / 100);
+        let limit = clocks.latest.saturating_add(lead);
+        self.latest = expected.min(limit).max(clocks.earliest).max(self.latest);
         self.at = now;
+        // If the clocks were set forward, that has used up some of the lead.
+        self.lead = lead.min(self.latest - clocks.earliest);
         self.latest
     }
 
-    /// Records a time that a leader has used, so that we never go back before it.
-    ///
-    /// This leaves `ahead` and `by_monotonic` alone. If the new time is far from what they
-    /// predict, the next `advance` treats that like a step of the clocks, and resets both.
+    /// Records a time that a leader has used, so that we never go back before it. If it is ahead of
+    /// the clocks, the next `advance` treats that as if they had been set back.
     fn see(&mut self, time: u64, now: Duration) {
         if time > self.latest {
             self.latest = time;
@@ -246,6 +268,10 @@ mod tests {
 
     const SECOND: u64 = 1_000_000;
 
+    fn exactly(time: u64) -> Bounds {
+        Bounds { earliest: time, latest: time }
+    }
+
     /// Simulates a leader that reads the clocks every 20 ms for 100 seconds, while its monotonic
     /// clock runs at `speed` percent. Returns how far ahead of the clocks the time ends up.
     fn run(time: &mut ClusterTime, clocks: u64, speed: u64) -> u64 {
@@ -253,7 +279,7 @@ mod tests {
         let mut latest = time.latest;
         for passed in (0..=100 * SECOND).step_by(20_000) {
             let now = start + Duration::from_micros(passed * speed / 100);
-            let next = time.advance(clocks + passed, now);
+            let next = time.advance(exactly(clocks + passed), now);
             assert!(next >= latest, "the time went back");
             latest = next;
         }
@@ -270,7 +296,7 @@ mod tests {
     #[test]
     fn the_time_goes_on_at_nearly_its_usual_speed_when_the_clocks_are_set_back() {
         let mut time = ClusterTime::default();
-        time.advance(9000 * SECOND, time.at);
+        time.advance(exactly(9000 * SECOND), time.at);
         assert_eq!(run(&mut time, 1000 * SECOND, 100), 7999 * SECOND);
         // The clocks are set forward, but are still behind the cluster time, so it does not jump.
         assert_eq!(run(&mut time, 5000 * SECOND, 100), 4098 * SECOND);
@@ -280,19 +306,18 @@ mod tests {
     #[test]
     fn a_fast_monotonic_clock_does_not_add_to_the_lead_over_the_clocks() {
         let mut time = ClusterTime::default();
-        time.advance(9000 * SECOND, time.at);
+        time.advance(exactly(9000 * SECOND), time.at);
         assert!(run(&mut time, 1000 * SECOND, 110) < 8000 * SECOND);
     }
 
     #[test]
-    fn messages_that_are_late_do_not_move_the_time_ahead() {
+    fn messages_that_are_late_move_the_time_neither_way() {
         let mut time = ClusterTime::default();
-        let start = time.at;
-        let delays = [0, 160_000, 80_000].into_iter().cycle();
-        for (passed, delay) in (0..10 * SECOND).step_by(20_000).zip(delays) {
+        for passed in (0..10 * SECOND).step_by(20_000) {
             let real = 1000 * SECOND + passed;
-            let seen = time.advance(real - delay, start + Duration::from_micros(passed));
-            assert!((real - 160_000..=real).contains(&seen), "{seen} at {real}");
+            // A queue builds up and drains, again and again.
+            let clocks = Bounds { earliest: real - passed % (3 * SECOND), latest: real };
+            assert_eq!(time.advance(clocks, Duration::from_micros(passed)), real);
         }
     }
 
@@ -304,6 +329,6 @@ mod tests {
         time.see(8000 * SECOND, start + Duration::from_secs(60));
         assert_eq!(time.latest, 9000 * SECOND);
         // Once the follower becomes the leader, it continues from that time.
-        assert_eq!(time.advance(0, start + Duration::from_secs(100)), 9099 * SECOND);
+        assert_eq!(time.advance(exactly(0), start + Duration::from_secs(100)), 9099 * SECOND);
     }
 }

@@ -125,7 +125,8 @@ impl Server {
             return;
         }
         if let Some(connection) = self.peers.connection_to(message.to_id) {
-            replication::send(message, &self.clock.message(self.now), connection, &mut self.io);
+            let clock = self.clock.message(self.now, message.to_id);
+            replication::send(message, &clock, connection, &mut self.io);
         }
     }
 

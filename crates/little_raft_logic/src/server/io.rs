@@ -71,6 +71,9 @@ pub enum Event {
     EntriesWritten(Result<(), String>),
     /// [`Action::ReadEntries`] finished.
     EntriesRead { name: String, result: Result<Vec<NodeEntry>, String> },
+    /// [`Action::Dial`] is still looking up the name or connecting, or was until just now. That time
+    /// does not count as silence. Report this about once a second, and give up eventually.
+    Dialing(ConnectionID),
     /// [`Action::MeasureDisk`] finished. It is `None` if the system could not tell.
     DiskMeasured(Option<DiskUsage>),
     /// The WAL or the applier has failed, so the node must stop.

@@ -285,6 +285,11 @@ impl Server {
         &self.raft
     }
 
+    /// On the leader, how far the clocks of the members differ at least.
+    pub fn clock_skew(&self) -> Duration {
+        self.clock.offsets(self.now, &self.raft).into_values().max().unwrap_or_default()
+    }
+
     /// The status, as of the latest tick.
     pub fn status(&self) -> &NodeStatus {
         self.publisher.status()
@@ -324,6 +329,7 @@ impl Server {
             Event::Closed { connection, reason, is_refused } => {
                 self.handle_closed(connection, &reason, is_refused);
             }
+            Event::Dialing(connection) => self.peers.still_dialing(now, connection),
             Event::Unsent { connection, bytes } => self.io.set_unsent(connection, bytes),
             Event::Read { consistency, read } => self.handle_local_read(consistency, read),
             Event::LogPersisted => self.handle_log_persisted(),
@@ -428,8 +434,8 @@ impl Server {
         match (message, self.peers.sender(connection)) {
             (PeerMessage::Subscribe, _) => self.peers.handle_subscribe(connection),
             (PeerMessage::Keepalive, _) | (_, None) => {}
-            (PeerMessage::Clock { wall, epoch, cluster_time }, Some(from)) => {
-                self.clock.set_reading(now, from, wall);
+            (PeerMessage::Clock { wall, echo, epoch, cluster_time }, Some(from)) => {
+                self.clock.set_reading(self.now, from, wall, echo);
                 self.clock.see(now, epoch, cluster_time, &self.rosters);
             }
             (PeerMessage::Busy, Some(from)) => self.handle_busy(from),

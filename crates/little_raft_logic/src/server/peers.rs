@@ -330,6 +330,14 @@ impl Peers {
         }
     }
 
+    /// Restarts the timeout of a connection that the peer has had no chance to answer yet.
+    pub(super) fn still_dialing(&mut self, now: Duration, connection: ConnectionID) {
+        let expires_at = now + self.timeouts.peer_silence;
+        if let Some(link) = self.link_mut(connection) {
+            link.expires_at = expires_at;
+        }
+    }
+
     fn link_mut(&mut self, connection: ConnectionID) -> Option<&mut Link> {
         self.links.values_mut().find(|link| link.connection == Some(connection))
     }
@@ -397,6 +405,12 @@ impl Peers {
         }
         self.broadcast(&PeerMessage::Keepalive, io);
         self.warn_of_outages(now, metadata);
+        // A link that has been answered has not failed, so it starts afresh rather than with an error.
+        let is_due =
+            |link: &Link| link.peer.is_some() && !link.is_subscribed && now > link.expires_at;
+        let due = self.links.iter().filter(|(_, link)| is_due(link));
+        let due: Vec<String> = due.map(|(address, _)| address.clone()).collect();
+        self.redial(due.iter(), io);
         let dialed =
             self.links.values().filter_map(|link| Some((link.connection?, link.expires_at)));
         let inbound = self.inbound.iter().map(|(id, inbound)| (*id, inbound.expires_at));

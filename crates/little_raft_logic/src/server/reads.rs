@@ -121,11 +121,6 @@ impl Reads {
     /// On the leader, starts one ReadIndex for all new reads. Its heartbeats also tell a quorum the
     /// cluster time, so no later leader can go back to a time before these reads.
     pub(super) fn begin(&mut self, time: u64, raft: &mut NodeRaft) {
-        for pending in &mut self.new {
-            if let Read::Query(query, _) = &mut pending.read {
-                query.leader_time = time;
-            }
-        }
         // The reads don't wait for uncommitted writes, so they must not see a later time than those.
         // Otherwise a read could find a lease expired, and a renewal ordered after it would succeed.
         let time = first_uncommitted_time(raft).map_or(time, |first| first.min(time));

@@ -119,7 +119,7 @@ impl Server {
             self.io.retry([origin]);
         } else {
             let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);
-            let query = PendingQuery::new(origin, frame.body);
+            let query = PendingQuery::new(origin, frame.body, self.clock.latest());
             self.add_read(consistency, Read::Query(query, reservation));
         }
         Ok(())

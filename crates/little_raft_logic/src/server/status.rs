@@ -14,7 +14,7 @@ use crate::proto::handshake::PeerInfo;
 use crate::proto::handshake::{Handshake, LogEnd, ServerInfo};
 use crate::proto::log::NodeRaft;
 use crate::proto::status::{
-    CatchUpStep, Lineage, Member, MemberState, NodeStatus, describe_other_engine,
+    CallSite, CatchUpStep, Lineage, Member, MemberState, NodeStatus, describe_other_engine,
 };
 use little_raft::{Membership, ReplicaID, Role};
 use std::collections::BTreeMap;
@@ -373,6 +373,8 @@ impl Server {
             ),
             _ => None,
         };
+        let stalled_wal =
+            self.wal.is_stalled(now).then(|| CallSite::thread("WAL", raft.log.durable + 1));
         let max_skew = self.config.timeouts.max_clock_skew;
         let time_ahead =
             if self.leads() { self.clock.ahead(self.now, raft, max_skew) } else { None };
@@ -397,7 +399,7 @@ impl Server {
             transfer_error: self.transfers.error().or(self.download.error(raft)).cloned(),
             disk_alert: self.space.alert().cloned(),
             writing: meters.writing.as_ref().map(Meter::progress),
-            stuck_in: self.watchdog.stuck_in().cloned(),
+            stuck_in: self.watchdog.stuck_in().cloned().or(stalled_wal),
             crashed_in: self.watchdog.crashed_in().cloned(),
             stopped: self.publisher.stopped().clone(),
             time_ahead,

@@ -50,6 +50,10 @@ fn fetch_status(node: &Arc<Handle>) -> io::Result<NodeStatus> {
     read_status(&fetch(node, Request::Status)?)
 }
 
+fn addresses_in(status: &NodeStatus) -> BTreeMap<NodeID, String> {
+    status.members.iter().map(|(id, member)| (*id, member.address.clone())).collect()
+}
+
 /// What we learn by asking all nodes for their status.
 pub(super) struct Survey {
     pub(super) status: ClusterStatus,
@@ -110,11 +114,18 @@ impl Driver {
         survey.check_unambiguous(conflict)?;
         if let Some((best, (name, lineage))) = survey.status.best().zip(survey.identity.as_ref()) {
             // This only fails if another connection has learned something in the meantime.
-            known.accept(name, lineage).map_err(|reason| {
+            let unusable = |reason: &str| {
                 CallError::NotDone(format!("cannot use the answer of node {}: {reason}", best.id))
-            })?;
-            let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
-            self.lock().session.learn(members.collect(), best.leader == Some(best.id));
+            };
+            let members = addresses_in(best);
+            let at = survey.reached_at.get(&best.id).map_or("", String::as_str);
+            let has_rival = survey.clusters.iter().filter(|found| found.is_serving).count() > 1;
+            if has_rival && known.is_successor(lineage, at, &members).map_err(unusable)? {
+                return Ok(survey);
+            }
+            known.accept(name, lineage).map_err(|reason| unusable(&reason))?;
+            known.learn_place(at, best.id, &members);
+            self.lock().session.learn(members, best.leader == Some(best.id));
         }
         Ok(survey)
     }
@@ -185,7 +196,10 @@ impl Cluster {
             let Ok((address, name, status)) = answers.recv() else { break };
             in_flight -= 1;
             let status = status.and_then(|status| {
-                known.check_lineage(&status.lineage).map_err(io::Error::other)?;
+                let members = addresses_in(&status);
+                known
+                    .is_successor(&status.lineage, &address, &members)
+                    .map_err(io::Error::other)?;
                 Ok(status)
             });
             match status {
@@ -238,6 +252,10 @@ impl Cluster {
         for (id, member) in &result.nodes[&relay].members {
             let is_down = matches!(member.state, MemberState::Unreachable { .. });
             if !is_down && !result.nodes.contains_key(id) {
+                // The timeout is meant for the member, so it must not start before we have connected.
+                if calls.is_empty() && fetch_status(&node).is_err() {
+                    return;
+                }
                 let call =
                     Call::<()>::begin(&node, Request::StatusOf(*id), Timeouts::DEFAULT.keepalive);
                 calls.push(call);

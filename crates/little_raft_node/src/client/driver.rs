@@ -14,7 +14,7 @@ use super::slot::Slot;
 use crate::net::connection::{Connection, Dialed, Stream, connect};
 use crate::net::pipe::PipeDialer;
 use crate::net::tls::Tls;
-use crossbeam_channel::{Receiver, bounded};
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft_logic::error::CallError;
 use little_raft_logic::proto::frame::append;
 use little_raft_logic::session::{Request, Routing, Session};
@@ -65,11 +65,13 @@ impl Handle {
     }
 
     fn with_session(cluster: Cluster, session: Session<Arc<Slot>>) -> Arc<Handle> {
+        let (dial_sender, dials) = unbounded();
         let state = State {
             session,
             began: Instant::now(),
             waker: None,
-            dial: None,
+            dial_sender,
+            dials,
             connection: None,
             scout: None,
             thread_will_send: false,
@@ -102,8 +104,9 @@ pub(super) struct State {
     began: Instant,
     /// Wakes the I/O thread. `None` until the thread has been started.
     waker: Option<Arc<Waker>>,
-    /// Receives the outcome of the latest connection attempt. Replacing it abandons that attempt.
-    dial: Option<Receiver<io::Result<Dialed>>>,
+    /// The outcomes of our attempts to connect, with their addresses. Several may be under way.
+    dials: Receiver<(String, io::Result<Dialed>)>,
+    dial_sender: Sender<(String, io::Result<Dialed>)>,
     connection: Option<Connection>,
     /// Runs a [`Session::scout`] while our node is silent.
     scout: Option<Arc<Handle>>,
@@ -221,8 +224,17 @@ impl Driver {
 
     /// Handles whatever has arrived, runs the session's timers, and reconnects if necessary.
     fn work(&self, state: &mut State, registry: &Registry, waker: &Arc<Waker>) {
-        if let Some(dialed) = state.dial.as_ref().and_then(|dial| dial.try_recv().ok()) {
-            state.dialed(dialed.and_then(|dialed| Connection::open(dialed, registry, SOCKET)));
+        while let Ok((address, dialed)) = state.dials.try_recv() {
+            // A dial that the session has stopped waiting for may only have had a slow lookup, and
+            // the next would be no faster. So we take whichever succeeds first.
+            match dialed {
+                Ok(dialed) if !state.session.is_connected() => {
+                    state.session.answered(address, dialed.began - state.began);
+                    state.dialed(Connection::open(dialed, registry, SOCKET));
+                }
+                Err(error) if state.session.is_dialing(&address) => state.dialed(Err(error)),
+                _ => {}
+            }
         }
         let now = state.began.elapsed();
         match state.receive(now) {
@@ -255,11 +267,11 @@ impl Driver {
         }
         // Dial on another thread. DNS and the other machine can take seconds to respond, and waits
         // still have to time out in the meantime.
-        let (sender, receiver) = bounded(1);
-        state.dial = Some(receiver);
+        let sender = state.dial_sender.clone();
         let tls = self.cluster.tls.clone();
         let dial = move || {
-            let _ = sender.send(connect(&address, tls.as_ref()));
+            let dialed = connect(&address, tls.as_ref());
+            let _ = sender.send((address, dialed));
             let _ = waker.wake();
         };
         if let Err(error) = thread::Builder::new().name("dial".into()).spawn(dial) {
@@ -277,7 +289,6 @@ impl State {
 
     fn dialed(&mut self, result: io::Result<Connection>) {
         let now = self.began.elapsed();
-        self.dial = None;
         match result {
             Ok(connection) => {
                 self.session.connected(now, connection.session.is_some());

@@ -332,6 +332,7 @@ impl Client {
             // After a restore, this tells our other connections to leave the old cluster. The new
             // one exists even if we cannot get its status.
             driver.lock().session.reset_given(driver.cluster.addresses.clone());
+            driver.lock().session.known().expect_restore();
             let _ = driver.survey(FoundCluster::is_foreign_to);
             Ok(())
         })

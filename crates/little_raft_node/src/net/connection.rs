@@ -6,11 +6,13 @@ use crate::net::tls::{Tls, TlsSession};
 use little_raft_logic::config::Timeouts;
 use little_raft_logic::metrics::Traffic;
 use little_raft_logic::proto::frame::{FREE_INPUT, is_tls};
+use little_raft_logic::time::Warning;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::ToSocketAddrs;
-use std::time::Instant;
+use std::sync::{LazyLock, Mutex};
+use std::time::{Duration, Instant};
 
 /// We read at most this much from one connection before giving the others a turn. The value is
 /// arbitrary.
@@ -71,6 +73,8 @@ pub(crate) enum Stream {
 pub(crate) struct Dialed {
     pub(crate) stream: TcpStream,
     pub(crate) session: Option<Box<TlsSession>>,
+    /// When we began to connect, after the lookup and after any IP addresses that did not respond.
+    pub(crate) began: Instant,
 }
 
 /// Adapts a TLS session and its socket to `Read`.
@@ -113,7 +117,7 @@ impl Connection {
     pub(crate) fn open(
         dialed: Dialed, registry: &Registry, token: Token,
     ) -> io::Result<Connection> {
-        let Dialed { mut stream, session } = dialed;
+        let Dialed { mut stream, session, .. } = dialed;
         stream.set_nodelay(true)?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
         Ok(Connection::new(Stream::Tcp(stream), session))
@@ -260,8 +264,12 @@ fn read_what_is_there(stream: &TcpStream, limit: usize, input: &mut Vec<u8>) -> 
 /// Resolves `address`, and connects to the first of its IP addresses that responds. This blocks.
 pub(crate) fn connect(address: &str, tls: Option<&Tls>) -> io::Result<Dialed> {
     let mut result = Err(io::Error::other("the host name does not resolve to any address"));
-    for address in address.to_socket_addrs()? {
-        result = std::net::TcpStream::connect_timeout(&address, Timeouts::DEFAULT.connect);
+    let mut began = Instant::now();
+    let sockets = address.to_socket_addrs();
+    warn_if_slow(address, began.elapsed());
+    for socket in sockets? {
+        began = Instant::now();
+        result = std::net::TcpStream::connect_timeout(&socket, Timeouts::DEFAULT.connect);
         if result.is_ok() {
             break;
         }
@@ -269,5 +277,18 @@ pub(crate) fn connect(address: &str, tls: Option<&Tls>) -> io::Result<Dialed> {
     let stream = result?;
     stream.set_nonblocking(true)?;
     let session = tls.map(|tls| tls.connect(address)).transpose()?;
-    Ok(Dialed { stream: TcpStream::from_std(stream), session })
+    Ok(Dialed { stream: TcpStream::from_std(stream), session, began })
+}
+
+/// Without this warning, a slow lookup would look as if the other side were not responding.
+fn warn_if_slow(address: &str, lookup: Duration) {
+    static SLOW: LazyLock<(Instant, Mutex<Warning>)> =
+        LazyLock::new(|| (Instant::now(), Mutex::default()));
+    let (began, warning) = &*SLOW;
+    if lookup > Timeouts::DEFAULT.connect
+        && let Ok(mut warning) = warning.try_lock()
+    {
+        let text = format!("looking up {address} took {lookup:.1?}: check the name servers");
+        warning.warn(began.elapsed(), &text);
+    }
 }

@@ -74,6 +74,8 @@ fn probe_when_idle(_stream: &TcpStream) {
 /// Something that has happened to a connection, and that the server needs to know about.
 #[derive(Debug)]
 pub(crate) enum Change {
+    /// It is still being opened, or was until just now.
+    Dialing,
     /// The number of bytes waiting to be sent has changed to this.
     Unsent(usize),
     Closed(io::Error),
@@ -176,12 +178,15 @@ impl Network {
     /// meantime.
     pub(crate) fn dialed(&mut self, id: ConnectionID, dialed: io::Result<Dialed>) {
         let Some(Connection { output, .. }) = self.connections.remove(&id) else { return };
-        let result = dialed.and_then(|Dialed { stream, session }| {
+        let result = dialed.and_then(|Dialed { stream, session, .. }| {
             self.register(id, stream, session)?.is_peer = true;
             Ok(())
         });
         match result {
-            Ok(()) => self.send(id, output),
+            Ok(()) => {
+                self.changes.push((id, Change::Dialing));
+                self.send(id, output);
+            }
             Err(error) => self.changes.push((id, Change::Closed(error))),
         }
     }
@@ -204,6 +209,7 @@ impl Network {
                 self.connections.entry(id).or_insert(connection).is_new = true;
             }
             (Arrival::Bytes(bytes), Some(connection)) => append(&mut connection.input, bytes),
+            (Arrival::Dialing, Some(_)) => self.changes.push((id, Change::Dialing)),
             (Arrival::Unsent(bytes), Some(_)) => self.changes.push((id, Change::Unsent(bytes))),
             (Arrival::Closed(error), Some(_)) => self.lose(id, error),
             (_, None) => {}
@@ -412,12 +418,15 @@ impl Network {
     }
 
     /// Closes connections that never send a handshake, stall in the middle of a frame, or stop
-    /// reading our output.
+    /// reading our output. Those that are still being opened have timeouts of their own.
     fn close_silent(&mut self) {
         self.last_check = Instant::now();
         let is_overdue = |since: Instant| since.elapsed() > Timeouts::DEFAULT.frame;
         let mut silent = Vec::new();
         for (id, connection) in &self.connections {
+            if let Stream::Dialing = connection.stream {
+                self.changes.push((*id, Change::Dialing));
+            }
             let is_tcp = matches!(connection.stream, Stream::Tcp(_));
             let is_within_frame = !connection.input.is_empty() || connection.to_skip > 0;
             // An idle connection is fine. Silence only counts if the other side owes us a

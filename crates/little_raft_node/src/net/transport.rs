@@ -89,7 +89,7 @@ pub trait Transport: Send + 'static {
     fn start(&mut self, arrivals: Arrivals);
 
     /// Opens a connection to a node. The node may call [`send`](Self::send) before it is
-    /// established.
+    /// established. If that can take five seconds, see [`Arrivals::dialing`].
     fn connect(&mut self, connection: ConnectionID, node: NodeID, address: &str);
 
     /// Sends bytes. If you cannot queue them, close the connection and report that it has closed.
@@ -103,6 +103,7 @@ pub trait Transport: Send + 'static {
 #[derive(Debug)]
 pub(crate) enum Arrival {
     Accepted { remote: String },
+    Dialing,
     Bytes(Vec<u8>),
     Unsent(usize),
     Closed(io::Error),
@@ -133,6 +134,12 @@ impl Arrivals {
         let connection = self.ids.next();
         (self.take)(connection, Arrival::Accepted { remote: remote.into() });
         connection
+    }
+
+    /// Reports that you are still opening a connection, for example because the DNS is slow. The
+    /// node gives up on one that is silent for five seconds, so call this about once a second.
+    pub fn dialing(&self, connection: ConnectionID) {
+        (self.take)(connection, Arrival::Dialing);
     }
 
     /// Reports that bytes have arrived on a connection.

@@ -6,6 +6,7 @@ use super::event_loop::{
 };
 use super::node::{Inner, Node};
 use super::observed::Observed;
+use super::supervisor::supervise;
 use crate::net::network::Network;
 use crate::net::tls::Tls;
 use crate::net::transport::{Arrivals, Transport};
@@ -356,7 +357,8 @@ impl Setup {
             metrics: shared.metrics.clone(),
             disk: Disk::start(wal, &snapshots)?,
         };
-        spawn("node", PLAIN_STACK, || event_loop.run(apply_thread))?;
+        let is_running = supervise(inputs.clone(), published.clone(), shared.metrics.clone())?;
+        spawn("node", PLAIN_STACK, || event_loop.run(apply_thread, is_running))?;
         if uses_tcp {
             info!("listening on {address}");
         }

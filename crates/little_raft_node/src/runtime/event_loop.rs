@@ -6,7 +6,8 @@
 //! workers, and the user's code to the apply thread. Those threads report back by sending an
 //! [`Input`] and waking the loop. The exception is `Service::check`, which the leader runs right
 //! here before it logs a call, so a slow `Deserialize` for an argument holds up the loop. A custom
-//! transport and the `on_status` callback run here too, and must not block either.
+//! transport and the `on_status` callback run here too, and must not block either. If any of them
+//! does, or the logger, the `supervisor` says so in the status.
 
 use super::apply_thread::{ApplyQueue, Job};
 use super::observed::Observed;
@@ -15,7 +16,7 @@ use crate::net::connection::{Dialed, connect};
 use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
-use crate::storage::data_dir::{Wal, disk_usage, update_metadata, write_commit};
+use crate::storage::data_dir::{Wal, disk_usage, write_commit, write_metadata};
 use crate::storage::files::{PLAIN_STACK, STATE_STACK};
 use crate::storage::snapshots::Snapshots;
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -33,6 +34,7 @@ use little_raft_logic::time::{Interval, Now, Warning, microseconds};
 
 use metrics::Gauge;
 use mio::Waker;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -53,14 +55,25 @@ pub(super) struct Published {
     /// `None` while the node is running, and afterwards the reason why it stopped.
     pub(super) result: Option<Result<(), Error>>,
     pub(super) threads_have_ended: bool,
+    /// The loop is stuck, so `status` is out of date.
+    pub(super) is_stuck: bool,
+}
+
+impl Published {
+    /// The status that we show to the program.
+    pub(super) fn current(&self) -> Cow<'_, NodeStatus> {
+        match self.is_stuck {
+            true => Cow::Owned(self.status.with_stuck_event_loop()),
+            false => Cow::Borrowed(&self.status),
+        }
+    }
 }
 
 /// What other threads send to the loop.
 #[derive(Debug)]
 pub(super) enum Input {
     Event(Event),
-    /// A barrier. The loop drops the sender when it gets here, which wakes whoever is waiting on
-    /// the receiver.
+    /// See [`Inputs::barrier`]. The loop drops the sender when it gets here.
     Sync(Sender<()>),
     Dialed(ConnectionID, io::Result<Dialed>),
     Transport(ConnectionID, Arrival),
@@ -92,10 +105,15 @@ impl Inputs {
             if replies.values().map(Vec::len).sum::<usize>() > LARGE_REPLIES);
         self.event(Event::Report(report));
         if is_large {
-            let (sender, is_taken) = unbounded();
-            self.send(Input::Sync(sender));
-            let _ = is_taken.recv();
+            let _ = self.barrier().recv();
         }
+    }
+
+    /// Returns a channel that closes once the loop has taken all earlier inputs, or has ended.
+    pub(super) fn barrier(&self) -> Receiver<()> {
+        let (sender, receiver) = unbounded();
+        self.send(Input::Sync(sender));
+        receiver
     }
 }
 
@@ -164,7 +182,8 @@ pub(super) struct EventLoop {
 
 impl EventLoop {
     /// Runs the node until it stops, and then waits for its other threads to finish.
-    pub(super) fn run(mut self, apply_thread: JoinHandle<()>) {
+    /// Dropping `is_running` ends the supervisor.
+    pub(super) fn run(mut self, apply_thread: JoinHandle<()>, is_running: Sender<()>) {
         let panicked = |_| {
             Err(Error::new(ErrorKind::Panicked, "the node panicked: please report this as a bug"))
         };
@@ -181,7 +200,7 @@ impl EventLoop {
             published.result = Some(result);
         });
         // This fails any reads that have not reached the apply thread yet.
-        drop((server, receiver));
+        drop((server, receiver, is_running));
         let _ = apply_thread.join();
         drop(disk);
         published.update(|published| published.threads_have_ended = true);
@@ -314,8 +333,10 @@ impl EventLoop {
         let apply = self.apply.clone();
         let dir = self.config.data_dir.clone();
         match action {
-            Action::PersistMetadata(metadata) => wal.run(move |_| {
-                inputs.event(or_failed(update_metadata(&dir, &metadata), Event::MetadataPersisted));
+            Action::PersistMetadata(metadata) => wal.run(move |wal| {
+                // If another directory is at our path, our identity must not end up beside its log.
+                let result = wal.check_in_place().and_then(|()| write_metadata(&dir, &metadata));
+                inputs.event(or_failed(result, Event::MetadataPersisted));
             }),
             // We can ignore a failure. After a restart, the node would stop replaying at an earlier
             // position, and wait for a leader to tell it that the rest is committed.
@@ -350,7 +371,14 @@ impl EventLoop {
                 inputs.event(Event::EntriesRead { name, result });
             }),
             Action::MeasureDisk => {
-                files.run(move |_| inputs.event(Event::DiskMeasured(disk_usage(&dir))))
+                // This is how a node without any writes notices that its directory is gone.
+                let failures = inputs.clone();
+                wal.run(move |wal| {
+                    if let Err(error) = wal.check_in_place() {
+                        failures.event(Event::Failed(error.into()));
+                    }
+                });
+                files.run(move |_| inputs.event(Event::DiskMeasured(disk_usage(&dir))));
             }
             Action::DeleteFile(name) => bulk_io.run(move |snapshots| snapshots.delete(&name)),
             _ => {}
@@ -381,6 +409,7 @@ fn or_failed(result: io::Result<()>, event: Event) -> Event {
 
 fn event_of(connection: ConnectionID, change: Change) -> Event {
     match change {
+        Change::Dialing => Event::Dialing(connection),
         Change::Unsent(bytes) => Event::Unsent { connection, bytes },
         Change::Closed(error) => {
             let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;

@@ -7,4 +7,5 @@ pub(crate) mod node;
 mod observed;
 pub(crate) mod offline;
 pub(crate) mod pending;
+mod supervisor;
 mod worker;

@@ -126,8 +126,12 @@ impl<S: Service> Node<S> {
 
     /// Returns the status of the node and its cluster. The leader and the members are up to date,
     /// and everything else is at most 20 ms old.
+    ///
+    /// That does not hold while something blocks the node's event loop, such as your logger. After
+    /// about four seconds of that, the status has no leader, and says that the node is
+    /// [stuck](NodeStatus::stuck_in).
     pub fn status(&self) -> NodeStatus {
-        self.inner.published.get().status
+        self.inner.published.look(|published| published.current().into_owned())
     }
 
     /// The address that the node listens on or, if it has no port, its address in the list of
@@ -159,7 +163,7 @@ impl<S: Service> Node<S> {
     ) -> Pending<R> {
         self.inner.published.when(move |published| match published.result {
             Some(_) => Some(Err(stopped())),
-            None => look(&published.status).map(Ok),
+            None => look(&published.current()).map(Ok),
         })
     }
 
@@ -240,7 +244,7 @@ impl<S: Service> Node<S> {
 impl<S> Node<S> {
     /// Whether the node is running. If it is not, [`stopped`](Self::stopped) tells you why.
     pub fn is_running(&self) -> bool {
-        self.inner.published.get().result.is_none()
+        self.inner.published.look(|published| published.result.is_none())
     }
 
     /// Resolves when the node stops. If it stopped because of an error, such as a full disk, this
@@ -297,7 +301,8 @@ impl Drop for Inner {
         if is_node_thread() || std::thread::panicking() {
             return;
         }
-        let is_over = |node: &Published| node.threads_have_ended || node.status.stuck_in.is_some();
+        let is_over =
+            |node: &Published| node.threads_have_ended || node.current().stuck_in.is_some();
         let _ = self.published.when(move |node| is_over(node).then_some(Ok(()))).wait();
     }
 }

@@ -24,8 +24,8 @@ impl<V: Clone> Observed<V> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn get(&self) -> V {
-        self.lock().value.clone()
+    pub(super) fn look<R>(&self, look: impl FnOnce(&V) -> R) -> R {
+        look(&self.lock().value)
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut V)) {
@@ -67,6 +67,6 @@ pub(super) fn try_fulfil<R>(
 
 impl<V: fmt::Debug + Clone> fmt::Debug for Observed<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.get().fmt(f)
+        self.look(V::clone).fmt(f)
     }
 }

@@ -89,21 +89,6 @@ pub(crate) fn write_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> 
     write_file(&dir.join("node"), |to| to.write_all(&encode_file(NODE, metadata)))
 }
 
-/// Replaces the metadata that this process has written earlier.
-///
-/// We keep the WAL open, but find this file by its path. If somebody has mounted another directory
-/// there, we must not put our identity next to its log, which lacks entries that we have acknowledged.
-pub(crate) fn update_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> {
-    if !read_metadata(dir)?.is_some_and(|found| found.has_incarnation_of(metadata)) {
-        return Err(io::Error::other(format!(
-            "{} was moved, replaced or mounted over while this node was running. Its latest writes \
-             are in the directory that it started with: restart it on that one, or replace this replica",
-            dir.display()
-        )));
-    }
-    write_metadata(dir, metadata)
-}
-
 /// Reads a file that is only a hint, because we never fsync it. Returns `None` if it is missing or
 /// torn, or has a different format version.
 fn read_hint<V: DeserializeOwned>(path: &Path, format: FormatLine) -> io::Result<Option<V>> {

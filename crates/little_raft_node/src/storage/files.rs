@@ -1,24 +1,19 @@
 //! Helpers for writing files atomically and checking for disk space, and for starting a node's
 //! threads.
 
-use little_raft_disk::{sync_dir, write_atomically};
+use little_raft_disk::{BeforeStep, Paced, sync_dir, write_atomically};
 use little_raft_logic::logging::{label, with_label};
 use little_raft_logic::proto::status::in_bytes;
 use std::cell::Cell;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::thread::{self, JoinHandle};
-
-/// We fsync a large file every time we have written this many bytes, which takes a slow disk about
-/// a tenth of a second. If we synced the whole file at once, the WAL's fsyncs would be stuck behind
-/// it.
-pub(crate) const STEP: u64 = 8 << 20;
 
 /// Writes a file that only appears under its name once it is complete and durable. If `write`
 /// fails, any older file with that name is left as it was.
 pub(crate) fn write_file<R>(
-    path: &Path, write: impl FnOnce(&mut NewFile<'_>) -> io::Result<R>,
+    path: &Path, write: impl FnOnce(&mut Paced<'_>) -> io::Result<R>,
 ) -> io::Result<R> {
     write_file_in_steps(path, &|| Ok(()), write)
 }
@@ -69,62 +64,12 @@ pub(crate) fn sync_tree(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Called before each [`STEP`] of a file is written. If it fails, we abandon the file.
-pub(crate) type BeforeStep<'a> = &'a dyn Fn() -> io::Result<()>;
-
 /// Like [`write_file`], for a file that may be large.
 pub(crate) fn write_file_in_steps<R>(
-    path: &Path, before_step: BeforeStep<'_>, write: impl FnOnce(&mut NewFile<'_>) -> io::Result<R>,
+    path: &Path, before_step: BeforeStep<'_>, write: impl FnOnce(&mut Paced<'_>) -> io::Result<R>,
 ) -> io::Result<R> {
-    write_atomically(path, |file, _| write(&mut NewFile { file, written: 0, before_step }))
+    write_atomically(path, |file, _| write(&mut Paced::new(file, before_step)))
         .map_err(|error| explained(&error, format!("cannot write {}", path.display())))
-}
-
-/// A file that is being written, and can be read back to check it.
-pub(crate) struct NewFile<'a> {
-    file: &'a mut File,
-    written: u64,
-    before_step: BeforeStep<'a>,
-}
-
-impl NewFile<'_> {
-    /// Starts over with an empty file.
-    pub(crate) fn clear(&mut self) -> io::Result<()> {
-        self.written = 0;
-        self.file.set_len(0)?;
-        self.file.rewind()
-    }
-}
-
-impl Read for NewFile<'_> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.file.read(to)
-    }
-}
-
-impl Seek for NewFile<'_> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.file.seek(to)
-    }
-}
-
-impl Write for NewFile<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.written.is_multiple_of(STEP) {
-            (self.before_step)()?;
-        }
-        let rest_of_step = (STEP - self.written % STEP) as usize;
-        let written = self.file.write(&bytes[..bytes.len().min(rest_of_step)])?;
-        self.written += written as u64;
-        if self.written.is_multiple_of(STEP) {
-            self.file.sync_data()?;
-        }
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
 }
 
 /// Fails unless the disk of `dir` has room for `bytes` more, on top of `reserve`.
@@ -216,12 +161,13 @@ pub(crate) fn explained(error: &io::Error, what: String) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write;
 
     #[test]
     fn overlapping_writers_each_put_a_whole_file_in_place() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("backup");
-        let slow = |to: &mut NewFile<'_>| {
+        let slow = |to: &mut Paced<'_>| {
             replace_shared_file(&path, |own| write_file(own, |to| to.write_all(b"quick")))?;
             assert_eq!(fs::read(&path)?, b"quick");
             to.write_all(b"slow")

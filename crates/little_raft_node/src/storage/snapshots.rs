@@ -5,11 +5,9 @@
 //! and is laid out like the small files in `data_dir.rs`.
 
 use crate::storage::data_dir::{decode_file, encode_file};
-use crate::storage::files::{
-    BeforeStep, STEP, check_room, explained, write_file, write_file_in_steps,
-};
+use crate::storage::files::{check_room, explained, write_file, write_file_in_steps};
 use little_raft::LogId;
-use little_raft_disk::{private_file, sync_dir};
+use little_raft_disk::{BeforeStep, STEP, private_file, sync_dir};
 use little_raft_logic::codec::encoding::FormatLine;
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;

@@ -13,7 +13,7 @@ use pollster::block_on;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, SystemTime};
 use test_support::free_address;
@@ -198,6 +198,58 @@ fn a_node_is_healthy_again_when_a_stuck_call_returns() {
     drop(go_on);
     read.wait().unwrap();
     wait_for("it is healthy", || node.status().health().ok());
+}
+
+#[test]
+fn a_node_is_neither_healthy_nor_the_leader_while_its_event_loop_is_stuck() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let has_gauge = |value| {
+        let line = format!(r#"little_raft_is_healthy{{cluster="little-raft",node="1"}} {value}"#);
+        recorder.handle().render().contains(&line)
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
+    let (go_on, gate) = mpsc::channel::<()>();
+    let node = node.on_status(move |status| {
+        if status.health().is_ok() {
+            let _ = gate.recv();
+        }
+    });
+    let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
+    let deposed = node.deposed(node.elected().wait().unwrap());
+    let thread = wait_for("it says so", || node.status().stuck_in);
+    assert_eq!(thread.method, "event loop");
+    assert!(has_gauge(0));
+    deposed.wait().unwrap();
+    drop(go_on);
+    wait_for("it is healthy", || (node.status().health().is_ok() && has_gauge(1)).then_some(()));
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct SlowAlarm;
+
+/// While a test holds this, the applier of a `SlowAlarm` hangs between two calls.
+static ALARM: Mutex<()> = Mutex::new(());
+
+#[replicated]
+impl SlowAlarm {
+    fn next_ring(&self) -> Option<SystemTime> {
+        drop(ALARM.lock());
+        None
+    }
+
+    #[call_at(next_ring)]
+    fn ring(&mut self) {}
+}
+
+#[test]
+fn a_node_is_not_healthy_while_its_applier_hangs_outside_of_any_call() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<SlowAlarm>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = node.bootstrap().stuck_after(Duration::from_millis(100)).start().unwrap();
+    wait_for("it is healthy", || node.status().health().ok());
+    let _held = ALARM.lock();
+    wait_for("it says so", || node.status().stuck_in);
 }
 
 #[test]

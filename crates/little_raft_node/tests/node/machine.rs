@@ -106,6 +106,17 @@ fn done(result: u32) -> (Code, String) {
 }
 
 #[test]
+fn nodes_whose_arguments_differ_have_different_digests_although_their_results_agree() {
+    let digest_after = |seat| {
+        let mut node = new_node();
+        assert_eq!(call(&mut node, 0, "hold", "key", seat), done(1));
+        node.apply(LogId::default(), &batch_of(0, &Command::Compare), drop).unwrap()
+    };
+    assert_eq!(digest_after(4), digest_after(4));
+    assert_ne!(digest_after(4), digest_after(5));
+}
+
+#[test]
 fn of_a_call_and_its_refusal_the_first_in_the_log_counts() {
     let mut node = new_node();
     let session = postcard::from_bytes(&apply(&mut node, 1, &Command::Open).unwrap()[1..]).unwrap();

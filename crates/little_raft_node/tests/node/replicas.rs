@@ -291,20 +291,20 @@ fn roll_back(network: Option<MemoryNetwork>) {
     wait_for_ticket(&cluster.nodes[&3], 2);
 }
 
+#[cfg(unix)]
 #[test]
-fn a_running_node_does_not_write_its_identity_into_another_directory() {
-    let mut cluster = cluster_in_use(None);
-    let file = cluster.directory(3).join("node");
-    cluster.halt(2);
-    let foreign = fs::read(cluster.directory(2).join("node")).unwrap();
-    // Only node 3 can complete a quorum for this, so its earlier writes are done afterwards.
-    cluster.client().draw("b").wait().unwrap();
-    fs::write(&file, &foreign).unwrap();
-    // Node 3 has to remember this new incarnation.
-    cluster.start(2);
-    let error = error_of(Ok(cluster.nodes[&3].clone()));
-    assert!(error.to_string().contains("mounted over"), "{error}");
-    assert_eq!(fs::read(&file).unwrap(), foreign);
+fn an_idle_node_stops_when_its_directory_is_moved_deleted_or_replaced() {
+    let cluster = cluster_in_use(None);
+    let moved = |id: u64| cluster.directory(id + 10);
+    fs::rename(cluster.directory(1), moved(1)).unwrap();
+    fs::remove_dir_all(cluster.directory(2).join("log")).unwrap();
+    // Even a copy of the same directory will lack the next write.
+    let lock = cluster.directory(3).join("log/lock");
+    fs::copy(&lock, moved(3)).unwrap();
+    fs::rename(moved(3), &lock).unwrap();
+    for node in cluster.nodes.values() {
+        assert!(matches!(error_of(Ok(node.clone())).kind(), ErrorKind::Io(_)));
+    }
 }
 
 #[test]

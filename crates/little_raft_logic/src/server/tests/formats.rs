@@ -256,7 +256,7 @@ fn peer_messages(samples: &mut Samples) {
     let messages = [
         PeerMessage::Subscribe,
         PeerMessage::Keepalive,
-        PeerMessage::Clock { wall: 67, epoch: 68, cluster_time: 69 },
+        PeerMessage::Clock { wall: 67, echo: 66, epoch: 68, cluster_time: 69 },
         PeerMessage::Busy,
         PeerMessage::Digest(DIGEST),
         PeerMessage::LostEntries { acknowledged: 70 },

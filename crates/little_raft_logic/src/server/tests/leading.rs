@@ -236,3 +236,15 @@ fn the_only_voter_never_resigns() {
     rig.advance(7 * SECOND);
     assert!(!rig.server(1).resignation.abstains(rig.server(1).now.monotonic));
 }
+
+#[test]
+fn the_only_voter_is_not_healthy_while_its_wal_hangs() {
+    let mut rig = Rig::cluster(1);
+    let session = rig.open_session(1);
+    rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
+    rig.begin_write(1, session, 1);
+    rig.advance(11 * SECOND);
+    assert!(rig.status(1).stuck_in.is_some());
+    rig.host(1).release();
+    rig.until(|rig| rig.is_ready(1));
+}
