@@ -16,9 +16,9 @@ use std::time::Duration;
 const MAX_GAP: Duration = Duration::from_secs(30);
 /// How long the minority stays faulty. That leaves time for one such gap after another.
 const MINORITY: Duration = Duration::from_secs(65);
-/// If all disks are slow, a write must succeed within this time. Each node may have to resign twice
-/// before it is patient enough, and each election takes several writes to the disk.
-const ALL_SLOW: Duration = Duration::from_secs(600);
+/// If all disks are slow, a write must succeed within this time. Each of six nodes may have to
+/// resign twice before it is patient enough, and an election on the slowest disks can take 100 s.
+const ALL_SLOW: Duration = Duration::from_secs(1_200);
 /// The cluster is idle once no node has had anything to write for this long. It is more than the
 /// period of the divergence check.
 const QUIET: Duration = Duration::from_secs(2);
@@ -125,6 +125,8 @@ impl Cluster<'_> {
                 let delay = self.slow_fsync();
                 self.note(format_args!("all disks take {delay:?}"));
                 self.set_fsync_delays(delay);
+                // Calls pile up while there is no leader, and each is resent many times a second.
+                self.scenario.call_interval *= 10;
                 self.expect_new_write();
                 Stage::AllSlow { deadline: self.now + ALL_SLOW }
             }

@@ -144,6 +144,7 @@ fn on_disks_of_their_own() {
     wait_for("no alert", || nodes[0].status().disk_alert.is_none().then_some(()));
 
     // With less space, the node says so and refuses a backup, but goes on.
+    client.transfer_leadership(1).wait().unwrap();
     allocate(&cluster.directory(1).join("something else"), 280 * MB).unwrap();
     wait_for("an alert", || nodes[0].status().disk_alert);
     let refusal = client.backup(&backup).wait().unwrap_err().to_string();
