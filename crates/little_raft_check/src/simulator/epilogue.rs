@@ -19,6 +19,9 @@ const MINORITY: Duration = Duration::from_secs(65);
 /// If all disks are slow, a write must succeed within this time. Each of six nodes may have to
 /// resign twice before it is patient enough, and an election on the slowest disks can take 100 s.
 const ALL_SLOW: Duration = Duration::from_secs(1_200);
+/// While all disks are slow, the clients make this many times fewer calls. Those pile up when there
+/// is no leader, which makes a run expensive.
+const FEWER_CALLS: u32 = 10;
 /// The cluster is idle once no node has had anything to write for this long. It is more than the
 /// period of the divergence check.
 const QUIET: Duration = Duration::from_secs(2);
@@ -95,6 +98,7 @@ impl Cluster<'_> {
             Stage::Draining { busy_at, .. } if now - busy_at > QUIET => {
                 self.note(format_args!("the disks are fast again"));
                 self.set_fsync_delays(Duration::ZERO);
+                self.scenario.call_interval /= FEWER_CALLS;
                 Some(Stage::Resting { until: now + REST })
             }
             Stage::Resting { until } if now >= until => Some(self.fail_leader()?),
@@ -125,8 +129,7 @@ impl Cluster<'_> {
                 let delay = self.slow_fsync();
                 self.note(format_args!("all disks take {delay:?}"));
                 self.set_fsync_delays(delay);
-                // Calls pile up while there is no leader, and each is resent many times a second.
-                self.scenario.call_interval *= 10;
+                self.scenario.call_interval *= FEWER_CALLS;
                 self.expect_new_write();
                 Stage::AllSlow { deadline: self.now + ALL_SLOW }
             }
@@ -224,7 +227,7 @@ impl Cluster<'_> {
             self.kill(leader, true);
         } else {
             self.note(format_args!("the disk of host{leader} hangs"));
-            deadline += self.hosts[leader].config.timeouts.stuck + QUIET;
+            deadline += self.hosts[leader].config.timeouts.stuck;
             self.hosts[leader].disk_hangs_until = deadline;
         }
         Ok(Stage::Failover { leader, deadline })
