@@ -85,3 +85,8 @@ pub fn text(capture: Capture) -> Vec<u8> {
     without_footer(&mut text);
     text
 }
+
+/// Whether an entry has a new roster.
+pub fn changes_roster(entry: &NodeEntry) -> bool {
+    entry.transitions.iter().any(|batch| batch.roster.is_some())
+}

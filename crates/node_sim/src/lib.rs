@@ -1,5 +1,6 @@
 //! The service on which we test the node itself. It is a ledger with a timer, a blocking query, a
-//! slow one and two versions, so that a run exercises all that a node does for a service.
+//! slow one and four releases, so that a run exercises all that a node does for a service. The second
+//! release adds a method, the third a migration that fails, and the fourth corrects that.
 //!
 //! The simulator lives in `little_raft_check`. A seed repeats a run exactly:
 //!
@@ -13,10 +14,11 @@
 
 use little_raft_check::simulator::{Binary, Call, Random, Scenario, Workload};
 use little_raft_logic::simulation::untyped_arguments;
+use little_raft_node::Service;
 use rand::RngExt;
 
 macro_rules! ledger {
-    ($module:ident, $version:literal, $($migrate:tt)*) => {
+    ($module:ident, { $($methods:tt)* }, $version:literal, $($migrate:tt)*) => {
         #[allow(unreachable_pub)] // Only public methods can be called over the network.
         mod $module {
             use little_raft_node::{now, replicated, yield_to_writes};
@@ -39,6 +41,8 @@ macro_rules! ledger {
                     self.audit_at.get_or_insert(now() + Duration::from_millis(amount));
                     self.balance
                 }
+
+                $($methods)*
 
                 fn next_audit(&self) -> Option<SystemTime> {
                     self.audit_at
@@ -67,9 +71,19 @@ macro_rules! ledger {
     };
 }
 
-ledger!(old, 1,);
+ledger!(old, {}, 1,);
+ledger!(
+    extended,
+    {
+        pub fn touch(&mut self) {}
+    },
+    1,
+);
 ledger!(
     new,
+    {
+        pub fn touch(&mut self) {}
+    },
     2,
     migrate = |ledger, _| {
         ledger.fee += 1 + ledger.balance % 7;
@@ -83,10 +97,15 @@ pub struct Ledger;
 
 impl Workload for Ledger {
     fn binaries(&self, scenario: &Scenario) -> Vec<Binary> {
-        if scenario.is_durable {
-            return vec![Binary::durable::<old::Ledger>(), Binary::durable::<new::Ledger>()];
+        fn build<S: Service>(scenario: &Scenario) -> Binary {
+            if scenario.is_durable { Binary::durable::<S>() } else { Binary::of::<S>() }
         }
-        vec![Binary::of::<old::Ledger>(), Binary::of::<new::Ledger>()]
+        vec![
+            build::<old::Ledger>(scenario),
+            build::<extended::Ledger>(scenario),
+            build::<new::Ledger>(scenario).with_broken_migration(),
+            build::<new::Ledger>(scenario),
+        ]
     }
 
     fn next_call(&mut self, random: &mut Random) -> Option<Call> {
@@ -97,7 +116,8 @@ impl Workload for Ledger {
             is_command: false,
         };
         Some(match random.random_range(0..10) {
-            0..6 => {
+            0 => Call { is_command: true, ..query("touch") },
+            1..6 => {
                 let length = if random.random_ratio(1, 30) { 5_000 } else { 5 };
                 let values = (random.random_range(1..2_000_u64), "x".repeat(length));
                 let arguments = untyped_arguments(&values);

@@ -5,12 +5,12 @@ use super::operator::Role;
 use super::scenario::pick;
 use super::traced::{CHECKPOINT, CURRENT, Execution, LOADED, take_executions};
 use super::violation::{Violation, violation};
-use super::{Client, Cluster, address};
+use super::{Client, Cluster, NAME, address};
 use little_raft::Index;
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::replay::replay;
 use little_raft_logic::fsm::snapshot::Description;
-use little_raft_logic::simulation::{BackupDownload, Outcome, Routing, Session};
+use little_raft_logic::simulation::{self, BackupDownload, Outcome, Routing, Session};
 use std::io::Cursor;
 use std::mem::replace;
 use std::path::Path;
@@ -54,7 +54,8 @@ impl Cluster<'_> {
     /// Replaces the client for backups with one that talks to this machine only.
     pub(super) fn connect_directly(&mut self, host: usize) {
         let number = self.backup_client();
-        let client = Client::new(Session::new(Routing::Direct, vec![address(host)], None));
+        let client =
+            Client::new(Session::new(Routing::Direct, vec![address(host)], Some(NAME.into())));
         if let Some(socket) = replace(&mut self.clients[number], client).socket {
             self.send(socket, Packet::Close);
         }
@@ -108,6 +109,15 @@ impl Cluster<'_> {
         Ok(true)
     }
 
+    /// A backup of what a machine has, for another cluster.
+    pub(super) fn backup_from(&self, source: usize) -> Option<(simulation::Backup, Vec<u8>)> {
+        let backup = self.backup_of_directory(source);
+        take_executions();
+        CHECKPOINT.take();
+        let snapshot = self.first_snapshot(&backup?).ok()?;
+        Some((snapshot.description.backup(), snapshot.bytes))
+    }
+
     fn backup_of_directory(&self, source: usize) -> Option<Vec<u8>> {
         let disk = &self.hosts[source].disk;
         let mut snapshot = match disk.snapshot() {
@@ -116,7 +126,7 @@ impl Cluster<'_> {
         };
         let log = disk.stored.log.as_ref()?;
         CHECKPOINT.set(disk.checkpoint.clone());
-        let program = &self.operator.binary().program;
+        let program = &self.releases.newest().program;
         let (dir, new_dir) = (Path::new(CURRENT), Path::new("new"));
         let machine = replay(program, log, Index::MAX, dir, new_dir, &mut snapshot).ok()?;
         loop {
@@ -129,7 +139,7 @@ impl Cluster<'_> {
 
     fn first_snapshot(&self, backup: &[u8]) -> Result<Snapshot, Violation> {
         let loaded =
-            Machine::load(&self.operator.binary().program, Path::new("new"), &mut &*backup);
+            Machine::load(&self.releases.newest().program, Path::new("new"), &mut &*backup);
         let (_, description) =
             loaded.or_else(|error| violation("backups load", error.to_string()))?;
         Ok(Snapshot { bytes: backup.to_vec(), description, position: LOADED.get() })

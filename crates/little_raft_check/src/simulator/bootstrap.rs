@@ -5,7 +5,7 @@
 
 use super::operator::{Change, Role};
 use super::scenario::pick;
-use super::{Client, Cluster, address};
+use super::{Client, Cluster, NAME, Names, address};
 use little_raft_logic::simulation::{
     AdminRequest, Backup, BootstrapRequest, Outcome, Request, Routing, Session,
 };
@@ -22,6 +22,8 @@ const CHUNK: usize = 700;
 pub(super) struct Founding {
     backup: Option<(Backup, Vec<u8>)>,
     step: Step,
+    /// The operator always runs the command at the same node.
+    is_stubborn: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,20 +57,31 @@ impl Cluster<'_> {
             }
         }
         let addresses: Vec<_> = list.values().cloned().collect();
+        let errands = self.clients.split_off(self.clients.len() - self.errands.len());
         self.clients.clear();
         for _ in 0..=self.backup_client() {
             let routing = if self.random.random() { Routing::Leader } else { Routing::Nearest };
-            self.clients.push(Client::new(Session::new(routing, addresses.clone(), None)));
+            self.clients.push(Client::new(Session::new(
+                routing,
+                addresses.clone(),
+                Some(NAME.into()),
+            )));
         }
+        self.clients.extend(errands);
+        self.served_clients.clear();
+        self.names = Names::default();
+        self.releases.begin_again();
         self.keyed_call = None;
         self.operator.begin_again(list.into_keys().collect());
-        self.founding = Some(Founding { backup, step: Step::Idle });
+        self.founding =
+            Some(Founding { backup, step: Step::Idle, is_stubborn: self.random.random() });
     }
 
     /// Runs the command at one of the nodes, unless it is running.
     pub(super) fn run_bootstrap(&mut self) {
-        if self.founding.as_ref().is_some_and(|founding| founding.step == Step::Idle) {
-            let host = pick(&self.members(), &mut self.random);
+        if let Some(Founding { step: Step::Idle, is_stubborn, .. }) = self.founding {
+            let members = self.members();
+            let host = if is_stubborn { members[0] } else { pick(&members, &mut self.random) };
             self.note(format_args!("the operator runs bootstrap at host{host}"));
             self.connect_directly(host);
             self.continue_bootstrap(None);
@@ -80,7 +93,7 @@ impl Cluster<'_> {
         let host = pick(&self.members(), &mut self.random);
         self.note(format_args!("the operator runs bootstrap --in-place at host{host}"));
         self.backup = None;
-        self.founding = Some(Founding { backup: None, step: Step::InPlace });
+        self.founding = Some(Founding { backup: None, step: Step::InPlace, is_stubborn: false });
         self.connect_directly(host);
         let nodes = Some(self.addresses());
         let request = BootstrapRequest {

@@ -52,6 +52,12 @@ pub struct History {
     pub(super) seen: u64,
     committed: BTreeMap<usize, Term>,
     pub(super) leaders: BTreeMap<Term, ReplicaID>,
+    /// How many resets of the cluster time are in some log, and have yet to show.
+    pub(super) resets: u32,
+    /// The latest time that a linearizable read has seen since the last command.
+    read_time: u64,
+    /// Rises whenever the cluster may have forgotten the times of reads, which are not stored.
+    pub(super) era: u64,
 }
 
 impl History {
@@ -122,8 +128,14 @@ impl History {
             return violation(SAME_RESULTS, detail);
         }
         if self.commands.last().is_some_and(|last| time < last.time) {
-            return violation("cluster time", format!("it goes back at position {position}"));
+            let Some(resets) = self.resets.checked_sub(1) else {
+                return violation("cluster time", format!("it goes back at position {position}"));
+            };
+            self.resets = resets;
+            self.forget_read_times();
         }
+        let read_time = std::mem::take(&mut self.read_time);
+        self.check_read_time(position - 1, read_time, time)?;
         self.commands.push(execution);
         let Some(id) = call else { return Ok(()) };
         let Some(record) = self.records.get_mut(id) else {
@@ -150,6 +162,29 @@ impl History {
             }
             skipped.is_overtaken = true;
             earlier = skipped.previous;
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_read_times(&mut self) {
+        self.era += 1;
+        self.read_time = 0;
+    }
+
+    /// A linearizable read has seen `time`, in the state after `position` commands.
+    pub(super) fn reads_at(&mut self, position: u64, time: u64) -> Result<(), Violation> {
+        let Some(next) = self.commands.get(position as usize) else {
+            self.read_time = self.read_time.max(time);
+            return Ok(());
+        };
+        self.check_read_time(position, time, next.time)
+    }
+
+    /// Compares the time of a read at `position` with that of the next command.
+    fn check_read_time(&self, position: u64, read: u64, next: u64) -> Result<(), Violation> {
+        if next < read && self.resets == 0 {
+            let detail = format!("one at {position} misses a write from {} µs before", read - next);
+            return violation("reads see earlier writes", detail);
         }
         Ok(())
     }
@@ -218,6 +253,7 @@ impl History {
         let common = position - replayed.len() as u64;
         self.commands.truncate(common as usize);
         self.commands.extend(replayed);
+        self.forget_read_times();
         self.queries.retain(|query| query.position <= common);
         self.seen = self.seen.min(position);
         self.committed.clear();

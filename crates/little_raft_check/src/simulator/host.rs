@@ -2,11 +2,12 @@
 //! `Server` and `Applier`, and executes their actions on a model of the disk.
 
 use super::Random;
+use super::releases::Knowledge;
 use super::traced::{
-    Binary, CHECKPOINT, CURRENT, Checkpoint, DIVERGES, Execution, FAILS, WAS_CALLED,
+    Binary, CHECKPOINT, CURRENT, Checkpoint, DIVERGES, Execution, FAILS, IS_BROKEN, WAS_CALLED,
     take_executions,
 };
-use little_raft::LogId;
+use little_raft::{Index, LogId};
 use little_raft_logic::fsm::snapshot::{Captured, describe};
 use little_raft_logic::simulation::{
     Action, Applier, Batch, Config, DiskUsage, Event, NodeEntry, Now, Purpose, Report, Server,
@@ -99,8 +100,11 @@ impl Disk {
 
     /// Whether the WAL ends before the recorded commit position.
     pub(super) fn is_truncated(&self) -> bool {
-        let last = self.stored.log.as_ref().map_or(0, |log| log.base.index + log.entries.len());
-        last < self.stored.commit.index
+        self.last_index() < self.stored.commit.index
+    }
+
+    pub(super) fn last_index(&self) -> Index {
+        self.stored.log.as_ref().map_or(0, |log| log.base.index + log.entries.len())
     }
 
     /// The names of all files, including one of which only a part is here.
@@ -230,6 +234,7 @@ pub(super) struct Process {
     pub(super) inbox: Vec<Input>,
     /// What has arrived through each open connection, and was not used yet.
     pub(super) inputs: BTreeMap<ConnectionID, Buffer>,
+    pub(super) knowledge: Knowledge,
     began: Duration,
     shared: Shared,
     reports: Rc<RefCell<Vec<Report>>>,
@@ -263,6 +268,8 @@ pub(super) struct Host {
     pub(super) checkpoint_delay: Duration,
     pub(super) exports_fail: bool,
     pub(super) max_apply: Duration,
+    /// The longest that the trial of a migration takes.
+    pub(super) max_trial: Duration,
     pub(super) disk_hangs_until: Duration,
     pub(super) disk_full_until: Duration,
     /// The size of the disk in bytes, if it is small enough to matter.
@@ -295,6 +302,7 @@ impl Host {
             checkpoint_delay: Duration::ZERO,
             exports_fail: false,
             max_apply: Duration::from_micros(100),
+            max_trial: Duration::ZERO,
             disk_hangs_until: Duration::ZERO,
             disk_full_until: Duration::ZERO,
             disk_size: None,
@@ -343,6 +351,7 @@ impl Host {
             fsm,
             inbox: Vec::new(),
             inputs: BTreeMap::new(),
+            knowledge: Knowledge::default(),
             began: now,
             shared,
             reports,
@@ -428,6 +437,9 @@ impl Host {
                 Action::Resume(connection) => process.offer(clock, connection),
                 Action::PersistLog(_) | Action::PersistMetadata(_) => {
                     process.wal.push(fsync_at + self.wal_delay, action)
+                }
+                Action::Apply(Task::TryMigration) => {
+                    process.apply.push(now + up_to(self.max_trial, random), action);
                 }
                 Action::Restore(_) => process.apply.push(now + self.time_for_state(random), action),
                 Action::Apply(_) | Action::WriteSnapshot(_) => {
@@ -581,6 +593,7 @@ impl Host {
         }
         self.finish_checkpoint(now, process, random);
         DIVERGES.set(self.diverges);
+        IS_BROKEN.set(self.binary.is_broken);
         FAILS.set(now < self.methods_fail_until);
         while process.can_apply()
             && self.apply_at(process) <= now
@@ -641,6 +654,7 @@ impl Host {
             process.views.push(now + self.time_for_state(random), query);
         }
         FAILS.set(false);
+        IS_BROKEN.set(false);
         process.flushed_at = now;
         outputs.extend(take_executions().into_iter().map(Output::Executed));
         let mut reports = process.reports.take();

@@ -4,7 +4,7 @@
 //! [`check`](crate::check) runs your struct in these clusters. The package `node_sim` in the
 //! repository runs them for much longer and with more kinds of faults, to test the node itself.
 //!
-//! [`Fault`] and [`Epilogue`] list what goes wrong. These invariants are checked:
+//! [`Fault`], [`Epilogue`] and [`Recklessness`] list what goes wrong. These invariants are checked:
 //!
 //! | Invariant | |
 //! | --- | --- |
@@ -12,16 +12,23 @@
 //! | same commands, same results | all nodes execute the same commands at the same cluster time, with the same results |
 //! | linearizability | a call takes effect after all that clients had seen when it was made, so nothing acknowledged is lost; a stale read, after all that its own client had seen |
 //! | at most once | also if a call is sent again, or several clients make it with one idempotency key |
-//! | not done means not done | a call that ends as `NotDone` is never executed, and such a removal has not begun |
+//! | not done means not done | a call that ends as `NotDone` is never executed, and such a change has not begun |
 //! | a client's order | commands of one client are executed in their order |
 //! | calls have results | no call is invalid, and no method panics |
-//! | cluster time | it never goes back |
 //! | right clocks are not blamed | until a clock is set, no node warns that they differ or that the cluster time is ahead, however late its messages are |
+//! | cluster time | it only goes back at `reset-time`, is never further ahead than the clocks of a quorum have been, and keeps up with them while all members follow one leader |
+//! | reads see earlier writes | a linearizable read sees every command whose time is earlier than its own, unless a process has ended meanwhile |
+//! | timers | none is called early, and an idle leader lets none wait |
+//! | programs can follow the log | a leader only logs a method or a version that enough voters have, as far as it can know, and no migration without a trial |
+//! | done means done | when an operator's request succeeds, the latest leader has been in the state that it asks for |
+//! | successors can serve | `transfer-leader` does not hand over to a node that is loading |
+//! | mistakes are noticed | a node does not start with a wrong ID, or with missing or foreign files; at a wrong address, it says so and logs nothing |
+//! | rollbacks are noticed | if any member is a witness, a node stops; a witness that is no member is not added |
 //! | snapshots load | a state can be written and loaded again, unless the disk is full |
 //! | backups load | a backup that was fetched to its end can be restored |
 //! | one directory is enough | `recover` has all that its node has shown |
 //! | applied means applied | the status is never ahead of the state |
-//! | local reads | a node never shows an older state than before, not after a restart either |
+//! | local reads | a node never shows an older state than before, not after a restart either, and none before the first migration |
 //! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault, whichever old machines boot |
 //! | ready means safe | when `wait` passes, every node that the operator added as a voter votes |
 //! | lost entries are noticed | a node does not start with a WAL that ends before its commit position |
@@ -36,32 +43,41 @@
 mod backup;
 mod bootstrap;
 mod epilogue;
+mod errands;
 pub(crate) mod held;
 mod history;
 mod host;
 mod limits;
+mod mistakes;
 mod moves;
 mod names;
 mod nemesis;
 mod network;
 mod operator;
+mod reckless;
+mod releases;
 mod scenario;
+mod strangers;
+mod supervisor;
+mod time;
 mod traced;
 mod violation;
 
 pub(crate) use history::SAME_RESULTS;
 pub use history::{Call, History};
-pub use scenario::{Epilogue, Fault, Scenario};
+pub use scenario::{Epilogue, Fault, Recklessness, Scenario};
 pub(crate) use traced::term_at;
 pub use traced::{Binary, Execution};
 pub use violation::Violation;
 
 use backup::Backup;
 use bootstrap::Founding;
-use host::{Buffer, Host, Input, Output};
+use host::{Buffer, Host, Input, Output, Process};
+use little_raft::Role as RaftRole;
 use little_raft_logic::simulation::{
     Action, Allowed, Config, Event, InProcessRead, Key, Now, Request, Session,
 };
+use little_raft_logic::time::microseconds;
 use little_raft_node::transport::ConnectionID;
 use little_raft_node::{CallError, Consistency, NodeID};
 use names::{Names, address};
@@ -69,7 +85,7 @@ use network::{Network, Packet, Place, Socket};
 use operator::{Operator, Role};
 use rand::seq::IndexedMutRandom;
 use rand::{RngExt, SeedableRng};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -80,6 +96,8 @@ pub type Random = rand::rngs::Xoshiro256PlusPlus;
 
 /// When all runs begin, in microseconds since 1970: on 15 January 2027, at 8:00 UTC.
 pub(crate) const BEGIN: u64 = 1_800_000_000_000_000;
+/// The name of the cluster.
+const NAME: &str = "simulated";
 /// The cluster must recover within this time after the last fault.
 const RECOVERY: Duration = Duration::from_secs(90);
 /// A process or a client does nothing twice within this time.
@@ -148,12 +166,17 @@ enum Due {
     Start(usize),
     NextCall(usize),
     Fault,
+    ExtraFault,
+    /// This machine is restarted, and then so many more times.
+    CrashLoop(usize, u32),
+    /// This machine gets that release.
+    Install(usize, usize),
     Heal,
     Operator,
 }
 
-/// A client, with the real session logic. The last two are the operator's: one for changes, and one
-/// for backups and bootstrapping.
+/// A client, with the real session logic. After those of the workload come the operator's: one for
+/// changes, one for backups and bootstrapping, and one for each errand.
 struct Client {
     session: Session<usize>,
     socket: Option<Socket>,
@@ -195,8 +218,9 @@ impl Client {
 struct LocalRead {
     /// The greatest position that any client had seen when it began.
     floor: u64,
-    /// What it has seen. The node drops its clone when the read has ended.
-    position: Arc<OnceLock<u64>>,
+    began: time::Began,
+    /// The position and the time that it has seen. The node drops its clone when the read has ended.
+    seen: Arc<OnceLock<(u64, u64)>>,
 }
 
 /// A cluster, its clients, and all that happens to them.
@@ -222,7 +246,17 @@ pub struct Cluster<'w> {
     tamper: Tamper,
     hosts: Vec<Host>,
     clients: Vec<Client>,
+    /// The clients that have had a result, and so know their cluster.
+    served_clients: BTreeSet<usize>,
+    /// Until then, the clients make no calls.
+    idle_until: Duration,
     operator: Operator,
+    errands: Vec<Option<errands::Errand>>,
+    reckless: Option<reckless::Reckless>,
+    releases: releases::Releases,
+    /// How many more times the supervisor restarts a machine before the operator has a look.
+    restarts_left: BTreeMap<usize, u32>,
+    times: time::Times,
     founding: Option<Founding>,
     backup: Option<Backup>,
     local_reads: Vec<LocalRead>,
@@ -245,7 +279,14 @@ impl<'w> Cluster<'w> {
     /// A cluster whose nodes are empty, and about to start.
     pub fn new(workload: &'w mut dyn Workload, scenario: Scenario, seed: u64) -> Cluster<'w> {
         let mut cluster = Cluster {
-            operator: Operator::new(workload.binaries(&scenario)),
+            served_clients: BTreeSet::new(),
+            idle_until: Duration::ZERO,
+            operator: Operator::new(),
+            errands: Vec::new(),
+            reckless: None,
+            releases: releases::Releases::new(workload.binaries(&scenario)),
+            restarts_left: BTreeMap::new(),
+            times: time::Times::default(),
             workload,
             random: Random::seed_from_u64(seed),
             now: Duration::ZERO,
@@ -275,6 +316,9 @@ impl<'w> Cluster<'w> {
             trace: Vec::new(),
             scenario,
         };
+        if cluster.scenario.faults.contains(&Fault::Rollout) {
+            cluster.releases.current = cluster.random.random_range(0..cluster.releases.len());
+        }
         cluster.set_up(None, None);
         for client in 0..cluster.scenario.clients {
             cluster.schedule(Duration::ZERO, Due::NextCall(client));
@@ -321,9 +365,19 @@ impl<'w> Cluster<'w> {
                 Due::Start(host) => self.start(host)?,
                 Due::NextCall(client) => self.call(client),
                 Due::Fault => self.inject_fault()?,
+                Due::ExtraFault => self.inject_any_fault()?,
+                Due::CrashLoop(host, times) => self.crash_loop(host, times),
+                Due::Install(host, release) => {
+                    self.install_release(host, self.releases.get(release));
+                    self.provoke_nemesis();
+                }
                 // This would end a partition from before the epilogue.
                 Due::Heal if self.epilogue.is_some() => {}
                 Due::Heal => self.network.heal(at),
+                Due::Operator if self.reckless.is_some() => match self.tick_recklessness()? {
+                    true => self.schedule(at + Duration::from_millis(100), Due::Operator),
+                    false => return Ok(()),
+                },
                 Due::Operator => {
                     self.operate()?;
                     self.check_limits()?;
@@ -331,6 +385,7 @@ impl<'w> Cluster<'w> {
                     self.tick_epilogue()?;
                     match self.obstacle() {
                         _ if self.epilogue.is_some() => {}
+                        None if self.scenario.recklessness.is_some() => self.begin_recklessness(),
                         None => return Ok(()),
                         Some(why) if at > self.scenario.duration + RECOVERY => {
                             return violation("liveness", why);
@@ -415,7 +470,7 @@ impl<'w> Cluster<'w> {
     fn install(&mut self, number: usize, node: NodeID, others: BTreeMap<NodeID, String>) -> Host {
         let Scenario { memory_budget, auto_joins, snapshot_growth, max_fsync, .. } = self.scenario;
         let mut config = Config {
-            cluster: "simulated".into(),
+            cluster: NAME.into(),
             node,
             nodes: others,
             auto_joins,
@@ -430,7 +485,10 @@ impl<'w> Cluster<'w> {
         config.timeouts.scrub = Duration::from_secs(10);
         // A run of `check` lasts two or three seconds, which must not be spent waiting for a cluster.
         config.timeouts.first_contact = Duration::ZERO;
-        let mut host = Host::new(config, self.operator.binary(), max_fsync);
+        let mut host = Host::new(config, self.releases.get(self.releases.current), max_fsync);
+        if self.releases.len() > 1 {
+            host.max_trial = self.scenario.max_outage.min(Duration::from_secs(1));
+        }
         host.max_apply = self.scenario.max_apply_of(number);
         host.fsync_delay = self.scenario.fsync_delays.get(number).copied().unwrap_or_default();
         host.disk_size = self.scenario.disk_size;
@@ -452,8 +510,11 @@ impl<'w> Cluster<'w> {
             Ok(()) if self.hosts[host].disk.is_truncated() => {
                 return violation("lost entries are noticed", format!("node {node} starts"));
             }
-            Ok(()) => self.wake(Place::Host(host), self.now),
-            Err(error) => self.stopped(host, Err(error))?,
+            Ok(()) => {
+                self.check_start(host)?;
+                self.wake(Place::Host(host), self.now);
+            }
+            Err(error) => self.exited(host, Err(error))?,
         }
         Ok(())
     }
@@ -461,6 +522,7 @@ impl<'w> Cluster<'w> {
     /// Ends a process. Unless the power is lost, the system closes its connections.
     fn kill(&mut self, host: usize, loses_power: bool) {
         let Some(process) = self.hosts[host].kill(loses_power, &mut self.random) else { return };
+        self.history.forget_read_times();
         if !loses_power {
             for connection in process.inputs.into_keys() {
                 let socket =
@@ -507,11 +569,18 @@ impl<'w> Cluster<'w> {
         let cuts = &self.network.cuts;
         let is_cut = cuts.contains(&(from.place, place)) || cuts.contains(&(place, from.place));
         // Old machines that cannot reach their successor serve old data, as the documents say.
-        let is_doomed = matches!(from.place, Place::Client(_)) && self.is_outdated(host);
-        if is_cut || is_doomed || !self.hosts[host].has_power {
+        let is_doomed = matches!(from.place, Place::Client(_))
+            && self.is_outdated(host)
+            && self.operator.roles[host] != Role::Stranger;
+        if is_cut
+            || is_doomed
+            || self.would_mislead(from.place, host)
+            || !self.hosts[host].has_power
+        {
             return self.schedule(resolved_at + Duration::from_secs(2), Due::Unreachable(from));
         }
         let process = self.hosts[host].process.as_ref().map_or(0, |process| process.number);
+        self.record_dial(from, host);
         let to = Socket { place, process, connection: ConnectionID(2 * self.unique()) };
         self.network.join(from, to, resolved_at);
         self.send(from, Packet::Connect);
@@ -624,9 +693,15 @@ impl<'w> Cluster<'w> {
     fn run_host(&mut self, number: usize) -> Result<(), Violation> {
         let mut outputs = Vec::new();
         let wall = self.wall();
-        let counts = !self.is_outdated(number);
+        let is_ours = !self.is_outdated(number);
         let host = &mut self.hosts[number];
         self.has_set_clocks |= self.jumped > 0 || host.clock_offset != 0;
+        let mut was_transferring = false;
+        if let Some(Process { knowledge, inputs, server, .. }) = &mut host.process {
+            knowledge.refresh(self.now, |connection| inputs.contains_key(&connection));
+            was_transferring =
+                matches!(server.raft().role, RaftRole::Leader { transferee: Some(_), .. });
+        }
         let next = host.run(self.now, wall, &mut self.random, &mut outputs);
         let Some(process) = &host.process else { return Ok(()) };
         let node = host.config.node;
@@ -646,8 +721,18 @@ impl<'w> Cluster<'w> {
         }
         let place = Place::Host(number);
         let process = process.number;
-        if counts && raft.leader == Some(raft.id) {
-            self.history.leads(raft.id, raft.term)?;
+        let leadership = (is_ours && raft.leader == Some(raft.id)).then_some((raft.id, raft.term));
+        let counts = is_ours && !self.is_void();
+        if let Some((replica, term)) = leadership.filter(|_| counts) {
+            self.history.leads(replica, term)?;
+            self.check_new_entries(number)?;
+        }
+        if leadership.is_some() {
+            self.observe_requests(number, was_transferring)?;
+        }
+        self.observe_clock(number);
+        if traced::WAS_EARLY.take() {
+            return violation("timers", format!("node {node} calls one before it is due"));
         }
         self.wake(place, next);
         for output in outputs {
@@ -667,6 +752,7 @@ impl<'w> Cluster<'w> {
                     if execution.call.is_none() {
                         self.coverage.count("timers");
                     }
+                    self.check_not_ahead(execution.time)?;
                     self.history.executes(node, execution, self.workload)?;
                 }
                 Output::Timer(time) => self.timer = time,
@@ -675,6 +761,7 @@ impl<'w> Cluster<'w> {
                 Output::SnapshotLoaded => self.coverage.count("snapshots loaded"),
                 Output::SnapshotFetched => self.coverage.count("snapshots fetched"),
                 Output::Count(event) => self.coverage.count(event),
+                Output::OutOfSpace | Output::WentBack(..) if self.is_void() => {}
                 Output::OutOfSpace => {
                     let files = self.hosts[number].disk.file_names();
                     return violation("disks do not fill", format!("node {node} has {files:?}"));
@@ -683,7 +770,7 @@ impl<'w> Cluster<'w> {
                     let detail = format!("node {node} shows position {shown}, after {before}");
                     return violation("local reads", detail);
                 }
-                Output::Stopped(result) => self.stopped(number, result)?,
+                Output::Stopped(result) => self.exited(number, result)?,
                 Output::Network(_) | Output::Applied(_) | Output::Executed(_) => {}
             }
         }
@@ -692,14 +779,15 @@ impl<'w> Cluster<'w> {
 
     fn begin_local_read(&mut self) {
         let host = scenario::pick(&self.hosts_in_use(), &mut self.random);
+        let began = self.began(false);
         let position_of = self.hosts[host].binary.position;
         let is_member = self.operator.roles[host] == Role::Member;
         let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_member) else { return };
-        let position = Arc::new(OnceLock::new());
-        self.local_reads.push(LocalRead { floor: self.history.seen, position: position.clone() });
+        let seen = Arc::new(OnceLock::new());
+        self.local_reads.push(LocalRead { floor: self.history.seen, began, seen: seen.clone() });
         let read = InProcessRead::new(move |state| {
             if let Ok(state) = state {
-                position.get_or_init(|| position_of(state));
+                seen.get_or_init(|| (position_of(state), microseconds(little_raft_node::now())));
             }
         });
         process.inbox.push(Input::Event(Event::Read { consistency: Consistency::Local, read }));
@@ -707,9 +795,14 @@ impl<'w> Cluster<'w> {
     }
 
     fn check_local_reads(&mut self) -> Result<(), Violation> {
-        let has_ended = |read: &mut LocalRead| Arc::strong_count(&read.position) == 1;
-        for LocalRead { floor, position } in self.local_reads.extract_if(.., has_ended) {
-            let Some(&position) = position.get() else { continue };
+        let has_ended = |read: &mut LocalRead| Arc::strong_count(&read.seen) == 1;
+        let ended: Vec<_> = self.local_reads.extract_if(.., has_ended).collect();
+        for LocalRead { floor, began, seen } in ended {
+            let Some(&(position, time)) = seen.get().filter(|_| !self.is_void()) else { continue };
+            if !self.releases.is_usable() {
+                return violation("local reads", "one runs before the first migration".to_string());
+            }
+            self.check_time_of_read(began, position, time)?;
             self.coverage.count("reads in the process");
             if position < floor {
                 let detail = format!("a node reads {position}, after a client had seen {floor}");
@@ -725,6 +818,9 @@ impl<'w> Cluster<'w> {
             || self.epilogue.as_ref().is_some_and(epilogue::Stage::pauses_clients);
         if self.clients[number].in_flight.len() >= IN_FLIGHT || is_paused {
             return;
+        }
+        if self.now < self.idle_until {
+            return self.begin_local_read();
         }
         if self.random.random_ratio(1, 10) {
             self.begin_local_read();
@@ -747,8 +843,17 @@ impl<'w> Cluster<'w> {
                 let is_stale = !call.is_command && consistency == Consistency::Stale;
                 let floor = if is_stale { client.seen } else { self.history.seen };
                 let previous = if is_ordered { client.latest_command } else { None };
+                let is_command = call.is_command;
+                let may_be_refused = is_command && self.releases.is_new_method(call.method);
                 let id = self.history.begin(call, floor, previous, has_key);
+                // The next command may run before the client hears of that.
+                if may_be_refused {
+                    self.history.cancel(id);
+                }
                 client.latest_command = if is_ordered { Some(id) } else { client.latest_command };
+                if !is_stale {
+                    self.times.calls.insert(id, self.began(is_command));
+                }
                 id
             }
         };
@@ -766,6 +871,7 @@ impl<'w> Cluster<'w> {
             &[300, 2_000, if call.is_command { 10_000 } else { 500 }],
             &mut self.random,
         );
+        let client = &mut self.clients[number];
         // A client that repeats a call with a key has given up on its earlier attempt.
         if let Some(tag) = client.in_flight.remove(&id) {
             client.session.cancel(tag);
@@ -839,6 +945,13 @@ impl<'w> Cluster<'w> {
         let ended = std::mem::take(&mut client.session.ended);
         self.clients.insert(number, client);
         for (id, outcome) in ended {
+            if number > self.backup_client() {
+                self.errand_ended(number, outcome)?;
+                continue;
+            }
+            if outcome.is_ok() && number != self.backup_client() {
+                self.served_clients.insert(number);
+            }
             if number == self.backup_client() && self.founding.is_some() {
                 self.founding_request_ended(outcome);
                 continue;
@@ -874,7 +987,16 @@ impl<'w> Cluster<'w> {
             if outcome.is_ok() && counts {
                 self.written_at = self.now;
             }
-            if let Some(seen) = self.history.ends(id, outcome, self.workload)? {
+            if !self.is_void()
+                && let Some(seen) = self.history.ends(id, outcome, self.workload)?
+            {
+                match self.times.calls.remove(&id) {
+                    Some(began) if self.history.call(id).is_command => {
+                        self.check_not_behind(began, seen.time)?
+                    }
+                    Some(began) => self.check_time_of_read(began, seen.position, seen.time)?,
+                    None => {}
+                }
                 self.clients[number].seen = self.clients[number].seen.max(seen.position);
                 self.workload.observe(id, &seen.result.unwrap_or_default());
             }

@@ -43,6 +43,13 @@ impl Cluster<'_> {
     /// The machine that a name leads to at the moment.
     pub(super) fn host_at(&self, name: &str) -> Option<usize> {
         let pointer = self.names.pointers.get(name).filter(|(_, until)| self.now < *until);
+        // While a member stays down, the other cluster has its address.
+        let is_vacant = |absent: usize| self.hosts[absent].config.address() == name;
+        if let Some(stranger) =
+            self.stranger().filter(|_| self.operator.absent.is_some_and(is_vacant))
+        {
+            return Some(stranger);
+        }
         let owner = name.strip_prefix("host").and_then(|number| number.parse().ok());
         pointer.map(|(host, _)| *host).or(owner).filter(|host| *host < self.hosts.len())
     }

@@ -11,6 +11,9 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use std::time::Duration;
 
+/// Long enough for the last timer and the last marker, and for some seconds without any entry.
+const MAX_IDLE: Duration = Duration::from_secs(8);
+
 impl Cluster<'_> {
     pub(super) fn inject_fault(&mut self) -> Result<(), Violation> {
         if self.now >= self.scenario.duration {
@@ -19,6 +22,18 @@ impl Cluster<'_> {
         }
         let next = self.within(2 * self.scenario.fault_interval).min(self.scenario.duration);
         self.schedule(next, Due::Fault);
+        self.inject_any_fault()
+    }
+
+    /// Faults matter most in the middle of something, so such moments often get an extra one.
+    pub(super) fn provoke_nemesis(&mut self) {
+        let at = self.within(Duration::from_millis(500));
+        if at < self.scenario.duration && self.random.random() {
+            self.schedule(at, Due::ExtraFault);
+        }
+    }
+
+    pub(super) fn inject_any_fault(&mut self) -> Result<(), Violation> {
         let Some(&fault) = self.scenario.faults.choose(&mut self.random) else { return Ok(()) };
         let hosts = self.hosts_in_use();
         // Faults of the leader matter most.
@@ -39,7 +54,7 @@ impl Cluster<'_> {
     }
 
     /// Returns whether the fault was possible.
-    fn try_fault(&mut self, fault: Fault, number: usize, until: Duration) -> bool {
+    pub(super) fn try_fault(&mut self, fault: Fault, number: usize, until: Duration) -> bool {
         let host = &mut self.hosts[number];
         match fault {
             Fault::Reset => {
@@ -74,17 +89,33 @@ impl Cluster<'_> {
             }
             Fault::OldMachines => return self.operator.is_idle() && self.boot_old_machines(),
             Fault::Pause => host.paused_until = until,
-            Fault::WrongClock => {
-                host.clock_offset = self.random.random_range(-100_000_000..100_000_000)
+            Fault::CrashLoop => {
+                let times = pick(&[5, 5, 30, 200], &mut self.random);
+                self.crash_loop(number, times);
             }
-            Fault::TimeJump => {
-                let to_timer = self.timer.saturating_sub(self.wall());
-                self.jumped +=
-                    pick(&[to_timer, self.random.random_range(0..600_000_000)], &mut self.random);
+            Fault::WrongClock => return self.set_clock(number),
+            Fault::WrongClocks => self.set_all_clocks(),
+            Fault::TimeJump => self.jump(),
+            Fault::Idle => self.idle_until = self.within(MAX_IDLE),
+            Fault::Cancel => self.cancel_calls(),
+            Fault::SecondCluster => return self.meet_stranger(number, until),
+            Fault::WrongArguments | Fault::WrongFiles => {
+                return self.make_mistake(fault, number, until);
             }
+            Fault::TwoChanges => return self.begin_two_changes(number),
+            Fault::Rollout => return self.roll_out(until),
             _ => return self.try_change(fault, number),
         }
         true
+    }
+
+    /// One client drops the calls that it is waiting for.
+    fn cancel_calls(&mut self) {
+        let client = &mut self.clients[self.random.random_range(0..self.scenario.clients)];
+        for (id, tag) in std::mem::take(&mut client.in_flight) {
+            client.session.cancel(tag);
+            self.history.cancel(id);
+        }
     }
 
     pub(super) fn crash(&mut self, host: usize, loses_power: bool, until: Duration) {
@@ -122,7 +153,7 @@ impl Cluster<'_> {
         self.network.slow_link = None;
         self.flips_bits_until = self.now;
         self.first_calm_call = Some(self.history.len());
-        self.upgrade_new_node();
+        self.idle_until = self.now;
         self.keep_a_node_down();
         for number in self.hosts_in_use() {
             let host = &mut self.hosts[number];
@@ -149,6 +180,8 @@ impl Cluster<'_> {
     }
 
     pub(super) fn hosts_in_use(&self) -> Vec<usize> {
-        (0..self.hosts.len()).filter(|host| self.operator.roles[*host] != Role::Retired).collect()
+        let is_ours =
+            |host: &usize| !matches!(self.operator.roles[*host], Role::Retired | Role::Stranger);
+        (0..self.hosts.len()).filter(is_ours).collect()
     }
 }

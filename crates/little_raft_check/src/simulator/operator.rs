@@ -6,10 +6,11 @@
 //! `wait` passes too early, the cluster loses its quorum, and the run fails.
 
 use super::host::Disk;
+use super::mistakes::Mistake;
 use super::moves::Move;
 use super::scenario::pick;
 use super::violation::{Violation, violation};
-use super::{Binary, Cluster, Due, Fault, RECOVERY, address};
+use super::{Cluster, Due, Fault, RECOVERY, address};
 use little_raft::Term;
 use little_raft_logic::simulation::{AdminRequest, Outcome, Request};
 use little_raft_node::status::{ClusterStatus, Member, MemberState, NodeStatus};
@@ -36,6 +37,8 @@ pub(super) enum Role {
     Clone,
     /// It was switched off for good, and has booted all the same. It must do no harm.
     Old,
+    /// It belongs to another cluster, which no fault touches.
+    Stranger,
     /// It is switched off.
     Retired,
 }
@@ -75,12 +78,12 @@ impl Change {
 pub(super) struct Operator {
     /// Of each machine.
     pub(super) roles: Vec<Role>,
-    binaries: Vec<Binary>,
-    /// The version that new machines get.
-    version: usize,
     pub(super) change: Option<Change>,
     /// The ID of the cluster, as of the latest bootstrap or move that is complete.
     pub(super) cluster: Option<u64>,
+    /// An `add` that the operator runs beside that change.
+    pub(super) second_change: Option<AdminRequest>,
+    pub(super) mistake: Option<Mistake>,
     /// The nodes that the operator has asked to be voters.
     pub(super) voters: BTreeSet<NodeID>,
     /// A data directory that is not mounted at the moment, and its machine.
@@ -105,13 +108,13 @@ pub(super) struct Operator {
 }
 
 impl Operator {
-    pub(super) fn new(binaries: Vec<Binary>) -> Operator {
+    pub(super) fn new() -> Operator {
         Operator {
             roles: Vec::new(),
-            binaries,
-            version: 0,
             change: None,
             cluster: None,
+            second_change: None,
+            mistake: None,
             voters: BTreeSet::new(),
             unmounted: None,
             moves_at: None,
@@ -136,12 +139,17 @@ impl Operator {
         self.can_spare_a_node = false;
     }
 
-    pub(super) fn binary(&self) -> Binary {
-        self.binaries[self.version].clone()
+    /// An ID that no node has had.
+    pub(super) fn new_node(&mut self) -> NodeID {
+        self.next_node += 1;
+        NodeID(self.next_node - 1)
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.change.is_none() && self.moves_at.is_none()
+        self.change.is_none()
+            && self.second_change.is_none()
+            && self.mistake.is_none()
+            && self.moves_at.is_none()
     }
 
     /// Whether the clients make no calls at the moment.
@@ -174,9 +182,8 @@ impl Cluster<'_> {
             return false;
         }
         if fault == Fault::Upgrade {
-            self.operator.version = self.operator.binaries.len() - 1;
-            self.hosts[host].binary = self.operator.binary();
-            self.crash(host, false, self.now);
+            self.releases.current = self.releases.len() - 1;
+            self.install_release(host, self.releases.newest());
             return true;
         }
         if fault == Fault::Clone {
@@ -283,8 +290,7 @@ impl Cluster<'_> {
     }
 
     fn add_node(&mut self) -> Change {
-        let node = NodeID(self.operator.next_node);
-        self.operator.next_node += 1;
+        let node = self.operator.new_node();
         let host = self.add_host(node, BTreeMap::new(), Role::Member);
         let votes = self.random.random_ratio(3, 4);
         self.hosts[host].config.auto_joins &= votes;
@@ -372,8 +378,6 @@ impl Cluster<'_> {
         self.kill(host, false);
         let node = self.hosts[host].config.node;
         self.note(format_args!("node {node} on host{host} stops: {result:?}"));
-        let is_changing = self.host_being_added() == Some(host)
-            || self.operator.change == Some(Change::Request(AdminRequest::Remove { node }));
         let is_rotten = matches!(self.operator.change, Some(Change::Heal { host: rotten, .. }) if rotten == host);
         match (result.as_ref().map_err(Error::kind), self.operator.roles[host]) {
             (kind, Role::Old) if is_outdated || kind != Err(ErrorKind::LogConflict) => {
@@ -407,27 +411,9 @@ impl Cluster<'_> {
                 self.coverage.count("clones stopped");
                 self.operator.roles[host] = Role::Retired;
             }
-            // The upgrade has completed just before it became a member, or just after it left.
-            (Err(ErrorKind::IncompatibleProgram), Role::Member) if is_changing => {
-                self.hosts[host].binary = self.operator.binary();
-                self.schedule(self.now, Due::Start(host));
-            }
-            // No upgrade waits for it.
-            (Err(ErrorKind::IncompatibleProgram), Role::Removed | Role::Clone) => {
-                self.operator.roles[host] = Role::Retired
-            }
             _ => return violation("healthy nodes run", format!("node {node} stops: {result:?}")),
         }
         Ok(())
-    }
-
-    /// A node with an older program than the one in use gets no vote, so the operator upgrades it.
-    pub(super) fn upgrade_new_node(&mut self) {
-        if let Some(host) = self.host_being_added()
-            && self.operator.version > 0
-        {
-            self.try_change(Fault::Upgrade, host);
-        }
     }
 
     pub(super) fn host_being_added(&self) -> Option<usize> {
@@ -467,6 +453,10 @@ impl Cluster<'_> {
     /// Takes the next step of the present change.
     pub(super) fn operate(&mut self) -> Result<(), Violation> {
         self.mount_again();
+        self.undo_mistake()?;
+        self.continue_second_change();
+        self.tend_releases();
+        self.tend_time()?;
         if self.operator.moves_at.take_if(|at| *at <= self.now).is_some() {
             let host = pick(&self.members(), &mut self.random);
             self.operator.change = Some(self.move_some(host));
@@ -503,7 +493,11 @@ impl Cluster<'_> {
                 }
             }
             Some(Change::Move(moving)) => self.continue_move(moving),
-            Some(Change::Wait(host)) if is_ready && self.operator.unmounted.is_none() => {
+            Some(Change::Wait(host))
+                if is_ready
+                    && self.operator.unmounted.is_none()
+                    && self.operator.second_change.is_none() =>
+            {
                 self.check_voters()?;
                 let leader = self.leader().and_then(|leader| self.status(leader));
                 self.operator.cluster = leader.and_then(|status| status.lineage.cluster);
@@ -645,9 +639,18 @@ impl Cluster<'_> {
         if let Some(change) = &self.operator.change {
             return Some(format!("{change:?} does not complete: {}", self.operator.error));
         }
+        if let Some(change) = &self.operator.second_change {
+            return Some(format!("{change:?} does not complete"));
+        }
         let Some(leader) = self.leader().and_then(|leader| self.status(leader)) else {
             return Some("there is no leader".into());
         };
+        if leader.time_ahead.is_some() {
+            return Some("the cluster time stays ahead".into());
+        }
+        if self.is_upgrade_due(leader.version) {
+            return Some("the upgrade does not complete".into());
+        }
         self.members().into_iter().find_map(|host| {
             let node = self.hosts[host].config.node;
             let state = leader.members.get(&node).map(|member| member.state);

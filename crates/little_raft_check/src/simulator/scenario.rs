@@ -46,8 +46,28 @@ pub enum Fault {
     Restart,
     /// A process is paused.
     Pause,
-    /// The wall clock of a node is set wrong.
+    /// A process is killed and restarted in a loop, up to 200 times.
+    CrashLoop,
+    /// The wall clock of a node is set wrong, or corrected. Without the next kind, only one clock is
+    /// wrong at a time.
     WrongClock,
+    /// The same for all nodes. The operator runs `reset-time` when the status asks for it.
+    WrongClocks,
+    /// For some seconds, the only calls are reads inside the nodes' processes.
+    Idle,
+    /// A client drops the calls that it has in flight.
+    Cancel,
+    /// Another cluster starts, empty or from our backup. Later on, it gets the address of a member.
+    SecondCluster,
+    /// Nodes are started with a wrong list, address or ID, and later with the right one.
+    WrongArguments,
+    /// A part of a data directory is missing or comes from the other cluster, and is put back later.
+    WrongFiles,
+    /// A node is added while another change is running.
+    TwoChanges,
+    /// Some or all nodes get another version of the program, which may be an older or a broken one.
+    /// The operator runs `migrate` when an attempt has failed.
+    Rollout,
     /// All wall clocks jump ahead by minutes, or to the next timer.
     TimeJump,
     /// A data directory is lost, and the node restarted with the same arguments. It is replaced.
@@ -88,7 +108,7 @@ pub enum Fault {
     OldMachines,
     /// The leadership is transferred.
     Transfer,
-    /// A node is restarted with the next version of the program.
+    /// A node is restarted with the newest version of the program.
     Upgrade,
     /// A client fetches a backup from a node. Other faults may interrupt that.
     Backup,
@@ -118,7 +138,16 @@ impl Fault {
             Blackout,
             Restart,
             Pause,
+            CrashLoop,
             WrongClock,
+            WrongClocks,
+            Idle,
+            Cancel,
+            SecondCluster,
+            WrongArguments,
+            WrongFiles,
+            TwoChanges,
+            Rollout,
             TimeJump,
             Wipe,
             Unmount,
@@ -156,6 +185,34 @@ pub enum Epilogue {
     /// for a while, the leader fails, and must be replaced as quickly as ever.
     SlowDisks,
 }
+
+/// What the operator does at the end of a run, without regard for the documents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recklessness {
+    /// Sends any request to any node, often several at once. That must be safe, and the answers true.
+    Requests,
+    /// Rolls some or all data directories back. If any member is a witness, a node must stop.
+    Rollbacks,
+    /// Sends any request, and wipes, copies and restores directories too. Nothing may panic.
+    Anything,
+}
+
+/// Faults that concern the same part of the node. Among dozens of kinds they would rarely meet, so
+/// some runs have only one of these groups, and a few of the [`ORDINARY`] faults.
+const THEMES: [&[Fault]; 5] = {
+    use Fault::*;
+    [
+        &[Rollout, Rollout, Crash],
+        &[WrongClock, WrongClock, Idle, Transfer, Crash],
+        &[SecondCluster, SecondCluster, WrongFiles, WrongArguments, Blackout],
+        &[Add, Remove, Demote, Wipe, TwoChanges],
+        &[Diverge, Crash, Crash, Transfer],
+    ]
+};
+const ORDINARY: [Fault; 8] = {
+    use Fault::*;
+    [Reset, Partition, SlowNode, HangingDisk, Crash, PowerLoss, Blackout, Pause]
+};
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -204,6 +261,8 @@ pub struct Scenario {
     pub epilogue: Option<Epilogue>,
     /// How long it takes a node to look up a name, even after the faults have ended.
     pub lookup: Duration,
+    /// What follows after that, if anything.
+    pub recklessness: Option<Recklessness>,
 }
 
 impl Scenario {
@@ -237,6 +296,7 @@ impl Scenario {
             tick: Duration::from_millis(100),
             epilogue: None,
             lookup: Duration::ZERO,
+            recklessness: None,
         }
     }
 
@@ -244,17 +304,28 @@ impl Scenario {
     pub fn draw(seed: u64) -> Scenario {
         let random = &mut Random::seed_from_u64(seed);
         let mut scenario = Scenario::draw_from(random);
-        match random.random_range(0..16) {
+        match random.random_range(0..24) {
             0..2 => scenario.epilogue = Some(Epilogue::FaultyMinority),
             2 => scenario.epilogue = Some(Epilogue::SlowDisks),
             3 => scenario.fsync_delays = vec![pick(&SLOW_FSYNCS, random); MAX_MEMBERS],
             4 => scenario.fsync_delays = vec![Duration::ZERO, SLOW_FSYNCS[0], SLOW_FSYNCS[1]],
+            5..8 => scenario.recklessness = Some(Recklessness::Requests),
+            8 => scenario.recklessness = Some(Recklessness::Rollbacks),
+            9 => scenario.recklessness = Some(Recklessness::Anything),
+            10..16 => {
+                scenario.faults = pick(&THEMES, random).to_vec();
+                scenario.faults.extend([pick(&ORDINARY, random), pick(&ORDINARY, random)]);
+                scenario.founders = pick(&[2, 3, 3], random);
+            }
             // A change takes many dials, so with such lookups it would not end in time.
-            5 if random.random() => {
+            16 => {
                 scenario.lookup = Duration::from_secs(6);
                 scenario.faults = vec![Fault::Reset, Fault::Partition, Fault::Crash];
             }
             _ => {}
+        }
+        if scenario.recklessness.is_some() {
+            scenario.duration = Duration::from_secs(2);
         }
         // An epilogue is long, so we keep the rest of its run short, and let its nodes tick less often.
         if scenario.epilogue.is_some() {
@@ -279,7 +350,9 @@ impl Scenario {
 
     fn draw_from(random: &mut Random) -> Scenario {
         let mut faults = Fault::ALL.to_vec();
-        let is_rare = |fault: &Fault| matches!(fault, Fault::Restore | Fault::Recover);
+        let is_rare = |fault: &Fault| {
+            matches!(fault, Fault::Restore | Fault::Recover | Fault::WrongClocks | Fault::CrashLoop)
+        };
         faults.retain(|fault| random.random_ratio(1, if is_rare(fault) { 12 } else { 2 }));
         let millis =
             |choices: &[u64], random: &mut Random| Duration::from_millis(pick(choices, random));
@@ -308,9 +381,11 @@ impl Scenario {
             auto_joins: random.random_ratio(1, 3),
             is_durable,
             compare: Duration::from_secs(1),
-            tick: Duration::from_millis(20),
             epilogue: None,
             lookup: Duration::ZERO,
+            // Ticks take half of the time of a run, so most runs have fewer than a real node.
+            tick: millis(&[20, 50, 100, 100], random),
+            recklessness: None,
         }
     }
 

@@ -6,6 +6,7 @@
 use super::held::Held;
 use little_raft::Term;
 use little_raft_logic::simulation::{Program, at_leader_time, system_time};
+use little_raft_logic::time::microseconds;
 use little_raft_node::macros::Kind;
 use little_raft_node::service::{Capture, Migrate, NoResult, State, Storable, answer};
 use little_raft_node::testing::{at, at_term};
@@ -14,7 +15,7 @@ use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::io::{self, Read};
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 /// The first byte of arguments that begin with the ID of their call. Timers have none.
 const MARK: u8 = 0xff;
@@ -25,6 +26,10 @@ thread_local! {
     pub(super) static DIVERGES: Cell<bool> = const { Cell::new(false) };
     /// Its methods say that the machine has failed.
     pub(super) static FAILS: Cell<bool> = const { Cell::new(false) };
+    /// Its program has a migration that fails.
+    pub(super) static IS_BROKEN: Cell<bool> = const { Cell::new(false) };
+    /// A timer was called before it was due.
+    pub(super) static WAS_EARLY: Cell<bool> = const { Cell::new(false) };
     /// A method was called since this was last taken.
     pub(super) static WAS_CALLED: Cell<bool> = const { Cell::new(false) };
     /// The checkpoint that a durable state opens, and then the one that it has written.
@@ -96,6 +101,8 @@ struct Traced<S, const IS_DURABLE: bool> {
     records: Records,
     /// What [`Durable::roll_back`] returns to. It is empty for a new state.
     checkpointed: Vec<u8>,
+    /// When the next timer is due, as of the last time that the node asked.
+    timer: Cell<Option<u64>>,
 }
 
 impl<S: Service, const IS_DURABLE: bool> Traced<S, IS_DURABLE> {
@@ -105,6 +112,7 @@ impl<S: Service, const IS_DURABLE: bool> Traced<S, IS_DURABLE> {
             position: 0,
             records: Records::new(),
             checkpointed: Vec::new(),
+            timer: Cell::new(None),
         }
     }
 
@@ -116,12 +124,16 @@ impl<S: Service, const IS_DURABLE: bool> Traced<S, IS_DURABLE> {
             position,
             records: Records::new(),
             checkpointed: Vec::new(),
+            timer: Cell::new(None),
         })
     }
 
     /// The reference model migrates a new state at the beginning of time, and so must we.
     fn migrate(&mut self, version: u32) -> StoreResult<()> {
         let Some(migrate) = S::MIGRATE else { return Ok(()) };
+        if IS_BROKEN.get() {
+            return Err("it does not fit the data".into());
+        }
         let run = || migrate(self.state.state.get_mut(), version);
         at(system_time(super::BEGIN), || at_term(term_at(super::BEGIN), run))
     }
@@ -129,7 +141,7 @@ impl<S: Service, const IS_DURABLE: bool> Traced<S, IS_DURABLE> {
     /// Writes what comes before a result. Returns the cluster time.
     fn begin_reply(&self, reply: &mut Vec<u8>) -> u64 {
         WAS_CALLED.set(true);
-        let time = now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
+        let time = microseconds(now());
         reply.extend(self.position.to_le_bytes());
         reply.extend(time.to_le_bytes());
         time
@@ -264,11 +276,18 @@ where
         &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
     ) -> Result<(), NoResult> {
         let (call, arguments) = split_id(arguments);
+        // The node is about to stop, because it was rolled back to a program without this method.
+        if !S::COMMANDS.contains(&method) {
+            return Err(NoResult::Method);
+        }
         self.position += 1;
         if FAILS.get() {
             Err::<(), _>("the disk is full").or_stop();
         }
         let time = self.begin_reply(reply);
+        if call.is_none() && self.timer.get().is_none_or(|timer| time < timer) {
+            WAS_EARLY.set(true);
+        }
         // It is recorded first, because the method may panic.
         let execution = Execution { position: self.position, call, time, result: None };
         EXECUTIONS.with_borrow_mut(|executions| executions.push(execution));
@@ -298,7 +317,9 @@ where
     }
 
     fn next_timer(&self, is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
-        self.state.state.borrow().next_timer(is_enabled)
+        let next = self.state.state.borrow().next_timer(is_enabled);
+        self.timer.set(next.map(|(time, _)| microseconds(time)));
+        next
     }
 }
 
@@ -307,6 +328,17 @@ where
 pub struct Binary {
     pub(super) program: Program,
     pub(super) position: fn(&dyn Any) -> u64,
+    pub(super) timer: fn(&dyn Any) -> Option<u64>,
+    pub(super) version: u32,
+    has_migration: bool,
+    pub(super) is_broken: bool,
+}
+
+/// Nodes cannot tell two programs apart if they have the same capabilities.
+impl PartialEq for Binary {
+    fn eq(&self, other: &Binary) -> bool {
+        self.program.capabilities == other.program.capabilities
+    }
 }
 
 impl Binary {
@@ -324,6 +356,27 @@ impl Binary {
         Binary::new::<S, true>()
     }
 
+    /// Another build of this program, whose migration has another checksum, and always fails.
+    pub fn with_broken_migration(mut self) -> Binary {
+        let version = self.version_capability();
+        self.program.capabilities.remove(&version);
+        self.program.capabilities.insert(format!("{version} (checksum 00000bad)"));
+        Binary { is_broken: true, ..self }
+    }
+
+    fn version_capability(&self) -> String {
+        format!("cluster version {}", self.version)
+    }
+
+    pub(super) fn has(&self, capability: &str) -> bool {
+        self.program.capabilities.contains(capability)
+    }
+
+    /// Whether enabling this capability runs the program's latest migration.
+    pub(super) fn migrates_to(&self, capability: &str) -> bool {
+        self.has_migration && self.version > 1 && capability.starts_with(&self.version_capability())
+    }
+
     fn new<S: Service, const IS_DURABLE: bool>() -> Binary
     where
         Traced<S, IS_DURABLE>: Storable,
@@ -333,6 +386,10 @@ impl Binary {
             position: |state| {
                 state.downcast_ref::<Traced<S, IS_DURABLE>>().map_or(0, |state| state.position)
             },
+            timer: |state| state.downcast_ref::<Traced<S, IS_DURABLE>>()?.timer.get(),
+            version: S::VERSION,
+            has_migration: S::MIGRATE.is_some(),
+            is_broken: false,
         }
     }
 }
