@@ -1,5 +1,6 @@
 //! The errors of a node, and the errors of a call.
 
+use crate::logging::trace_rule;
 use std::{fmt, io};
 
 /// Why a node could not start, has stopped, or could not do what you asked. The message says what
@@ -42,7 +43,9 @@ pub enum ErrorKind {
 
 impl Error {
     /// Creates an error. `text` should say what happened, to what, and what to do about it.
+    #[track_caller]
     pub fn new(kind: ErrorKind, text: impl Into<String>) -> Error {
+        trace_rule();
         Error { kind, text: text.into() }
     }
 

@@ -20,6 +20,13 @@ pub fn with_label<R>(label: String, run: impl FnOnce() -> R) -> R {
     result
 }
 
+/// Logs where the caller is, under the target `rules`. Whatever stops a node, refuses a change or gives
+/// up the leadership ends up here, so that `node_sim` can name the rules that no seed has reached.
+#[track_caller]
+pub(crate) fn trace_rule() {
+    log::trace!(target: "rules", "{}", std::panic::Location::caller());
+}
+
 /// Like `log::info`, with the label of this thread in front.
 #[macro_export]
 macro_rules! info {

@@ -12,6 +12,10 @@
 //! Cluster::new(&mut Ledger, Scenario::draw(seed), seed).run().unwrap();
 //! ```
 
+mod rules;
+
+pub use rules::Rules;
+
 use little_raft_check::simulator::{Binary, Call, Random, Scenario, Workload};
 use little_raft_logic::simulation::untyped_arguments;
 use little_raft_node::Service;

@@ -7,10 +7,13 @@
 
 use clap::Parser;
 use little_raft_check::simulator::{Cluster, Coverage, Scenario};
-use node_sim::Ledger;
+use node_sim::{Ledger, Rules};
 use std::panic::catch_unwind;
 use std::process::ExitCode;
 use std::time::Instant;
+
+/// So many seeds must reach every rule. The rarest one takes about a thousand.
+const LONG_RUN: u64 = 10_000;
 
 /// Runs real servers and clients in simulated clusters with faults, and checks the invariants.
 #[derive(Debug, Parser)]
@@ -29,6 +32,13 @@ struct Arguments {
     /// Runs only this seed, and shows what happens.
     #[arg(long)]
     seed: Option<u64>,
+    /// Skips the seeds whose scenario does not have this text in its description, such as `Rollout`.
+    #[arg(long, default_value = "")]
+    only: String,
+    /// Shows how many seeds have reached each rule of the node, and fails if one was never reached.
+    /// Runs of 10,000 seeds or more check that anyway.
+    #[arg(long)]
+    rules: bool,
 }
 
 fn run(seed: u64, arguments: &Arguments) -> (Coverage, Result<(), String>) {
@@ -47,12 +57,15 @@ fn main() -> ExitCode {
     let seeds = arguments.seed.map_or(arguments.from..arguments.to, |seed| seed..seed + 1);
     let began = Instant::now();
     let mut total = Coverage::default();
+    let mut rules = Rules::listen();
     let mut runs = 0;
     let mut violations = 0;
-    for seed in seeds {
+    let is_chosen = |seed: &u64| format!("{:?}", Scenario::draw(*seed)).contains(&arguments.only);
+    for seed in seeds.filter(is_chosen) {
         let outcome = catch_unwind(|| run(seed, &arguments));
         let (coverage, result) = outcome.unwrap_or((Coverage::default(), Err("panics".into())));
         total.add(&coverage);
+        rules.end_run();
         runs += 1;
         if let Err(error) = result {
             println!("seed {seed} {error}");
@@ -60,6 +73,14 @@ fn main() -> ExitCode {
         }
         if violations >= arguments.violations || began.elapsed().as_secs() >= arguments.seconds {
             break;
+        }
+    }
+    for (rule, seeds) in rules.counts() {
+        if seeds == 0 && (arguments.rules || runs >= LONG_RUN) {
+            println!("no seed reaches {rule}");
+            violations += 1;
+        } else if arguments.rules {
+            println!("{seeds} seeds reach {rule}");
         }
     }
     let speed = total.simulated.div_duration_f64(began.elapsed());

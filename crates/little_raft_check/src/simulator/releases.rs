@@ -34,6 +34,8 @@ pub(super) struct Releases {
     /// What the leaders of this cluster have enabled, and the index at which one first did.
     enabled: BTreeSet<String>,
     first_enabled_at: Option<Index>,
+    /// What they have tried a migration for.
+    prepared: BTreeSet<String>,
 }
 
 /// What one process can know about the programs of its peers, and what it has logged as a leader.
@@ -45,8 +47,8 @@ pub(super) struct Knowledge {
     followers: BTreeMap<ReplicaID, (Binary, Duration)>,
     /// The term in which it last led, and the last entry that we have checked.
     checked: (Term, Index),
-    /// What it has tried a migration for in that term, and not aborted.
-    prepared: BTreeSet<String>,
+    /// It has aborted a migration in that term, and begun no other since.
+    has_aborted: bool,
 }
 
 struct Dial {
@@ -65,6 +67,7 @@ impl Releases {
             ever_enabled: BTreeSet::new(),
             enabled: BTreeSet::new(),
             first_enabled_at: None,
+            prepared: BTreeSet::new(),
         }
     }
 
@@ -83,6 +86,7 @@ impl Releases {
     /// A new cluster decides anew what to enable.
     pub(super) fn begin_again(&mut self) {
         self.enabled.clear();
+        self.prepared.clear();
         self.first_enabled_at = None;
     }
 
@@ -100,7 +104,7 @@ impl Releases {
         !self.binaries[0].has(method)
     }
 
-    /// Checks a command that a leader with the program `own` has just logged at `index`.
+    /// Checks a command that a leader has just logged at `index`.
     fn check(
         &mut self, command: &Command<'_>, index: Index, leader: &Leader<'_>,
         knowledge: &mut Knowledge,
@@ -112,18 +116,19 @@ impl Releases {
         }
         let (Command::Prepare { capabilities, .. } | Command::Enable { capabilities }) = command
         else {
-            if let Command::Abort { .. } = command {
-                knowledge.prepared.clear();
-            }
+            knowledge.has_aborted |= matches!(command, Command::Abort { .. });
             return Ok(());
         };
         let is_enable = matches!(command, Command::Enable { .. });
         // A new cluster does not wait for a founder that is down.
         let is_new = self.first_enabled_at.is_none_or(|first| leader.applied <= first);
+        let is_tried = |it: &&str| leader.binary.migrates_to(it) && self.prepared.contains(*it);
+        let follows_trial =
+            is_enable && !knowledge.has_aborted && capabilities.iter().any(is_tried);
         for &capability in capabilities.iter().filter(|it| !self.enabled.contains(**it)) {
             let may_have = |id| knowledge.sees_with(id, capability, leader.now);
             let migrates = leader.binary.migrates_to(capability);
-            if is_enable && knowledge.prepared.contains(capability) {
+            if follows_trial {
                 if !leader.has_quorum(may_have) {
                     return Err(format!("`{capability}`, with no quorum in sight that has it"));
                 }
@@ -139,7 +144,8 @@ impl Releases {
             self.enabled.extend(names);
             self.first_enabled_at.get_or_insert(index);
         } else {
-            knowledge.prepared.extend(names);
+            self.prepared.extend(names);
+            knowledge.has_aborted = false;
         }
         Ok(())
     }
@@ -282,7 +288,7 @@ impl Cluster<'_> {
         }
         if knowledge.checked.0 != raft.term {
             knowledge.checked = (raft.term, since);
-            knowledge.prepared.clear();
+            knowledge.has_aborted = false;
         }
         let leader = Leader { now, raft, binary: &host.binary, applied: status.applied };
         let (_, checked) = knowledge.checked;

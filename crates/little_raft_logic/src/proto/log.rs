@@ -23,8 +23,6 @@ const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// A rough estimate of the memory that an entry takes on top of its commands. It keeps a log of
 /// many small entries from looking cheaper than it is.
 pub(crate) const ENTRY_OVERHEAD: u64 = 256;
-/// The longest DNS name has 253 bytes, and the rest is for the port.
-const MAX_ADDRESS: usize = 260;
 /// How many predecessors a cluster remembers, so that we recognize their machines if they boot
 /// again. The list is in every handshake, so it needs a bound. The value is arbitrary, but we don't
 /// expect a machine to stay off through this many restores.
@@ -338,14 +336,6 @@ impl Batch {
             Some(command)
         })
     }
-}
-
-/// Checks that an address is short enough for a roster, which has to fit into a handshake.
-pub(crate) fn check_address(address: &str) -> Result<(), String> {
-    if address.len() > MAX_ADDRESS {
-        return Err(format!("an address can be at most {MAX_ADDRESS} bytes long"));
-    }
-    Ok(())
 }
 
 /// Checks that an idempotency key and its lifetime are within the limits.

@@ -20,6 +20,7 @@
 //! such learners without being asked.
 
 use super::catch_up::CatchUp;
+use super::incomplete::{Incomplete, blocked, in_progress, refused, unavailable};
 use super::peers::{Peers, Probe};
 use super::progress_check::ProgressCheck;
 use super::proposals::Proposals;
@@ -27,47 +28,24 @@ use super::rosters::Rosters;
 use super::upgrade::Upgrade;
 use crate::config::{Config, NodeID};
 use crate::fsm::service::version_of;
+use crate::logging::trace_rule;
 use crate::proto::frame::Code;
 use crate::proto::handshake::{Identity, Join, PeerInfo};
-use crate::proto::log::{NodeRaft, RosterEntry, check_address};
+use crate::proto::log::{NodeRaft, RosterEntry};
 use crate::proto::message::AdminRequest;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Why a change is not complete.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Incomplete {
-    /// We have taken a step, so the change may complete even if this client gives up.
-    InProgress(String),
-    /// The next step is impossible at the moment.
-    Blocked(String),
-    /// The next step needs nodes that are down.
-    Unavailable(String),
-    /// The next step is impossible.
-    Refused(String),
-    /// A migration was tried and failed, so asking again won't help.
-    Failed(String),
-}
+/// The longest DNS name has 253 bytes, and the rest is for the port.
+const MAX_ADDRESS: usize = 260;
 
-use Incomplete::{Blocked, Failed, InProgress, Refused, Unavailable};
-
-impl Incomplete {
-    pub(super) fn code(&self) -> Code {
-        match self {
-            InProgress(_) => Code::InProgress,
-            Blocked(_) => Code::Blocked,
-            Unavailable(_) => Code::Unavailable,
-            Refused(_) => Code::Refused,
-            Failed(_) => Code::Invalid,
-        }
+/// Checks that an address is short enough for a roster, which has to fit into a handshake.
+pub(super) fn check_address(address: &str) -> Result<(), Incomplete> {
+    if address.len() > MAX_ADDRESS {
+        return Err(refused(format!("an address can be at most {MAX_ADDRESS} bytes long")));
     }
-
-    pub(super) fn reason(&self) -> &str {
-        let (InProgress(reason) | Blocked(reason) | Unavailable(reason) | Refused(reason)
-        | Failed(reason)) = self;
-        reason
-    }
+    Ok(())
 }
 
 /// The parts of the server that the leader borrows to take one step of a change.
@@ -81,6 +59,7 @@ pub(super) struct Admin<'a> {
     pub(super) progress_check: &'a mut ProgressCheck,
     pub(super) proposals: &'a mut Proposals,
     pub(super) config: &'a Config,
+    pub(super) is_past_barrier: bool,
     /// The time on the clocks of a quorum, if the cluster time is far ahead of it.
     pub(super) time_reset_target: Option<u64>,
 }
@@ -90,7 +69,7 @@ impl Admin<'_> {
     pub(super) fn handle(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
         match *request {
             AdminRequest::AddInTerm { term, .. } if term != self.raft.term => {
-                Err(Refused(format!("the request was meant for the leader of term {term}")))
+                Err(refused(format!("the request was meant for the leader of term {term}")))
             }
             AdminRequest::Add { node, ref address, votes }
             | AdminRequest::AddInTerm { node, ref address, votes, .. } => {
@@ -100,12 +79,12 @@ impl Admin<'_> {
                     // client gives up. So whatever the obstacle, we must not tell the client that its
                     // request had no effect.
                     Err(obstacle) if self.pending_promotions().contains(&wanted) => {
-                        Err(InProgress(obstacle.reason().into()))
+                        Err(in_progress(obstacle.reason()))
                     }
                     result => result,
                 }
             }
-            AdminRequest::Bootstrap(_) => Err(Refused("the cluster already exists".into())),
+            AdminRequest::Bootstrap(_) => unreachable!("`handle_bootstrap` takes these"),
             AdminRequest::Remove { node } => self.check_settled().and_then(|()| self.remove(node)),
             AdminRequest::Transfer { to } => self.check_settled().and_then(|()| self.transfer(to)),
             AdminRequest::ResetTime => self.check_settled().and_then(|()| self.reset_time()),
@@ -118,10 +97,10 @@ impl Admin<'_> {
         // leaders. We only know that once the first entry of our term, at index `since`, is
         // committed, along with any change that is in progress.
         if matches!(self.raft.role, Role::Leader { since, .. } if since > self.raft.commit) {
-            return Err(Blocked("the leader has only just been elected".into()));
+            return Err(blocked("the leader has only just been elected"));
         }
         if self.raft.status().is_changing || self.rosters.latest_index() > self.raft.commit {
-            return Err(Blocked("a membership change is not committed yet".into()));
+            return Err(blocked("a membership change is not committed yet"));
         }
         Ok(())
     }
@@ -131,10 +110,10 @@ impl Admin<'_> {
     /// migration.
     fn migrate(&mut self, id: u64) -> Result<(), Incomplete> {
         if self.upgrade.is_migration_pending() {
-            return Err(InProgress("the migration is running".into()));
+            return Err(in_progress("the migration is running"));
         }
-        if !self.upgrade.is_past_barrier(self.raft) {
-            return Err(Blocked("the leader has only just been elected".into()));
+        if !self.is_past_barrier {
+            return Err(blocked("the leader has only just been elected"));
         }
         let next = self.upgrade.version() + 1;
         let mut members = self.raft.log.membership().members();
@@ -147,23 +126,23 @@ impl Admin<'_> {
         members.retain(|id| self.info(*id).is_none_or(|it| !it.capabilities.contains(capability)));
         if !members.is_empty() {
             let old = self.nodes(members.iter());
-            return Err(Unavailable(format!(
+            return Err(unavailable(format!(
                 "nodes {old:?} are not responding, or are running a program without `{capability}`"
             )));
         }
-        self.upgrade.request_migration(id).map_err(Failed)?;
-        Err(InProgress("the migration is about to begin".into()))
+        self.upgrade.request_migration(id)?;
+        Err(in_progress("the migration is about to begin"))
     }
 
     fn reset_time(&mut self) -> Result<(), Incomplete> {
         // After a restart, only the state knows the latest cluster time, and it tells us at the
         // barrier. Until then, we could wrongly conclude that there is nothing to reset.
-        if !self.upgrade.is_past_barrier(self.raft) {
-            return Err(Blocked("the leader has only just been elected".into()));
+        if !self.is_past_barrier {
+            return Err(blocked("the leader has only just been elected"));
         }
         let Some(clocks) = self.time_reset_target else { return Ok(()) };
         self.rosters.propose_time_reset(self.raft, clocks);
-        Err(InProgress("the new time is not committed yet".into()))
+        Err(in_progress("the new time is not committed yet"))
     }
 
     /// Advances the changes that need no client: promotions and auto-joins. If one of them is held
@@ -178,7 +157,10 @@ impl Admin<'_> {
             }
         }
         for entry in wanted {
-            if let Err(Refused(reason) | Blocked(reason) | Unavailable(reason)) = self.add(&entry) {
+            if let Err(incomplete) = self.add(&entry)
+                && incomplete.code() != Code::InProgress
+            {
+                let reason = incomplete.reason();
                 obstacle = Some(format!("node {} cannot become a voter yet: {reason}", entry.node));
             }
         }
@@ -251,7 +233,7 @@ impl Admin<'_> {
             let advice = "the leader was started without a list of nodes, so if it lost its disk it \
                           would found a second cluster. Restart it with a list first, and run \
                           `bootstrap --in-place` if that changes its address";
-            return Err(Refused(advice.into()));
+            return Err(refused(advice));
         }
         let member = self.rosters.replica_of(self.raft, node);
         let membership = self.raft.log.membership().clone();
@@ -273,7 +255,7 @@ impl Admin<'_> {
         } else if !should_vote && membership.voters.contains(&replica) {
             self.demote(replica, entry)
         } else if self.update_roster(replica, entry.clone()) {
-            Err(InProgress("the roster is not committed yet".into()))
+            Err(in_progress("the roster is not committed yet"))
         } else {
             self.finish_adding(replica, &entry)
         }
@@ -310,7 +292,7 @@ impl Admin<'_> {
         // Only update the roster if the core accepts the change. After a refusal, it would otherwise
         // say that this voter should not vote, and auto-join would act on that later.
         let result = self.change(next);
-        if matches!(result, Err(InProgress(_))) {
+        if result.as_ref().is_err_and(|it| it.code() == Code::InProgress) {
             self.update_roster(replica, entry);
         }
         result
@@ -330,20 +312,20 @@ impl Admin<'_> {
             // of a node that we are adding. For an existing voter we are only waiting, so `Blocked`
             // lets the client give up.
             return Err(match keeps_vote {
-                true => Blocked(format!("node {node} is not responding, or has not caught up")),
-                false => InProgress(format!("node {node} is catching up")),
+                true => blocked(format!("node {node} is not responding, or has not caught up")),
+                false => in_progress(format!("node {node} is catching up")),
             });
         }
         if keeps_vote || !should_vote {
             return Ok(());
         }
         if self.info(replica).is_some_and(|peer| peer.cannot_checkpoint) {
-            return Err(Blocked(format!(
+            return Err(blocked(format!(
                 "node {node} cannot write its next checkpoint: look at its status and its disk space"
             )));
         }
         if !self.working_members().contains(&replica) {
-            return Err(InProgress(format!("node {node} is catching up")));
+            return Err(in_progress(format!("node {node} is catching up")));
         }
         next.learners.remove(&replica);
         next.voters.insert(replica);
@@ -355,25 +337,25 @@ impl Admin<'_> {
     fn identify(
         &mut self, node: NodeID, address: &str, should_vote: bool, member: Option<ReplicaID>,
     ) -> Result<ReplicaID, Incomplete> {
-        check_address(address).map_err(Refused)?;
+        check_address(address)?;
         if !self.peers.begin_probe(self.now, node, address, self.config) {
-            return Err(Blocked("too many other nodes are being added".into()));
+            return Err(blocked("too many other nodes are being added"));
         }
         let peer = match self.peers.probe(node, address) {
             Probe::Found(peer) => peer,
-            Probe::Pending(reason) => return Err(Blocked(reason)),
-            Probe::Mismatch(reason) => return Err(Refused(reason)),
+            Probe::Pending(reason) => return Err(blocked(reason)),
+            Probe::Mismatch(reason) => return Err(refused(reason)),
         };
         let running = member.and_then(|member| self.info(member));
         if running.is_some_and(|it| it.incarnation() != peer.incarnation()) {
-            return Err(Refused(format!(
+            return Err(refused(format!(
                 "node {node} is already a running member, but a different process answers at \
                  {address}: give the new node an ID of its own, or stop the old one first"
             )));
         }
         let replica = peer.identity.replica;
         if member != Some(replica) && self.raft.log.membership().members().contains(&replica) {
-            return Err(Refused(format!(
+            return Err(refused(format!(
                 "the data directory of node {node} has the same replica ID as an existing member: \
                  start it with an empty one"
             )));
@@ -381,11 +363,11 @@ impl Admin<'_> {
         if member != Some(replica) {
             self.check_history(peer)?;
         }
-        if should_vote && !self.upgrade.is_past_barrier(self.raft) {
-            return Err(Blocked("the leader is still loading its state".into()));
+        if should_vote && !self.is_past_barrier {
+            return Err(blocked("the leader is still loading its state"));
         }
         match self.upgrade.lack_of(peer) {
-            Some(lack) if should_vote => Err(Blocked(format!("node {node} {lack}"))),
+            Some(lack) if should_vote => Err(blocked(format!("node {node} {lack}"))),
             _ => Ok(replica),
         }
     }
@@ -399,7 +381,7 @@ impl Admin<'_> {
         let Identity { node, address, .. } = &newcomer.identity;
         for member in self.raft.log.membership().members() {
             if self.info(member).is_some_and(|it| !it.continues(member, &newcomer.identity)) {
-                return Err(Unavailable(format!(
+                return Err(unavailable(format!(
                     "node {node} at {address} seems to have talked to another copy of this cluster: \
                      start it with an empty data directory"
                 )));
@@ -421,14 +403,14 @@ impl Admin<'_> {
         let Membership { voters, learners, .. } = next;
         if voters.is_empty() {
             let node = self.peers.own().identity.node;
-            return Err(Refused(format!("node {node} is the only voter: add another one first")));
+            return Err(refused(format!("node {node} is the only voter: add another one first")));
         }
         let is_up = |id: &ReplicaID| *id == self.raft.id || self.peers.connection_to(*id).is_some();
         let down = self.nodes(voters.iter().filter(|id| !is_up(id)));
         // The voters that are up must be a majority.
         if 2 * down.len() >= voters.len() {
             let all = self.nodes(voters.iter());
-            return Err(Unavailable(format!(
+            return Err(unavailable(format!(
                 "the voters would be {all:?}, but they cannot form a quorum while {down:?} cannot \
                  be reached: remove or repair those nodes first"
             )));
@@ -437,18 +419,18 @@ impl Admin<'_> {
         // change.
         if !voters.contains(&self.raft.id) {
             if !transfer_leadership(self.raft, self.peers) {
-                return Err(Blocked("no other node can take over as leader".into()));
+                return Err(blocked("no other node can take over as leader"));
             }
             // The membership is unchanged, so the client may still report `NotDone`.
-            return Err(Blocked("the leadership is being transferred".into()));
+            return Err(blocked("the leadership is being transferred"));
         }
         if voters != self.raft.log.membership().voters {
             self.check_quorum(&voters)?;
         }
         match self.raft.request(Request::ChangeMembers { voters, learners }) {
-            Ok(()) => Err(InProgress("the membership is not committed yet".into())),
-            Err(RejectionReason::NoQuorum) => Err(Blocked("the new voters are catching up".into())),
-            Err(_) => Err(Blocked("the leadership is being transferred".into())),
+            Ok(()) => Err(in_progress("the membership is not committed yet")),
+            Err(RejectionReason::NoQuorum) => Err(blocked("the new voters are catching up")),
+            Err(_) => Err(blocked("the leadership is being transferred")),
         }
     }
 
@@ -460,7 +442,7 @@ impl Admin<'_> {
         }
         let all = self.nodes(voters.iter());
         let unproven = self.nodes(unproven.iter());
-        Err(Blocked(format!(
+        Err(blocked(format!(
             "the voters would be {all:?}, but {unproven:?} have not applied the latest entries yet. If \
              they are stuck, remove those nodes first, or repair and restart them"
         )))
@@ -479,7 +461,7 @@ impl Admin<'_> {
         let voters = &self.raft.log.membership().voters;
         let Some(replica) = self.rosters.replica_of(self.raft, to).filter(|id| voters.contains(id))
         else {
-            return Err(Refused(format!(
+            return Err(refused(format!(
                 "node {to} is not a voter, so it cannot become the leader"
             )));
         };
@@ -487,18 +469,18 @@ impl Admin<'_> {
             return Ok(());
         }
         if self.peers.connection_to(replica).is_none() {
-            return Err(Unavailable(format!("node {to} cannot be reached")));
+            return Err(unavailable(format!("node {to} cannot be reached")));
         }
         if self.peers.info(replica).is_some_and(|peer| peer.is_stuck) {
-            return Err(Refused(format!("node {to} is stuck in a call")));
+            return Err(refused(format!("node {to} is stuck in a call")));
         }
         // The core would wait for the transferee to catch up, and accept no commands meanwhile.
         if !self.working_members().contains(&replica) || !self.raft.is_caught_up(replica) {
-            return Err(Blocked(format!("node {to} is not responding, or has not caught up")));
+            return Err(blocked(format!("node {to} is not responding, or has not caught up")));
         }
         match self.raft.request(Request::TransferLeadership(replica)) {
-            Ok(()) => Err(InProgress("the leadership is being transferred".into())),
-            Err(_) => Err(Blocked("the leadership is being transferred".into())),
+            Ok(()) => Err(in_progress("the leadership is being transferred")),
+            Err(_) => Err(blocked("the leadership is being transferred")),
         }
     }
 }
@@ -517,8 +499,10 @@ fn next_leader(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
 }
 
 /// Transfers the leadership to the [`next_leader`]. Returns whether there is one.
+#[track_caller]
 pub(super) fn transfer_leadership(raft: &mut NodeRaft, peers: &Peers) -> bool {
     let Some(next) = next_leader(raft, peers) else { return false };
+    trace_rule();
     // The core rejects this if a transfer is already in progress, which is fine.
     let _ = raft.request(Request::TransferLeadership(next));
     true

@@ -22,16 +22,18 @@
 //!
 //! If two nodes raise their flags, whichever does so later is bound to see the other's flag.
 
-use super::admin::Incomplete::{self, Blocked, Refused, Unavailable};
+use super::admin::check_address;
 use super::identity::empty_update;
 use super::in_place;
+use super::incomplete::{Incomplete, blocked, refused, unavailable};
 use super::io::Outbox;
 use super::peers::{Peers, Probe};
 use crate::config::{Config, NodeID};
 use crate::fsm::service::differing_migration;
+use crate::proto::frame::Code;
 use crate::proto::handshake::{ListedBy, PeerInfo};
 use crate::proto::log::{
-    Batch, FOUNDING, NodeSnapshot, NodeUpdate, Roster, RosterEntry, SnapshotHeader, check_address,
+    Batch, FOUNDING, NodeSnapshot, NodeUpdate, Roster, RosterEntry, SnapshotHeader,
 };
 use crate::proto::message::{Backup, BootstrapRequest};
 use crate::time::Now;
@@ -87,14 +89,13 @@ impl Bootstrap {
     ) -> Result<Founder, Incomplete> {
         let began_at = self.attempt.as_ref().map_or(now, |attempt| attempt.began_at);
         self.attempt = Some(Attempt { began_at, asked_at: now });
+        let is_early = now - began_at < config.timeouts.peer_silence;
         let initial_nodes = match survey(now, request, nodes, config, peers) {
             Ok(Founder::Own(initial_nodes)) => initial_nodes,
             // Scripts start the nodes and bootstrap them right away, so give them some time.
             // A dial that is still looking up a name does not show that a node is down either.
-            Err(Unavailable(reason))
-                if now - began_at < config.timeouts.peer_silence || !peers.has_tried_all() =>
-            {
-                return Err(Blocked(reason));
+            Err(obstacle) if obstacle.code() == Code::Unavailable && (is_early || !peers.has_tried_all()) => {
+                return Err(blocked(obstacle.reason()));
             }
             other => {
                 self.is_bootstrapping = false;
@@ -102,7 +103,7 @@ impl Bootstrap {
             }
         };
         if let Some((node, _)) = initial_nodes.iter().find(|(_, it)| it.has_just_started) {
-            return Err(Blocked(format!(
+            return Err(blocked(format!(
                 "waiting to see whether an existing cluster is looking for node {node}"
             )));
         }
@@ -112,7 +113,7 @@ impl Bootstrap {
             initial_nodes.iter().filter(|(node, it)| **node != config.node && it.is_bootstrapping);
         if let Some((&rival, _)) = rivals.next() {
             self.is_bootstrapping &= config.node < rival;
-            return Err(Blocked(format!("node {rival} was also asked to bootstrap")));
+            return Err(blocked(format!("node {rival} was also asked to bootstrap")));
         }
         // No other flag is up, so raise ours and look again (step 2).
         if !self.is_bootstrapping && nodes.len() > 1 {
@@ -121,7 +122,7 @@ impl Bootstrap {
             // The nodes need time to answer again. If we had used up our patience by waiting for them
             // to start, we would lower the flag at once, and go round in circles.
             self.attempt = Some(Attempt { began_at: now, asked_at: now });
-            return Err(Blocked("checking the other nodes once more".into()));
+            return Err(blocked("checking the other nodes once more"));
         }
         self.is_bootstrapping = true;
         Ok(Founder::Own(initial_nodes))
@@ -135,21 +136,21 @@ fn survey(
 ) -> Result<Founder, Incomplete> {
     if !nodes.contains_key(&config.node) {
         let node = config.node;
-        return Err(Refused(format!(
+        return Err(refused(format!(
             "node {node} is not in the list of nodes: send the request to one that is"
         )));
     }
     if !nodes[&config.node].eq_ignore_ascii_case(config.address()) {
-        return Err(Refused(format!(
+        return Err(refused(format!(
             "node {} can only be bootstrapped at the address in its own list, which is {}",
             config.node,
             config.address()
         )));
     }
     for (&node, address) in nodes {
-        check_address(address).map_err(Refused)?;
+        check_address(address)?;
         if node != config.node && !peers.begin_probe(now, node, address, config) {
-            return Err(Refused("too many nodes: bootstrap fewer, and `add` the rest".into()));
+            return Err(refused("too many nodes: bootstrap fewer, and `add` the rest"));
         }
     }
     // We may have passed an earlier attempt on to the founder, which has done its part since.
@@ -164,18 +165,18 @@ fn survey(
         let peer = match peers.probe(node, address) {
             _ if node == config.node => peers.own(),
             Probe::Found(peer) => peer,
-            Probe::Mismatch(reason) => return Err(Refused(reason)),
+            Probe::Mismatch(reason) => return Err(refused(reason)),
             Probe::Pending(reason) => {
                 silent = Some(reason);
                 continue;
             }
         };
         if !request.in_place {
-            check_empty(peer, request.backup.as_ref()).map_err(Refused)?;
-            check_migrations(peers.own(), peer).map_err(Refused)?;
+            check_empty(peer, request.backup.as_ref())?;
+            check_migrations(peers.own(), peer)?;
         }
         if listed.values().any(|it| it.identity.replica == peer.identity.replica) {
-            return Err(Refused(format!(
+            return Err(refused(format!(
                 "the data directory of node {node} has the same replica ID as another node's: \
                  start node {node} with a new, empty directory"
             )));
@@ -183,7 +184,7 @@ fn survey(
         listed.insert(node, peer.clone());
     }
     if let Some(reason) = silent {
-        return Err(Unavailable(format!("all listed nodes must be running, but {reason}")));
+        return Err(unavailable(format!("all listed nodes must be running, but {reason}")));
     }
     if request.in_place {
         let founder = in_place::choose_founder(&listed, peers)?;
@@ -196,21 +197,21 @@ fn survey(
 
 /// Each node runs the first migration by itself, so founders with different ones would start out with
 /// different states.
-fn check_migrations(own: &PeerInfo, peer: &PeerInfo) -> Result<(), String> {
+fn check_migrations(own: &PeerInfo, peer: &PeerInfo) -> Result<(), Incomplete> {
     let differing =
         own.capabilities.iter().filter_map(|it| differing_migration(&peer.capabilities, it));
     let Some(version) = differing.min() else { return Ok(()) };
-    Err(format!(
+    Err(refused(format!(
         "nodes {} and {} run programs whose migration {version} differs: start them with the same \
          program, and with empty directories",
         own.identity.node, peer.identity.node
-    ))
+    )))
 }
 
-fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), String> {
+fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), Incomplete> {
     let node = peer.identity.node;
     if peer.identity.cluster.is_some() {
-        return Err(has_data(node));
+        return Err(refused(has_data(node)));
     }
     let Some(ListedBy { cluster, node: member, has_leader }) = peer.listed_by else {
         return Ok(());
@@ -221,10 +222,10 @@ fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), String> {
     if is_restored && !has_leader {
         return Ok(());
     }
-    Err(format!(
+    Err(refused(format!(
         "node {node} is empty, but it is a member of the cluster that node {member} belongs to. If \
          it lost its disk, `add` it to that cluster. To start over, stop node {member} first"
-    ))
+    )))
 }
 
 /// Why a node that belongs to a cluster cannot be bootstrapped.

@@ -245,9 +245,7 @@ impl Server {
             self.tick_compaction();
         }
         self.recovery.poll(&self.raft, &mut self.io);
-        if self.leads() {
-            self.upgrade.poll(&self.raft, &mut self.io);
-        }
+        self.recovery.poll_barrier(&self.raft, &mut self.io);
 
         // Publish a new membership before we release any reads, so that a program which reads and
         // then looks at the status never finds older members there.
@@ -301,7 +299,10 @@ impl Server {
         }
         let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
         let cluster = Cluster { raft, peers, rosters };
-        self.upgrade.tick(now, cluster, timeouts, proposals, &mut self.io);
+        // Until the barrier, an earlier leader may have ended a migration that looks pending to us.
+        if self.recovery.is_past_barrier(raft) {
+            self.upgrade.tick(now, cluster, timeouts, proposals, &mut self.io);
+        }
         let skew = self.clock.check(self.now, raft, rosters, timeouts.max_clock_skew);
         self.shared.metrics.clock_skew.set(skew.as_secs_f64());
         // Advance the time even when we are idle. Heartbeats carry it, and the next leader
@@ -317,7 +318,7 @@ impl Server {
     /// Called when the applier reaches the barrier of `term`, so that the state contains everything
     /// from earlier terms. `time` is the cluster time of its latest entry.
     pub(super) fn handle_barrier(&mut self, term: Term, time: u64) {
-        self.upgrade.reach_barrier(term);
+        self.recovery.reach_barrier(term);
         // A later leader may have reset the time since we asked for this barrier.
         if term == self.raft.term {
             let epoch = self.rosters.time_epoch();

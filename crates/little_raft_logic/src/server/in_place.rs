@@ -21,8 +21,8 @@
 //! form a quorum of the old cluster, or have done so since. We refuse if we see any sign of that, but
 //! in the end the operator has to vouch for it, which is why none of this ever happens by itself.
 
-use super::admin::Incomplete::{self, Blocked, Refused, Unavailable};
 use super::bootstrap::{Listed, first_term};
+use super::incomplete::{Incomplete, blocked, refused, unavailable};
 use super::peers::Peers;
 use crate::config::{Config, NodeID};
 use crate::proto::handshake::{Identity, LogEnd, PeerInfo};
@@ -42,7 +42,7 @@ pub(super) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
     for candidate in listed.values() {
         let Some(LogEnd { last, membership, .. }) = &candidate.log_end else {
             let node = candidate.identity.node;
-            return Err(Blocked(format!("node {node} is still writing its log")));
+            return Err(blocked(format!("node {node} is still writing its log")));
         };
         let directory = |replica| directory_of(replica, &candidate.members, listed);
         let is_own = |replica| {
@@ -57,10 +57,9 @@ pub(super) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
         }
     }
     let Some((_, _, Reverse(founder))) = winners.into_iter().max() else {
-        return Err(Refused(
+        return Err(refused(
             "the listed nodes do not have the data directories of a quorum of the voters. If those \
-             are lost, see \"A new cluster from one directory\" in the runbook"
-                .into(),
+             are lost, see \"A new cluster from one directory\" in the runbook",
         ));
     };
     check_latest_copies(&listed[&founder].members, listed)?;
@@ -70,7 +69,7 @@ pub(super) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
 /// Refuses while the old cluster is able to go on, whether or not the nodes that it needs are listed.
 fn check_needed(listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
     if !peers.has_tried_all() {
-        return Err(Blocked("checking who answers at the old addresses".into()));
+        return Err(blocked("checking who answers at the old addresses"));
     }
     let cluster = listed.values().find_map(|peer| peer.identity.cluster);
     let running = || {
@@ -85,7 +84,7 @@ fn check_needed(listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
     let has_quorum =
         |peer: &&PeerInfo| peer.leader.is_some() || (is_voter(peer) && would_win(peer, replica));
     let Some(peer) = running().find(has_quorum) else { return Ok(()) };
-    Err(Refused(format!(
+    Err(refused(format!(
         "node {} at {} still has a quorum at the addresses that the cluster knows. Use `add` for \
          the nodes that have moved or, if it is an old machine, switch it off",
         peer.identity.node, peer.identity.address
@@ -101,7 +100,7 @@ fn check_latest_copies(
         let Some(copy) = directory_of(replica, members, listed) else { continue };
         if listed.values().any(|witness| !copy.continues(replica, &witness.identity)) {
             // It may just not have read the handshake of that witness yet.
-            return Err(Unavailable(format!(
+            return Err(unavailable(format!(
                 "node {node} seems to run from an older copy of its data directory. Give it the \
                  latest one or an empty one, and give all nodes the full list"
             )));

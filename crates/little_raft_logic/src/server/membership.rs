@@ -12,15 +12,16 @@
 //! server.
 
 use super::admin::Admin;
-use super::admin::Incomplete::{self, Blocked, Failed, InProgress, Refused};
 use super::bootstrap::{Bootstrap, Founder, Listed};
 use super::consensus::{last_queued, load_raft};
+use super::incomplete::{Incomplete, blocked, failed, in_progress, refused};
 use super::io::{Action, Party};
 use super::reads::Read;
 use super::{Phase, Server, bootstrap, in_place};
 use crate::codec::encoding::encoded;
 use crate::codec::values::packed_unit;
 use crate::error::{Error, ErrorKind};
+use crate::logging::trace_rule;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin};
 use crate::proto::handshake::{Identity, PeerInfo};
 use crate::proto::log::{NodeEntry, NodeUpdate};
@@ -78,7 +79,9 @@ impl Server {
         self.metadata.persist(&mut self.io);
     }
 
+    #[track_caller]
     pub(super) fn stop_as_stale(&mut self, proof: &str) {
+        trace_rule();
         let error = self.metadata.mark_stale(proof, &self.config, &mut self.io);
         self.stop(Err(error));
     }
@@ -207,16 +210,16 @@ impl Server {
     fn handle_bootstrap(&mut self, origin: Origin, request: &BootstrapRequest) {
         let result = match &self.phase {
             Phase::Founding(identity) if identity.cluster != Some(request.cluster) => {
-                Err(Blocked(STILL_FOUNDING.into()))
+                Err(blocked(STILL_FOUNDING))
             }
-            Phase::Founding(_) => Err(InProgress(NO_LEADER_YET.into())),
+            Phase::Founding(_) => Err(in_progress(NO_LEADER_YET)),
             _ if self.metadata.cluster() == Some(request.cluster) => self.check_serving(request),
             _ if self.metadata.cluster().is_some() && !request.in_place => {
-                Err(Refused(bootstrap::has_data(self.config.node)))
+                Err(refused(bootstrap::has_data(self.config.node)))
             }
             _ => match self.found_cluster(request) {
                 Ok(Some(founder)) => return self.forward_bootstrap(origin, request, &founder),
-                Ok(None) => Err(InProgress(NO_LEADER_YET.into())),
+                Ok(None) => Err(in_progress(NO_LEADER_YET)),
                 Err(incomplete) => Err(incomplete),
             },
         };
@@ -241,21 +244,21 @@ impl Server {
     fn check_serving(&self, request: &BootstrapRequest) -> Result<(), Incomplete> {
         if request.in_place {
             let is_serving = self.leader().is_some() && !self.has_predecessors_state();
-            return if is_serving { Ok(()) } else { Err(InProgress(NO_LEADER_YET.into())) };
+            return if is_serving { Ok(()) } else { Err(in_progress(NO_LEADER_YET)) };
         }
         if let Some(error) = self.upgrade.migration_error() {
-            return Err(Failed(format!(
+            return Err(failed(format!(
                 "{error}. The cluster has its data, but cannot serve it yet. Either run a program \
                  that needs no migration, or fix the migration and run `migrate`"
             )));
         }
         if self.leader().is_none() || !self.upgrade.has_enabled_capabilities() {
-            return Err(InProgress(NO_LEADER_YET.into()));
+            return Err(in_progress(NO_LEADER_YET));
         }
         for (replica, entry) in self.rosters.members(&self.raft) {
             let is_current = self.peers.info(replica).is_some_and(|peer| peer.is_current);
             if replica != self.raft.id && !is_current {
-                return Err(InProgress(format!("node {} does not have the data yet", entry.node)));
+                return Err(in_progress(format!("node {} does not have the data yet", entry.node)));
             }
         }
         Ok(())
@@ -273,17 +276,17 @@ impl Server {
     fn found_cluster(&mut self, request: &BootstrapRequest) -> Result<Option<String>, Incomplete> {
         let now = self.now.monotonic;
         if !self.may_found() {
-            return Err(Blocked("the node is waiting for its disk, or is stopping".into()));
+            return Err(blocked("the node is waiting for its disk, or is stopping"));
         }
         if request.in_place && request.backup.is_some() {
-            return Err(Refused("a cluster starts either from a backup or in place".into()));
+            return Err(refused("a cluster starts either from a backup or in place"));
         }
         if let Some(backup) = &request.backup {
             if !self.upload.confirm(now, &backup.file) {
-                return Err(Refused("the node no longer has the backup: try again".into()));
+                return Err(refused("the node no longer has the backup: try again"));
             }
             if backup.version > self.upgrade.program.version {
-                return Err(Refused(format!(
+                return Err(refused(format!(
                     "the backup has cluster version {}, which is too new for this program",
                     backup.version
                 )));
@@ -365,6 +368,7 @@ impl Server {
         let proposals = &mut self.proposals;
         Admin {
             now,
+            is_past_barrier: self.recovery.is_past_barrier(raft),
             raft,
             rosters,
             peers,

@@ -30,6 +30,7 @@ mod forwarder;
 mod frames;
 pub mod identity;
 mod in_place;
+mod incomplete;
 pub mod io;
 mod lifecycle;
 mod membership;
@@ -57,7 +58,7 @@ pub use archive::SEGMENT_SUFFIX;
 pub use frames::Received;
 
 use crate::config::{Config, NodeID};
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
 use crate::fsm::tasks::Report;
@@ -213,11 +214,13 @@ impl Server {
     ///
     /// # Errors
     /// If the log contradicts itself, the metadata, the state or the commit position.
+    ///
+    /// # Panics
+    /// If `stored` has had no incarnation.
     pub fn new(
         config: Config, program: Program, stored: Stored, shared: Shared, seed: u64,
     ) -> Result<Server, Error> {
-        let no_metadata = || Error::new(ErrorKind::Corrupt, "the data directory has no metadata");
-        let metadata = stored.metadata.ok_or_else(no_metadata)?;
+        let metadata = stored.metadata.expect("`next_incarnation` has created the metadata");
         if let Some(log) = &stored.log {
             check_same_cluster(&config, &metadata.identity, log, stored.checkpoint)?;
         }

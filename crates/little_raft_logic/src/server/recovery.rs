@@ -2,6 +2,9 @@
 //!
 //! Meanwhile the node votes and persists what the leader sends, because that needs only the log.
 //!
+//! A new leader has to catch up in a similar way before it decides anything from its state. It queues
+//! a *barrier* for the applier, behind the first entry of its term.
+//!
 //! Invariant: we only mark the state as current once it is at least as new as any that this replica
 //! showed before it restarted. Those states only contained committed entries from the log that we
 //! found at startup, so it is enough to apply that whole log or to catch up with a leader.
@@ -18,7 +21,7 @@ use crate::fsm::tasks::Task;
 use crate::meter::Meter;
 use crate::proto::log::{NodeRaft, RaftMessage};
 use crate::proto::status;
-use little_raft::{Body, Index, Term};
+use little_raft::{Body, Index, Role, Term};
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -32,6 +35,9 @@ pub(super) struct Recovery {
     leader_commit: Index,
     is_marked_current: bool,
     load: Load,
+    /// The latest terms whose barrier we have queued, and the applier has reached.
+    barrier_queued: Term,
+    barrier_reached: Term,
 }
 
 /// The work of loading a snapshot and replaying the log after it, at startup or for an import.
@@ -65,6 +71,8 @@ impl Recovery {
             leader_term: 0,
             leader_commit: 0,
             is_marked_current: false,
+            barrier_queued: 0,
+            barrier_reached: 0,
             load: Load::begin(raft, &progress),
             progress,
         }
@@ -118,6 +126,23 @@ impl Recovery {
             self.is_marked_current = true;
             io.push(Action::Apply(Task::MarkCurrent));
         }
+    }
+
+    pub(super) fn poll_barrier(&mut self, raft: &NodeRaft, io: &mut Outbox) {
+        let Role::Leader { since, .. } = raft.role else { return };
+        if self.barrier_queued < raft.term && last_queued(raft) >= since {
+            self.barrier_queued = raft.term;
+            io.push(Action::Apply(Task::Barrier { term: raft.term }));
+        }
+    }
+
+    pub(super) fn reach_barrier(&mut self, term: Term) {
+        self.barrier_reached = term;
+    }
+
+    /// On the leader, whether the state has applied all entries from earlier terms.
+    pub(super) fn is_past_barrier(&self, raft: &NodeRaft) -> bool {
+        self.barrier_reached == raft.term
     }
 }
 

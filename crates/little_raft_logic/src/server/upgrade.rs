@@ -26,13 +26,9 @@
 //! be what killed it, and repeating it would kill one node after another. That counts as a failure,
 //! and after a failure, only the operator can start another attempt.
 //!
-//! This file also tracks a new leader's *barrier*, a task that it queues for the applier behind the
-//! first entry of its term. Once the applier reaches the barrier, the state contains everything
-//! from earlier terms. Both upgrades and `admin` wait for that.
-//!
 //! Invariant: a call enters the log only if the leader's program can read it.
 
-use super::consensus::last_queued;
+use super::incomplete::{Incomplete, failed};
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::proposals::Proposals;
@@ -48,7 +44,6 @@ use crate::fsm::tasks::Task;
 use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{Command, NodeRaft, SessionCall};
 use crate::time::{Interval, Warning};
-use little_raft::{Role, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -93,11 +88,6 @@ pub(super) struct Upgrade {
     has_prepared: bool,
     /// The operator's latest request to try the migration again, until the state has seen it.
     request: Option<u64>,
-    /// The latest term for which we have sent the applier a barrier.
-    barrier_sent: Term,
-    /// The latest term whose barrier the applier has reached. From then on, the state contains
-    /// everything that earlier leaders wrote.
-    barrier_reached: Term,
     /// Rate-limits our proposals, which we repeat until the state shows their effect.
     proposals: Interval,
     /// On the leader, the nodes whose program lacks a capability, each with an explanation.
@@ -123,8 +113,6 @@ impl Upgrade {
             trial: Trial::NotBegun,
             has_prepared: false,
             request: None,
-            barrier_sent: 0,
-            barrier_reached: 0,
             proposals: Interval::default(),
             old_programs: BTreeMap::new(),
             rolled_back: BTreeSet::new(),
@@ -144,10 +132,6 @@ impl Upgrade {
 
     pub(super) fn set_verdict(&mut self, verdict: Result<(), String>) {
         self.trial = Trial::Over(verdict);
-    }
-
-    pub(super) fn reach_barrier(&mut self, term: Term) {
-        self.barrier_reached = term;
     }
 
     /// Whether any method can be called. The first leader of a cluster enables them.
@@ -177,11 +161,6 @@ impl Upgrade {
     /// Why the latest attempt to migrate was aborted.
     pub(super) fn migration_error(&self) -> Option<&String> {
         self.state.migration.as_ref()?.error.as_ref()
-    }
-
-    /// Whether this leader's state has applied all entries from earlier terms.
-    pub(super) fn is_past_barrier(&self, raft: &NodeRaft) -> bool {
-        self.barrier_reached == raft.term
     }
 
     pub(super) fn old_programs(&self) -> &BTreeMap<NodeID, String> {
@@ -234,26 +213,12 @@ impl Upgrade {
         });
     }
 
-    /// On the leader, queues the barrier once the applier has been given the first entry of our
-    /// term.
-    pub(super) fn poll(&mut self, raft: &NodeRaft, io: &mut Outbox) {
-        let Role::Leader { since, .. } = raft.role else { return };
-        if self.barrier_sent < raft.term && last_queued(raft) >= since {
-            self.barrier_sent = raft.term;
-            io.push(Action::Apply(Task::Barrier { term: raft.term }));
-        }
-    }
-
     /// On the leader, takes the next step towards enabling the capabilities that all members have.
     pub(super) fn tick(
         &mut self, now: Duration, cluster: Cluster<'_>, timeouts: &Timeouts,
         proposals: &mut Proposals, io: &mut Outbox,
     ) {
         self.old_programs.clear();
-        // Until the barrier, an earlier leader may have ended the attempt that looks pending to us.
-        if !self.is_past_barrier(cluster.raft) {
-            return;
-        }
         let common = self.common_capabilities(now, cluster);
         let raises_version = version_in(&common) > self.state.version;
         let error: String;
@@ -363,10 +328,10 @@ impl Upgrade {
     ///
     /// # Errors
     /// The reason why the attempt for this request failed.
-    pub(super) fn request_migration(&mut self, id: u64) -> Result<(), String> {
+    pub(super) fn request_migration(&mut self, id: u64) -> Result<(), Incomplete> {
         match &self.state.migration {
             Some(Attempt { request, error: Some(error), .. }) if *request == Some(id) => {
-                return Err(error.clone());
+                return Err(failed(error));
             }
             Some(Attempt { error: Some(_), .. }) => self.request = Some(id),
             _ => {}

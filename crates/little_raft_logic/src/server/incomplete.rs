@@ -1,0 +1,57 @@
+//! The replies to an operator's request that is not complete. These functions are the only way to
+//! create one, so that every refusal counts as a [rule](crate::logging::trace_rule).
+
+use crate::logging::trace_rule;
+use crate::proto::frame::Code;
+
+/// Why a change is not complete.
+#[derive(Debug)]
+pub(super) struct Incomplete {
+    code: Code,
+    reason: String,
+}
+
+impl Incomplete {
+    #[track_caller]
+    fn new(code: Code, reason: String) -> Incomplete {
+        trace_rule();
+        Incomplete { code, reason }
+    }
+
+    pub(super) fn code(&self) -> Code {
+        self.code
+    }
+
+    pub(super) fn reason(&self) -> &str {
+        &self.reason
+    }
+}
+
+/// We have taken a step, so the change may complete even if this client gives up.
+pub(super) fn in_progress(reason: impl Into<String>) -> Incomplete {
+    Incomplete::new(Code::InProgress, reason.into())
+}
+
+/// The next step is impossible at the moment.
+#[track_caller]
+pub(super) fn blocked(reason: impl Into<String>) -> Incomplete {
+    Incomplete::new(Code::Blocked, reason.into())
+}
+
+/// The next step needs nodes that are down.
+#[track_caller]
+pub(super) fn unavailable(reason: impl Into<String>) -> Incomplete {
+    Incomplete::new(Code::Unavailable, reason.into())
+}
+
+/// The next step is impossible.
+#[track_caller]
+pub(super) fn refused(reason: impl Into<String>) -> Incomplete {
+    Incomplete::new(Code::Refused, reason.into())
+}
+
+/// A migration was tried and failed, so asking again won't help.
+#[track_caller]
+pub(super) fn failed(reason: impl Into<String>) -> Incomplete {
+    Incomplete::new(Code::Invalid, reason.into())
+}
