@@ -33,8 +33,8 @@ struct Arguments {
     #[arg(long)]
     seed: Option<u64>,
     /// Skips the seeds whose scenario does not have this text in its description, such as `Rollout`.
-    #[arg(long, default_value = "")]
-    only: String,
+    #[arg(long)]
+    only: Vec<String>,
     /// Shows how many seeds have reached each rule of the node, and fails if one was never reached.
     /// Runs of 10,000 seeds or more check that anyway.
     #[arg(long)]
@@ -60,7 +60,10 @@ fn main() -> ExitCode {
     let mut rules = Rules::listen();
     let mut runs = 0;
     let mut violations = 0;
-    let is_chosen = |seed: &u64| format!("{:?}", Scenario::draw(*seed)).contains(&arguments.only);
+    let is_chosen = |seed: &u64| {
+        let description = format!("{:?}", Scenario::draw(*seed));
+        arguments.only.iter().all(|text| description.contains(text))
+    };
     for seed in seeds.filter(is_chosen) {
         let outcome = catch_unwind(|| run(seed, &arguments));
         let (coverage, result) = outcome.unwrap_or((Coverage::default(), Err("panics".into())));

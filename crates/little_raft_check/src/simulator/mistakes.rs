@@ -50,7 +50,9 @@ impl Cluster<'_> {
         }
         let kinds: &[Kind] = match fault {
             Fault::WrongArguments => &[WrongList, WrongAddress, WrongAddress, WrongID],
-            _ if self.stranger().is_some() => &[ForeignLog, ForeignStore],
+            _ if self.stranger().is_some() && self.random.random_ratio(2, 3) => {
+                &[ForeignLog, ForeignStore]
+            }
             _ => &[MissingLog, MissingMetadata, MissingStore],
         };
         let kind = pick(kinds, &mut self.random);

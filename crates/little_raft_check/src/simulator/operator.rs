@@ -457,6 +457,7 @@ impl Cluster<'_> {
         self.continue_second_change();
         self.tend_releases();
         self.tend_time()?;
+        self.check_not_superseded()?;
         if self.operator.moves_at.take_if(|at| *at <= self.now).is_some() {
             let host = pick(&self.members(), &mut self.random);
             self.operator.change = Some(self.move_some(host));

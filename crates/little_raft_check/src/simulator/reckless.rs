@@ -5,7 +5,7 @@
 //! kind of [`Recklessness`] leaves us.
 
 use super::errands::Errand;
-use super::host::Disk;
+use super::host::{Disk, Host};
 use super::operator::Role;
 use super::scenario::pick;
 use super::violation::{Violation, violation};
@@ -87,10 +87,11 @@ impl Cluster<'_> {
         let hosts = self.members();
         let mut images = BTreeMap::new();
         if kind == Recklessness::Rollbacks {
+            let restarts = pick(&[0.0, 0.5, 1.0], &mut self.random);
             for &host in &hosts {
                 images.insert(host, self.hosts[host].disk.clone());
                 // Only a later start can have witnesses.
-                if self.random.random() {
+                if self.random.random_bool(restarts) {
                     self.crash(host, false, self.now);
                 }
             }
@@ -137,9 +138,12 @@ impl Cluster<'_> {
             }
             2 => self.add_spare(host),
             3 if kind == Recklessness::Anything => self.tinker(host),
-            4 if kind == Recklessness::Anything && self.random.random_ratio(1, 10) => {
-                self.flood(host)
-            }
+            4 if kind == Recklessness::Anything => match self.random.random_range(0..12) {
+                0 => self.flood(host),
+                1 | 2 => self.add_colliding_nodes(host),
+                3 => self.start_over(),
+                _ => {}
+            },
             5.. if !is_waiting => self.ask_anything(host),
             _ => {}
         }
@@ -157,21 +161,46 @@ impl Cluster<'_> {
             return;
         }
         let is_twin = reckless.kind != Recklessness::Rollbacks && self.random.random_ratio(1, 3);
-        let is_unlucky = reckless.is_void && reckless.is_patient;
         let node = if is_twin { self.hosts[like].config.node } else { self.operator.new_node() };
         let spare = self.add_host(node, BTreeMap::new(), Role::Member);
         let release = self.random.random_range(0..self.releases.len());
         let host = &mut self.hosts[spare];
         host.binary = self.releases.get(release);
         host.config.timeouts.first_contact = Duration::from_millis(500);
-        if is_unlucky {
-            let name = COLLIDING_NAMES[spare % 2];
-            host.config.nodes.insert(node, name.into());
-            let _ = host.disk.stored.next_incarnation(&host.config, &mut Random::seed_from_u64(0));
-            self.names.point(name.into(), spare, Duration::MAX);
+        if self.random.random_ratio(1, 4) {
+            host.disk_full_until = self.now + LENGTH;
         }
         if let Some(reckless) = &mut self.reckless {
             reckless.hosts.push(spare);
+        }
+    }
+
+    /// Adds two nodes that have the same replica ID, to our cluster or to a new one.
+    fn add_colliding_nodes(&mut self, asked: usize) {
+        let nodes =
+            BTreeMap::from(COLLIDING_NAMES.map(|it| (self.operator.new_node(), it.to_string())));
+        let bootstraps = self.random.random();
+        for (&node, address) in &nodes {
+            let number = self.add_host(node, BTreeMap::new(), Role::Member);
+            self.names.point(address.clone(), number, Duration::MAX);
+            let Host { config, disk, .. } = &mut self.hosts[number];
+            config.nodes.clone_from(&nodes);
+            config.bootstraps = bootstraps;
+            let _ = disk.stored.next_incarnation(config, &mut Random::seed_from_u64(0));
+            let request = AdminRequest::Add { node, address: address.clone(), votes: false };
+            self.ask_host(Errand::Unattended, asked, Request::Admin(request), LENGTH);
+        }
+    }
+
+    /// Wipes all members, and starts them with `--bootstrap`.
+    fn start_over(&mut self) {
+        let list = self.addresses();
+        for number in self.members() {
+            self.crash(number, false, self.now);
+            let host = &mut self.hosts[number];
+            host.disk = Disk::default();
+            host.config.bootstraps = true;
+            host.config.nodes.clone_from(&list);
         }
     }
 
@@ -189,7 +218,10 @@ impl Cluster<'_> {
             (0, _) => host.disk = copy,
             (1, _) => host.config.is_standalone = true,
             (2, _) => host.binary = self.releases.get(release),
-            (3, _) => host.gets_stuck = true,
+            (3, _) => {
+                host.gets_stuck = true;
+                host.config.timeouts.stuck = Duration::from_millis(300);
+            }
             (4 | 5, Some((backup, bytes))) => {
                 host.disk = Disk::default();
                 host.binary = self.releases.get(release);
@@ -386,13 +418,13 @@ impl Cluster<'_> {
         images.retain(|_, _| self.random.random_bool(share));
         others.retain(|host| !images.contains_key(host));
         self.note(format_args!("the machines {:?} are rolled back", images.keys()));
-        let machines = self.hosts.len();
         let mut witnesses = 0;
+        let is_elsewhere = self.random.random_ratio(1, 4);
         let is_single = images.len() == 1;
         for (original, image) in images {
             witnesses += others.iter().filter(|other| self.is_witness(**other, &image)).count();
             let mut host = original;
-            if self.random.random_ratio(1, 3) {
+            if is_elsewhere {
                 let config = self.hosts[original].config.clone();
                 host = self.add_host(config.node, BTreeMap::new(), Role::Member);
                 self.names.point(config.address().into(), host, Duration::MAX);
@@ -403,6 +435,12 @@ impl Cluster<'_> {
             self.hosts[host].disk = image;
             self.hosts[host].disk.shown = 0;
         }
+        // That gives the copies time to write a log of their own.
+        if self.random.random() {
+            for &other in &others {
+                self.hosts[other].paused_until = self.now + LENGTH / 3;
+            }
+        }
         // Nodes that do not know better may form a quorum with the copies before anybody notices.
         let is_safe = is_single && self.operator.voters.len() > 1 && witnesses == others.len();
         self.coverage.count(if is_safe { "rollbacks" } else { "rollbacks with few witnesses" });
@@ -410,7 +448,7 @@ impl Cluster<'_> {
         if let Some(reckless) = &mut self.reckless {
             reckless.is_void = !is_safe;
             reckless.has_witness = witnesses > 0;
-            reckless.has_forked = others.is_empty() && self.hosts.len() == machines;
+            reckless.has_forked = others.is_empty() && !is_elsewhere;
         }
     }
 

@@ -308,7 +308,10 @@ impl Scenario {
             0..2 => scenario.epilogue = Some(Epilogue::FaultyMinority),
             2 => scenario.epilogue = Some(Epilogue::SlowDisks),
             3 => scenario.fsync_delays = vec![pick(&SLOW_FSYNCS, random); MAX_MEMBERS],
-            4 => scenario.fsync_delays = vec![Duration::ZERO, SLOW_FSYNCS[0], SLOW_FSYNCS[1]],
+            4 => {
+                let delay = pick(&SLOW_FSYNCS, random);
+                scenario.fsync_delays = vec![Duration::ZERO, delay, SLOW_FSYNCS[1]];
+            }
             5..8 => scenario.recklessness = Some(Recklessness::Requests),
             8 => scenario.recklessness = Some(Recklessness::Rollbacks),
             9 => scenario.recklessness = Some(Recklessness::Anything),

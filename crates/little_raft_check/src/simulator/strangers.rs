@@ -4,6 +4,7 @@
 use super::errands::Errand;
 use super::network::Place;
 use super::operator::Role;
+use super::violation::{Violation, violation};
 use super::{Cluster, NAME};
 use little_raft_logic::simulation::{AdminRequest, Backup, BootstrapRequest, Request};
 use rand::RngExt;
@@ -66,6 +67,20 @@ impl Cluster<'_> {
         let request = BootstrapRequest { backup: Some(backup), in_place, ..request };
         let request = AdminRequest::Bootstrap(request);
         self.ask_host(Errand::Unattended, host, Request::Admin(request), Duration::from_secs(5));
+    }
+
+    /// Checks that no member takes the other cluster for one that has replaced its own.
+    pub(super) fn check_not_superseded(&self) -> Result<(), Violation> {
+        if self.stranger().is_none() || !self.operator.is_idle() {
+            return Ok(());
+        }
+        for status in self.members().into_iter().filter_map(|host| self.status(host)) {
+            if let Some(notice) = status.notice.as_ref().filter(|it| it.contains("a newer cluster"))
+            {
+                return violation("healthy nodes run", format!("node {} {notice}", status.id));
+            }
+        }
+        Ok(())
     }
 
     /// Whether we keep a client from reaching `host`, because the documents say that it would stay

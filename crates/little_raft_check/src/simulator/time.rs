@@ -5,9 +5,10 @@
 //! *steady*: it keeps one leader, whom all members follow, and nobody touches a clock.
 
 use super::errands::Errand;
+use super::host::Host;
 use super::scenario::pick;
 use super::violation::{Violation, violation};
-use super::{Cluster, Fault};
+use super::{Cluster, Fault, Scenario};
 use little_raft::{Index, ReplicaID, Term};
 use little_raft_logic::simulation::AdminRequest;
 use little_raft_node::status::{Member, MemberState};
@@ -62,13 +63,18 @@ pub(super) struct Began {
 impl Cluster<'_> {
     /// Sets the clock of one machine wrong, or corrects it. Returns whether that is possible now.
     pub(super) fn set_clock(&mut self, host: usize) -> bool {
-        let wrong = self.hosts.iter().position(|host| host.clock_offset != 0);
+        let is_wrong = |host: &Host| host.clock_offset != 0 && host.process.is_some();
+        let wrong = self.hosts.iter().position(is_wrong);
         let is_only_one = !self.scenario.faults.contains(&Fault::WrongClocks);
         match wrong {
             Some(wrong) if is_only_one || wrong == host => self.hosts[wrong].clock_offset = 0,
             // The nodes may still go by the previous one.
             None if is_only_one && !self.times.offsets.is_empty() => return false,
-            _ => self.hosts[host].clock_offset = self.random.random_range(-MAX_OFFSET..MAX_OFFSET),
+            // A clock that is ahead can do more harm.
+            _ => {
+                self.hosts[host].clock_offset =
+                    self.random.random_range(-MAX_OFFSET / 3..MAX_OFFSET)
+            }
         }
         self.times.steady = None;
         true
@@ -103,7 +109,12 @@ impl Cluster<'_> {
             offsets.insert((raft.id, self.hosts[host].clock_offset), self.now);
         }
         // A reading may arrive a whole outage late.
-        offsets.retain(|_, at| self.now - *at < READING + self.scenario.max_outage);
+        let Scenario { faults, bandwidth, recklessness, max_outage, .. } = &self.scenario;
+        let delays = |fault: &Fault| matches!(fault, Fault::Partition | Fault::Pause);
+        let may_be_late =
+            faults.iter().any(delays) || bandwidth.is_some() || recklessness.is_some();
+        let memory = if may_be_late { READING + *max_outage } else { READING };
+        offsets.retain(|_, at| self.now - *at < memory);
         if raft.leader == Some(raft.id) && !offsets.is_empty() {
             let latest = |id| offsets.range((id, 0)..=(id, i64::MAX)).map(|((_, it), _)| *it).max();
             let ahead = raft.log.membership().reached_by_quorum(latest);

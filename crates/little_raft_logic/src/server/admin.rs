@@ -450,6 +450,9 @@ impl Admin<'_> {
 
     /// The members that have just shown that they store and apply entries. This is empty at first.
     fn working_members(&mut self) -> &BTreeSet<ReplicaID> {
+        // A node that has restarted since it passed may now be loading its state for minutes.
+        let is_running = |id| self.peers.info(id).is_some_and(|peer| peer.loading.is_none());
+        self.progress_check.retain(|id| id == self.raft.id || is_running(id));
         self.progress_check.poll(self.now, self.raft, self.proposals, &self.config.timeouts)
     }
 

@@ -94,7 +94,9 @@ impl Bootstrap {
             Ok(Founder::Own(initial_nodes)) => initial_nodes,
             // Scripts start the nodes and bootstrap them right away, so give them some time.
             // A dial that is still looking up a name does not show that a node is down either.
-            Err(obstacle) if obstacle.code() == Code::Unavailable && (is_early || !peers.has_tried_all()) => {
+            Err(obstacle)
+                if obstacle.code() == Code::Unavailable && (is_early || !peers.has_tried_all()) =>
+            {
                 return Err(blocked(obstacle.reason()));
             }
             other => {

@@ -42,6 +42,11 @@ impl ProgressCheck {
         &self.passed
     }
 
+    /// Makes all other replicas pass the check again.
+    pub(super) fn retain(&mut self, keeps: impl Fn(ReplicaID) -> bool) {
+        self.passed.retain(|replica| keeps(*replica));
+    }
+
     /// Notes that a replica has reported its digest for the marker at `index`.
     pub(super) fn observe(&mut self, replica: ReplicaID, index: Index) {
         if index > self.after {
