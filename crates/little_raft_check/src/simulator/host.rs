@@ -113,9 +113,9 @@ impl Disk {
         self.files.keys().chain(self.segments.keys()).chain(part).cloned().collect()
     }
 
-    /// How many snapshots there are, in whole or in part.
-    pub(super) fn snapshots(&self) -> usize {
-        self.file_names().len() - self.segments.len()
+    /// The names of the snapshots, whole or not.
+    pub(super) fn snapshots(&self) -> BTreeSet<String> {
+        self.files.keys().chain(self.part.as_ref().map(|part| &part.name)).cloned().collect()
     }
 
     /// The size of the largest of them.
@@ -257,6 +257,8 @@ pub(super) struct Host {
     pub(super) config: Config,
     pub(super) binary: Binary,
     pub(super) disk: Disk,
+    /// When we first saw each of the snapshots on that disk.
+    pub(super) snapshots_since: BTreeMap<String, Duration>,
     pub(super) process: Option<Process>,
     /// Without power, the machine does not even refuse connections.
     pub(super) has_power: bool,
@@ -293,6 +295,7 @@ impl Host {
             config,
             binary,
             disk: Disk::default(),
+            snapshots_since: BTreeMap::new(),
             process: None,
             has_power: true,
             paused_until: Duration::ZERO,

@@ -5,6 +5,7 @@ use super::Cluster;
 use super::host::size_of;
 use super::operator::MAX_MEMBERS;
 use super::violation::{Violation, violation};
+use std::time::Duration;
 
 /// What an entry takes in memory beside its commands.
 const ENTRY_OVERHEAD: u64 = 256;
@@ -17,10 +18,17 @@ const MAX_SNAPSHOTS: usize = 3 + 2 + MAX_MEMBERS - 1;
 
 impl Cluster<'_> {
     pub(super) fn check_limits(&mut self) -> Result<(), Violation> {
-        for host in &self.hosts {
+        for host in &mut self.hosts {
             let Some(process) = &host.process else { continue };
             let node = host.config.node;
-            if host.disk.snapshots() > MAX_SNAPSHOTS {
+            // A node deletes files at its next tick, and a fast replay can write many before that.
+            let found = host.disk.snapshots();
+            host.snapshots_since.retain(|name, _| found.contains(name));
+            for name in found {
+                host.snapshots_since.entry(name).or_insert(self.now);
+            }
+            let is_kept = |since: &&Duration| self.now - **since > self.scenario.tick;
+            if host.snapshots_since.values().filter(is_kept).count() > MAX_SNAPSHOTS {
                 let files = host.disk.file_names();
                 return violation("disks do not fill", format!("node {node} has {files:?}"));
             }

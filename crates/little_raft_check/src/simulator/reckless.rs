@@ -315,7 +315,7 @@ impl Cluster<'_> {
     fn draw_bootstrap(&mut self, asked: usize, hosts: &[usize]) -> BootstrapRequest {
         let in_place = self.is_void() && self.random.random();
         let request = BootstrapRequest { in_place, ..BootstrapRequest::new(self.random.random()) };
-        // Spare machines would found a second cluster with our name.
+        // A spare machine would found a second cluster with our name.
         if !self.is_void() && self.status(asked).is_none_or(|status| status.members.is_empty()) {
             return BootstrapRequest { nodes: Some(BTreeMap::new()), ..request };
         }

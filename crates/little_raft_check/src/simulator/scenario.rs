@@ -348,7 +348,8 @@ impl Scenario {
 
     /// Like [`draw`](Self::draw), but without lasting faults. Tests use it as a basis for their own.
     pub fn without_lasting_faults(seed: u64) -> Scenario {
-        Scenario::draw_from(&mut Random::seed_from_u64(seed))
+        let drawn = Scenario::draw_from(&mut Random::seed_from_u64(seed));
+        Scenario { tick: Duration::from_millis(20), ..drawn }
     }
 
     fn draw_from(random: &mut Random) -> Scenario {
