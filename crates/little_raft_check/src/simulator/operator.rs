@@ -186,7 +186,8 @@ impl Cluster<'_> {
             self.install_release(host, self.releases.newest());
             return true;
         }
-        if fault == Fault::Clone {
+        // Nobody would undo a mistake on the clone.
+        if fault == Fault::Clone && self.operator.mistake.is_none() {
             self.copy_host(host, Role::Clone);
             return true;
         }
