@@ -349,7 +349,10 @@ impl Cluster<'_> {
             asked.has_held |= holds(&asked.request, status);
             let first = *asked.first_index.get_or_insert(last);
             let mut entries = (first + 1..=last).filter_map(|index| raft.log.entry(index));
-            asked.has_new_roster |= entries.any(changes_roster);
+            // A newcomer gets into the roster first, which means nothing until a membership follows.
+            let is_newcomer = matches!(&asked.request, AdminRequest::Add { node, address, .. }
+                if status.members.get(node).is_none_or(|member| member.address != *address));
+            asked.has_new_roster |= !is_newcomer && entries.any(changes_roster);
             if let AdminRequest::Transfer { to } = asked.request
                 && let RaftRole::Leader { transferee: Some(transferee), .. } = raft.role
                 && let Some(member) = status.members.get(&to).filter(|it| it.replica == transferee)
