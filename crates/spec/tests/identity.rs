@@ -109,7 +109,6 @@ fn each_rule_for_the_founder_is_needed() {
     assert_needed(Rule::KeepDirectories, "InPlace", NothingIsLost);
     assert_needed(Rule::KeepVacantSeats, "InPlace", NothingIsLost);
     assert_needed(Rule::CompareLogs, "InPlace", NothingIsLost);
-    assert_needed(Rule::TermAboveListed, "SoleVoter", OneLogPerCluster);
 }
 
 #[test]

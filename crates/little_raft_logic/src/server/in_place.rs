@@ -44,7 +44,7 @@ pub(super) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
             let node = candidate.identity.node;
             return Err(blocked(format!("node {node} is still writing its log")));
         };
-        let directory = |replica| directory_of(replica, &candidate.members, listed);
+        let directory = |replica| directory_of(replica, candidate, listed);
         let is_own = |replica| {
             directory(replica).is_some_and(|it| it.identity.node == candidate.identity.node)
         };
@@ -62,7 +62,7 @@ pub(super) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
              are lost, see \"A new cluster from one directory\" in the runbook",
         ));
     };
-    check_latest_copies(&listed[&founder].members, listed)?;
+    check_latest_copies(&listed[&founder], listed)?;
     Ok(founder)
 }
 
@@ -93,11 +93,9 @@ fn check_needed(listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
 
 /// Refuses a directory that a listed node knows to be an older copy, because it cannot vouch for
 /// what its member has acknowledged.
-fn check_latest_copies(
-    members: &BTreeMap<ReplicaID, RosterEntry>, listed: &Listed,
-) -> Result<(), Incomplete> {
-    for (&replica, RosterEntry { node, .. }) in members {
-        let Some(copy) = directory_of(replica, members, listed) else { continue };
+fn check_latest_copies(founder: &PeerInfo, listed: &Listed) -> Result<(), Incomplete> {
+    for (&replica, RosterEntry { node, .. }) in &founder.members {
+        let Some(copy) = directory_of(replica, founder, listed) else { continue };
         if listed.values().any(|witness| !copy.continues(replica, &witness.identity)) {
             // It may just not have read the handshake of that witness yet.
             return Err(unavailable(format!(
@@ -109,12 +107,21 @@ fn check_latest_copies(
     Ok(())
 }
 
-/// The listed node that has the data directory of one of the `members`.
+/// The listed node that has the data directory of one of the founder's members, and could follow it
+/// into a new cluster.
 fn directory_of<'l>(
-    replica: ReplicaID, members: &BTreeMap<ReplicaID, RosterEntry>, listed: &'l Listed,
+    replica: ReplicaID, founder: &PeerInfo, listed: &'l Listed,
 ) -> Option<&'l PeerInfo> {
-    let entry = members.get(&replica)?;
-    listed.get(&entry.node).filter(|peer| peer.identity.has_directory_of(replica, entry))
+    let entry = founder.members.get(&replica)?;
+    let peer = listed.get(&entry.node)?;
+    let can_follow = may_leave(&peer.identity, founder.identity.cluster?);
+    (can_follow && peer.identity.has_directory_of(replica, entry)).then_some(peer)
+}
+
+/// Whether a directory may follow a founder out of `cluster`. One that has missed an earlier bootstrap
+/// in place may not, because its log can clash with that of `cluster`.
+fn may_leave(directory: &Identity, cluster: ClusterID) -> bool {
+    directory.cluster.is_none_or(|own| own == cluster)
 }
 
 /// Whether `candidate` would win an election in which `voter` says who votes for each member.
@@ -137,14 +144,13 @@ pub(super) fn founding_entry(
     let predecessors = predecessors_after(roster.cluster, &roster.predecessors);
     let founder = own.identity.taken_over(cluster, &predecessors, last);
     let mut membership = Membership::clone(raft.log.membership());
-    let voters = membership.all_voters();
     let mut replicas = BTreeMap::new();
     let mut new_ids = BTreeMap::new();
     for (&replica, entry) in &own.members {
         let address = listed.get(&entry.node).map_or(&entry.address, |it| &it.identity.address);
-        // A voter whose log is ahead of ours must not help to elect us.
-        let successor = directory_of(replica, &own.members, listed).and_then(|peer| {
-            let theirs = last_entry(peer).filter(|it| *it <= last || !voters.contains(&replica))?;
+        // A node whose log is ahead of ours must neither elect us, nor bring entries that we lack.
+        let successor = directory_of(replica, own, listed).and_then(|peer| {
+            let theirs = last_entry(peer).filter(|it| *it <= last)?;
             Some(peer.identity.taken_over(cluster, &predecessors, theirs).replica)
         });
         // Otherwise the seat stays empty, because whoever has its old ID is in the old cluster.
@@ -180,7 +186,7 @@ pub(super) fn invitation(raft: &NodeRaft, peers: &Peers) -> Option<Identity> {
     peers.inbound().find_map(|peer| {
         let Identity { cluster_name, cluster, predecessors, .. } = &peer.identity;
         let predecessor = *predecessors.last()?;
-        if *cluster_name != own.cluster_name || own.cluster.is_some_and(|it| it != predecessor) {
+        if *cluster_name != own.cluster_name || !may_leave(own, predecessor) {
             return None;
         }
         let identity = own.taken_over((*cluster)?, predecessors, raft.log.last());

@@ -218,8 +218,7 @@ Invitation(a) == [replica |-> ID(a), end |-> End(a)]
 Heirs(r, founder, list) ==
     {a \in list : /\ IF Follows("KeepDirectories") THEN HasDirectoryOf(a, r)
                                                    ELSE a.node = r.address.node
-                  /\ Follows("CompareLogs") /\ r \in AllVoters(Latest(founder))
-                         => IsNoNewer(a, founder)}
+                  /\ Follows("CompareLogs") => IsNoNewer(a, founder)}
 
 \* The founder keeps its latest membership, and only changes the IDs. So a quorum of the new voters
 \* is a quorum of the old directories. A seat without an heir stays vacant, under its old ID.
@@ -237,8 +236,7 @@ FoundInPlace(founder, list) ==
         isVoter == \E r \in AllVoters(old) : HasDirectoryOf(founder, r)
         outgoing == IF isVoter THEN Renamed(old.outgoing) ELSE {NewID(founder, cluster)}
         new == Membership(Renamed(old.voters), outgoing, Renamed(old.learners))
-        \* A learner may be ahead of the founder, and its entries must not pass for new ones.
-        term == 1 + Max({disk[a].term : a \in IF Follows("TermAboveListed") THEN list ELSE {founder}})
+        term == disk[founder].term + 1
         d == IF ~Follows("FinishFounding") THEN [disk[founder] EXCEPT !.leads = FALSE]
              ELSE IF Follows("NewClusterID") THEN TakenOver(founder, cluster)
              ELSE [TakenOver(founder, cluster) EXCEPT !.cluster = predecessor]

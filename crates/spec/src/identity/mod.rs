@@ -35,10 +35,8 @@ pub enum Rule {
     KeepDirectories,
     /// A seat that nobody inherits stays in the membership.
     KeepVacantSeats,
-    /// A voter is only invited if its log is no more up to date than the founder's.
+    /// A node is only invited if its log is no more up to date than the founder's.
     CompareLogs,
-    /// The founder's entry has a higher term than any of the listed nodes.
-    TermAboveListed,
     /// A node only adopts a cluster if its log still ends where the founder saw it.
     SameLogEnd,
     /// A node only adopts a cluster whose direct predecessor is its own.

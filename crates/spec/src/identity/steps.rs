@@ -272,10 +272,9 @@ impl Identity {
         let heir = *list.iter().find(|address| address.node == member.address.node)?;
         let disk = state.disk(founder);
         let is_stranger = !has_directory_of(state, heir, member);
-        let is_voter_ahead = disk.membership().all_voters().contains(member)
-            && end(&state.disk(heir).log) > end(&disk.log);
+        let is_ahead = end(&state.disk(heir).log) > end(&disk.log);
         let is_refused = (is_stranger && self.follows(Rule::KeepDirectories))
-            || (is_voter_ahead && self.follows(Rule::CompareLogs));
+            || (is_ahead && self.follows(Rule::CompareLogs));
         (!is_refused).then_some(heir)
     }
 
@@ -300,10 +299,6 @@ impl Identity {
             disk = Disk { leads: false, ..own.clone() };
         } else if !self.follows(Rule::NewClusterID) {
             disk.cluster = own.cluster;
-        }
-        if self.follows(Rule::TermAboveListed) {
-            let known = list.iter().map(|address| state.disk(*address).term);
-            disk.term = known.fold(disk.term, Ord::max);
         }
         disk.term += 1;
         disk.append(founder, new);

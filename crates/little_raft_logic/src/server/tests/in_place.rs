@@ -117,6 +117,39 @@ fn it_is_refused_without_the_directories_of_a_quorum() {
 }
 
 #[test]
+fn a_directory_that_has_missed_an_earlier_bootstrap_does_not_count() {
+    let mut rig = stopped_cluster();
+    start_copies(&mut rig, &[1, 2]);
+    assert_eq!(rig.admin(11, &in_place(&[11, 12])).code, Code::Done);
+    until_ready(&mut rig, &[11, 12]);
+    rig.crash(12);
+    rig.start(3);
+    rig.advance(5 * SECOND);
+    let nodes = Some([(NodeID(1), address(11)), (NodeID(3), address(3))].into());
+    let again = BootstrapRequest { nodes, in_place: true, ..BootstrapRequest::new(3) };
+    assert_eq!(rig.bootstrap(11, &again).code, Code::Refused);
+    assert_eq!(cluster_of(&rig, 11), Some(2));
+}
+
+#[test]
+fn a_learner_that_is_ahead_of_the_founder_stays_out() {
+    let mut rig = Rig::cluster(2);
+    assert_eq!(rig.admin(1, &add_learner(2)).code, Code::Done);
+    rig.write(1, 1);
+    let image = rig.host(1).disk.clone();
+    rig.write(1, 1);
+    rig.advance(SECOND);
+    rig.crash(1);
+    rig.crash(2);
+    rig.host(1).disk = image;
+    start_copies(&mut rig, &[1, 2]);
+    assert_eq!(rig.admin(11, &in_place(&[11, 12])).code, Code::Done);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.read(11), 1);
+    assert_eq!(cluster_of(&rig, 12), Some(1));
+}
+
+#[test]
 fn it_is_refused_while_the_old_cluster_has_a_leader_or_is_about_to_elect_one() {
     for has_leader in [true, false] {
         let mut rig = stopped_cluster();
