@@ -163,11 +163,10 @@ pub enum Routing {
     Nearest,
     /// Always the given node, such as the one in the same process.
     Pinned,
-    /// Always the given node, for requests that it answers itself, such as its status. We repeat a
-    /// request that the node reports as in progress or blocked, but not one that gets `Retry` or
-    /// `NoLeader`. If the connection fails or the node is silent for [`Timeouts::request`], calls
-    /// end as `NotDone`, except that an administrative request that was already sent ends as
-    /// `Unknown`.
+    /// Always the given node, for requests that it answers itself, such as its status. A call ends as
+    /// `NotDone` if the node replies `Retry` or `NoLeader`, if the connection fails, or if the node is
+    /// silent for [`Timeouts::request`]. The exception is an administrative request that may have had
+    /// an effect. We repeat that one, and it ends as `Unknown` if we lose the node.
     Direct,
 }
 
@@ -766,11 +765,11 @@ impl<T: Clone> Session<T> {
         if code == Code::Done && call.is_command() {
             self.abandoned.take_if(|abandoned| *abandoned < tag);
         }
+        // If some attempt may have taken a step, we must never report `NotDone`.
+        let may_have_begun = is_admin && call.delivery != Delivery::Unsent;
         let outcome = match code {
             Code::Done => Ok(Response { result: body.to_vec(), index }),
-            // An earlier attempt may have taken a step, so we cannot report `NotDone`. The wait
-            // ends as `Unknown` instead.
-            Code::Refused if is_admin && call.delivery != Delivery::Unsent => {
+            Code::Refused if may_have_begun => {
                 call.obstacle = Some(Obstacle { code, since: now, reason: reason() });
                 return self.end_wait(tag);
             }
@@ -778,9 +777,11 @@ impl<T: Clone> Session<T> {
             Code::Invalid => Err(CallError::Invalid(reason())),
             Code::Panicked => Err(CallError::Panicked),
             Code::Expired => return self.expire_session(now, tag),
-            Code::Retry | Code::NoLeader if self.routing == Routing::Direct => Err(
-                CallError::NotDone("it is busy, or has just lost the leadership: try again".into()),
-            ),
+            Code::Retry | Code::NoLeader if self.routing == Routing::Direct && !may_have_begun => {
+                Err(CallError::NotDone(
+                    "it is busy, or has just lost the leadership: try again".into(),
+                ))
+            }
             Code::Retry | Code::NoLeader => {
                 call.delivery.schedule_resend();
                 self.commands_wait |= call.is_command();
@@ -1191,6 +1192,27 @@ mod tests {
         client.poll(millis(200));
         let reason = format!("no leader could be reached; two:1: {ACCEPTS_NO_CALLS}");
         assert_eq!(outcomes(&mut client), [Err(CallError::NotDone(reason))]);
+    }
+
+    #[test]
+    fn a_bootstrap_that_may_have_reached_the_founder_never_ends_as_not_done() {
+        use crate::proto::message::BootstrapRequest;
+        for codes in [&[Code::Retry][..], &[Code::InProgress, Code::NoLeader]] {
+            let mut client = Session::new(Routing::Direct, vec!["one:1".into()], None);
+            let request = Request::Admin(AdminRequest::Bootstrap(BootstrapRequest::new(1)));
+            let tag = client.begin(Now { monotonic: ZERO, wall: 0 }, (), request);
+            connect(&mut client, ZERO);
+            assert_eq!(sent(&mut client), [tag]);
+            let mut now = ZERO;
+            for code in codes {
+                client.handle_reply(now, tag, 0, *code, b"");
+                now += millis(100);
+                client.poll(now);
+                assert_eq!((outcomes(&mut client), sent(&mut client)), (vec![], vec![tag]));
+            }
+            client.disconnected(now, "reset");
+            assert_eq!(outcomes(&mut client), [Err(CallError::Unknown)]);
+        }
     }
 
     #[test]

@@ -570,8 +570,8 @@ impl Machine {
         // A leader repeats a proposal until it sees the effect, so this may be a duplicate.
         if header.pending_migration().is_none() {
             let capabilities = capabilities.iter().map(ToString::to_string).collect();
-            header.migration =
-                Some(Attempt { request, time: header.time, capabilities, error: None });
+            let (term, time) = (header.last.term, header.time);
+            header.migration = Some(Attempt { request, term, time, capabilities, error: None });
             self.has_upgraded = true;
         }
     }

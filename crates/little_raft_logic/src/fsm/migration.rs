@@ -4,6 +4,7 @@
 
 use crate::fsm::context::{at_version, take_failure};
 use crate::fsm::service::Service;
+use little_raft::Term;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -15,6 +16,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 pub(crate) struct Attempt {
     /// The ID of the operator's request, or `None` if the leader started the attempt by itself.
     pub(crate) request: Option<u64>,
+    /// The term of the leader that began it.
+    pub(crate) term: Term,
     /// The cluster time that the migration sees, both in the trial and in the real run.
     pub(crate) time: u64,
     /// What to enable if the trial succeeds.

@@ -93,17 +93,16 @@ pub(crate) struct PeerInfo {
     /// If the node has auto-join enabled, how it wants to become a voter whenever it is not a
     /// member.
     pub(crate) join: Option<Join>,
-    /// The members of the latest membership that the node knows to be committed, or `None` if its
-    /// release does not report them. Unlike `members`, these cannot be lost with a leader.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) committed_members: Option<BTreeSet<ReplicaID>>,
+    /// The members of the latest membership that the node knows to be committed. Unlike `members`,
+    /// these cannot be lost with a leader.
+    pub(crate) committed_members: BTreeSet<ReplicaID>,
     /// The node's latest checkpoint has failed, or its disk has no room for the next one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cannot_checkpoint: bool,
-    /// While the node's attempt to migrate is waiting for a verdict, the cluster time at which it
-    /// began. See `server/upgrade.rs`.
+    /// The latest term in which this process has begun an attempt to migrate. See
+    /// `server/upgrade.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) own_attempt: Option<u64>,
+    pub(crate) prepared_in: Option<Term>,
 }
 
 impl PeerInfo {

@@ -114,7 +114,7 @@ impl Server {
     /// removed us in the meantime, auto-join would take us for a new node and add us again.
     fn is_committed_member(&self) -> bool {
         let own = self.raft.log.membership_at(self.raft.commit).members();
-        let mut reported = self.peers.dialed().filter_map(|peer| peer.committed_members.as_ref());
+        let mut reported = self.peers.dialed().map(|peer| &peer.committed_members);
         own.contains(&self.raft.id) || reported.any(|members| members.contains(&self.raft.id))
     }
 

@@ -422,10 +422,7 @@ impl Server {
             Kind::Upload => self.handle_chunk(origin, &frame.decode()?),
             Kind::Fetch => self.handle_fetch(origin, &frame.decode()?),
             Kind::Status => self.handle_status(origin, frame, frame.decode()?),
-            Kind::Backup => {
-                let needs_leader = !frame.body.is_empty() && frame.decode()?;
-                self.handle_backup(origin, needs_leader);
-            }
+            Kind::Backup => self.handle_backup(origin, frame.decode()?),
         }
         Ok(())
     }

@@ -13,7 +13,7 @@
 //!
 //! The transfer is the quick way out. It fails if our disk hangs or we reach no healthy node, so we
 //! then *abstain*: we send no heartbeats and ask for no votes, which lets the others elect a leader.
-//! We still vote, and follow the winner.
+//! We still vote. The abstention ends as soon as another node leads, which may hand over to us again.
 //!
 //! If all nodes are slow, resigning does not help, and would keep any write from ever finishing. So
 //! each resignation doubles our patience, until the trouble is over.
@@ -77,6 +77,7 @@ impl Server {
         // Our own entries still get applied while we refuse those of our clients.
         let is_useful = (has_advanced || !has_work) && !self.refuses_writes();
         let has_leader = self.leader().is_some();
+        let is_replaced = has_leader && !self.leads();
         let can_resign = self.leads() && self.raft.log.membership().all_voters().len() > 1;
 
         let Server { resignation, config, .. } = self;
@@ -88,6 +89,9 @@ impl Server {
         }
         if now - resignation.troubled_at > CALM {
             resignation.doublings = 0;
+        }
+        if is_replaced {
+            resignation.abstention = Range::default();
         }
         if !can_resign || now < resignation.abstention.end {
             resignation.out_of_office_at = now;

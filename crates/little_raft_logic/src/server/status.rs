@@ -304,9 +304,9 @@ impl Server {
             is_current: self.shared.is_current(),
             is_stuck: self.watchdog.stuck_in().is_some(),
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
-            committed_members: Some(self.raft.log.membership_at(self.raft.commit).members()),
+            committed_members: self.raft.log.membership_at(self.raft.commit).members(),
             cannot_checkpoint: self.cannot_checkpoint(),
-            own_attempt: self.upgrade.own_attempt(),
+            prepared_in: self.upgrade.prepared_in(),
         }
     }
 

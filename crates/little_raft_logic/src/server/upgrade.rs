@@ -44,6 +44,7 @@ use crate::fsm::tasks::Task;
 use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{Command, NodeRaft, SessionCall};
 use crate::time::{Interval, Warning};
+use little_raft::Term;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -84,8 +85,9 @@ pub(super) struct Upgrade {
     /// What the state has last reported about its capabilities, its version and its migration.
     state: StateHeader,
     trial: Trial,
-    /// Whether the latest attempt to migrate is one that this process has proposed.
-    has_prepared: bool,
+    /// The latest term in which this process has proposed `Prepare`. A term has only one leader, so
+    /// an attempt from that term is ours.
+    prepared_in: Option<Term>,
     /// The operator's latest request to try the migration again, until the state has seen it.
     request: Option<u64>,
     /// Rate-limits our proposals, which we repeat until the state shows their effect.
@@ -111,7 +113,7 @@ impl Upgrade {
             program,
             state: StateHeader::default(),
             trial: Trial::NotBegun,
-            has_prepared: false,
+            prepared_in: None,
             request: None,
             proposals: Interval::default(),
             old_programs: BTreeMap::new(),
@@ -122,7 +124,6 @@ impl Upgrade {
 
     pub(super) fn set_state(&mut self, state: StateHeader) {
         if state.migration != self.state.migration {
-            self.has_prepared &= state.pending_migration().is_some();
             self.trial = Trial::NotBegun;
             self.request = None;
             self.proposals = Interval::default();
@@ -153,9 +154,8 @@ impl Upgrade {
         self.state.pending_migration().is_some()
     }
 
-    /// If this process has begun the pending attempt to migrate, the cluster time that identifies it.
-    pub(super) fn own_attempt(&self) -> Option<u64> {
-        self.state.pending_migration().filter(|_| self.has_prepared).map(|attempt| attempt.time)
+    pub(super) fn prepared_in(&self) -> Option<Term> {
+        self.prepared_in
     }
 
     /// Why the latest attempt to migrate was aborted.
@@ -252,7 +252,7 @@ impl Upgrade {
             // our program has dropped the migration, because other nodes may still have it.
             return;
         } else if raises_version && self.program.has_migration {
-            self.has_prepared = true;
+            self.prepared_in = Some(cluster.raft.term);
             Command::Prepare { request: self.request, capabilities: names(&common) }
         } else {
             // No data has to be migrated, so we need no trial.
@@ -267,8 +267,9 @@ impl Upgrade {
         if let Some(missing) = attempt.capabilities.difference(&self.program.capabilities).next() {
             return Trial::Over(Err(format!("the leader {}", lacks(None, missing))));
         }
+        let term = Some(attempt.term);
         let has_survived =
-            self.has_prepared || peers.dialed().any(|it| it.own_attempt == Some(attempt.time));
+            self.prepared_in == term || peers.dialed().any(|it| it.prepared_in == term);
         // A new cluster serves no calls yet, so it has nothing to lose by trying again.
         if !has_survived && !self.state.is_new() {
             return Trial::Over(Err("the node that was trying the migration has stopped".into()));
@@ -343,7 +344,6 @@ impl Upgrade {
     pub(super) fn abandon(&mut self) {
         self.old_programs.clear();
         self.request = None;
-        self.has_prepared &= self.is_migration_pending();
     }
 }
 

@@ -8,7 +8,7 @@ use crate::server::io::{Action, DiskUsage};
 
 /// Has node 1 write a backup. Returns the request, and the name of the file.
 fn begin(rig: &mut Rig) -> (Sent, String) {
-    let sent = rig.ask(1, Kind::Backup, &());
+    let sent = rig.ask(1, Kind::Backup, &false);
     let (name, _): (String, u64) = postcard::from_bytes(&rig.wait(sent).body).unwrap();
     (sent, name)
 }
@@ -27,7 +27,7 @@ fn a_backup_names_its_cluster_and_its_last_entry() {
 fn a_deposed_leader_writes_no_backup() {
     let mut rig = Rig::cluster(3);
     rig.isolate(1);
-    let sent = rig.ask(1, Kind::Backup, &());
+    let sent = rig.ask(1, Kind::Backup, &false);
     assert_ne!(rig.wait(sent).code, Code::Done);
 }
 
@@ -47,8 +47,8 @@ fn a_third_backup_is_refused_until_a_client_leaves() {
     let mut rig = Rig::cluster(1);
     let (first, name) = begin(&mut rig);
     rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
-    rig.ask(1, Kind::Backup, &());
-    let third = rig.ask(1, Kind::Backup, &());
+    rig.ask(1, Kind::Backup, &false);
+    let third = rig.ask(1, Kind::Backup, &false);
     assert_eq!(rig.wait(third).code, Code::Refused);
     rig.host(1).release();
     rig.close(first.client);

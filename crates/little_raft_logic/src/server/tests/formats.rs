@@ -176,16 +176,12 @@ fn handshakes(samples: &mut Samples) {
         is_current: true,
         is_stuck: false,
         join: Some(Join::New),
-        committed_members: Some([105].into()),
+        committed_members: [105].into(),
         cannot_checkpoint: true,
-        own_attempt: Some(106),
+        prepared_in: Some(106),
     };
-    let without_optional_fields = PeerInfo {
-        committed_members: None,
-        cannot_checkpoint: false,
-        own_attempt: None,
-        ..peer.clone()
-    };
+    let without_optional_fields =
+        PeerInfo { cannot_checkpoint: false, prepared_in: None, ..peer.clone() };
     for handshake in [
         Handshake::Client,
         Handshake::Server(server),

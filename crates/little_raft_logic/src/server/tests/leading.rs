@@ -212,6 +212,16 @@ fn a_leader_doubles_its_patience_with_each_resignation_until_the_trouble_is_over
 }
 
 #[test]
+fn a_leader_that_has_just_resigned_can_be_handed_the_leadership_again() {
+    let mut rig = Rig::cluster(3);
+    seconds_until_resignation(&mut rig);
+    rig.advance(2 * SECOND);
+    let term = rig.status(1).term;
+    assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
+    assert_eq!(rig.status(1).term, term + 1);
+}
+
+#[test]
 fn a_slow_leader_stays_for_as_long_as_it_finishes_something() {
     let mut rig = Rig::cluster(3);
     let term = rig.status(1).term;

@@ -208,7 +208,7 @@ fn a_node_that_may_have_shown_more_is_not_current_and_writes_no_backup() {
     rig.restart(3);
     rig.advance(SECOND);
     assert!(!rig.status(3).is_current);
-    let backup = rig.ask(3, Kind::Backup, &());
+    let backup = rig.ask(3, Kind::Backup, &false);
     assert_eq!(rig.wait(backup).code, Code::Refused);
     rig.heal();
     rig.until(|rig| rig.status(3).is_current);

@@ -567,6 +567,17 @@ fn a_trial_that_takes_long_on_every_node_outlasts_their_resignations() {
 }
 
 #[test]
+fn a_leader_that_is_deposed_before_it_has_applied_its_own_attempt_does_not_abort_it() {
+    let mut rig = nearly_upgraded::<Cents>(2);
+    rig.host(1).hold(|action| matches!(action, Action::Apply(_)));
+    rig.restart_with::<Cents>(3);
+    rig.until(|rig| rig.status(2).is_migrating);
+    assert!(rig.leads(1));
+    rig.until(|rig| !rig.status(2).is_migrating);
+    assert_eq!((rig.status(2).version, &rig.status(2).migration_error), (2, &None));
+}
+
+#[test]
 fn a_leader_with_the_old_program_aborts_the_migration() {
     let mut rig = nearly_upgraded::<Cents>(2);
     hold_trial::<Cents>(&mut rig);

@@ -856,7 +856,7 @@ impl Rig {
     /// Fetches a backup.
     #[track_caller]
     pub(super) fn backup(&mut self, host: usize) -> Vec<u8> {
-        let sent = self.ask(host, Kind::Backup, &());
+        let sent = self.ask(host, Kind::Backup, &false);
         let (name, size): (String, u64) = postcard::from_bytes(&self.wait(sent).body).unwrap();
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < size {

@@ -336,7 +336,7 @@ fn a_follower_starts_over_if_the_archive_fails_or_the_disk_runs_short() {
 #[test]
 fn a_backup_gives_way_to_a_transfer_before_the_reserve_is_reached() {
     let (mut rig, _) = download_behind_the_log();
-    let sent = rig.ask(1, Kind::Backup, &());
+    let sent = rig.ask(1, Kind::Backup, &false);
     let (backup, _): (String, u64) = postcard::from_bytes(&rig.wait(sent).body).unwrap();
     rig.host(1).disk.usage = Some(DiskUsage { free: 300 << 20, size: 1 << 30, store: 100 << 20 });
     rig.advance(2 * SECOND);

@@ -26,7 +26,7 @@ fn pose_as(rig: &mut Rig, host: usize, info: PeerInfo) -> End {
 fn a_connection_that_breaks_the_protocol_is_closed() {
     let mut rig = Rig::cluster(1);
     let early = rig.open(1);
-    rig.request(early, Kind::Backup, &());
+    rig.request(early, Kind::Backup, &false);
     assert!(!is_open(&rig, 1, early), "it has sent no handshake");
     let posing = rig.ask(1, Kind::Peer, &PeerMessage::Keepalive).client;
     assert!(!is_open(&rig, 1, posing), "a client is no peer");
