@@ -117,7 +117,7 @@ impl Lock {
     ///
     /// Open files keep working after their directory was moved, deleted or mounted over, so no write
     /// would tell us. But the next start goes by the path, and would find none of those writes.
-    pub(crate) fn check_in_place(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn check_not_replaced(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join("lock");
         match fs::metadata(&path) {
             Ok(found) if is_same_file(&found, &self.0.metadata()?) => return Ok(()),

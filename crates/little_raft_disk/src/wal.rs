@@ -72,8 +72,8 @@ impl<T, D> Wal<T, D> {
     }
 
     /// Fails if the directory has been moved, deleted or mounted over. Every write checks that too.
-    pub fn check_in_place(&self) -> io::Result<()> {
-        self.lock.as_ref().map_or(Ok(()), |lock| lock.check_in_place(&self.dir))
+    pub fn check_not_replaced(&self) -> io::Result<()> {
+        self.lock.as_ref().map_or(Ok(()), |lock| lock.check_not_replaced(&self.dir))
     }
 
     fn new(dir: PathBuf, identity: Identity, lock: Option<Lock>) -> Wal<T, D> {
@@ -195,7 +195,7 @@ where
             let message = format!("{dir} was not loaded, or a write has failed: open it again");
             return Err(io::Error::other(message));
         }
-        self.check_in_place()?;
+        self.check_not_replaced()?;
         let last = last_index(&update)?;
         let snapshot = update.snapshot.take();
         if let Some(snapshot) = &snapshot {

@@ -81,12 +81,12 @@ pub struct Config {
     pub node: NodeID,
     /// The addresses of all nodes, including this one, as the operator gave them in `--nodes`.
     /// Comments and messages call this the node's *list*. The node's own address is part of its
-    /// replica ID. It only uses the other ones while it is not a member.
+    /// replica ID. The others are where it looks for its cluster, or for that cluster's successor.
+    /// Raft's messages go to the addresses in the roster.
     pub nodes: BTreeMap<NodeID, String>,
     /// If true, an empty node keeps trying to bootstrap a cluster from `nodes`.
     pub bootstraps: bool,
-    /// True if the node was given no list of nodes. It then bootstraps itself, and refuses to add
-    /// others.
+    /// True if the node was given no list of nodes. It then refuses to add others.
     pub is_standalone: bool,
     /// If true, a node that is not a member asks the leader to add it.
     pub auto_joins: bool,
@@ -269,7 +269,7 @@ impl Timeouts {
         parked_query: Duration::from_secs(10),
         // Six times a client's default timeout.
         view: Duration::from_secs(60),
-        // Short enough that a throttled client hears from its node before it sends out a scout,
+        // Short enough that a throttled client hears from its node before it looks for another one,
         // which it does after half of `unhelpful` plus a `client_tick`.
         throttled: Duration::from_millis(200),
         retry: Duration::from_millis(10),
@@ -357,5 +357,20 @@ impl Config {
     /// This node's address, according to its own list.
     pub fn address(&self) -> &str {
         self.nodes.get(&self.node).map_or("", String::as_str)
+    }
+
+    /// Whether an empty node bootstraps without being asked. A standalone node has nobody to wait for,
+    /// unless auto-join says that there is a cluster.
+    pub(crate) fn founds_by_itself(&self) -> bool {
+        self.bootstraps || (self.is_standalone && !self.auto_joins)
+    }
+
+    /// Tells the operator how to replace a data directory that is unusable.
+    pub(crate) fn replacement_advice(&self) -> String {
+        let node = self.node;
+        format!(
+            "To replace it, start node {node} with an empty data directory, and `add` it again. That \
+             needs a quorum of other voters, so keep this directory until it has worked"
+        )
     }
 }

@@ -14,7 +14,8 @@
 //!   Unsent ─────────► Sent ───────────────────────────────► Lost ◄────────► Resent
 //!      ▲                │                                          lost again
 //!      └────────────────┘
-//!    the reply proves that this attempt had no effect
+//!    the reply proves that this attempt had no effect (an administrative request is turned
+//!    away, or a session has expired)
 //! ```
 //!
 //! An `Unsent` call is withdrawn, and ends as `NotDone`. In any other state it may have taken
@@ -564,7 +565,7 @@ impl<T: Clone> Session<T> {
 
     /// Says which dial has succeeded, ahead of [`connected`](Self::connected). It may be an earlier
     /// one than the latest. `began` is when its lookup was over, which is no part of a round trip.
-    pub fn answered(&mut self, address: String, began: Duration) {
+    pub fn dial_succeeded(&mut self, address: String, began: Duration) {
         self.addresses.current = address;
         self.dialed_at = began;
     }
@@ -712,9 +713,8 @@ impl<T: Clone> Session<T> {
         }
         self.addresses.referrer = None;
         if self.routing == Routing::Leader && self.addresses.redirect(info) {
-            self.disconnected(now, "another node is the leader");
-            // Set this after disconnecting. `leave` goes back to the referrer, so it would
-            // otherwise undo the redirect.
+            self.leave(now, "another node is the leader");
+            // `leave` goes back to the referrer, so setting this any earlier would undo the redirect.
             self.addresses.referrer = Some(self.addresses.current.clone());
             return;
         }
@@ -1448,7 +1448,7 @@ mod tests {
     /// Whether the client stays with the node that it finds at an address after so many seconds.
     fn uses(client: &mut Session<()>, seconds: u64, at: &str, info: &ServerInfo) -> bool {
         let now = Duration::from_secs(seconds);
-        client.answered(at.into(), now);
+        client.dial_succeeded(at.into(), now);
         client.connected(now, false);
         client.handle_handshake(now, info);
         client.is_up()
@@ -1485,7 +1485,7 @@ mod tests {
         command(&mut client, 0);
         assert_eq!(client.poll(ZERO).as_deref(), Some("one:1"));
         assert_eq!(client.poll(millis(300)).as_deref(), Some("two:1"));
-        client.answered("one:1".into(), millis(10_000));
+        client.dial_succeeded("one:1".into(), millis(10_000));
         connect(&mut client, millis(10_001));
         client.poll(millis(11_000));
         assert!(client.is_dialing("one:1"), "the node was silent for a second");

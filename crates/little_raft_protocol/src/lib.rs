@@ -178,15 +178,6 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         self.raft.request(request)
     }
 
-    /// If the leadership is being transferred to `to`, allows another election timeout for that. Call it
-    /// while you know that `to` is waiting for its disk. If the leader gave up and appended an entry
-    /// meanwhile, `to` would depose it and then lose the election (§5.4.1).
-    pub fn extend_transfer(&mut self, now: Duration, to: ReplicaID) {
-        if matches!(self.raft.role, Role::Leader { transferee, .. } if transferee == Some(to)) {
-            self.raft.transfer_until = now.saturating_add(*self.raft.election_timeout.end());
-        }
-    }
-
     /// When [`ready`](Self::ready) must be called next, even if nothing arrives.
     pub fn deadline(&self) -> Duration {
         let leads = matches!(self.raft.role, Role::Leader { .. });

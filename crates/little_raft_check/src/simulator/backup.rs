@@ -8,7 +8,7 @@ use super::violation::{Violation, violation};
 use super::{Client, Cluster, NAME, address};
 use little_raft::Index;
 use little_raft_logic::fsm::machine::Machine;
-use little_raft_logic::fsm::replay::replay;
+use little_raft_logic::fsm::recover::replay;
 use little_raft_logic::fsm::snapshot::Description;
 use little_raft_logic::simulation::{self, BackupDownload, Outcome, Routing, Session};
 use std::io::Cursor;

@@ -405,7 +405,7 @@ impl Host {
     fn apply_at(&self, process: &Process) -> Duration {
         match (&process.checkpoint, process.apply.jobs.front()) {
             _ if process.has_halted => Duration::MAX,
-            (Some((at, _)), _) | (None, Some((at, Action::Restore(_)))) => {
+            (Some((at, _)), _) | (None, Some((at, Action::Import(_)))) => {
                 self.disk_hangs_until.max(*at)
             }
             _ => process.apply.next().min(process.views.next().max(self.disk_hangs_until)),
@@ -444,7 +444,7 @@ impl Host {
                 Action::Apply(Task::TryMigration) => {
                     process.apply.push(now + up_to(self.max_trial, random), action);
                 }
-                Action::Restore(_) => process.apply.push(now + self.time_for_state(random), action),
+                Action::Import(_) => process.apply.push(now + self.time_for_state(random), action),
                 Action::Apply(_) | Action::WriteSnapshot(_) => {
                     process.apply.push(now + up_to(self.max_apply, random), action);
                 }
@@ -543,14 +543,14 @@ impl Host {
                     let chunk = rest.map(|rest| rest[..rest.len().min(CHUNK)].to_vec());
                     events.push(Event::ChunkRead { origin, name, chunk });
                 }
-                Action::StoreChunk { file, chunk, is_backup } => {
+                Action::StoreChunk { file, chunk, is_upload } => {
                     let stored = match free(disk) > chunk.len() as u64 {
                         true => disk.store_chunk(&file, &chunk),
                         false => Err(io::ErrorKind::StorageFull),
                     };
                     outputs.extend((stored == Ok(file.size)).then_some(Output::SnapshotFetched));
                     let result = stored.map_err(|error| error.to_string());
-                    events.push(Event::ChunkStored { is_backup, result });
+                    events.push(Event::ChunkStored { is_upload, result });
                 }
                 Action::VerifySnapshot(file) if disk.read(&file).is_none() => {
                     events.push(Event::SnapshotCorrupt(file.name));
@@ -603,7 +603,7 @@ impl Host {
             && let Some(action) = process.apply.pop(now)
         {
             WAS_CALLED.set(false);
-            let is_import = matches!(action, Action::Restore(_));
+            let is_import = matches!(action, Action::Import(_));
             let result = match action {
                 Action::Apply(task) => {
                     if let Task::Apply { id, .. } = &task {
@@ -611,7 +611,7 @@ impl Host {
                     }
                     process.fsm.perform(monotonic, task)
                 }
-                Action::Restore(import) => match self.disk.read(&import.file) {
+                Action::Import(import) => match self.disk.read(&import.file) {
                     Some(mut bytes) => {
                         outputs.push(Output::SnapshotLoaded);
                         process.fsm.import(&import, Path::new("new"), &mut bytes)

@@ -88,7 +88,7 @@ pub struct Machine {
     system: System,
     next_format: NextFormat,
     /// This program's queries that have not been enabled yet. There are usually none.
-    held_back: Vec<&'static str>,
+    disabled_queries: Vec<&'static str>,
     /// Always true, because a slow query on the apply thread must always make way for the writes.
     must_yield: Arc<AtomicBool>,
     /// See [`take_upgraded`](Self::take_upgraded).
@@ -128,7 +128,7 @@ impl Machine {
             program: program.clone(),
             state,
             next_format: NextFormat::default(),
-            held_back: held_back(program, &system.header),
+            disabled_queries: disabled_queries(program, &system.header),
             must_yield: Arc::new(AtomicBool::new(true)),
             system,
             has_upgraded: true,
@@ -245,8 +245,8 @@ impl Machine {
             Command::Refuse { call, reason } => {
                 return self.call_once(&call, previous, |_| Ok(Code::Refused.with(reason)));
             }
-            Command::Agreed(digest) if !self.is_trusted => self.confirm(digest)?,
-            Command::Agreed(_) | Command::Compare => {}
+            Command::Confirm(digest) if !self.is_trusted => self.confirm(digest)?,
+            Command::Confirm(_) | Command::Compare => {}
             Command::ResetTime { to } => {
                 let step = replace(&mut self.system.header.time, to).saturating_sub(to);
                 warn!(
@@ -428,7 +428,7 @@ impl Machine {
     /// Answers a query from the current state, at the cluster time `now`. Returns `None` if the
     /// query yielded.
     pub(super) fn query(&self, query: &Query<'_>, now: u64) -> Option<Bytes> {
-        if !self.held_back.contains(&query.method) {
+        if !self.disabled_queries.contains(&query.method) {
             return run_query(&*self.state, query, self.query_context(now), &self.must_yield);
         }
         // In a new cluster, the first leader is about to enable the methods, so just retry.
@@ -537,7 +537,7 @@ impl Machine {
             // methods can be called. The version stays, because it says what the data means.
             header.enabled.clear();
             header.migration = None;
-            machine.held_back = program.queries.to_vec();
+            machine.disabled_queries = program.queries.to_vec();
             machine.system.results = Results::default();
             machine.pass_to(import.cluster);
         }
@@ -547,7 +547,7 @@ impl Machine {
 
     /// Makes this the state of a cluster that takes over from the one that produced it.
     fn pass_to(&mut self, cluster: ClusterID) {
-        self.system.header.predecessors = self.system.header.lineage();
+        self.system.header.predecessors = self.system.header.predecessors_after_restore();
         self.system.header.cluster = cluster;
         self.system.sessions.restored(cluster);
         self.context().run(|| self.state.restored());
@@ -597,7 +597,7 @@ impl Machine {
         // This wakes the watchers that have been waiting for their first call.
         self.has_changed |= self.is_new();
         self.system.header.enabled.extend(capabilities.iter().map(ToString::to_string));
-        self.held_back = held_back(&self.program, &self.system.header);
+        self.disabled_queries = disabled_queries(&self.program, &self.system.header);
         self.has_upgraded = true;
         let version = usable_version(&self.program, &self.system.header)?;
         if version == self.system.header.version {
@@ -723,7 +723,7 @@ fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error>
     Ok(version)
 }
 
-fn held_back(program: &Program, header: &StateHeader) -> Vec<&'static str> {
+fn disabled_queries(program: &Program, header: &StateHeader) -> Vec<&'static str> {
     let is_enabled = |method: &str| header.enabled.contains(&query_capability(method));
     program.queries.iter().copied().filter(|method| !is_enabled(method)).collect()
 }

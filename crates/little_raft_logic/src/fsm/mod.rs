@@ -12,7 +12,7 @@ mod keys;
 pub mod machine;
 pub mod migration;
 pub mod program;
-pub mod replay;
+pub mod recover;
 mod results;
 pub mod service;
 mod sessions;

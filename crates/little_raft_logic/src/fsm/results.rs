@@ -103,11 +103,11 @@ impl Results {
     }
 
     /// The index up to which all results are confirmed, if `applied` is the last entry.
-    pub(crate) fn agreed_index(&self, applied: Index) -> Index {
+    pub(crate) fn confirmed_index(&self, applied: Index) -> Index {
         self.spans.front().map_or(applied, |span| span.first.saturating_sub(1))
     }
 
-    /// The size of the entries after [`agreed_index`](Self::agreed_index).
+    /// The size of the entries after [`confirmed_index`](Self::confirmed_index).
     pub(crate) fn unconfirmed_bytes(&self) -> u64 {
         self.spans.front().map_or(0, |span| self.log_bytes.wrapping_sub(span.log_bytes))
     }
@@ -136,7 +136,7 @@ mod tests {
         let (mut same, _) = node(&[1, 2, 3, 9]);
         assert_eq!(same.unconfirmed_bytes(), 4 * (100 + ENTRY_OVERHEAD));
         assert_eq!(same.confirm(quorum[2]), Ok(()));
-        assert_eq!(same.agreed_index(4), 3);
+        assert_eq!(same.confirmed_index(4), 3);
         assert_eq!(same.unconfirmed_bytes(), 100 + ENTRY_OVERHEAD);
         assert_eq!(same.confirm(quorum[0]), Ok(()), "an older confirmation changes nothing");
         assert!(same.confirm(quorum[3]).is_err());
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(other.confirm(quorum[0]), Ok(()));
         let methods = BTreeSet::from(["m2".into(), "m3".into()]);
         assert_eq!(other.confirm(quorum[2]), Err(Difference { since: 1, methods }));
-        assert_eq!(other.agreed_index(4), 1);
+        assert_eq!(other.confirmed_index(4), 1);
     }
 
     #[test]

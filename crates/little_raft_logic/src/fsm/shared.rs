@@ -101,7 +101,7 @@ pub struct ApplierProgress(Arc<Counters>);
 #[derive(Debug, Default)]
 struct Counters {
     applied: AtomicUsize,
-    agreed: AtomicUsize,
+    confirmed: AtomicUsize,
     unconfirmed_bytes: AtomicU64,
     bytes: AtomicU64,
     is_current: AtomicBool,
@@ -114,18 +114,18 @@ impl ApplierProgress {
     }
 
     /// The index up to which a quorum has confirmed our results.
-    pub(crate) fn agreed(&self) -> Index {
-        self.0.agreed.load(Ordering::Acquire)
+    pub(crate) fn confirmed(&self) -> Index {
+        self.0.confirmed.load(Ordering::Acquire)
     }
 
-    /// The size of the applied entries after [`agreed`](Self::agreed).
+    /// The size of the applied entries after [`confirmed`](Self::confirmed).
     pub(crate) fn unconfirmed_bytes(&self) -> u64 {
         self.0.unconfirmed_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_applied(&self, applied: Index, results: &Results) {
         self.0.unconfirmed_bytes.store(results.unconfirmed_bytes(), Ordering::Relaxed);
-        self.0.agreed.store(results.agreed_index(applied), Ordering::Release);
+        self.0.confirmed.store(results.confirmed_index(applied), Ordering::Release);
         self.0.applied.store(applied, Ordering::Release);
     }
 

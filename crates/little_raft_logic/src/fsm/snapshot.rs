@@ -57,7 +57,7 @@ impl Description {
     pub fn backup(&self) -> Backup {
         Backup {
             file: self.file(SnapshotFile::name(FOUNDING, self.checksum)),
-            clusters: self.header.lineage(),
+            clusters: self.header.predecessors_after_restore(),
             term: self.header.last.term,
             version: self.header.version,
         }

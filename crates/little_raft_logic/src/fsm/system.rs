@@ -58,7 +58,7 @@ impl StateHeader {
     }
 
     /// The predecessors of a cluster that is restored from this state.
-    pub(super) fn lineage(&self) -> Vec<ClusterID> {
+    pub(super) fn predecessors_after_restore(&self) -> Vec<ClusterID> {
         // A state that `pack` has made comes from no cluster, which its header records as 0.
         if self.cluster == 0 {
             return Vec::new();
@@ -142,7 +142,10 @@ mod tests {
 
     #[test]
     fn a_cluster_that_is_founded_from_a_packed_state_has_no_predecessor() {
-        assert!(StateHeader::default().lineage().is_empty());
-        assert_eq!(StateHeader { cluster: 7, ..StateHeader::default() }.lineage(), [7]);
+        assert!(StateHeader::default().predecessors_after_restore().is_empty());
+        assert_eq!(
+            StateHeader { cluster: 7, ..StateHeader::default() }.predecessors_after_restore(),
+            [7]
+        );
     }
 }

@@ -110,9 +110,11 @@ pub enum Code {
     Invalid = 8,
     /// A membership change cannot take its next step yet. Ask again.
     Blocked = 9,
-    /// This node cannot pass the request on to a leader, and has done nothing. Ask again.
+    /// This node cannot pass the request on to a leader, and has done nothing. Ask again. A client only
+    /// relies on that for administrative requests, and otherwise takes it for `Retry`.
     NoLeader = 10,
-    /// A membership change needs nodes that are down, although they may just be starting.
+    /// Like `Blocked`, but the obstacle is unlikely to go away, so give up sooner. For example, the
+    /// change needs nodes that are down, although they may just be starting.
     Unavailable = 11,
     /// A slow query has begun on a view, and its real reply follows. If the node is lost before
     /// that, the query may be to blame, so do not send it to another node.

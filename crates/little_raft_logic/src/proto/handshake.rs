@@ -115,9 +115,9 @@ impl PeerInfo {
         self.incarnations.last().copied().unwrap_or_default()
     }
 
-    /// Whether the node runs from the latest copy of the directory that was `replica`, as far as
-    /// `witness` and the node itself can tell.
-    pub(crate) fn continues(&self, replica: ReplicaID, witness: &Identity) -> bool {
+    /// Whether the node runs from the latest copy of the directory that was `replica`: it has the
+    /// incarnation that `witness` last met, and has not been found stale before.
+    pub(crate) fn is_latest_copy_of(&self, replica: ReplicaID, witness: &Identity) -> bool {
         let has_start = witness.met(replica).is_none_or(|met| self.incarnations.contains(&met));
         has_start && !self.identity.stale.contains_key(&replica)
     }
@@ -181,8 +181,8 @@ pub struct Identity {
     pub(crate) address: String,
     /// Follows from `directory` and `address`.
     pub(crate) replica: ReplicaID,
-    /// The replicas that this directory is known to be an older copy of, each with the error that
-    /// keeps it from starting at that replica's address.
+    /// One entry for each address at which this directory was found to be an older copy: its replica
+    /// ID there, and the error that keeps it from starting there again.
     pub(crate) stale: BTreeMap<ReplicaID, String>,
     /// For each peer, the latest incarnation that we have subscribed to.
     pub(crate) peers: BTreeMap<ReplicaID, Incarnation>,
@@ -201,13 +201,13 @@ pub struct Metadata {
 
 impl Metadata {
     /// Whether `incarnation` was a start of this copy of the directory.
-    pub(crate) fn includes(&self, incarnation: Incarnation) -> bool {
+    pub(crate) fn is_own_start(&self, incarnation: Incarnation) -> bool {
         self.history.get(incarnation.counter) == Some(&incarnation.token)
     }
 
     /// Whether `witness` has met another copy of this replica.
     pub fn is_stale_to(&self, witness: &Identity) -> bool {
-        witness.met(self.identity.replica).is_some_and(|met| !self.includes(met))
+        witness.met(self.identity.replica).is_some_and(|met| !self.is_own_start(met))
     }
 }
 
@@ -233,7 +233,7 @@ impl Identity {
 
     /// Whether this replica's cluster has taken the place of that of `other`. One that was restored
     /// under another name is only a copy, for example for staging.
-    pub(crate) fn succeeds(&self, other: &Identity) -> bool {
+    pub(crate) fn supersedes(&self, other: &Identity) -> bool {
         self.cluster_name == other.cluster_name
             && other.cluster.is_some_and(|cluster| self.predecessors.contains(&cluster))
     }

@@ -44,9 +44,9 @@ pub(crate) type RaftMessage = Message<Batch, SnapshotHeader>;
 
 /// A random number that is drawn when a cluster is bootstrapped.
 pub type ClusterID = u64;
-/// A random number that is drawn when a data directory is created, and that its copies share. It has
-/// 32 bits because it becomes a `ReplicaID`, which is a `usize`. Bootstrapping and `add` refuse a
-/// replica whose ID collides with a member's.
+/// A random number that is drawn when a data directory is created, and that its copies share. A
+/// bootstrap in place derives a new one from it. It has 32 bits because it becomes a `ReplicaID`,
+/// which is a `usize`. Bootstrapping and `add` refuse a replica whose ID collides with a member's.
 pub(crate) type DirectoryID = u32;
 
 /// A format version, which is the first byte of every batch and snapshot header. After an upgrade,
@@ -88,7 +88,8 @@ pub(crate) struct Roster {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct RosterEntry {
     pub(crate) node: NodeID,
-    /// The address in the node's own list. It is part of the replica's ID, so it never changes.
+    /// The address in the node's own list. It is part of the replica's ID, so it never changes
+    /// within a cluster.
     pub(crate) address: String,
     /// If this is true and the replica is a learner, the leader promotes it once it has caught up.
     pub(crate) should_vote: bool,
@@ -210,7 +211,7 @@ pub enum Command<'a> {
     /// entry to the leader.
     Compare,
     /// A quorum reported this digest for an earlier marker. A node that had a different one stops.
-    Agreed(Digest),
+    Confirm(Digest),
     /// Stands in for a call that the leader's program cannot decode. The leader cannot simply
     /// refuse the call, because an earlier leader with a different program may already have
     /// proposed it. By going through the log, the client gets the stored result if there is one.
@@ -272,7 +273,7 @@ pub struct IdempotencyKey<'a> {
     pub must_be_known: bool,
 }
 
-/// A digest of everything that the calls in the log have returned, up to a marker.
+/// A digest of the arguments and the results of the calls in the log, up to a marker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
     /// The index of the entry with the marker, which is a [`Command::Compare`].

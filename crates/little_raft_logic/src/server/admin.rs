@@ -1,8 +1,8 @@
 //! Membership changes (§6) and leadership transfers (thesis §3.10).
 //!
-//! The server keeps nothing in memory about a request. The request describes the desired end state,
-//! the current leader takes the next missing step, and the client keeps asking until no step is
-//! left. (The one exception is that `upgrade` remembers the ID of a pending `Migrate`.)
+//! The server queues no requests. A request describes the desired end state, the current leader takes
+//! the next missing step, and the client keeps asking until no step is left. What the leader keeps
+//! in between (probes, the progress check, the ID of a `Migrate`) can be lost at any time.
 //!
 //! `add` covers several cases, depending on what answers at the address:
 //!
@@ -220,7 +220,7 @@ impl Admin<'_> {
         let own = &self.peers.own().identity;
         peer.identity.has_directory_of(member, entry)
             && own.met(member).is_some()
-            && peer.continues(member, own)
+            && peer.is_latest_copy_of(member, own)
             && outage > Some(self.config.timeouts.peer_silence)
     }
 
@@ -298,7 +298,9 @@ impl Admin<'_> {
         result
     }
 
-    /// Waits until a member has caught up, and then promotes it if it should vote and does not yet.
+    /// Waits until a member has caught up, and then promotes it if it should vote and does not yet. A
+    /// new voter must not stall the quorum, so its state has to be current, its log close to ours, its
+    /// disk able to take a checkpoint, and it has to pass the progress check.
     fn finish_adding(&mut self, replica: ReplicaID, entry: &RosterEntry) -> Result<(), Incomplete> {
         let RosterEntry { node, should_vote, .. } = entry;
         let mut next = Membership::clone(self.raft.log.membership());
@@ -324,7 +326,7 @@ impl Admin<'_> {
                 "node {node} cannot write its next checkpoint: look at its status and its disk space"
             )));
         }
-        if !self.working_members().contains(&replica) {
+        if !self.poll_progress_check().contains(&replica) {
             return Err(in_progress(format!("node {node} is catching up")));
         }
         next.learners.remove(&replica);
@@ -380,7 +382,8 @@ impl Admin<'_> {
     fn check_history(&self, newcomer: &PeerInfo) -> Result<(), Incomplete> {
         let Identity { node, address, .. } = &newcomer.identity;
         for member in self.raft.log.membership().members() {
-            if self.info(member).is_some_and(|it| !it.continues(member, &newcomer.identity)) {
+            if self.info(member).is_some_and(|it| !it.is_latest_copy_of(member, &newcomer.identity))
+            {
                 return Err(unavailable(format!(
                     "node {node} at {address} seems to have talked to another copy of this cluster: \
                      start it with an empty data directory"
@@ -436,7 +439,7 @@ impl Admin<'_> {
 
     /// Checks that a majority of the new `voters` stores and applies entries.
     fn check_quorum(&mut self, voters: &BTreeSet<ReplicaID>) -> Result<(), Incomplete> {
-        let unproven = voters - self.working_members();
+        let unproven = voters - self.poll_progress_check();
         if 2 * unproven.len() < voters.len() {
             return Ok(());
         }
@@ -448,8 +451,8 @@ impl Admin<'_> {
         )))
     }
 
-    /// The members that have just shown that they store and apply entries. This is empty at first.
-    fn working_members(&mut self) -> &BTreeSet<ReplicaID> {
+    /// Begins or continues the progress check, and returns the members that have passed it so far.
+    fn poll_progress_check(&mut self) -> &BTreeSet<ReplicaID> {
         // A node that has restarted since it passed may now be loading its state for minutes.
         let is_running = |id| self.peers.info(id).is_some_and(|peer| peer.loading.is_none());
         self.progress_check.retain(|id| id == self.raft.id || is_running(id));
@@ -478,7 +481,7 @@ impl Admin<'_> {
             return Err(refused(format!("node {to} is stuck in a call")));
         }
         // The core would wait for the transferee to catch up, and accept no commands meanwhile.
-        if !self.working_members().contains(&replica) || !self.raft.is_caught_up(replica) {
+        if !self.poll_progress_check().contains(&replica) || !self.raft.is_caught_up(replica) {
             return Err(blocked(format!("node {to} is not responding, or has not caught up")));
         }
         match self.raft.request(Request::TransferLeadership(replica)) {

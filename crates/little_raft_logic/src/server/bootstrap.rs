@@ -15,16 +15,16 @@
 //! Two nodes may be asked at the same time, and with `--bootstrap` all of them are. They exclude
 //! each other with one flag each, `is_bootstrapping` in the handshake:
 //!
-//! 1. A node raises its flag, unless a node with a lower ID has raised its own.
+//! 1. A node raises its flag, unless another one is up.
 //! 2. It dials the others again, so that their handshakes are newer than its flag.
-//! 3. It lowers its flag if a node with a lower ID has raised one meanwhile. Otherwise it waits
-//!    until no other flag is up, and founds the cluster.
+//! 3. It lowers its flag if a node with a lower ID has raised one meanwhile, or if the attempt fails.
+//!    Otherwise it waits until no other flag is up, and founds the cluster.
 //!
 //! If two nodes raise their flags, whichever does so later is bound to see the other's flag.
 
 use super::admin::check_address;
 use super::identity::empty_update;
-use super::in_place;
+use super::in_place::{self, Listed, first_term};
 use super::incomplete::{Incomplete, blocked, refused, unavailable};
 use super::io::Outbox;
 use super::peers::{Peers, Probe};
@@ -37,14 +37,11 @@ use crate::proto::log::{
 };
 use crate::proto::message::{Backup, BootstrapRequest};
 use crate::time::Now;
-use little_raft::{Entry, Term};
+use little_raft::Entry;
 use little_raft_protocol::founding_membership;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The handshakes of the nodes that a `bootstrap` request lists.
-pub(super) type Listed = BTreeMap<NodeID, PeerInfo>;
 
 /// Who founds the cluster.
 #[derive(Debug)]
@@ -126,6 +123,7 @@ impl Bootstrap {
             self.attempt = Some(Attempt { began_at: now, asked_at: now });
             return Err(blocked("checking the other nodes once more"));
         }
+        // A node that is alone in its list has skipped that step.
         self.is_bootstrapping = true;
         Ok(Founder::Own(initial_nodes))
     }
@@ -274,16 +272,6 @@ pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) ->
     let term = first_term(now, backup.term);
     let first = FOUNDING.index + 1;
     NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
-}
-
-/// The first term of a cluster that takes over from one whose latest known term is `known`.
-///
-/// Terms are fencing tokens, and the old cluster may have reached higher terms than we know of. Its
-/// own terms began at 1, or at the Unix time if it had a predecessor too. So the Unix time is above
-/// all of them, unless it has averaged more than one election per second since then.
-pub(super) fn first_term(now: Now, known: Term) -> Term {
-    let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
-    known.saturating_add(1).max(seconds)
 }
 
 /// On an empty node, whether it is too early to trust [`listed_by`]. Members back off from dialing

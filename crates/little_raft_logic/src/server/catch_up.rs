@@ -1,7 +1,7 @@
 //! Decides whether a replica has caught up with the log (thesis §4.2.1).
 //!
-//! Counting the entries that it lacks does not work: under load, a healthy replica always lacks
-//! some, and how many depends on the write rate and on its distance. So we measure time instead.
+//! The core counts the entries that it lacks, but that is not enough. Under load, a healthy replica
+//! always lacks some, so `window` lets it lack all that are in flight. We therefore also measure time.
 //! A *round* begins by noting the commit index, and ends when the replica has reached it. Then the
 //! next one begins. A replica has caught up if its previous round was short, and the current one
 //! has not taken long yet.

@@ -236,9 +236,11 @@ impl ClusterTime {
         let passed = microseconds_between(self.at, now);
         let expected = self.latest.saturating_add(passed);
         let mut lead = self.lead;
+        // If the clocks were set back by a minute, we are now a minute ahead, and accept that lead.
         if expected.saturating_sub(clocks.latest) > lead.saturating_add(MAX_STEP) {
             lead = expected - clocks.latest;
         }
+        // We then run 1% slow, so that minute is gone after 100 minutes.
         lead = lead.saturating_sub(passed / 100);
         let limit = clocks.latest.saturating_add(lead);
         self.latest = expected.min(limit).max(clocks.earliest).max(self.latest);

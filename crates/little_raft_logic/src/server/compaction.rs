@@ -3,7 +3,8 @@
 //! Both kinds of state go through the same life cycle. A *checkpoint* makes the state durable up to
 //! some entry: a durable state commits its own store, and a state in memory is written to a
 //! snapshot file. An *export* is such a file for a follower (`transfers.rs`), which *imports* it
-//! (`download.rs`, `recovery.rs`). The kind of state only matters here for the files that we keep.
+//! (`download.rs`, `loader.rs`). The kind of state only matters here for the files that we keep.
+//! (The applier also commits a durable state every second by itself, but that compacts nothing.)
 //!
 //! Dropping entries is the one step that we cannot undo, so a checkpoint has to earn our trust:
 //!
@@ -36,9 +37,8 @@
 //! divergence check has its own limit for that stage.
 
 use super::Server;
-use super::consensus::last_queued;
 use super::io::{Action, Outbox, Purpose};
-use super::replication::memory_size;
+use super::replication::{last_queued, memory_size};
 use crate::config::Config;
 use crate::fsm::tasks::Task;
 use crate::proto::log::{ENTRY_OVERHEAD, NodeRaft, NodeSnapshot, SnapshotFile, SnapshotHeader};
@@ -70,13 +70,13 @@ enum Stage {
 pub(super) struct Compaction {
     stage: Stage,
     /// The bytes that were committed since the latest checkpoint began.
-    growth: u64,
-    /// The next checkpoint begins when `growth` reaches this value.
-    threshold: u64,
+    since_checkpoint: u64,
+    /// The next checkpoint begins when `since_checkpoint` reaches this value.
+    checkpoint_at: u64,
     /// The memory that the applied entries in the log take.
-    bytes: u64,
+    log_bytes: u64,
     /// Beyond this many bytes, a checkpoint is urgent, and entries have to wait for it.
-    limit: u64,
+    max_log_bytes: u64,
     is_durable: bool,
     /// The name of the last checkpoint file that we found to be corrupt.
     corrupt: Option<String>,
@@ -106,11 +106,11 @@ impl Compaction {
     }
 
     pub(super) fn limit(&self) -> u64 {
-        self.limit
+        self.max_log_bytes
     }
 
     pub(super) fn is_over_limit(&self) -> bool {
-        self.bytes >= self.limit
+        self.log_bytes >= self.max_log_bytes
     }
 
     /// Whether the log is *full*, which means that the node must stop accepting entries for now.
@@ -158,21 +158,21 @@ impl Compaction {
         let size = if config.is_log_bounded { 0 } else { self.snapshot_size(raft) };
         // The cap keeps the arithmetic here from overflowing.
         let growth = config.snapshot_growth.max(size).min(u64::MAX / 16);
-        self.threshold = growth + random.random_range(0..=growth / 2);
-        self.limit = LIMIT * growth;
+        self.checkpoint_at = growth + random.random_range(0..=growth / 2);
+        self.max_log_bytes = LIMIT * growth;
     }
 
     /// Adds a committed entry to the totals. `bytes` is the size of its commands.
     pub(super) fn count(&mut self, bytes: usize) {
-        self.growth += bytes as u64 + ENTRY_OVERHEAD;
-        self.bytes += bytes as u64 + ENTRY_OVERHEAD;
+        self.since_checkpoint += bytes as u64 + ENTRY_OVERHEAD;
+        self.log_bytes += bytes as u64 + ENTRY_OVERHEAD;
     }
 
     /// Recomputes the log's memory use after its base has changed. We stop at `applied`, because
     /// `count` adds the later entries as they are applied.
     pub(super) fn recount(&mut self, applied: Index, raft: &NodeRaft) {
         let entries = (raft.log.base.index + 1..=applied).filter_map(|index| raft.log.entry(index));
-        self.bytes = entries.map(memory_size).sum();
+        self.log_bytes = entries.map(memory_size).sum();
     }
 
     pub(super) fn set_corrupt(&mut self, name: &str, raft: &NodeRaft) {
@@ -206,7 +206,7 @@ impl Compaction {
         let has_spare_file = self.is_durable && latest_file(raft).is_some();
         let is_urgent = self.is_over_limit() || has_spare_file || self.is_corrupt(raft);
         let must_pause = self.error.is_some() || self.is_corrupt(raft);
-        if self.growth < self.threshold {
+        if self.since_checkpoint < self.checkpoint_at {
             // It is too early, unless there is an urgent reason. Such a reason outlasts a failed
             // attempt, so after trouble we pause rather than try again on every tick.
             if !is_urgent {
@@ -216,7 +216,7 @@ impl Compaction {
                 return Stage::Idle;
             }
         }
-        self.growth = 0;
+        self.since_checkpoint = 0;
         io.push(Action::Apply(Task::Checkpoint));
         Stage::Writing
     }
@@ -268,7 +268,7 @@ impl Server {
             {
                 Stage::Idle
             }
-            Stage::Unconfirmed(next) if next.last().index <= shared.progress.agreed() => {
+            Stage::Unconfirmed(next) if next.last().index <= shared.progress.confirmed() => {
                 Stage::Confirmed(next)
             }
             Stage::Confirmed(next) if !archive.is_writing() => {
@@ -301,7 +301,7 @@ impl Server {
             compaction.had_room_at = now;
         }
         compaction.is_overdue = now - compaction.had_room_at > config.timeouts.stalled_disk;
-        shared.metrics.log_bytes.set(compaction.bytes as f64);
+        shared.metrics.log_bytes.set(compaction.log_bytes as f64);
         shared.metrics.first_index.set((archive.base(raft) + 1) as f64);
         // Only a newer checkpoint can replace a corrupt file, so on an idle cluster we have to
         // append an entry first.

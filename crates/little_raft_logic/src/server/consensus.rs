@@ -3,16 +3,17 @@
 use super::frames::Unhandled;
 use super::io::Action;
 use super::reads::Readiness;
+use super::replication::last_queued;
 use super::upgrade::Cluster;
 use super::window::MIN_LAG;
-use super::{Server, identity, replication};
+use super::{Server, replication};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::Task;
 use crate::proto::frame::ConnectionID;
 use crate::proto::log::{NodeRaft, NodeUpdate, RaftMessage};
 use crate::proto::message::PeerMessage;
-use little_raft::{Body, Hint, Index, LogId, ReplicaID, Term};
+use little_raft::{Body, Hint, LogId, ReplicaID, Term};
 use rand::RngExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,17 +39,11 @@ pub(super) fn load_raft(
              {}",
             config.data_dir.display(),
             commit.index,
-            identity::replacement_advice(config)
+            config.replacement_advice()
         );
         return Err(Error::new(ErrorKind::Corrupt, text));
     }
     Ok(raft)
-}
-
-/// The last entry that we have queued for the applier. The core calls that one applied. Everywhere
-/// else, "applied" says how far the applier has really got, which is in `Shared::progress`.
-pub(super) fn last_queued(raft: &NodeRaft) -> Index {
-    raft.applied
 }
 
 impl Server {
@@ -58,7 +53,7 @@ impl Server {
         let from = message.from_id;
         let is_for_us =
             self.peers.sender(connection) == Some(from) && message.to_id == self.raft.id;
-        if !is_for_us || !self.is_member() {
+        if !is_for_us || !self.is_in_cluster() {
             return Ok(());
         }
         if let Some(index) = replication::conflict(&self.raft, &message) {
@@ -101,7 +96,7 @@ impl Server {
 
     /// Hands a message to the core, after showing it to the components that track replication.
     pub(super) fn step(&mut self, message: RaftMessage) {
-        self.recovery.observe(&message);
+        self.loader.observe(&message);
         self.windows.observe(&message, &self.raft, &self.archive);
         self.catch_up.observe(&message);
         self.raft.step(self.now.monotonic, message);
@@ -234,7 +229,7 @@ impl Server {
         self.rosters.scan(&self.raft);
         self.handle_leader_change();
 
-        let is_loading = self.recovery.is_loading(&self.raft);
+        let is_loading = self.loader.is_loading(&self.raft);
         while self.raft.next_to_apply().is_some() {
             let id = self.raft.entry_applied();
             self.apply(id.index, is_loading);
@@ -244,8 +239,8 @@ impl Server {
         if self.compaction.is_over_limit() {
             self.tick_compaction();
         }
-        self.recovery.poll(&self.raft, &mut self.io);
-        self.recovery.poll_barrier(&self.raft, &mut self.io);
+        self.loader.poll(&self.raft, &mut self.io);
+        self.loader.poll_barrier(&self.raft, &mut self.io);
 
         // Publish a new membership before we release any reads, so that a program which reads and
         // then looks at the status never finds older members there.
@@ -260,10 +255,10 @@ impl Server {
         // they could be stuck for minutes. Here they can time out, so that their clients try
         // another node.
         if !is_loading {
-            let readiness = if !self.recovery.is_marked_current() || self.has_predecessors_state() {
+            let readiness = if !self.loader.is_marked_current() || self.has_predecessors_state() {
                 Readiness::NotCurrent
-            } else if !self.upgrade.has_enabled_capabilities() {
-                Readiness::NotMigrated
+            } else if !self.upgrade.has_begun_serving() {
+                Readiness::NotServingYet
             } else {
                 Readiness::Ready
             };
@@ -278,8 +273,9 @@ impl Server {
         }
     }
 
-    /// Queues the committed entry at `index` for the applier.
-    pub(super) fn apply(&mut self, index: usize, is_replay: bool) {
+    /// Queues the committed entry at `index` for the applier. While we load the state, entries
+    /// are free: they are not charged to the budget.
+    pub(super) fn apply(&mut self, index: usize, is_free: bool) {
         let Some(entry) = self.raft.log.entry(index) else { return };
         let id = LogId { term: entry.term, index };
         // An entry has at most one batch. One that only changes the membership has none.
@@ -287,20 +283,19 @@ impl Server {
         self.compaction.count(batch.commands.len());
         self.divergence.count(batch.commands.len());
         let metrics = &self.shared.metrics;
-        self.proposals.apply(self.now.monotonic, id, batch, is_replay, metrics, &mut self.io);
+        self.proposals.apply(self.now.monotonic, id, batch, is_free, metrics, &mut self.io);
     }
 
     /// The leader's periodic work: upgrades, the cluster time and timers.
     pub(super) fn tick_leader(&mut self) {
         let now = self.now.monotonic;
-        self.upgrade.find_rollbacks(&self.raft, &self.peers);
         if !self.leads() {
             return;
         }
         let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
         let cluster = Cluster { raft, peers, rosters };
         // Until the barrier, an earlier leader may have ended a migration that looks pending to us.
-        if self.recovery.is_past_barrier(raft) {
+        if self.loader.is_past_barrier(raft) {
             self.upgrade.tick(now, cluster, timeouts, proposals, &mut self.io);
         }
         let skew = self.clock.check(self.now, raft, rosters, timeouts.max_clock_skew);
@@ -318,7 +313,7 @@ impl Server {
     /// Called when the applier reaches the barrier of `term`, so that the state contains everything
     /// from earlier terms. `time` is the cluster time of its latest entry.
     pub(super) fn handle_barrier(&mut self, term: Term, time: u64) {
-        self.recovery.reach_barrier(term);
+        self.loader.reach_barrier(term);
         // A later leader may have reset the time since we asked for this barrier.
         if term == self.raft.term {
             let epoch = self.rosters.time_epoch();

@@ -2,17 +2,17 @@
 //! quorum, because a method is not deterministic, a program was changed, or a state is damaged.
 //!
 //! The cost of hashing the state would grow with its size, so we compare results instead. Each
-//! state keeps one running digest of all its results (`fsm/results.rs`), and the check goes through
-//! the log:
+//! state keeps one running digest of the arguments and results of its calls (`fsm/results.rs`), and
+//! the check goes through the log:
 //!
 //! ```text
-//!  log:   call  call  Compare  call  call  Compare  Agreed(3, d)  call
+//!  log:   call  call  Compare  call  call  Compare  Confirm(3, d) call
 //!                        │                              ▲
 //!                        └─ each node reports (3, its digest) to the leader,
 //!                           which logs the first digest that a quorum reports
 //! ```
 //!
-//! A node that applies `Agreed` and had a different digest at that marker stops. That includes the
+//! A node that applies `Confirm` and had a different digest at that marker stops. That includes the
 //! leader, and a node that replays its log with a changed program. Because the digest is a running
 //! one, confirming a marker confirms everything before it. So lost reports need no retries, and a
 //! quorum may take as long as it likes: any marker that it confirms counts.
@@ -46,10 +46,10 @@ pub(super) struct Divergence {
     /// How many bytes of entries may have unconfirmed results before the leader stops accepting
     /// commands.
     limit: u64,
-    /// What each replica has reported for each marker after `settled`.
+    /// What each replica has reported for each marker after `proposed_up_to`.
     reports: BTreeMap<Index, BTreeMap<ReplicaID, u64>>,
     /// The results up to this index are confirmed, or we have proposed their confirmation.
-    settled: Index,
+    proposed_up_to: Index,
     /// A marker at which voters have reported different digests, none of which has a quorum.
     dispute: Option<Index>,
     markers: Interval,
@@ -67,7 +67,7 @@ impl Divergence {
             // limit.
             limit: (config.memory_budget as u64 / 2).max(MIN_LIMIT),
             reports: BTreeMap::new(),
-            settled: 0,
+            proposed_up_to: 0,
             dispute: None,
             markers: Interval::default(),
             unmarked_bytes: 0,
@@ -112,12 +112,12 @@ impl Divergence {
         self.unmarked_bytes += bytes as u64 + ENTRY_OVERHEAD;
     }
 
-    /// On the leader, records a replica's digest, and proposes `Agreed` if a quorum has now
+    /// On the leader, records a replica's digest, and proposes `Confirm` if a quorum has now
     /// reported the same one.
     fn report(&mut self, from: ReplicaID, digest: Digest, raft: &NodeRaft, log: &mut Proposals) {
         // A node that replays its log reports old markers again. Nobody can have applied one that
         // is not in our log, and ignoring such reports bounds their memory.
-        if digest.index <= self.settled || digest.index > raft.log.last().index {
+        if digest.index <= self.proposed_up_to || digest.index > raft.log.last().index {
             return;
         }
         let reports = self.reports.entry(digest.index).or_default();
@@ -126,17 +126,17 @@ impl Divergence {
         let voters = membership.all_voters();
         let differs = |voter| reports.get(voter).is_some_and(|value| *value != digest.value);
         if membership.reached_by_quorum(|id| reports.get(&id) == Some(&digest.value)) {
-            log.add_own(&Command::Agreed(digest));
-            self.settle(digest.index);
+            log.add_own(&Command::Confirm(digest));
+            self.forget_up_to(digest.index);
         } else if voters.contains(&from) && voters.iter().any(differs) {
             self.dispute.get_or_insert(digest.index);
         }
     }
 
-    fn settle(&mut self, index: Index) {
-        self.settled = self.settled.max(index);
-        self.reports = self.reports.split_off(&(self.settled + 1));
-        self.dispute.take_if(|disputed| *disputed <= self.settled);
+    fn forget_up_to(&mut self, index: Index) {
+        self.proposed_up_to = self.proposed_up_to.max(index);
+        self.reports = self.reports.split_off(&(self.proposed_up_to + 1));
+        self.dispute.take_if(|disputed| *disputed <= self.proposed_up_to);
     }
 
     /// Drops the reports of a replica whose process has exited, and checks whether the remaining
@@ -194,12 +194,15 @@ impl Server {
     }
 
     pub(super) fn tick_divergence(&mut self) {
-        self.divergence.settle(self.shared.progress.agreed());
+        self.divergence.forget_up_to(self.shared.progress.confirmed());
         if self.leads() {
             let period = self.config.timeouts.compare;
             self.divergence.mark(self.now.monotonic, period, &mut self.proposals);
         }
-        let Divergence { settled, dispute, .. } = self.divergence;
-        debug_assert!(dispute.is_none_or(|index| index > settled), "a settled dispute remains");
+        let Divergence { proposed_up_to, dispute, .. } = self.divergence;
+        debug_assert!(
+            dispute.is_none_or(|index| index > proposed_up_to),
+            "a dispute outlasts its confirmation"
+        );
     }
 }

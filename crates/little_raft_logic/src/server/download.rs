@@ -14,10 +14,9 @@
 //! reply takes not much longer than the fastest one did, and narrow it otherwise (like TCP Vegas).
 
 use super::Server;
-use super::frames::{Unhandled, malformed};
 use super::io::{Action, Outbox};
 use crate::config::Timeouts;
-use crate::proto::frame::{Code, ConnectionID, Frame, Kind, write_value};
+use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Malformed, write_value};
 use crate::proto::log::{NodeRaft, RaftMessage, SnapshotFile};
 use crate::proto::message::Fetch;
 use crate::proto::status::in_bytes;
@@ -153,7 +152,7 @@ impl Download {
             self.storing_since = Some(now);
             active.has_begun = true;
             let chunk = take(&mut active.unstored);
-            io.push(Action::StoreChunk { file: active.file.clone(), chunk, is_backup: false });
+            io.push(Action::StoreChunk { file: active.file.clone(), chunk, is_upload: false });
         }
         let Some(arrived) = active.offset else { return };
         while active.requests.len() < active.window {
@@ -265,7 +264,7 @@ impl Server {
     /// the core can take as it is.
     pub(super) fn hold_back_snapshot(
         &mut self, message: RaftMessage,
-    ) -> Result<Option<RaftMessage>, Unhandled> {
+    ) -> Result<Option<RaftMessage>, Malformed> {
         let Body::InstallSnapshot { snapshot, .. } = &message.body else {
             return Ok(Some(message));
         };
@@ -276,7 +275,7 @@ impl Server {
         let index = Some(snapshot.last_included_index);
         let file = match &snapshot.data.file {
             Some(file) if SnapshotFile::index_in(&file.name) == index => file.clone(),
-            file => return malformed(format!("a snapshot with the file {file:?}")),
+            file => return Err(Malformed(format!("a snapshot with the file {file:?}"))),
         };
         // Ignore the offer while the applier is still importing the previous snapshot. We cannot
         // delete that file yet, and don't want to need room for two. The leader will repeat the
@@ -292,7 +291,7 @@ impl Server {
         Ok(None)
     }
 
-    pub(super) fn handle_chunk_stored(&mut self, result: Result<u64, String>) {
+    pub(super) fn handle_download_stored(&mut self, result: Result<u64, String>) {
         if let Some(message) = self.download.stored(self.now.monotonic, result, &mut self.io) {
             self.space.measure_soon();
             self.step(message);

@@ -100,7 +100,7 @@ impl Server {
         self.io.push(Action::ReadChunk { origin, name: file.name, offset: fetch.offset });
     }
 
-    pub(super) fn handle_chunk_read(&mut self, origin: Origin, name: &str, chunk: Option<Vec<u8>>) {
+    pub(super) fn reply_to_fetch(&mut self, origin: Origin, name: &str, chunk: Option<Vec<u8>>) {
         self.io.end_fetch(origin.connection);
         // A follower never reads past the size that we announced, so a missing or empty chunk means
         // that our file is damaged. If we kept offering a file that is cut short or has a bad

@@ -80,7 +80,7 @@ impl Server {
             self.io.close(connection);
             self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
         }
-        let is_member = party == Party::Peer && self.peers.is_member_connection(connection);
+        let is_member = party == Party::Peer && self.peers.is_routed(connection);
         // We always keep reading from members. For anybody else, a paused or malformed frame stops
         // the input.
         let limit = if is_member { usize::MAX } else { result.unwrap_or(0) };
@@ -137,7 +137,7 @@ impl Server {
                 )?;
                 return Ok(length);
             }
-        } else if length > FREE_INPUT && !self.peers.is_member_connection(connection) {
+        } else if length > FREE_INPUT && !self.peers.is_routed(connection) {
             return malformed(format!("a frame of {length} bytes, although it is not a member"));
         }
         if kind == Kind::Reply {
@@ -209,7 +209,7 @@ impl Server {
             // These two are admitted later, when we know how much memory they need.
             (Party::Client, Command | Query) => {}
             (Party::Client, _) => self.admission.admit(connection, Need::Nothing, &self.io)?,
-            (Party::Peer, _) if self.peers.is_member_connection(connection) => {}
+            (Party::Peer, _) if self.peers.is_routed(connection) => {}
             (Party::Peer, _) if self.io.is_backlogged(connection) => {
                 return malformed("requests without reading the replies");
             }

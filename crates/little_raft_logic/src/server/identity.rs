@@ -20,6 +20,17 @@
 //! bytes a start, so no number of restarts makes it forget where the two parted. That history would
 //! not fit into a handshake, which therefore only has the part that somebody may be looking for.
 //!
+//! A copy that was made while its node was running has the latest incarnation, and gets past all this.
+//! Only a leader that remembers what the node acknowledged can catch it (`replication::lost_entries`).
+//!
+//! | Who compares incarnations | Whose | If they are from different copies |
+//! |---|---|---|
+//! | `peers`, on each connection | the peer's and our own | the witness refuses, and the copy stops |
+//! | `check_original_has_resumed` | those of our original at its old address | we stop |
+//! | `Admin::has_moved` | those of a node that asks to join | auto-join does not move it |
+//! | `Admin::check_history` | those that a newcomer has met | `add` fails |
+//! | `in_place::check_latest_copies` | those of the listed nodes | the bootstrap fails |
+//!
 //! Invariant: we only tell peers what is already durable. A replica therefore never forgets a
 //! cluster that it has joined, or an incarnation that it has accepted messages from.
 
@@ -94,7 +105,7 @@ impl Stored {
             let missing = if self.log.is_none() { "log" } else { "file `node`" };
             let text = format!(
                 "the {missing} is missing from {dir}: put it back. {}",
-                replacement_advice(config)
+                config.replacement_advice()
             );
             return Err(Error::new(ErrorKind::Corrupt, text));
         };
@@ -119,6 +130,8 @@ fn finish_founding(identity: &mut Identity, log: &NodeUpdate) {
         identity.predecessors.clone_from(&roster.predecessors);
         return;
     }
+    // The roster is of another cluster, so either we have founded that one in place, or we have joined
+    // ours and still have the old log. Only in the first case does it have the ID that we would derive.
     let earlier = (log.first..index).zip(&log.entries).last();
     let last = earlier.map_or(log.base, |(index, entry)| LogId { term: entry.term, index });
     let founder = identity.taken_over(roster.cluster, &roster.predecessors, last);
@@ -162,18 +175,9 @@ pub(super) fn check_same_cluster(
     let text = format!(
         "the log and {part} in {} belong to different clusters. {}",
         config.data_dir.display(),
-        replacement_advice(config)
+        config.replacement_advice()
     );
     Err(Error::new(ErrorKind::Corrupt, text))
-}
-
-/// Tells the operator how to replace a data directory that is unusable.
-pub(super) fn replacement_advice(config: &Config) -> String {
-    let node = config.node;
-    format!(
-        "To replace it, start node {node} with an empty data directory, and `add` it again. That needs \
-         a quorum of other voters, so keep this directory until it has worked"
-    )
 }
 
 pub(super) fn empty_update() -> NodeUpdate {
@@ -219,7 +223,7 @@ impl MetadataKeeper {
 
     /// Replaces our identity with the one that we have in a cluster which we are joining.
     pub(super) fn join(&mut self, identity: Identity) {
-        debug_assert!(self.cluster().is_none() || identity.succeeds(&self.next.identity));
+        debug_assert!(self.cluster().is_none() || identity.supersedes(&self.next.identity));
         self.next.identity = identity;
         self.is_dirty = true;
     }
@@ -244,12 +248,12 @@ impl MetadataKeeper {
         let recent = recent.map(|(counter, &token)| Incarnation { counter, token });
         // A peer may have met this directory at another address, and so as another replica.
         let met = peers.flat_map(|peer| peer.identity.peers.values().copied());
-        recent.chain(met.filter(|met| self.includes(*met))).collect()
+        recent.chain(met.filter(|met| self.is_own_start(*met))).collect()
     }
 
     /// Whether `incarnation` was a start of our own copy of the data directory.
-    pub(super) fn includes(&self, incarnation: Incarnation) -> bool {
-        self.durable.includes(incarnation)
+    pub(super) fn is_own_start(&self, incarnation: Incarnation) -> bool {
+        self.durable.is_own_start(incarnation)
     }
 
     /// Whether `witness` has met another copy of our data directory at our address.
@@ -258,8 +262,8 @@ impl MetadataKeeper {
     }
 
     /// Whether `peer` has shown us the incarnation of it that we last met.
-    pub(super) fn recognizes(&self, peer: &PeerInfo) -> bool {
-        peer.continues(peer.identity.replica, &self.next.identity)
+    pub(super) fn is_latest_copy(&self, peer: &PeerInfo) -> bool {
+        peer.is_latest_copy_of(peer.identity.replica, &self.next.identity)
     }
 
     /// Records a peer's current incarnation. `own` is our own handshake.
@@ -277,7 +281,7 @@ impl MetadataKeeper {
     }
 
     /// Whether we would still know a peer's current incarnation after a crash.
-    pub(super) fn has_met(&self, peer: &PeerInfo) -> bool {
+    pub(super) fn has_durably_met(&self, peer: &PeerInfo) -> bool {
         self.identity().met(peer.identity.replica) == Some(peer.incarnation())
     }
 
@@ -289,7 +293,7 @@ impl MetadataKeeper {
              votes and writes, so it must not be used. {}",
             config.data_dir.display(),
             config.node,
-            replacement_advice(config)
+            config.replacement_advice()
         );
         self.next.identity.stale.insert(self.next.identity.replica, text.clone());
         io.push(Action::PersistMetadata(self.next.clone()));

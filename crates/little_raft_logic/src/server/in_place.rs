@@ -14,14 +14,14 @@
 //! 4. The founder is elected as usual. The others cannot campaign before they have its entry, because
 //!    their new IDs are in no earlier membership.
 //!
-//! A member whose directory is missing keeps its seat, under an ID that nobody has, until the operator
-//! replaces or removes it. So the new cluster only gets a quorum once the old one has lost its own.
+//! A member whose directory is missing keeps its seat and its old ID, which nobody in the new cluster
+//! has, until the operator replaces or removes it. So the new cluster only gets a quorum once the old
+//! one has lost its own.
 //!
 //! That is only true if the directories were moved. If they were copied, the originals could still
 //! form a quorum of the old cluster, or have done so since. We refuse if we see any sign of that, but
 //! in the end the operator has to vouch for it, which is why none of this ever happens by itself.
 
-use super::bootstrap::{Listed, first_term};
 use super::incomplete::{Incomplete, blocked, refused, unavailable};
 use super::peers::Peers;
 use crate::config::{Config, NodeID};
@@ -30,10 +30,13 @@ use crate::proto::log::{
     Batch, ClusterID, NodeEntry, NodeRaft, NodeUpdate, Roster, RosterEntry, predecessors_after,
 };
 use crate::time::Now;
-use little_raft::{Index, LogId, Membership, ReplicaID};
+use little_raft::{Index, LogId, Membership, ReplicaID, Term};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// The handshakes of the nodes that a `bootstrap` request lists.
+pub(super) type Listed = BTreeMap<NodeID, PeerInfo>;
 
 /// Checks that a bootstrap in place is both needed and possible, and returns the founder.
 pub(super) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, Incomplete> {
@@ -49,7 +52,8 @@ pub(super) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
             directory(replica).is_some_and(|it| it.identity.node == candidate.identity.node)
         };
         let is_voter = membership.all_voters().into_iter().any(is_own);
-        // `founding_entry` can make any other node an outgoing voter, unless there already are some.
+        // If a removal or a demotion was interrupted, the only log that can win may be that of a former
+        // voter (thesis §4.2.2). It can found the cluster as an outgoing voter, unless there are others.
         let may_campaign = is_voter
             || (membership.outgoing.is_empty() && candidate.members.keys().copied().any(is_own));
         if may_campaign && would_win(candidate, directory) {
@@ -96,7 +100,7 @@ fn check_needed(listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
 fn check_latest_copies(founder: &PeerInfo, listed: &Listed) -> Result<(), Incomplete> {
     for (&replica, RosterEntry { node, .. }) in &founder.members {
         let Some(copy) = directory_of(replica, founder, listed) else { continue };
-        if listed.values().any(|witness| !copy.continues(replica, &witness.identity)) {
+        if listed.values().any(|witness| !copy.is_latest_copy_of(replica, &witness.identity)) {
             // It may just not have read the handshake of that witness yet.
             return Err(unavailable(format!(
                 "node {node} seems to run from an older copy of its data directory. Give it the \
@@ -164,8 +168,7 @@ pub(super) fn founding_entry(
     membership.voters = rename(&membership.voters);
     membership.outgoing = rename(&membership.outgoing);
     membership.learners = rename(&membership.learners);
-    // If a removal or a demotion was interrupted, ours may be the only log that can win (thesis
-    // §4.2.2). As an outgoing voter, we lead until the entry is committed, and then step down.
+    // A founder that is no voter leads until the entry is committed, and then steps down.
     if !membership.all_voters().contains(&founder.replica) {
         membership.outgoing.insert(founder.replica);
     }
@@ -178,6 +181,16 @@ pub(super) fn founding_entry(
         membership: Some(Arc::new(membership)),
     };
     (founder, entry)
+}
+
+/// The first term of a cluster that takes over from one whose latest known term is `known`.
+///
+/// Terms are fencing tokens, and the old cluster may have reached higher terms than we know of. Its
+/// own terms began at 1, or at the Unix time if it had a predecessor too. So the Unix time is above
+/// all of them, unless it has averaged more than one election per second since then.
+pub(super) fn first_term(now: Now, known: Term) -> Term {
+    let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
+    known.saturating_add(1).max(seconds)
 }
 
 /// If a peer's cluster was bootstrapped in place with our directory, returns who we are in it.

@@ -27,30 +27,32 @@ impl Incomplete {
     }
 }
 
-/// We have taken a step, so the change may complete even if this client gives up.
+/// We have taken a step, so the change may complete even if this client gives up. It keeps asking.
 pub(super) fn in_progress(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::InProgress, reason.into())
 }
 
-/// The next step is impossible at the moment.
+/// We did nothing, and the next step is impossible at the moment. The client keeps asking for
+/// `Timeouts::blocked`.
 #[track_caller]
 pub(super) fn blocked(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::Blocked, reason.into())
 }
 
-/// The next step needs nodes that are down.
+/// The same for an obstacle that is unlikely to go away, such as a node that is down or seems to be an
+/// old copy. The client only keeps asking for `Timeouts::unavailable`.
 #[track_caller]
 pub(super) fn unavailable(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::Unavailable, reason.into())
 }
 
-/// The next step is impossible.
+/// We did nothing, and the next step is impossible. The client gives up.
 #[track_caller]
 pub(super) fn refused(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::Refused, reason.into())
 }
 
-/// A migration was tried and failed, so asking again won't help.
+/// A migration was tried and failed, so asking again won't help. The client reports `Invalid`.
 #[track_caller]
 pub(super) fn failed(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::Invalid, reason.into())

@@ -65,8 +65,8 @@ pub enum Event {
     /// [`Action::ReadChunk`] finished. `chunk` is `None` if the file is gone or unreadable.
     ChunkRead { origin: Origin, name: String, chunk: Option<Vec<u8>> },
     /// [`Action::StoreChunk`] finished. On success, we get the number of bytes that the file has so
-    /// far. `is_backup` is the same as in the action.
-    ChunkStored { is_backup: bool, result: Result<u64, String> },
+    /// far. `is_upload` is the same as in the action.
+    ChunkStored { is_upload: bool, result: Result<u64, String> },
     /// [`Action::WriteEntries`] finished.
     EntriesWritten(Result<(), String>),
     /// [`Action::ReadEntries`] finished.
@@ -105,7 +105,7 @@ pub enum Action {
     /// Give the applier a task.
     Apply(Task),
     /// Have the applier load a snapshot.
-    Restore(Import),
+    Import(Import),
     /// Have the applier capture its state, write that durably, and check that it can be loaded.
     /// Only a checkpoint may use the [reserve](crate::fsm::shared::DiskCounters::reserve).
     WriteSnapshot(Purpose),
@@ -115,15 +115,15 @@ pub enum Action {
     ReadChunk { origin: Origin, name: String, offset: u64 },
     /// Append a chunk, which may be empty, to a snapshot that we are receiving. Once the file is
     /// complete, make it durable and check that it can be loaded. That check is slow for a durable
-    /// state, so it is skipped unless `is_backup` is set: a backup could come from any program.
-    StoreChunk { file: SnapshotFile, chunk: Vec<u8>, is_backup: bool },
+    /// state, so it is skipped unless `is_upload` is set: a backup could come from any program.
+    StoreChunk { file: SnapshotFile, chunk: Vec<u8>, is_upload: bool },
     /// Write entries to a file beside the snapshots, but fail if that would eat into the disk space
     /// that is reserved for the WAL and for checkpoints. The file need not survive a crash. `freed`
     /// is the size of an old snapshot that we are about to delete, so count it as free.
     WriteEntries { name: String, entries: Vec<NodeEntry>, freed: u64 },
     /// Read a file from `WriteEntries`, and verify its checksum.
     ReadEntries(String),
-    /// Find out how full the disk is.
+    /// Find out how full the disk is, and fail if somebody has replaced the data directory.
     MeasureDisk,
     /// Delete a file, or the part of it that was stored. This action, `StoreChunk`, `WriteEntries`
     /// and `ReadEntries` must not overtake each other.
@@ -309,6 +309,9 @@ impl Outbox {
     }
 
     /// Whether the other side has to read its replies before we take more requests from it.
+    ///
+    /// There are three limits for slow readers. This one pauses a client, `is_congested` holds back
+    /// what we send to a peer, and `deliver` drops results as a last resort.
     ///
     /// One connection may normally fill half of the share for replies, which leaves the other half
     /// for everybody else. Once all clients together have used up the share, each is down to

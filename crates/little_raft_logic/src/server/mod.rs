@@ -9,10 +9,13 @@
 //! 3. Sleep until something arrives, or until the [`deadline`](Server::deadline).
 //!
 //! This file builds the server, dispatches frames and events, and sets the order of the work in
-//! each poll and tick. Five files wire the components together, and are the best ones to read next:
-//! `frames`, `requests`, `consensus`, `membership` and `lifecycle`. The rules are in the
-//! components, each of which has a file of its own and owns its fields. `tests` has scripted tests
-//! for them.
+//! each poll and tick. Read `io` next, and then the files that wire the components together:
+//! `frames`, `requests`, `consensus`, `membership`, `founding` and `lifecycle`.
+//!
+//! The rules are in the components, each of which has a file of its own and owns its fields. If a
+//! component needs several others, as in most of the `tick_` methods, its file ends with an
+//! `impl Server`. The components are in four folders, and each folder only imports from those before
+//! it: `log`, `calls`, `members` and `health`. `tests` has scripted tests for them.
 
 mod admin;
 mod admission;
@@ -27,18 +30,19 @@ mod divergence;
 mod download;
 mod files;
 mod forwarder;
+mod founding;
 mod frames;
 pub mod identity;
 mod in_place;
 mod incomplete;
 pub mod io;
 mod lifecycle;
+mod loader;
 mod membership;
 mod peers;
 mod progress_check;
 mod proposals;
 mod reads;
-mod recovery;
 mod replication;
 mod requests;
 mod resignation;
@@ -84,13 +88,13 @@ use frames::Unhandled;
 use identity::{MetadataKeeper, Stored, check_same_cluster};
 use io::{Action, Event, Outbox};
 use little_raft::{Membership, ReplicaID, Term};
+use loader::Loader;
 use peers::Peers;
 use progress_check::ProgressCheck;
 use proposals::Proposals;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use reads::{READ_TAG, Read, Reads};
-use recovery::Recovery;
 use replication::HeldAppends;
 use resignation::Resignation;
 use rosters::Rosters;
@@ -132,7 +136,7 @@ pub struct Server {
     proposals: Proposals,
     reads: Reads,
     forwarder: Forwarder,
-    recovery: Recovery,
+    loader: Loader,
     compaction: Compaction,
     download: Download,
     transfers: Transfers,
@@ -157,8 +161,8 @@ enum Phase {
     /// The node is entering a new cluster, in which it has this identity. It takes part in none
     /// until first its log and then its metadata are durable.
     Founding(Box<Identity>),
-    /// The node takes part in its cluster.
-    Member,
+    /// The node takes part in its cluster, even if it is not or no longer a member.
+    InCluster,
     /// The node with this ID belongs to a cluster that has taken the place of ours, so we serve nothing.
     Superseded(NodeID),
     /// The WAL or the applier failed. The node serves nothing, and stops once it is connected to
@@ -236,7 +240,7 @@ impl Server {
             now: Now::default(),
             io: Outbox::new(shared.budget.clone()),
             phase: match metadata.cluster() {
-                Some(_) => Phase::Member,
+                Some(_) => Phase::InCluster,
                 None => Phase::Empty("is empty".into()),
             },
             wal: Wal::new(config.timeouts, &raft),
@@ -256,7 +260,7 @@ impl Server {
             proposals: Proposals::new(shared.budget.clone()),
             reads: Reads::default(),
             forwarder: Forwarder::default(),
-            recovery: Recovery::new(&raft, shared.progress.clone()),
+            loader: Loader::new(&raft, shared.progress.clone()),
             compaction: Compaction::new(&config, program.is_durable, &raft, &mut random),
             // A download gets as much memory as the entries that would otherwise be in flight to
             // us.
@@ -304,17 +308,17 @@ impl Server {
             return Duration::ZERO;
         }
         let deadline = self.schedule.tick_at.min(self.peers.deadline());
-        // Only a member runs the core's timers. On any other node, their deadline would stay in the
+        // The core's timers only run in a cluster. On any other node, their deadline would stay in the
         // past and make the event loop spin.
-        if self.is_member() { deadline.min(self.raft.deadline()) } else { deadline }
+        if self.is_in_cluster() { deadline.min(self.raft.deadline()) } else { deadline }
     }
 
-    fn is_member(&self) -> bool {
-        matches!(self.phase, Phase::Member)
+    fn is_in_cluster(&self) -> bool {
+        matches!(self.phase, Phase::InCluster)
     }
 
     fn leader(&self) -> Option<ReplicaID> {
-        self.raft.leader.filter(|_| self.is_member())
+        self.raft.leader.filter(|_| self.is_in_cluster())
     }
 
     fn leads(&self) -> bool {
@@ -342,27 +346,16 @@ impl Server {
             Event::SnapshotWritten { purpose, result } => {
                 self.handle_snapshot_written(purpose, result)
             }
-            Event::ChunkRead { origin, name, chunk } => {
-                self.handle_chunk_read(origin, &name, chunk)
-            }
-            Event::ChunkStored { is_backup: true, result } => {
+            Event::ChunkRead { origin, name, chunk } => self.reply_to_fetch(origin, &name, chunk),
+            Event::ChunkStored { is_upload: true, result } => {
                 self.upload.stored(now, result, &mut self.io);
             }
-            Event::ChunkStored { is_backup: false, result } => self.handle_chunk_stored(result),
+            Event::ChunkStored { is_upload: false, result } => self.handle_download_stored(result),
             Event::EntriesWritten(result) => self.archive.written(now, result),
             Event::EntriesRead { name, result } => self.archive.read(now, &name, result),
             Event::DiskMeasured(usage) => self.handle_disk_usage(usage),
             Event::Failed(error) => self.handle_failure(error),
             Event::Shutdown => drop(self.schedule.shutdown_at.get_or_insert(now)),
-        }
-    }
-
-    fn handle_log_persisted(&mut self) {
-        if let Phase::Founding(identity) = &self.phase {
-            self.metadata.join(Identity::clone(identity));
-        } else {
-            let messages = self.wal.persisted(self.now.monotonic, &mut self.raft);
-            self.route(messages);
         }
     }
 
@@ -401,7 +394,7 @@ impl Server {
             Kind::Reply | Kind::Result if self.forwarder.awaits(origin) => {
                 self.forwarder.handle_reply(frame, &mut self.io);
             }
-            Kind::Reply if !self.peers.is_member_connection(connection) => {}
+            Kind::Reply if !self.peers.is_routed(connection) => {}
             Kind::Reply if frame.tag & FETCH_TAG != 0 => {
                 self.download.handle_reply(now, frame, &mut self.io);
             }
@@ -411,7 +404,7 @@ impl Server {
             Kind::Reply | Kind::Result => {}
             Kind::Command => self.handle_command(origin, party, frame)?,
             Kind::Query => self.handle_query(origin, party, frame)?,
-            Kind::ReadIndex if self.leads() && self.peers.is_member_connection(connection) => {
+            Kind::ReadIndex if self.leads() && self.peers.is_routed(connection) => {
                 self.reads.add_linearizable(now, Read::Follower(origin));
             }
             Kind::ReadIndex => self.io.reply(origin, Code::NoLeader, ""),
@@ -419,7 +412,7 @@ impl Server {
                 Ok(request) => self.handle_admin(origin, frame, &request),
                 Err(_) => self.refuse_unreadable(origin),
             },
-            Kind::Upload => self.handle_chunk(origin, &frame.decode()?),
+            Kind::Upload => self.handle_upload(origin, &frame.decode()?),
             Kind::Fetch => self.handle_fetch(origin, &frame.decode()?),
             Kind::Status => self.handle_status(origin, frame, frame.decode()?),
             Kind::Backup => self.handle_backup(origin, frame.decode()?),
@@ -464,7 +457,7 @@ impl Server {
             self.poll_peers();
         }
         self.schedule.is_busy = false;
-        if self.is_member() {
+        if self.is_in_cluster() {
             self.replicate();
         }
         if !matches!(self.phase, Phase::Stopped) {
@@ -480,7 +473,7 @@ impl Server {
     /// - `tick_transfers` follows `tick_compaction`, so that it offers the newest snapshot.
     /// - `tick_files` deletes whatever is no longer in use, so it follows the steps that take up or
     ///   release files: backups, the archive, compaction and transfers.
-    /// - `publish` follows the steps whose results go into the status, such as `tick_progress`.
+    /// - `publish` follows the steps whose results go into the status, such as `tick_meters`.
     /// - `tick_shutdown` comes last, because it may stop the server.
     fn tick(&mut self) {
         let now = self.now.monotonic;
@@ -490,8 +483,14 @@ impl Server {
         self.peers.tick(now, &self.metadata, &mut self.io);
         self.download.tick(now, &self.config.timeouts);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
-        let has_calls = self.upgrade.has_enabled_capabilities();
-        self.watchdog.tick(now, has_calls, &self.shared, &self.config.timeouts, &mut self.io);
+        let has_begun_serving = self.upgrade.has_begun_serving();
+        self.watchdog.tick(
+            now,
+            has_begun_serving,
+            &self.shared,
+            &self.config.timeouts,
+            &mut self.io,
+        );
         self.backups.tick(now, self.config.timeouts.stalled_transfer, &self.io);
         self.admission.tick(now, &mut self.io);
         self.forwarder.tick(&mut self.io);
@@ -504,9 +503,10 @@ impl Server {
         self.tick_archive();
         self.tick_compaction();
         self.tick_transfers();
-        self.tick_progress();
+        self.tick_meters();
         self.tick_files();
         self.tick_resignation();
+        self.upgrade.find_rollbacks(&self.raft, &self.peers);
         self.tick_leader();
         self.tick_clients();
         self.publish();

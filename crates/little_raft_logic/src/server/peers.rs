@@ -168,8 +168,8 @@ impl Peers {
         routes.find(|(_, route)| route.receive == connection).map(|(replica, _)| *replica)
     }
 
-    /// Whether a connection leads to a replica of this cluster.
-    pub(super) fn is_member_connection(&self, connection: ConnectionID) -> bool {
+    /// Whether a connection is part of a route. Its peer is of our cluster, but need not be a member.
+    pub(super) fn is_routed(&self, connection: ConnectionID) -> bool {
         self.routes.values().any(|route| route.uses(connection))
     }
 
@@ -303,12 +303,12 @@ impl Peers {
                  to listen elsewhere",
                 found.address
             )
-        } else if found.succeeds(own) {
+        } else if found.supersedes(own) {
             format!(
                 "node {node} at {address} belongs to a newer cluster, which has taken over the data \
                  of this one"
             )
-        } else if own.succeeds(found) {
+        } else if own.supersedes(found) {
             format!(
                 "node {node} at {address} still belongs to the cluster that this one has replaced. \
                  To bring it into this one, start it with an empty data directory"
@@ -405,7 +405,7 @@ impl Peers {
         }
         self.broadcast(&PeerMessage::Keepalive, io);
         self.warn_of_outages(now, metadata);
-        // A link that has been answered has not failed, so it starts afresh rather than with an error.
+        // Redial the addresses at which a stranger has answered. They may lead somewhere else by now.
         let is_due =
             |link: &Link| link.peer.is_some() && !link.is_subscribed && now > link.expires_at;
         let due = self.links.iter().filter(|(_, link)| is_due(link));
@@ -440,7 +440,7 @@ impl Peers {
                     "node {node} at {address} is using a different data directory than the member \
                      with that ID. If the old one is lost, run `add {node}={address}`"
                 ),
-                Probe::Found(peer) if !metadata.recognizes(peer) => {
+                Probe::Found(peer) if !metadata.is_latest_copy(peer) => {
                     format!(
                         "node {node} at {address} is running from a different copy of its data \
                          directory than the one this node last saw"
@@ -472,8 +472,8 @@ impl Peers {
         replicas
     }
 
-    /// The addresses at which a node that is not a member looks for its cluster: those in its own
-    /// list and, with auto-join, those of the members that other nodes report.
+    /// Where a node looks for its cluster. One that is not a member tries its list. With auto-join, so
+    /// does any node without a leader, which also tries the members that other nodes report.
     fn addresses_for_joining(&self, config: &Config) -> BTreeMap<String, NodeID> {
         let own = &self.own.identity;
         let asks_to_join = self.own.join.is_some() && self.own.leader.is_none();
@@ -515,7 +515,7 @@ impl Peers {
             if let Some(peer) = self.at(&address)
                 && peer.identity.replica == replica
                 && peer.identity.cluster == self.own.identity.cluster
-                && metadata.recognizes(peer)
+                && metadata.is_latest_copy(peer)
             {
                 if metadata.is_stale_to(peer) {
                     return Some(node);
@@ -523,7 +523,7 @@ impl Peers {
                 metadata.remember(peer, &self.own);
                 // If we subscribed any sooner, we could count the peer's votes, forget its
                 // incarnation in a crash, and then accept an older copy of it.
-                if metadata.has_met(peer) {
+                if metadata.has_durably_met(peer) {
                     self.add_route(&address, io);
                 }
             }

@@ -1,7 +1,7 @@
 //! Finds out which members work, before the leader makes the cluster depend on them.
 //!
 //! A node can answer heartbeats although its disk hangs or a call is stuck, and in an idle cluster it
-//! does not even know that itself. So we don't ask it. We append a marker of the divergence check,
+//! does not even know that itself. So its word is not enough. We append a marker of the divergence check,
 //! and wait for its digest. It can only report that once it has stored and applied the whole log up
 //! to the marker.
 

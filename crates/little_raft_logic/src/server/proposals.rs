@@ -6,6 +6,7 @@
 
 use super::admission::LARGE_RESULT;
 use super::io::{Action, Outbox, Party};
+use super::replication::MAX_ENTRY;
 use crate::budget::{Budget, REQUEST_OVERHEAD, Reservation};
 use crate::fsm::tasks::Task;
 use crate::metrics::Metrics;
@@ -18,9 +19,6 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum size of an entry, unless a single command is larger. It matches the limit for a
-/// call's arguments, and for the same reason: heartbeats have to queue behind it.
-pub(super) const MAX_ENTRY: usize = 4 << 20;
 /// We propose an entry with this many commands even if more keep arriving. The value is arbitrary.
 /// By then, each command's share of the fsync is small, and waiting only adds latency.
 const ENOUGH_COMMANDS: usize = 200;
@@ -140,10 +138,10 @@ impl Proposals {
     /// are not charged to the budget. They could fill it, and the cluster may need this node to
     /// accept new entries in the meantime.
     pub(super) fn apply(
-        &mut self, now: Duration, id: LogId, batch: Batch, is_replay: bool, metrics: &Metrics,
+        &mut self, now: Duration, id: LogId, batch: Batch, is_free: bool, metrics: &Metrics,
         io: &mut Outbox,
     ) {
-        let bytes = if is_replay { 0 } else { batch.commands.len() + ENTRY_OVERHEAD as usize };
+        let bytes = if is_free { 0 } else { batch.commands.len() + ENTRY_OVERHEAD as usize };
         let (origins, reservations) = match self.in_flight.remove(&id) {
             Some(Proposed { at, origins, reservations }) => {
                 metrics.commit_seconds.record(now - at);

@@ -10,8 +10,8 @@
 //! before the state is current.
 
 use super::backups::Backups;
-use super::consensus::last_queued;
 use super::io::{Action, Outbox};
+use super::replication::last_queued;
 use crate::budget::Reservation;
 use crate::codec::encoding::encoded;
 use crate::codec::values::packed_unit;
@@ -49,7 +49,7 @@ pub(super) enum Readiness {
     NotCurrent,
     /// A new or restored cluster has yet to migrate its data and enable its methods. We can take a
     /// backup, and the applier tells clients to retry, but in-process reads have to wait here.
-    NotMigrated,
+    NotServingYet,
     Ready,
 }
 
@@ -197,7 +197,7 @@ impl Reads {
                     Read::Query(query, reservation) => {
                         Action::Apply(Task::Query { query, reservation })
                     }
-                    Read::InProcess(_) if readiness == Readiness::NotMigrated => {
+                    Read::InProcess(_) if readiness == Readiness::NotServingYet => {
                         held.push(pending);
                         continue;
                     }

@@ -9,6 +9,9 @@ use little_raft::{Body, Index, LogId, Message, Progress, Role, Term};
 use std::collections::VecDeque;
 use std::iter::once;
 
+/// The maximum size of an entry, unless a single command is larger. It matches the limit for a
+/// call's arguments, and for the same reason: heartbeats have to queue behind it.
+pub(super) const MAX_ENTRY: usize = 4 << 20;
 /// Roughly what an entry adds to a message beside its commands: a term, a time and some lengths.
 const ENTRY_HEADER: u64 = 32;
 
@@ -24,6 +27,12 @@ pub(super) fn send(
     if !io.is_congested(connection) {
         io.write(connection, |to| write_value(to, Kind::Raft, tag, &message));
     }
+}
+
+/// The last entry that we have queued for the applier. The core calls that one applied. Everywhere
+/// else, "applied" says how far the applier has really got, which is in `Shared::progress`.
+pub(super) fn last_queued(raft: &NodeRaft) -> Index {
+    raft.applied
 }
 
 fn command_bytes(entry: &NodeEntry) -> usize {

@@ -7,10 +7,10 @@
 //! | once a quorum has answered | `Task::Apply` | `Task::Query` |
 
 use super::admission::Need;
-use super::consensus::last_queued;
 use super::frames::{MAX_CALL_HEADER, Unhandled, malformed};
 use super::io::{Action, Party};
 use super::reads::Read;
+use super::replication::last_queued;
 use super::{Server, proposals};
 use crate::budget::REQUEST_OVERHEAD;
 use crate::error::{Error, ErrorKind};
@@ -55,7 +55,7 @@ impl Server {
             let bytes = frame.body.len();
             proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
-        } else if !self.upgrade.has_enabled_capabilities() || is_excess || self.refuses_writes() {
+        } else if !self.upgrade.has_begun_serving() || is_excess || self.refuses_writes() {
             // All of these are temporary. A new cluster is about to enable its methods, and the
             // applier, the divergence check and compaction will make room.
             self.io.retry([origin]);
@@ -102,10 +102,9 @@ impl Server {
         let budget = &self.shared.budget;
         let share = if waits { &budget.parked } else { &budget.queries };
         let needs_leader = matches!(consistency, Consistency::Leader | Consistency::Local);
-        // A follower normally forwards only `Leader` reads. But if it cannot serve the others
-        // itself, it tries to forward those too. Without a leader, that ends in `NoLeader`, and the
-        // client moves on to another node.
-        let cannot_serve_reads = !self.is_member()
+        // A follower forwards `Leader` reads, and any others that it cannot serve. If there is no
+        // leader, the forwarder replies `NoLeader`, and the client moves on to another node.
+        let cannot_serve_reads = !self.is_in_cluster()
             || self.watchdog.stuck_in().is_some()
             || (needs_leader && self.leader().is_none());
         if let Err(error) = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER)) {

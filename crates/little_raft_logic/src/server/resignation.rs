@@ -3,8 +3,9 @@
 //! The core only steps down when a quorum stops responding (thesis §6.2). But a leader can send
 //! heartbeats and still be of no use. Its disk may hang, a call may be stuck, its log may be full, or
 //! it may only reach followers that have such a problem. Meanwhile, its heartbeats keep the others
-//! from replacing it. We don't try to tell these cases apart, or to work out who would do better. We
-//! only look at whether the state applies what is waiting for it.
+//! from replacing it. We don't try to tell these cases apart. A leader is *useless* while its state
+//! applies nothing of what is waiting for it, or while it refuses writes, because its log is full or
+//! the divergence check is stuck. It resigns whether or not any other node would do better.
 //!
 //! ```text
 //!   leading ── useless for ──► handing over ── two election ──► abstaining ── 10 s ──► as usual
@@ -26,7 +27,8 @@ use std::mem::replace;
 use std::ops::Range;
 use std::time::Duration;
 
-/// By default, the patience grows to at most 80 s, which is twice what a checkpoint may take.
+/// By default, the patience grows to at most 80 s. That is twice as long as the watchdog lets a
+/// checkpoint take, so a cluster in which all checkpoints are that slow ends up keeping its leader.
 const MAX_DOUBLINGS: u32 = 4;
 /// The trouble is over once we have had a leader, and nothing has waited long, for this much time. The
 /// value is arbitrary.

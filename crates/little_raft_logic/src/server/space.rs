@@ -67,15 +67,15 @@ impl Server {
         let Some(DiskUsage { free, size, store }) = usage else { return };
         self.space.free = Some(free);
         let now = self.now.monotonic;
-        // There are three thresholds, from lowest to highest. Below `for_log` we delete files,
+        // There are three thresholds, from lowest to highest. Below `wal_reserve` we delete files,
         // below `reserve` we stop writing them, and below `needed` we alert the operator.
         //
         // The WAL gets at most half of the disk, or a small disk could never hold a backup, however
         // small the state is.
-        let for_log = self.config.disk_reserve.min(size / 2);
+        let wal_reserve = self.config.disk_reserve.min(size / 2);
         // The next checkpoint of a state in memory is a whole new file.
         let snapshot = self.compaction.snapshot_size(&self.raft);
-        let reserve = for_log.saturating_add(snapshot);
+        let reserve = wal_reserve.saturating_add(snapshot);
         self.shared.disk.set_reserve(reserve);
 
         let needed = reserve.saturating_add(store.max(snapshot).max(self.download.size()));
@@ -95,9 +95,9 @@ impl Server {
 
         // During a transfer, backups already have to go at the highest threshold. Bringing a
         // follower back matters more, and its archive is still growing.
-        let backups_must_go = free < for_log || (free < needed && self.transfers.is_active());
+        let backups_must_go = free < wal_reserve || (free < needed && self.transfers.is_active());
         let has_freed_space = backups_must_go && self.backups.abandon();
-        if free < for_log && !has_freed_space {
+        if free < wal_reserve && !has_freed_space {
             self.archive.abandon(now, "the disk is running low on space");
             self.transfers.abandon_export(now, &self.config.timeouts);
         }

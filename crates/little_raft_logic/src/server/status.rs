@@ -4,19 +4,18 @@ use super::catch_up::CatchUp;
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::rosters::Rosters;
-use super::{Phase, Server, bootstrap, in_place};
+use super::{Phase, Server, in_place};
 use crate::codec::encoding::encoded_with_names;
 use crate::config::NodeID;
 use crate::meter::Meter;
 use crate::metrics::Metrics;
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
-use crate::proto::handshake::PeerInfo;
-use crate::proto::handshake::{Handshake, LogEnd, ServerInfo};
+use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::NodeRaft;
 use crate::proto::status::{
     CallSite, CatchUpStep, Lineage, Member, MemberState, NodeStatus, describe_other_engine,
 };
-use little_raft::{Membership, ReplicaID, Role};
+use little_raft::{ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
@@ -185,9 +184,9 @@ impl Members<'_> {
 
 impl Server {
     /// Samples the progress of loading, of exports and backups, and of followers that are behind.
-    pub(super) fn tick_progress(&mut self) {
+    pub(super) fn tick_meters(&mut self) {
         let now = self.now.monotonic;
-        self.recovery.measure(now, &self.raft);
+        self.loader.measure(now, &self.raft);
         // The program may write a backup too, which we learn of only through the counter.
         let written = self.shared.disk.written();
         if self.transfers.is_exporting() || self.backups.is_writing() || written > 0 {
@@ -271,45 +270,6 @@ impl Server {
         self.io.reply(origin, Code::Done, encoded_with_names(self.publisher.status()));
     }
 
-    /// What we tell our peers about ourselves. `peers` also goes by it to decide whom to dial.
-    fn handshake(&self) -> PeerInfo {
-        let is_empty = matches!(self.phase, Phase::Empty(_));
-        let members = self.rosters.members(&self.raft);
-        let log = &self.raft.log;
-        let log_end = match self.phase {
-            // The core already has the new cluster's log, but that is not durable yet.
-            Phase::Founding(_) => self.peers.own().log_end.clone(),
-            _ if self.leader().is_some() || log.durable < log.last().index => None,
-            _ => Some(LogEnd {
-                term: self.raft.term,
-                last: log.last(),
-                membership: Membership::clone(log.membership()),
-            }),
-        };
-        PeerInfo {
-            identity: self.metadata.identity().clone(),
-            incarnations: self
-                .metadata
-                .incarnations(self.peers.dialed().chain(self.peers.inbound())),
-            members,
-            log_end,
-            leader: self.leader(),
-            is_bootstrapping: self.bootstrap.is_bootstrapping(),
-            has_just_started: is_empty
-                && bootstrap::has_just_started(self.now.monotonic, &self.config),
-            listed_by: is_empty.then(|| bootstrap::listed_by(&self.config, &self.peers)).flatten(),
-            capabilities: self.upgrade.program.capabilities.clone(),
-            engine: self.upgrade.program.engine.map(String::from),
-            loading: self.recovery.loading(&self.raft),
-            is_current: self.shared.is_current(),
-            is_stuck: self.watchdog.stuck_in().is_some(),
-            join: self.config.auto_joins.then(|| self.metadata.join_request()),
-            committed_members: self.raft.log.membership_at(self.raft.commit).members(),
-            cannot_checkpoint: self.cannot_checkpoint(),
-            prepared_in: self.upgrade.prepared_in(),
-        }
-    }
-
     /// Tells peers, clients and the program what has changed.
     pub(super) fn publish(&mut self) {
         self.peers.announce(self.handshake(), &mut self.io);
@@ -337,7 +297,7 @@ impl Server {
         let is_removed = peers.leader().is_some_and(|it| !it.members.contains_key(&raft.id));
         // We joined because a leader's roster listed us, but that entry may have been lost before
         // it was committed. In that case we have no log, and no peer lists us any more.
-        let is_forgotten = self.is_member()
+        let is_forgotten = self.is_in_cluster()
             && raft.log.last().index == 0
             && !peers.inbound().any(|peer| peer.members.contains_key(&raft.id));
         let moved = match leader {
@@ -389,7 +349,7 @@ impl Server {
             members: Members { now, raft, rosters, peers, catch_up, meters }.describe(),
             committed: raft.commit,
             applied: self.shared.progress.applied(),
-            is_current: self.shared.is_current() && self.is_member(),
+            is_current: self.shared.is_current() && self.is_in_cluster(),
             // Until a new replica has the entry that adds it, `members` shows the one that it replaces.
             is_caught_up: catch_up.is_close(now, raft.id) && rosters.get(raft.id).is_some(),
             notice,

@@ -278,7 +278,7 @@ impl Transfers {
             Export::None | Export::Writing { .. } => None,
             Export::Written { snapshot, at } => {
                 let has_waited = now - *at > timeouts.export_confirmation && !is_disputed;
-                let is_confirmed = snapshot.last_included_index <= state.agreed();
+                let is_confirmed = snapshot.last_included_index <= state.confirmed();
                 (is_confirmed || has_waited).then(|| snapshot.clone())
             }
         }

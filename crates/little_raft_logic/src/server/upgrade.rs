@@ -1,6 +1,7 @@
 //! Rolling upgrades of the user's program, and migrations of its data.
 //!
-//! A *capability* is a method, a cluster version, or a version of our own protocol. Nodes announce
+//! A *capability* is a method, a cluster version, or a version of our own protocol, as a string:
+//! `push`, `cluster version 2 (checksum 1b7d2c90)` or `protocol version 1`. Nodes announce
 //! theirs in the handshake, and the leader enables a capability through the log once the program of
 //! every member has it. If the migrations have checksums, those are a part of the cluster version's
 //! capability, so two builds with different migrations have no new version in common.
@@ -136,14 +137,14 @@ impl Upgrade {
     }
 
     /// Whether any method can be called. The first leader of a cluster enables them.
-    pub(super) fn has_enabled_capabilities(&self) -> bool {
+    pub(super) fn has_begun_serving(&self) -> bool {
         !self.state.is_new()
     }
 
     /// Whether a new or restored cluster failed the migration that precedes its first call. Such
     /// a cluster has no enabled methods to fall back on, so it serves nothing.
     pub(super) fn has_failed_first_migration(&self) -> bool {
-        self.migration_error().is_some() && !self.has_enabled_capabilities()
+        self.migration_error().is_some() && !self.has_begun_serving()
     }
 
     pub(super) fn version(&self) -> u32 {

@@ -53,7 +53,7 @@ impl Upload {
         let file = chunk.file.clone();
         self.transfer =
             Some(Transfer { file: file.clone(), origin, used_at: now, state: State::Storing });
-        io.push(Action::StoreChunk { file, chunk: chunk.bytes.to_vec(), is_backup: true });
+        io.push(Action::StoreChunk { file, chunk: chunk.bytes.to_vec(), is_upload: true });
     }
 
     /// Tells the client how many bytes of the file are here now.

@@ -4,8 +4,8 @@
 //! Invariant: we never send a message from `Ready::after_persist` before its update is durable.
 
 use super::compaction::latest_file;
-use super::consensus::last_queued;
 use super::io::{Action, Outbox};
+use super::replication::last_queued;
 use crate::config::Timeouts;
 use crate::proto::log::{NodeRaft, RaftMessage, SnapshotFile};
 use crate::time::Interval;

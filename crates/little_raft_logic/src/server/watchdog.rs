@@ -57,9 +57,8 @@ impl Watchdog {
         self.is_in_long_call
     }
 
-    /// `has_calls` says whether the cluster has begun to serve calls.
     pub(super) fn tick(
-        &mut self, now: Duration, has_calls: bool, shared: &Shared, timeouts: &Timeouts,
+        &mut self, now: Duration, has_begun_serving: bool, shared: &Shared, timeouts: &Timeouts,
         io: &mut Outbox,
     ) {
         self.crashed_in.take_if(|call| shared.progress.applied() > call.index);
@@ -104,7 +103,7 @@ impl Watchdog {
         // The other clients' calls are queued behind this one. Disconnecting them makes them resend
         // those calls to another node. A new cluster's only client is `bootstrap`, which has to wait
         // for the first migration however long that takes.
-        if !has_calls {
+        if !has_begun_serving {
             return;
         }
         for client in io.clients() {

@@ -17,8 +17,7 @@
 //! rejects the heartbeat, and we go back to the last entry that we know it has (§5.3).
 
 use super::archive::Archive;
-use super::proposals::MAX_ENTRY;
-use super::replication::wire_size;
+use super::replication::{MAX_ENTRY, wire_size};
 use crate::proto::log::{NodeRaft, RaftMessage};
 use crate::time::Interval;
 use little_raft::{Body, Index, Message, ReplicaID, Role, Term};

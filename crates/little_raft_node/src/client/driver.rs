@@ -229,7 +229,7 @@ impl Driver {
             // the next would be no faster. So we take whichever succeeds first.
             match dialed {
                 Ok(dialed) if !state.session.is_connected() => {
-                    state.session.answered(address, dialed.began - state.began);
+                    state.session.dial_succeeded(address, dialed.began - state.began);
                     state.dialed(Connection::open(dialed, registry, SOCKET));
                 }
                 Err(error) if state.session.is_dialing(&address) => state.dialed(Err(error)),

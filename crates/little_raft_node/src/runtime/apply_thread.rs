@@ -30,7 +30,7 @@ type Function = Box<dyn FnOnce(&mut Applier) -> Result<(), Error> + Send>;
 
 pub(super) enum Job {
     Task(Task),
-    Restore(Import),
+    Import(Import),
     Finish(ViewReply),
     Run(Function),
 }
@@ -66,11 +66,11 @@ impl ApplyQueue {
         let (opened_sender, opened) = channel();
         let thread =
             spawn("apply", STATE_STACK, move || match without_panic(|| thread.open(open)) {
-                Ok(mut fsm) => {
-                    let _ = opened_sender.send(Ok(fsm.position()));
-                    without_panic(|| thread.run(&mut fsm)).unwrap_or_else(fail);
+                Ok(mut applier) => {
+                    let _ = opened_sender.send(Ok(applier.position()));
+                    without_panic(|| thread.run(&mut applier)).unwrap_or_else(fail);
                     // Dropping the applier tells the queries on views to stop.
-                    drop(fsm);
+                    drop(applier);
                     for reader in thread.readers {
                         let _ = reader.join();
                     }
@@ -91,7 +91,9 @@ impl ApplyQueue {
         &self, run: impl FnOnce(&mut Applier) -> Result<R, Error> + Send + 'static,
     ) -> Receiver<R> {
         let (sender, receiver) = channel();
-        self.send(Job::Run(Box::new(move |fsm| run(fsm).map(|result| drop(sender.send(result))))));
+        self.send(Job::Run(Box::new(move |applier| {
+            run(applier).map(|result| drop(sender.send(result)))
+        })));
         receiver
     }
 
@@ -136,12 +138,12 @@ fn without_panic<R>(run: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> 
 impl ApplyThread {
     fn open(&self, open: impl FnOnce(&Path) -> Result<Applier, Error>) -> Result<Applier, Error> {
         let dir = self.dirs.open()?;
-        let fsm = open(&dir)?;
+        let applier = open(&dir)?;
         self.dirs.keep_only(&dir)?;
-        Ok(fsm)
+        Ok(applier)
     }
 
-    fn run(&mut self, fsm: &mut Applier) -> Result<(), Error> {
+    fn run(&mut self, applier: &mut Applier) -> Result<(), Error> {
         loop {
             let mut next = match self.jobs.recv_timeout(self.timeouts.query_again) {
                 Ok(job) => Some(job),
@@ -155,25 +157,25 @@ impl ApplyThread {
             let end = now + self.timeouts.tick / 2;
             while let Some(job) = next {
                 if self.is_stopping.load(Ordering::Relaxed) {
-                    return fsm.flush(now);
+                    return applier.flush(now);
                 }
                 match job {
-                    Job::Task(task) => fsm.perform(now, task)?,
-                    Job::Restore(import) => self.restore(fsm, &import)?,
-                    Job::Finish(reply) => fsm.finish(now, reply)?,
-                    Job::Run(run) => run(fsm)?,
+                    Job::Task(task) => applier.perform(now, task)?,
+                    Job::Import(import) => self.import(applier, &import)?,
+                    Job::Finish(reply) => applier.finish(now, reply)?,
+                    Job::Run(run) => run(applier)?,
                 }
                 now = self.began.elapsed();
                 next = if now < end { self.jobs.try_recv().ok() } else { None };
             }
-            fsm.flush(now)?;
-            self.start_readers(fsm)?;
+            applier.flush(now)?;
+            self.start_readers(applier)?;
         }
     }
 
     /// Only slow queries get a view, so a new thread for each of them costs little in comparison.
-    fn start_readers(&mut self, fsm: &mut Applier) -> io::Result<()> {
-        for query in fsm.take_view_queries() {
+    fn start_readers(&mut self, applier: &mut Applier) -> io::Result<()> {
+        for query in applier.take_view_queries() {
             self.readers.retain(|reader| !reader.is_finished());
             let queue = self.own_queue.clone();
             self.readers.push(spawn("read", STATE_STACK, move || {
@@ -186,7 +188,7 @@ impl ApplyThread {
         Ok(())
     }
 
-    fn restore(&self, fsm: &mut Applier, import: &Import) -> Result<(), Error> {
+    fn import(&self, applier: &mut Applier, import: &Import) -> Result<(), Error> {
         let began = Instant::now();
         info!("loading a snapshot of {}", in_bytes(import.file.size));
         // Discard the old store first, so that the disk does not have to hold both. The WAL already
@@ -196,12 +198,12 @@ impl ApplyThread {
         // files when it is closed, and this lets it see that there is no point. Windows refuses to
         // delete open files, so we ignore an error here and try again afterwards.
         let _ = self.dirs.keep_only(&empty);
-        fsm.discard(&empty)?;
+        applier.discard(&empty)?;
         self.dirs.keep_only(&empty)?;
 
         let dir = self.dirs.create()?;
         let path = self.snapshots.path(&import.file.name);
-        fsm.import(import, &dir, &mut snapshots::open(&path)?).map_err(|error| {
+        applier.import(import, &dir, &mut snapshots::open(&path)?).map_err(|error| {
             let advice =
                 if error.kind() == ErrorKind::Corrupt { ": replace this node" } else { "" };
             let text =

@@ -4,10 +4,9 @@
 //! everything that has arrived, and then executes the actions that it returns. Sending happens
 //! right here. Anything that could block goes to another thread: disk work to one of the [`Disk`]
 //! workers, and the user's code to the apply thread. Those threads report back by sending an
-//! [`Input`] and waking the loop. The exception is `Service::check`, which the leader runs right
-//! here before it logs a call, so a slow `Deserialize` for an argument holds up the loop. A custom
-//! transport and the `on_status` callback run here too, and must not block either. If any of them
-//! does, or the logger, the `supervisor` says so in the status.
+//! [`Input`] and waking the loop. The exceptions are `Service::check`, which the leader runs before
+//! it logs a call, a custom transport, the `on_status` callback, the logger and the metrics recorder.
+//! If any of them blocks, the `supervisor` says so in the status.
 
 use super::apply_thread::{ApplyQueue, Job};
 use super::observed::Observed;
@@ -105,12 +104,12 @@ impl Inputs {
             if replies.values().map(Vec::len).sum::<usize>() > LARGE_REPLIES);
         self.event(Event::Report(report));
         if is_large {
-            let _ = self.barrier().recv();
+            let _ = self.sync().recv();
         }
     }
 
     /// Returns a channel that closes once the loop has taken all earlier inputs, or has ended.
-    pub(super) fn barrier(&self) -> Receiver<()> {
+    pub(super) fn sync(&self) -> Receiver<()> {
         let (sender, receiver) = unbounded();
         self.send(Input::Sync(sender));
         receiver
@@ -149,7 +148,7 @@ pub(super) struct Disk {
     captures: Worker<Snapshots>,
     /// Stores and checks snapshots from peers, writes and reads the archive, and deletes files. Its
     /// thread is named `downloads`.
-    bulk_io: Worker<Snapshots>,
+    downloads: Worker<Snapshots>,
 }
 
 impl Disk {
@@ -158,7 +157,7 @@ impl Disk {
             wal: Worker::start("wal", PLAIN_STACK, wal)?,
             files: Worker::start("files", PLAIN_STACK, snapshots.clone())?,
             captures: Worker::start("captures", STATE_STACK, snapshots.clone())?,
-            bulk_io: Worker::start("downloads", STATE_STACK, snapshots.clone())?,
+            downloads: Worker::start("downloads", STATE_STACK, snapshots.clone())?,
         })
     }
 }
@@ -288,7 +287,7 @@ impl EventLoop {
             }
             Action::PersistLog(update) => self.persist(update),
             Action::Apply(task) => self.apply.send(Job::Task(task)),
-            Action::Restore(import) => self.apply.send(Job::Restore(import)),
+            Action::Import(import) => self.apply.send(Job::Import(import)),
             Action::Publish(status) => {
                 self.published.update(|published| published.status.clone_from(&status));
                 if let Some(StatusObserver(observe)) = &mut self.observer {
@@ -328,14 +327,15 @@ impl EventLoop {
     }
 
     fn use_disk(&self, action: Action) {
-        let Disk { wal, files, captures, bulk_io } = &self.disk;
+        let Disk { wal, files, captures, downloads } = &self.disk;
         let inputs = self.inputs.clone();
         let apply = self.apply.clone();
         let dir = self.config.data_dir.clone();
         match action {
             Action::PersistMetadata(metadata) => wal.run(move |wal| {
                 // If another directory is at our path, our identity must not end up beside its log.
-                let result = wal.check_in_place().and_then(|()| write_metadata(&dir, &metadata));
+                let result =
+                    wal.check_not_replaced().and_then(|()| write_metadata(&dir, &metadata));
                 inputs.event(or_failed(result, Event::MetadataPersisted));
             }),
             // We can ignore a failure. After a restart, the node would stop replaying at an earlier
@@ -357,16 +357,16 @@ impl EventLoop {
                 let chunk = snapshots.read_chunk(&name, offset);
                 inputs.event(Event::ChunkRead { origin, name, chunk });
             }),
-            Action::StoreChunk { file, chunk, is_backup } => bulk_io.run(move |snapshots| {
-                let result = snapshots.store_chunk(&file, &chunk, is_backup);
+            Action::StoreChunk { file, chunk, is_upload } => downloads.run(move |snapshots| {
+                let result = snapshots.store_chunk(&file, &chunk, is_upload);
                 let result = result.map_err(|error| error.to_string());
-                inputs.event(Event::ChunkStored { is_backup, result });
+                inputs.event(Event::ChunkStored { is_upload, result });
             }),
-            Action::WriteEntries { name, entries, freed } => bulk_io.run(move |snapshots| {
+            Action::WriteEntries { name, entries, freed } => downloads.run(move |snapshots| {
                 let result = snapshots.write_entries(&name, &entries, freed);
                 inputs.event(Event::EntriesWritten(result.map_err(|error| error.to_string())));
             }),
-            Action::ReadEntries(name) => bulk_io.run(move |snapshots| {
+            Action::ReadEntries(name) => downloads.run(move |snapshots| {
                 let result = snapshots.read_entries(&name).map_err(|error| error.to_string());
                 inputs.event(Event::EntriesRead { name, result });
             }),
@@ -374,13 +374,13 @@ impl EventLoop {
                 // This is how a node without any writes notices that its directory is gone.
                 let failures = inputs.clone();
                 wal.run(move |wal| {
-                    if let Err(error) = wal.check_in_place() {
+                    if let Err(error) = wal.check_not_replaced() {
                         failures.event(Event::Failed(error.into()));
                     }
                 });
                 files.run(move |_| inputs.event(Event::DiskMeasured(disk_usage(&dir))));
             }
-            Action::DeleteFile(name) => bulk_io.run(move |snapshots| snapshots.delete(&name)),
+            Action::DeleteFile(name) => downloads.run(move |snapshots| snapshots.delete(&name)),
             _ => {}
         }
     }

@@ -15,7 +15,7 @@ use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;
-use little_raft_logic::fsm::replay::replay;
+use little_raft_logic::fsm::recover::replay;
 use little_raft_logic::fsm::service::Service;
 use little_raft_logic::fsm::snapshot::{self, StateHeader};
 use little_raft_logic::proto::handshake::Metadata;

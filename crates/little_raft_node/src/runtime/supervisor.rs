@@ -30,7 +30,7 @@ fn watch(
     // These are also how often a peer hears from us, and how long `health` waits for our status.
     let Timeouts { keepalive, request, .. } = Timeouts::DEFAULT;
     while until.recv_timeout(keepalive).is_err_and(|error| error.is_timeout()) {
-        let has_arrived = inputs.barrier();
+        let has_arrived = inputs.sync();
         if has_arrived.recv_timeout(request).is_err_and(|error| error.is_timeout()) {
             metrics.set_stuck();
             published.update(|published| published.is_stuck = true);

@@ -154,7 +154,7 @@ impl Snapshots {
     /// bytes of the file we have now. After the last chunk, we verify the file and give it its
     /// final name, which can take a long time.
     pub(crate) fn store_chunk(
-        &self, file: &SnapshotFile, chunk: &[u8], is_backup: bool,
+        &self, file: &SnapshotFile, chunk: &[u8], is_upload: bool,
     ) -> io::Result<u64> {
         let part = format!("{}.part", file.name);
         // An empty chunk starts a transfer. If we already have an intact copy of the file, we are
@@ -200,7 +200,7 @@ impl Snapshots {
         // state, so there we only check backups, which could come from any program.
         if !self.program.is_durable {
             check_loadable(&self.program, &mut open(&path)?)?;
-        } else if is_backup {
+        } else if is_upload {
             self.import_on_trial(&path)?;
         }
         fs::rename(&path, self.dir.join(&file.name))?;

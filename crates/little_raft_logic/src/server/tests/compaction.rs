@@ -92,7 +92,7 @@ fn the_previous_snapshot_stays_until_the_wal_has_the_next() {
 fn a_snapshot_stays_and_no_other_is_fetched_until_the_applier_has_imported_it() {
     let mut rig = Rig::with_follower_left_behind();
     rig.start(3);
-    rig.host(3).hold(|action| matches!(action, Action::Restore(_) | Action::Apply(_)));
+    rig.host(3).hold(|action| matches!(action, Action::Import(_) | Action::Apply(_)));
     rig.until(|rig| rig.snapshot_index(3) > 0);
     let first = rig.snapshot_name(3);
     rig.advance(SECOND);

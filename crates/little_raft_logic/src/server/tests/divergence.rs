@@ -4,7 +4,7 @@ use super::rig::{Rig, SECOND};
 use super::snapshots::{UNLUCKY, is_digest, small_log};
 use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
-use crate::fsm::replay::replay;
+use crate::fsm::recover::replay;
 use crate::proto::frame::Code;
 use crate::proto::message::AdminRequest;
 use std::io;
@@ -84,17 +84,20 @@ fn a_node_that_has_just_imported_a_snapshot_breaks_a_tie() {
 #[test]
 fn a_report_counts_however_late_it_is() {
     let mut rig = Rig::cluster(3);
-    let agreed = |rig: &Rig| rig.server(1).shared.progress.agreed();
+    let confirmed = |rig: &Rig| rig.server(1).shared.progress.confirmed();
     rig.hold_frames(|_, _, frame| is_digest(frame));
     rig.write_for(20);
-    let before = agreed(&rig);
+    let before = confirmed(&rig);
 
     let oldest = rig.held.remove(0);
     rig.deliver(oldest.to, &oldest.bytes);
     rig.advance(SECOND / 10);
-    assert!(before < agreed(&rig) && agreed(&rig) < before + 30, "it covers its own marker only");
+    assert!(
+        before < confirmed(&rig) && confirmed(&rig) < before + 30,
+        "it covers its own marker only"
+    );
     rig.release_frames();
-    rig.until(|rig| agreed(rig) == rig.status(1).applied);
+    rig.until(|rig| confirmed(rig) == rig.status(1).applied);
 }
 
 #[test]
@@ -107,7 +110,7 @@ fn lost_reports_are_made_up_for_and_then_the_log_stops_growing() {
     rig.release_frames();
     rig.advance(2 * SECOND);
     let committed = rig.status(1).committed;
-    assert_eq!(rig.server(1).shared.progress.agreed(), committed);
+    assert_eq!(rig.server(1).shared.progress.confirmed(), committed);
     rig.advance(10 * SECOND);
     assert_eq!(rig.status(1).committed, committed);
 }

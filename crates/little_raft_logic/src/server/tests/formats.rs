@@ -296,7 +296,7 @@ fn requests(samples: &mut Samples) {
         Command::KeyedCall { key: KEY, call: CALL },
         Command::Enable { capabilities: vec!["add"] },
         Command::Compare,
-        Command::Agreed(DIGEST),
+        Command::Confirm(DIGEST),
         Command::Refuse { call: CALL, reason: "reason" },
         Command::ResetTime { to: 80 },
         Command::Prepare { request: Some(81), capabilities: vec!["add"] },

@@ -632,7 +632,7 @@ impl Host {
             }
             Action::RecordCommit(position) => disk.stored.commit = position,
             Action::Apply(task) => applier.perform(now - process.began, task)?,
-            Action::Restore(import) => {
+            Action::Import(import) => {
                 applier.import(&import, Path::new(""), &mut &disk.files[&import.file.name][..])?;
             }
             Action::WriteSnapshot(purpose) => {
@@ -651,9 +651,9 @@ impl Host {
                 let chunk = rest.map(|rest| rest[..rest.len().min(CHUNK)].to_vec());
                 return Ok(Some(Event::ChunkRead { origin, name, chunk }));
             }
-            Action::StoreChunk { file, chunk, is_backup } => {
+            Action::StoreChunk { file, chunk, is_upload } => {
                 let result = disk.store_chunk(program, &file, &chunk);
-                return Ok(Some(Event::ChunkStored { is_backup, result }));
+                return Ok(Some(Event::ChunkStored { is_upload, result }));
             }
             Action::WriteEntries { name, entries, .. } => {
                 disk.files.insert(name, encoded(&entries));

@@ -61,14 +61,14 @@ fn download_behind_the_log() -> (Rig, String) {
 /// Lets node 3 catch up. Returns how many snapshots it imports for that.
 fn imports_until_caught_up(rig: &mut Rig) -> usize {
     let mut imports = 0;
-    rig.host(3).hold(|action| matches!(action, Action::Restore(_) | Action::Apply(_)));
+    rig.host(3).hold(|action| matches!(action, Action::Import(_) | Action::Apply(_)));
     rig.release_frames();
     rig.until(|rig| {
         let host = rig.host(3);
-        imports += host.held.iter().filter(|it| matches!(it, Action::Restore(_))).count();
+        imports += host.held.iter().filter(|it| matches!(it, Action::Import(_))).count();
         host.release();
         rig.settle();
-        rig.host(3).hold(|action| matches!(action, Action::Restore(_) | Action::Apply(_)));
+        rig.host(3).hold(|action| matches!(action, Action::Import(_) | Action::Apply(_)));
         rig.has_caught_up(3)
     });
     rig.host(3).release();
@@ -183,7 +183,7 @@ fn a_download_goes_on_after_the_disk_has_refused_a_chunk() {
     rig.until(|rig| !rig.host(3).held.is_empty());
     rig.host(3).held.clear();
     rig.host(3).release();
-    rig.event(3, Event::ChunkStored { is_backup: false, result: Err("the disk is full".into()) });
+    rig.event(3, Event::ChunkStored { is_upload: false, result: Err("the disk is full".into()) });
     rig.advance(SECOND / 10);
     assert!(rig.status(3).transfer_error.is_some());
     rig.advance(6 * SECOND);
@@ -504,7 +504,7 @@ fn a_follower_is_not_ready_while_it_loads_the_leaders_snapshot() {
     rig.isolate(3);
     rig.advance(60 * SECOND);
     rig.compact_all_so_far();
-    rig.host(3).hold(|action| matches!(action, Action::Restore(_) | Action::Apply(_)));
+    rig.host(3).hold(|action| matches!(action, Action::Import(_) | Action::Apply(_)));
     rig.heal();
     rig.until(|rig| rig.snapshot_index(3) > 0);
     rig.advance(3 * SECOND);

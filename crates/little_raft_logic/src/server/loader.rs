@@ -1,4 +1,4 @@
-//! Rebuilds the state at startup, by loading the latest snapshot and replaying the log.
+//! Rebuilds the state at startup or after an import, by loading the latest snapshot and replaying the log.
 //!
 //! Meanwhile the node votes and persists what the leader sends, because that needs only the log.
 //!
@@ -9,11 +9,10 @@
 //! showed before it restarted. Those states only contained committed entries from the log that we
 //! found at startup, so it is enough to apply that whole log or to catch up with a leader.
 
+use super::Server;
 use super::compaction::latest_file;
-use super::consensus::last_queued;
 use super::io::{Action, Outbox};
-use super::replication::bytes_at;
-use super::{Server, identity};
+use super::replication::{bytes_at, last_queued};
 use crate::error::{Error, ErrorKind};
 use crate::fsm::shared::ApplierProgress;
 use crate::fsm::snapshot::Import;
@@ -25,7 +24,7 @@ use little_raft::{Body, Index, Role, Term};
 use std::time::Duration;
 
 #[derive(Debug)]
-pub(super) struct Recovery {
+pub(super) struct Loader {
     progress: ApplierProgress,
     /// Before the restart, this replica has shown no state beyond this index, which is where its log
     /// ended. `None` if the log was empty, so that a new node does not show its empty state.
@@ -64,9 +63,9 @@ impl Load {
     }
 }
 
-impl Recovery {
-    pub(super) fn new(raft: &NodeRaft, progress: ApplierProgress) -> Recovery {
-        Recovery {
+impl Loader {
+    pub(super) fn new(raft: &NodeRaft, progress: ApplierProgress) -> Loader {
+        Loader {
             shown_at_most: Some(raft.log.last().index).filter(|last| *last > 0),
             leader_term: 0,
             leader_commit: 0,
@@ -155,7 +154,7 @@ impl Server {
             let text = format!(
                 "the state in {} is missing, or older than the log. {}",
                 self.config.data_dir.display(),
-                identity::replacement_advice(&self.config)
+                self.config.replacement_advice()
             );
             return Err(Error::new(ErrorKind::Corrupt, text));
         }
@@ -182,8 +181,8 @@ impl Server {
         debug_assert!(import.is_some(), "a snapshot that is newer than the state has a file");
         let Some(import) = import else { return };
         self.shared.metrics.snapshot_bytes.set(import.file.size as f64);
-        self.recovery.load = Load::begin(&self.raft, &self.shared.progress);
+        self.loader.load = Load::begin(&self.raft, &self.shared.progress);
         self.compaction.recount(import.last.index, &self.raft);
-        self.io.push(Action::Restore(import));
+        self.io.push(Action::Import(import));
     }
 }

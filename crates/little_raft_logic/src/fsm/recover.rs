@@ -60,7 +60,7 @@ pub fn replay(
 fn was_applied_by_quorum(log: &NodeUpdate, index: Index) -> bool {
     let batches = log.entries.iter().flat_map(|entry| entry.transitions.iter());
     batches.flat_map(Batch::commands).any(|bytes| match Command::read(bytes) {
-        Ok((Command::Agreed(digest), _)) => digest.index >= index,
+        Ok((Command::Confirm(digest), _)) => digest.index >= index,
         _ => false,
     })
 }
