@@ -17,7 +17,7 @@ pub use crate::proto::log::{
     SessionCall, SnapshotFile, SnapshotHeader,
 };
 pub use crate::proto::message::{AdminRequest, Backup, BootstrapRequest};
-pub use crate::server::identity::Stored;
+pub use crate::server::Stored;
 pub use crate::server::io::{Action, Allowed, DiskUsage, Event, Purpose};
 pub use crate::server::{Received, Server};
 pub use crate::session::{BackupDownload, Key, Outcome, Request, Response, Routing, Session};

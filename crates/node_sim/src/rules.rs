@@ -8,7 +8,7 @@ use log::{LevelFilter, Log, Metadata, Record};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One rule in each line: its place, such as `server/admin.rs:17`, and the code there.
+/// One rule in each line: its place, such as `server/members/admin.rs:17`, and the code there.
 const RULES: &str = include_str!(concat!(env!("OUT_DIR"), "/rules.txt"));
 
 thread_local! {

@@ -557,7 +557,7 @@ impl Machine {
 
 /// Upgrades and migrations. If a migration failed at some log entry, no node could ever get past
 /// that entry. So the leader first freezes the state with `Prepare`, and does a trial run. It then
-/// appends either `Enable`, at which every node migrates, or `Abort`. See `server/upgrade.rs`.
+/// appends either `Enable`, at which every node migrates, or `Abort`. See `server/members/upgrade.rs`.
 impl Machine {
     /// Whether calls and timers have to wait for a migration. If they changed the state after the
     /// trial run, the real migration could fail even though the trial succeeded.

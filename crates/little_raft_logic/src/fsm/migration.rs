@@ -1,6 +1,6 @@
 //! Runs the user's migration, either for real or as a trial. The leader does a trial before it lets
 //! the cluster migrate, because no node could get past a log entry whose migration fails. See
-//! `server/upgrade.rs`.
+//! `server/members/upgrade.rs`.
 
 use crate::fsm::context::{at_version, take_failure};
 use crate::fsm::service::Service;

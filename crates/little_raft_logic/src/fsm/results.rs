@@ -1,7 +1,7 @@
 //! The state's half of the divergence check, which catches methods that are not deterministic. The
 //! leader regularly appends a *marker*, at which each node reports a digest of its results. Once a
 //! quorum agrees, the leader appends that digest as a *confirmation*, and any node that had a
-//! different one stops. The leader's half is in `server/divergence.rs`.
+//! different one stops. The leader's half is in `server/health/divergence.rs`.
 //!
 //! The state keeps one running digest of everything that its methods have ever got and returned. It also
 //! remembers what that digest was at each marker which no quorum has confirmed yet, because the

@@ -64,7 +64,7 @@ pub(crate) struct ServerInfo {
 pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
     /// The last of these is the running process. The others are the earlier starts of its data
-    /// directory that its peers may be looking for. See `server/identity.rs`.
+    /// directory that its peers may be looking for. See `server/members/identity.rs`.
     pub(crate) incarnations: BTreeSet<Incarnation>,
     /// The members, according to the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
@@ -100,7 +100,7 @@ pub(crate) struct PeerInfo {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cannot_checkpoint: bool,
     /// The latest term in which this process has begun an attempt to migrate. See
-    /// `server/upgrade.rs`.
+    /// `server/members/upgrade.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) prepared_in: Option<Term>,
 }
@@ -239,7 +239,7 @@ impl Identity {
     }
 
     /// Who this directory becomes if `cluster` takes it over while its log ends with `last`. See
-    /// `server/in_place.rs`.
+    /// `server/members/in_place.rs`.
     pub(crate) fn taken_over(
         &self, cluster: ClusterID, predecessors: &[ClusterID], last: LogId,
     ) -> Identity {

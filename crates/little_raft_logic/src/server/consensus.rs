@@ -1,12 +1,12 @@
 //! Drives the Raft core: feeds it messages and proposals, and passes on what comes out of it.
 
+use super::Server;
+use super::calls::reads::Readiness;
 use super::frames::Unhandled;
 use super::io::Action;
-use super::reads::Readiness;
-use super::replication::last_queued;
-use super::upgrade::Cluster;
-use super::window::MIN_LAG;
-use super::{Server, replication};
+use super::log::replication;
+use super::log::window::MIN_LAG;
+use super::members::upgrade::Cluster;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::Task;

@@ -7,12 +7,12 @@
 //!
 //! If a founder crashes before step 3, `identity::finish_founding` completes the work at its next start.
 
-use super::bootstrap::{self, Bootstrap, Founder};
 use super::consensus::load_raft;
-use super::in_place::{self, Listed};
-use super::incomplete::{Incomplete, blocked, failed, in_progress, refused};
 use super::io::Action;
-use super::replication::last_queued;
+use super::log::replication::last_queued;
+use super::members::bootstrap::{self, Bootstrap, Founder};
+use super::members::in_place::{self, Listed};
+use super::members::incomplete::{Incomplete, blocked, failed, in_progress, refused};
 use super::{Phase, Server};
 use crate::codec::encoding::encoded;
 use crate::codec::values::packed_unit;

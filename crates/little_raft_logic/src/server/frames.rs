@@ -7,7 +7,7 @@
 //! behind backpressure.
 
 use super::Server;
-use super::admission::{Need, Paused};
+use super::calls::admission::{Need, Paused};
 use super::io::Party;
 use crate::config::NodeID;
 use crate::proto::frame::{

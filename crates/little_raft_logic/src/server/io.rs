@@ -158,7 +158,7 @@ pub enum Purpose {
 
 /// Who is at the other end of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Party {
+pub(crate) enum Party {
     /// The other side has not sent its handshake yet, or the connection is closed.
     #[default]
     Unknown,
@@ -170,11 +170,11 @@ pub(super) enum Party {
 
 /// An open connection.
 #[derive(Debug, Default)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     party: Party,
     /// Describes the other side, for log messages.
-    pub(super) remote: String,
-    pub(super) allowed: Allowed,
+    pub(crate) remote: String,
+    pub(crate) allowed: Allowed,
     /// Frames for the next [`Action::Send`].
     frames: Vec<u8>,
     unsent: usize,
@@ -191,7 +191,7 @@ impl Connection {
 
 /// The open connections, and the actions that the next poll will return.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     budget: Budget,
     /// The total of the unsent bytes on all client connections.
     unsent_to_clients: usize,
@@ -203,7 +203,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn new(budget: Budget) -> Outbox {
+    pub(crate) fn new(budget: Budget) -> Outbox {
         Outbox {
             budget,
             unsent_to_clients: 0,
@@ -226,16 +226,16 @@ impl Outbox {
         Some(result)
     }
 
-    pub(super) fn push(&mut self, action: Action) {
+    pub(crate) fn push(&mut self, action: Action) {
         self.actions.push(action);
     }
 
-    pub(super) fn open(&mut self, id: ConnectionID, remote: String, allowed: Allowed) {
+    pub(crate) fn open(&mut self, id: ConnectionID, remote: String, allowed: Allowed) {
         let connection = Connection { remote, allowed, ..Connection::default() };
         self.connections.insert(id, connection);
     }
 
-    pub(super) fn dial(&mut self, node: NodeID, address: &str) -> ConnectionID {
+    pub(crate) fn dial(&mut self, node: NodeID, address: &str) -> ConnectionID {
         let connection = ConnectionID(2 * self.dialed + 1);
         self.dialed += 1;
         self.open(connection, address.into(), Allowed::PEER);
@@ -243,7 +243,7 @@ impl Outbox {
         connection
     }
 
-    pub(super) fn close(&mut self, connection: ConnectionID) {
+    pub(crate) fn close(&mut self, connection: ConnectionID) {
         let Some(closed) = self.forget(connection) else { return };
         if !closed.frames.is_empty() {
             self.push(Action::Send { connection, bytes: closed.frames });
@@ -252,59 +252,59 @@ impl Outbox {
     }
 
     /// Removes a connection without asking the runtime to close it.
-    pub(super) fn forget(&mut self, connection: ConnectionID) -> Option<Connection> {
+    pub(crate) fn forget(&mut self, connection: ConnectionID) -> Option<Connection> {
         let closed = self.connections.remove(&connection)?;
         self.unsent_to_clients -= closed.charge();
         Some(closed)
     }
 
-    pub(super) fn get(&self, connection: ConnectionID) -> Option<&Connection> {
+    pub(crate) fn get(&self, connection: ConnectionID) -> Option<&Connection> {
         self.connections.get(&connection)
     }
 
-    pub(super) fn set_party(&mut self, connection: ConnectionID, party: Party) {
+    pub(crate) fn set_party(&mut self, connection: ConnectionID, party: Party) {
         self.update(connection, |open| open.party = party);
     }
 
     /// Counts a new chunk read for a connection. Returns false instead if the connection is closed,
     /// or already has `limit` reads in flight.
-    pub(super) fn begin_fetch(&mut self, connection: ConnectionID, limit: usize) -> bool {
+    pub(crate) fn begin_fetch(&mut self, connection: ConnectionID, limit: usize) -> bool {
         let is_allowed = self.get(connection).is_some_and(|open| open.fetches < limit);
         self.update(connection, |open| open.fetches += usize::from(is_allowed));
         is_allowed
     }
 
-    pub(super) fn end_fetch(&mut self, connection: ConnectionID) {
+    pub(crate) fn end_fetch(&mut self, connection: ConnectionID) {
         self.update(connection, |open| open.fetches -= 1);
     }
 
-    pub(super) fn is_open(&self, connection: ConnectionID) -> bool {
+    pub(crate) fn is_open(&self, connection: ConnectionID) -> bool {
         self.connections.contains_key(&connection)
     }
 
-    pub(super) fn party(&self, connection: ConnectionID) -> Party {
+    pub(crate) fn party(&self, connection: ConnectionID) -> Party {
         self.connections.get(&connection).map_or(Party::Unknown, |open| open.party)
     }
 
-    pub(super) fn clients(&self) -> Vec<ConnectionID> {
+    pub(crate) fn clients(&self) -> Vec<ConnectionID> {
         let clients = self.connections.iter().filter(|(_, open)| open.party == Party::Client);
         clients.map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.connections.len()
     }
 
     /// How many bytes are waiting to be sent on a connection.
-    pub(super) fn unsent(&self, connection: ConnectionID) -> usize {
+    pub(crate) fn unsent(&self, connection: ConnectionID) -> usize {
         self.connections.get(&connection).map_or(0, |open| open.unsent + open.frames.len())
     }
 
-    pub(super) fn unsent_to_clients(&self) -> usize {
+    pub(crate) fn unsent_to_clients(&self) -> usize {
         self.unsent_to_clients
     }
 
-    pub(super) fn set_unsent(&mut self, connection: ConnectionID, bytes: usize) {
+    pub(crate) fn set_unsent(&mut self, connection: ConnectionID, bytes: usize) {
         self.update(connection, |open| open.unsent = bytes);
     }
 
@@ -316,7 +316,7 @@ impl Outbox {
     /// One connection may normally fill half of the share for replies, which leaves the other half
     /// for everybody else. Once all clients together have used up the share, each is down to
     /// [`FREE_OUTPUT`].
-    pub(super) fn is_backlogged(&self, connection: ConnectionID) -> bool {
+    pub(crate) fn is_backlogged(&self, connection: ConnectionID) -> bool {
         let Some(open) = self.get(connection) else { return false };
         let limit = self.budget.replies.limit;
         let is_exhausted = open.party == Party::Client && self.unsent_to_clients > limit;
@@ -330,12 +330,12 @@ impl Outbox {
     /// This is the counterpart of `is_backlogged` for members. We never stop reading from a member,
     /// so all we can do is send it less. The limit is about two windows of entries, so that
     /// replication alone does not normally reach it.
-    pub(super) fn is_congested(&self, peer: ConnectionID) -> bool {
+    pub(crate) fn is_congested(&self, peer: ConnectionID) -> bool {
         self.unsent(peer) > FREE_OUTPUT.max(self.budget.replication.limit)
     }
 
     /// Appends frames for a connection, unless it is closed.
-    pub(super) fn write(&mut self, connection: ConnectionID, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn write(&mut self, connection: ConnectionID, write: impl FnOnce(&mut Vec<u8>)) {
         let is_first = self.update(connection, |open| {
             let is_first = open.frames.is_empty();
             write(&mut open.frames);
@@ -358,7 +358,7 @@ impl Outbox {
     /// bound the memory. This is the hard limit behind it. It only applies at twice the share for
     /// replies, because slowing clients down is much cheaper than throwing results away. Retrying
     /// is safe, since a command's result is still in its session.
-    pub(super) fn deliver(&mut self, connection: ConnectionID, frames: Vec<u8>) -> bool {
+    pub(crate) fn deliver(&mut self, connection: ConnectionID, frames: Vec<u8>) -> bool {
         let is_overrun = match self.party(connection) {
             Party::Peer => self.is_congested(connection),
             _ => self.exceeds_twice_the_reply_share(),
@@ -375,7 +375,7 @@ impl Outbox {
         false
     }
 
-    pub(super) fn reply(&mut self, origin: Origin, code: Code, body: impl AsRef<[u8]>) {
+    pub(crate) fn reply(&mut self, origin: Origin, code: Code, body: impl AsRef<[u8]>) {
         self.write(origin.connection, |to| {
             write_frame(to, Kind::Reply, origin.tag, |to| {
                 to.push(code as u8);
@@ -385,20 +385,20 @@ impl Outbox {
     }
 
     /// Tells clients to send their requests again.
-    pub(super) fn retry(&mut self, origins: impl IntoIterator<Item = Origin>) {
+    pub(crate) fn retry(&mut self, origins: impl IntoIterator<Item = Origin>) {
         for origin in origins {
             self.reply(origin, Code::Retry, "");
         }
     }
 
     /// Stops the node, after sending the frames that are already queued.
-    pub(super) fn stop(&mut self, result: Result<(), Error>) {
+    pub(crate) fn stop(&mut self, result: Result<(), Error>) {
         self.actions = self.take_actions();
         self.push(Action::Stop(result));
     }
 
     /// Takes the queued actions, and adds one `Send` for each connection that has frames.
-    pub(super) fn take_actions(&mut self) -> Vec<Action> {
+    pub(crate) fn take_actions(&mut self) -> Vec<Action> {
         for connection in take(&mut self.written) {
             if let Some(bytes) = self.update(connection, |open| take(&mut open.frames)) {
                 self.actions.push(Action::Send { connection, bytes });

@@ -1,8 +1,8 @@
 //! How a node stops: because it was told to, or because its disk or its applier has failed.
 
-use super::admin::transfer_leadership;
 use super::io::Action;
-use super::replication::last_queued;
+use super::log::replication::last_queued;
+use super::members::admin::transfer_leadership;
 use super::{Phase, Server};
 use crate::error::Error;
 use crate::proto::message::PeerMessage;

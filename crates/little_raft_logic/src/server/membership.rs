@@ -10,11 +10,13 @@
 //!
 //! The rules are in `members`, and `founding` has the steps of that phase.
 
-use super::admin::Admin;
+use super::calls::reads::Read;
 use super::io::Party;
-use super::reads::Read;
-use super::replication::last_queued;
-use super::{Phase, Server, bootstrap, in_place};
+use super::log::replication::last_queued;
+use super::members::admin::Admin;
+use super::members::bootstrap;
+use super::members::in_place;
+use super::{Phase, Server};
 use crate::error::{Error, ErrorKind};
 use crate::logging::trace_rule;
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin};

@@ -6,12 +6,13 @@
 //! | the leader | `proposals` | `reads` |
 //! | once a quorum has answered | `Task::Apply` | `Task::Query` |
 
-use super::admission::Need;
+use super::Server;
+use super::calls::admission::Need;
+use super::calls::proposals;
+use super::calls::reads::Read;
 use super::frames::{MAX_CALL_HEADER, Unhandled, malformed};
 use super::io::{Action, Party};
-use super::reads::Read;
-use super::replication::last_queued;
-use super::{Server, proposals};
+use super::log::replication::last_queued;
 use crate::budget::REQUEST_OVERHEAD;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::{InProcessRead, PendingQuery, Task};

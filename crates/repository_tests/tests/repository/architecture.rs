@@ -29,6 +29,9 @@ const PACKAGES: [(&str, &[&[&str]]); 2] = [
     ),
 ];
 
+/// The layers of `server`, from the top. All its other files are the wiring, which is above these.
+const SERVER: [&str; 5] = ["health", "members", "calls", "log", "io"];
+
 /// For each file of a package, the files that it imports from. A file is named by its path in
 /// `src`, without the extension.
 fn imports(package: &str) -> BTreeMap<String, BTreeSet<String>> {
@@ -47,20 +50,20 @@ fn imports_of(file: &str, text: &str, all_files: &BTreeSet<String>) -> BTreeSet<
     let without_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let code = without_tests.lines().filter(|line| !line.trim_start().starts_with("//"));
     let is_separator = |letter: char| !letter.is_alphanumeric() && !"_:".contains(letter);
-    let dir = module_of(file);
+    let own: Vec<&str> = file.trim_end_matches("/mod").split('/').collect();
     let mut imports = BTreeSet::new();
     for path in code.flat_map(|line| line.split(is_separator)) {
         let segments: Vec<&str> = path.split("::").collect();
-        let (module, item) = match segments[..] {
-            ["crate", module] => (module, ""),
-            ["crate", module, item, ..] => (module, item),
-            ["super", item, ..] if file.contains('/') && !file.ends_with("/mod") => (dir, item),
-            ["super", module, ..] => (module, ""),
-            [item, _, ..] if file.ends_with("/mod") => (dir, item),
+        let absolute = match segments[..] {
+            ["crate", _, ..] => segments[1..].to_vec(),
+            ["super", _, ..] => [&own[..own.len() - 1], &segments[1..]].concat(),
+            [_, _, ..] if file.ends_with("/mod") => [&own[..], &segments[..]].concat(),
             _ => continue,
         };
-        let candidates = [format!("{module}/{item}"), format!("{module}/mod"), module.into()];
-        let found = candidates.into_iter().find(|candidate| all_files.contains(candidate));
+        // The longest prefix that names a module is the file in which the item is.
+        let modules = (1..=absolute.len()).rev().map(|length| absolute[..length].join("/"));
+        let mut candidates = modules.flat_map(|module| [format!("{module}/mod"), module]);
+        let found = candidates.find(|candidate| all_files.contains(candidate));
         imports.insert(found.unwrap_or_else(|| "lib".into()));
     }
     imports.remove(file);
@@ -88,6 +91,21 @@ fn no_module_imports_from_a_layer_above_it() {
                 let is_above = layer_of(&import) < layer_of(&file);
                 assert!(!is_above, "{file} imports {import}, which is in a layer above it");
             }
+        }
+    }
+}
+
+#[test]
+fn no_part_of_the_server_imports_from_a_layer_above_it() {
+    let layer_of = |file: &str| {
+        let part = module_of(file.strip_prefix("server/")?);
+        Some(SERVER.iter().position(|layer| *layer == part).map_or(0, |position| position + 1))
+    };
+    for (file, imports) in imports("crates/little_raft_logic") {
+        for import in imports {
+            let is_above =
+                layer_of(&import).zip(layer_of(&file)).is_some_and(|(to, from)| to < from);
+            assert!(!is_above, "{file} imports {import}, which is in a layer above it");
         }
     }
 }
@@ -126,4 +144,12 @@ fn the_scan_finds_imports_and_skips_comments_and_tests() {
                 #[cfg(test)]\nmod tests {\nuse crate::cli; }";
     let expected = ["net/tls", "time"].map(String::from).into();
     assert_eq!(imports_of("net/tcp", text, &all_files), expected);
+}
+
+#[test]
+fn the_scan_follows_nested_paths() {
+    let all_files = ["a/mod", "a/b/mod", "a/b/one", "a/c/mod", "a/c/two"].map(String::from).into();
+    let text = "use super::one::One;\nuse crate::a::c::two::{Two, two};";
+    let expected = ["a/b/one", "a/c/two"].map(String::from).into();
+    assert_eq!(imports_of("a/b/own", text, &all_files), expected);
 }

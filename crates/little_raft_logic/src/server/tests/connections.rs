@@ -5,10 +5,10 @@ use crate::budget::Budget;
 use crate::config::{Config, Timeouts};
 use crate::fsm::shared::Shared;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_frame};
-use crate::server::admission::{Admission, Need};
-use crate::server::forwarder::Forwarder;
+use crate::server::calls::admission::{Admission, Need};
+use crate::server::calls::forwarder::Forwarder;
+use crate::server::health::watchdog::Watchdog;
 use crate::server::io::{Action, Allowed, Outbox, Party};
-use crate::server::watchdog::Watchdog;
 use std::time::Duration;
 
 const KB: usize = 1 << 10;

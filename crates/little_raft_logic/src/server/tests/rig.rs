@@ -21,7 +21,7 @@ use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::{Command, SessionCall, SnapshotFile};
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk, Consistency, Fetch, Query};
 use crate::proto::status::NodeStatus;
-use crate::server::identity::Stored;
+use crate::server::Stored;
 use crate::server::io::{Action, Allowed, DiskUsage, Event};
 use crate::server::{Phase, Server};
 use crate::time::Now;

@@ -6,7 +6,7 @@ use crate::fsm::program::Program;
 use crate::fsm::service::{NoResult, Service, answer, decode};
 use crate::proto::frame::{Frame, Kind};
 use crate::proto::message::{Fetch, PeerMessage};
-use crate::server::compaction::latest_file;
+use crate::server::log::compaction::latest_file;
 use little_raft::Index;
 use serde::{Deserialize, Serialize};
 

@@ -1,0 +1,10 @@
+//! The calls of clients, on their way to the applier.
+//!
+//! `admission` decides when we read one, and `forwarder` passes it on if we are not the leader. A command
+//! then waits in `proposals`, and a query in `reads`. `clock` gives both their cluster time.
+
+pub(super) mod admission;
+pub(super) mod clock;
+pub(super) mod forwarder;
+pub(super) mod proposals;
+pub(super) mod reads;
