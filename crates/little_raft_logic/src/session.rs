@@ -1560,7 +1560,10 @@ mod tests {
         let mut reader = writer.sibling(Routing::Nearest);
         reader.handle_handshake(ZERO, &leader_at("one:1", 0));
         assert!(reader.is_up());
-        writer.handle_handshake(ZERO, &leader_at("moved:1", 1));
+        // The writer first gives the old cluster time to show that it is running.
+        for now in [ZERO, writer.timeouts.request] {
+            writer.handle_handshake(now, &leader_at("moved:1", 1));
+        }
 
         let consistency = Consistency::Local;
         let query = Request::Query { method: "get".into(), arguments: Vec::new(), consistency };
