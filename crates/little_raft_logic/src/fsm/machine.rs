@@ -220,8 +220,8 @@ impl Machine {
         let text = format!(
             "{suspect} returned a different result on this node than on a quorum, between log \
              indices {since} and {}. If this node runs a new version of the program, go back to \
-             the previous one. Otherwise the method is not deterministic, or this node's data is \
-             corrupt: see \"Diverged\" in the runbook",
+             the previous one. Otherwise the method or the decoding of its arguments is not \
+             deterministic, or this node's data is corrupt: see \"Diverged\" in the runbook",
             agreed.index
         );
         Err(Error::new(ErrorKind::Diverged, text))

@@ -62,7 +62,7 @@ impl Server {
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
             committed_members: self.raft.log.membership_at(self.raft.commit).members(),
             cannot_checkpoint: self.cannot_checkpoint(),
-            prepared_in: self.upgrade.prepared_in(),
+            prepared_in: self.upgrade.prepared_in,
         }
     }
 

@@ -457,14 +457,8 @@ impl Server {
         self.peers.tick(now, &self.metadata, &mut self.io);
         self.download.tick(now, &self.config.timeouts);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
-        let has_begun_serving = self.upgrade.has_begun_serving();
-        self.watchdog.tick(
-            now,
-            has_begun_serving,
-            &self.shared,
-            &self.config.timeouts,
-            &mut self.io,
-        );
+        let is_serving = self.upgrade.has_begun_serving();
+        self.watchdog.tick(now, is_serving, &self.shared, &self.config.timeouts, &mut self.io);
         self.backups.tick(now, self.config.timeouts.stalled_transfer, &self.io);
         self.admission.tick(now, &mut self.io);
         self.forwarder.tick(&mut self.io);

@@ -91,9 +91,7 @@ impl ApplyQueue {
         &self, run: impl FnOnce(&mut Applier) -> Result<R, Error> + Send + 'static,
     ) -> Receiver<R> {
         let (sender, receiver) = channel();
-        self.send(Job::Run(Box::new(move |applier| {
-            run(applier).map(|result| drop(sender.send(result)))
-        })));
+        self.send(Job::Run(Box::new(move |it| run(it).map(|result| drop(sender.send(result))))));
         receiver
     }
 

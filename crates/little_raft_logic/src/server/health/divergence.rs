@@ -200,9 +200,6 @@ impl Server {
             self.divergence.mark(self.now.monotonic, period, &mut self.proposals);
         }
         let Divergence { proposed_up_to, dispute, .. } = self.divergence;
-        debug_assert!(
-            dispute.is_none_or(|index| index > proposed_up_to),
-            "a dispute outlasts its confirmation"
-        );
+        debug_assert!(dispute.is_none_or(|index| index > proposed_up_to), "an old dispute remains");
     }
 }

@@ -6,15 +6,11 @@ use crate::meter::Meter;
 use crate::metrics::Metrics;
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
 use crate::proto::handshake::{Handshake, ServerInfo};
-use crate::proto::log::NodeRaft;
 use crate::proto::status::{
     CallSite, CatchUpStep, Lineage, Member, MemberState, NodeStatus, describe_other_engine,
 };
 use crate::server::io::{Action, Outbox};
-use crate::server::log::rosters::Rosters;
-use crate::server::members::catch_up::CatchUp;
 use crate::server::members::in_place;
-use crate::server::members::peers::Peers;
 use crate::server::{Phase, Server};
 use little_raft::{ReplicaID, Role};
 use std::collections::BTreeMap;
@@ -33,10 +29,6 @@ pub(crate) struct Publisher {
 impl Publisher {
     pub(crate) fn status(&self) -> &NodeStatus {
         &self.status
-    }
-
-    pub(crate) fn stopped(&self) -> &BTreeMap<NodeID, String> {
-        &self.stopped
     }
 
     pub(crate) fn set_stopped(&mut self, node: NodeID, error: String, metrics: &Metrics) {
@@ -110,18 +102,8 @@ struct FollowerMeter {
     since: Option<Duration>,
 }
 
-/// Everything that we need in order to describe the members.
-pub(crate) struct Members<'a> {
-    pub(crate) now: Duration,
-    pub(crate) raft: &'a NodeRaft,
-    pub(crate) rosters: &'a Rosters,
-    pub(crate) peers: &'a Peers,
-    pub(crate) catch_up: &'a CatchUp,
-    pub(crate) meters: &'a Meters,
-}
-
-impl Members<'_> {
-    pub(crate) fn describe(&self) -> BTreeMap<NodeID, Member> {
+impl Server {
+    fn describe_members(&self) -> BTreeMap<NodeID, Member> {
         let membership = self.raft.log.membership();
         let committed = self.raft.log.membership_at(self.raft.commit);
         let mut members = BTreeMap::new();
@@ -152,14 +134,14 @@ impl Members<'_> {
     }
 
     fn state(&self, replica: ReplicaID) -> MemberState {
-        let raft = self.raft;
+        let raft = &self.raft;
         let progress = match &raft.role {
             Role::Leader { peers, .. } => peers.get(&replica),
             _ => None,
         };
         let silence = progress.map(|progress| raft.now.saturating_sub(progress.active_at));
         let silence = silence.filter(|silence| silence > raft.election_timeout.end());
-        let outage = self.peers.down_since(replica).map(|since| self.now - since);
+        let outage = self.peers.down_since(replica).map(|since| self.now.monotonic - since);
         if let Some(duration) = outage.max(silence) {
             // Round down to whole seconds, so that the status does not change all the time.
             return MemberState::Unreachable { duration: Duration::from_secs(duration.as_secs()) };
@@ -172,7 +154,7 @@ impl Members<'_> {
         if raft.leader == Some(replica) {
             return MemberState::Leader;
         }
-        if progress.is_none() || self.catch_up.has_caught_up(self.now, raft, replica) {
+        if progress.is_none() || self.catch_up.has_caught_up(self.now.monotonic, raft, replica) {
             return MemberState::Follower;
         }
         let measured = self.meters.followers.get(&replica);
@@ -181,9 +163,7 @@ impl Members<'_> {
             progress: measured.map(|it| it.meter.progress()).unwrap_or_default(),
         }
     }
-}
 
-impl Server {
     /// Samples the progress of loading, of exports and backups, and of followers that are behind.
     pub(crate) fn tick_meters(&mut self) {
         let now = self.now.monotonic;
@@ -347,7 +327,7 @@ impl Server {
             },
             leader,
             term: raft.term,
-            members: Members { now, raft, rosters, peers, catch_up, meters }.describe(),
+            members: self.describe_members(),
             committed: raft.commit,
             applied: self.shared.progress.applied(),
             is_current: self.shared.is_current() && self.is_in_cluster(),
@@ -362,7 +342,7 @@ impl Server {
             writing: meters.writing.as_ref().map(Meter::progress),
             stuck_in: self.watchdog.stuck_in().cloned().or(stalled_wal),
             crashed_in: self.watchdog.crashed_in().cloned(),
-            stopped: self.publisher.stopped().clone(),
+            stopped: self.publisher.stopped.clone(),
             time_ahead,
             version: self.upgrade.version(),
             is_migrating: self.upgrade.is_migration_pending()

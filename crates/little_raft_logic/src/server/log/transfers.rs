@@ -18,9 +18,9 @@
 //! check. It cannot wait forever, because its receiver may be the one that would complete the
 //! quorum. But we never offer a state whose results another voter has contradicted.
 //!
-//! Until a transfer is done, it keeps its file on the disk, and `archive.rs` keeps the entries that
-//! come after the file. So we never throttle writes for a transfer, and it will finish as long as
-//! the link can outpace them.
+//! Meanwhile, `archive.rs` keeps the entries that come after the file. So we never throttle writes for
+//! a transfer, and it will finish as long as the link can outpace them. The file goes once the follower
+//! has it, but the transfer lasts until the follower needs no archive any more, or another node leads.
 
 use super::archive::Archive;
 use super::compaction::latest_file;

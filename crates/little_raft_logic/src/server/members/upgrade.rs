@@ -88,7 +88,7 @@ pub(crate) struct Upgrade {
     trial: Trial,
     /// The latest term in which this process has proposed `Prepare`. A term has only one leader, so
     /// an attempt from that term is ours.
-    prepared_in: Option<Term>,
+    pub(crate) prepared_in: Option<Term>,
     /// The operator's latest request to try the migration again, until the state has seen it.
     request: Option<u64>,
     /// Rate-limits our proposals, which we repeat until the state shows their effect.
@@ -153,10 +153,6 @@ impl Upgrade {
 
     pub(crate) fn is_migration_pending(&self) -> bool {
         self.state.pending_migration().is_some()
-    }
-
-    pub(crate) fn prepared_in(&self) -> Option<Term> {
-        self.prepared_in
     }
 
     /// Why the latest attempt to migrate was aborted.
