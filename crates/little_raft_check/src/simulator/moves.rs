@@ -111,6 +111,23 @@ impl Cluster<'_> {
                 return;
             }
             let Some(status) = self.status(host) else { return };
+            // A node whose log was ahead of the founder's keeps its old ID, and has to be replaced.
+            let has_taken_over = self.operator.cluster != leader.lineage.cluster;
+            if let Some(member) =
+                member.filter(|_| has_taken_over && moving.then.node() != Some(node))
+            {
+                if status.lineage.cluster.is_none() {
+                    let list = self.addresses();
+                    self.clients[self.scenario.clients].session.learn(list, false);
+                    self.ask(self.add_request(host));
+                    return;
+                }
+                let own = status.members.get(&node).map(|own| own.replica);
+                if status.lineage.cluster == self.operator.cluster && own == Some(member.replica) {
+                    self.wipe(host);
+                    return;
+                }
+            }
             // The founder's log may not have the node that was being added or removed.
             if status.lineage.cluster.is_some() && status.lineage.cluster != leader.lineage.cluster
             {

@@ -52,6 +52,7 @@ pub(super) struct Knowledge {
 }
 
 struct Dial {
+    host: usize,
     replica: ReplicaID,
     binary: Binary,
     /// The last moment at which the connection was open, as far as the dialer could tell.
@@ -262,12 +263,29 @@ impl Cluster<'_> {
         if followers.get(&replica).is_some_and(|(known, _)| *known != binary) {
             followers.remove(&replica);
         }
-        let dial = Dial { replica, binary, open_at: self.now, opened_at: self.now };
+        let dial = Dial { host: to, replica, binary, open_at: self.now, opened_at: self.now };
         dials.insert(from.connection, dial);
+    }
+
+    /// A bootstrap in place changes the replica IDs of running processes, and their connections stay
+    /// open.
+    fn update_dialed_replicas(&mut self, number: usize) {
+        let Some(process) = &mut self.hosts[number].process else { return };
+        let mut dials = std::mem::take(&mut process.knowledge.dials);
+        for dial in dials.values_mut().filter(|dial| dial.open_at == self.now) {
+            let host = &self.hosts[dial.host];
+            if let Some(peer) = host.process.as_ref().filter(|_| host.binary == dial.binary) {
+                dial.replica = peer.server.raft().id;
+            }
+        }
+        if let Some(process) = &mut self.hosts[number].process {
+            process.knowledge.dials = dials;
+        }
     }
 
     /// Checks the entries that a leader has logged since it last ran.
     pub(super) fn check_new_entries(&mut self, number: usize) -> Result<(), Violation> {
+        self.update_dialed_replicas(number);
         let now = self.now;
         let host = &mut self.hosts[number];
         let Some(process) = &mut host.process else { return Ok(()) };
