@@ -100,6 +100,9 @@ impl Cluster<'_> {
             }
             return;
         };
+        if leader.lineage.cluster.is_none() {
+            return;
+        }
         let mut left_behind = None;
         for host in self.members() {
             let node = self.hosts[host].config.node;

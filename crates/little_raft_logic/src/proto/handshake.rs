@@ -110,6 +110,14 @@ impl PeerInfo {
         self.leader == Some(self.identity.replica)
     }
 
+    /// Whether the node's cluster has taken the place of that of `other`. A bootstrap in place that was
+    /// interrupted may never get a quorum, and its predecessor may go on instead. So a successor only
+    /// counts once it has committed a membership of its own.
+    pub(crate) fn has_replaced(&self, other: &PeerInfo) -> bool {
+        self.identity.supersedes(&other.identity)
+            && self.committed_members.contains(&self.identity.replica)
+    }
+
     /// The incarnation of the running process.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.incarnations.last().copied().unwrap_or_default()

@@ -85,7 +85,7 @@ pub struct NodeStatus {
 /// leader, so clients need this to tell them from the cluster that took their place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
-    /// `None` on an empty node.
+    /// `None` on an empty node, and on one that is in the middle of a bootstrap in place.
     pub cluster: Option<ClusterID>,
     /// The clusters whose data this one has taken over, from a backup or in place.
     pub(crate) predecessors: Vec<ClusterID>,

@@ -152,7 +152,7 @@ impl Server {
     /// Whether our cluster was bootstrapped in place, and our state has not got that far yet. It may
     /// then lack writes that clients have seen, and they cannot tell, because they don't compare
     /// indices across clusters.
-    pub(super) fn has_predecessors_state(&self) -> bool {
+    pub(crate) fn has_predecessors_state(&self) -> bool {
         let roster = self.rosters.at(last_queued(&self.raft));
         roster.is_some_and(|roster| Some(roster.cluster) != self.metadata.cluster())
     }
@@ -187,7 +187,7 @@ impl Server {
         let listed = own.members.values().filter_map(|it| self.config.nodes.get(&it.node));
         let addresses = own.members.values().map(|it| &it.address).chain(listed);
         let mut answers = addresses.filter_map(|address| self.peers.at(address));
-        answers.find(|peer| peer.identity.supersedes(&own.identity))
+        answers.find(|peer| peer.has_replaced(own))
     }
 
     /// On an empty node, joins the cluster of any peer whose roster lists us. Failing that, tries

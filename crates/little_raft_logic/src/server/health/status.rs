@@ -319,12 +319,15 @@ impl Server {
         let max_skew = self.config.timeouts.max_clock_skew;
         let time_ahead =
             if self.leads() { self.clock.ahead(self.now, raft, max_skew) } else { None };
+        // Clients never go back from a successor, so we only name ours once it is sure to last.
+        let mut lineage = Lineage::default();
+        if !self.has_predecessors_state() {
+            lineage.cluster = self.metadata.identity().cluster;
+            lineage.predecessors.clone_from(&self.metadata.identity().predecessors);
+        }
         NodeStatus {
             id: self.config.node,
-            lineage: Lineage {
-                cluster: self.metadata.identity().cluster,
-                predecessors: self.metadata.identity().predecessors.clone(),
-            },
+            lineage,
             leader,
             term: raft.term,
             members: self.describe_members(),

@@ -66,7 +66,8 @@ pub(crate) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
              are lost, see \"A new cluster from one directory\" in the runbook",
         ));
     };
-    check_latest_copies(&listed[&founder], listed)?;
+    check_all_listed(&listed[&founder], listed, peers)?;
+    check_latest_copies(&listed[&founder], listed, peers)?;
     Ok(founder)
 }
 
@@ -95,12 +96,31 @@ fn check_needed(listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
     )))
 }
 
-/// Refuses a directory that a listed node knows to be an older copy, because it cannot vouch for
-/// what its member has acknowledged.
-fn check_latest_copies(founder: &PeerInfo, listed: &Listed) -> Result<(), Incomplete> {
+/// Refuses to leave out a member that is running, because it could never follow later.
+fn check_all_listed(founder: &PeerInfo, listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
+    let is_left_out = |peer: &&PeerInfo| {
+        let Identity { cluster, replica, node, .. } = &peer.identity;
+        *cluster == founder.identity.cluster
+            && founder.members.contains_key(replica)
+            && !listed.contains_key(node)
+    };
+    let Some(peer) = peers.dialed().find(is_left_out) else { return Ok(()) };
+    Err(refused(format!(
+        "node {} is a member and is running at {}, but it is not in the list. Add it to the list, or \
+         stop it",
+        peer.identity.node, peer.identity.address
+    )))
+}
+
+/// Refuses a directory that any node knows to be an older copy, because it cannot vouch for what its
+/// member has acknowledged.
+fn check_latest_copies(
+    founder: &PeerInfo, listed: &Listed, peers: &Peers,
+) -> Result<(), Incomplete> {
     for (&replica, RosterEntry { node, .. }) in &founder.members {
         let Some(copy) = directory_of(replica, founder, listed) else { continue };
-        if listed.values().any(|witness| !copy.is_latest_copy_of(replica, &witness.identity)) {
+        let mut witnesses = listed.values().chain(peers.dialed());
+        if witnesses.any(|witness| !copy.is_latest_copy_of(replica, &witness.identity)) {
             // It may just not have read the handshake of that witness yet.
             return Err(unavailable(format!(
                 "node {node} seems to run from an older copy of its data directory. Give it the \

@@ -303,15 +303,21 @@ impl Peers {
                  to listen elsewhere",
                 found.address
             )
-        } else if found.supersedes(own) {
+        } else if peer.has_replaced(&self.own) {
             format!(
                 "node {node} at {address} belongs to a newer cluster, which has taken over the data \
                  of this one"
             )
-        } else if own.supersedes(found) {
+        } else if self.own.has_replaced(peer) {
             format!(
                 "node {node} at {address} still belongs to the cluster that this one has replaced. \
                  To bring it into this one, start it with an empty data directory"
+            )
+        } else if found.supersedes(own) || own.supersedes(found) {
+            format!(
+                "only one of this node and node {node} at {address} has followed a `bootstrap \
+                 --in-place`, which has not finished. See \"New addresses for a quorum\" in the \
+                 runbook"
             )
         } else if is_other_cluster {
             format!("node {node} at {address} belongs to another cluster with the same name")

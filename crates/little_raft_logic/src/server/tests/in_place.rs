@@ -18,7 +18,7 @@ fn in_place(hosts: &[usize]) -> AdminRequest {
 }
 
 fn cluster_of(rig: &Rig, host: usize) -> Option<u64> {
-    rig.status(host).lineage.cluster
+    rig.server(host).metadata.identity().cluster
 }
 
 /// Repeats the request until machine 11, the founder, has begun to write.
@@ -267,6 +267,56 @@ fn a_node_whose_log_has_grown_since_it_was_asked_stays_in_the_old_cluster() {
     rig.advance(10 * SECOND);
     assert_eq!(rig.status(11).leader, None);
     assert_eq!(rig.write(2, 1), 3);
+}
+
+#[test]
+fn a_founder_that_never_got_a_quorum_stops_nobody_and_attracts_no_clients() {
+    let mut rig = stopped_cluster();
+    start_copies(&mut rig, &[2]);
+    rig.start(1);
+    rig.hold_frames(|from, _, frame| from == 1 && frame.kind == Kind::Raft);
+    rig.host(12).hold(|action| matches!(action, Action::PersistLog(_)));
+    rig.until(|rig| rig.admin_once(1, &in_place(&[1, 12])).code == Code::InProgress);
+    rig.advance(SECOND);
+    rig.crash(12);
+    assert_eq!(cluster_of(&rig, 1), Some(2));
+    assert_eq!(rig.status(1).lineage.cluster, None);
+
+    rig.start(2);
+    rig.advance(2 * SECOND);
+    rig.start(3);
+    until_ready(&mut rig, &[2, 3]);
+    assert_eq!(rig.write(3, 1), 2);
+}
+
+#[test]
+fn it_is_refused_while_a_member_that_is_running_is_not_listed() {
+    let mut rig = stopped_cluster();
+    start_copies(&mut rig, &[1, 2]);
+    rig.start(3);
+    rig.advance(SECOND);
+    assert_eq!(rig.admin(11, &in_place(&[11, 12])).code, Code::Refused);
+    assert_eq!(rig.admin(11, &in_place(&[11, 12, 3])).code, Code::Done);
+}
+
+#[test]
+fn an_old_copy_is_refused_if_only_an_old_machine_knows_better() {
+    let mut rig = stopped_cluster();
+    let copies = [1, 2, 3].map(|host| rig.host(host).disk.clone());
+    (1..=3).for_each(|host| rig.start(host));
+    until_ready(&mut rig, &[1, 2, 3]);
+    rig.write(1, 1);
+    rig.advance(SECOND);
+    (1..=3).for_each(|host| rig.crash(host));
+    let latest = rig.host(3).disk.clone();
+    for (host, copy) in (1..=3).zip(copies) {
+        rig.host(host).disk = copy;
+    }
+    start_copies(&mut rig, &[1, 2, 3]);
+    rig.host(3).disk = latest;
+    rig.start(3);
+    rig.advance(SECOND);
+    assert_eq!(rig.admin(11, &in_place(&[11, 12, 13])).code, Code::Unavailable);
 }
 
 #[test]
