@@ -234,6 +234,7 @@ impl Server {
             let id = self.raft.entry_applied();
             self.apply(id.index, is_loading);
         }
+        self.wal.record_commit(now, &self.raft, &mut self.io);
         // We only stop accepting entries once a checkpoint is under way. If we left that to the
         // next tick, a fast link could push the log far past its limit in the meantime.
         if self.compaction.is_over_limit() {

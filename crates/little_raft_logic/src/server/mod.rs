@@ -462,7 +462,6 @@ impl Server {
         self.backups.tick(now, self.config.timeouts.stalled_transfer, &self.io);
         self.admission.tick(now, &mut self.io);
         self.forwarder.tick(&mut self.io);
-        self.wal.record_commit(now, &self.raft, &mut self.io);
         self.tick_slow_disk();
         self.tick_membership();
         self.windows.tick(now, self.config.timeouts.max_election, &mut self.raft);

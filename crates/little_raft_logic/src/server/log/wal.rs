@@ -47,7 +47,7 @@ impl Wal {
             snapshot: latest_file(raft).cloned(),
             latest_duration: Duration::ZERO,
             idle_since: Duration::ZERO,
-            recorded: 0,
+            recorded: last_queued(raft),
             records: Interval::default(),
             timeouts,
         }
@@ -141,6 +141,9 @@ impl Wal {
 
     /// Records the commit position for the next restart. We use the last queued entry, which is
     /// both committed and durable on this node.
+    ///
+    /// The first advance after a start is recorded at once. Only committed entries count towards the
+    /// log's limit, so a node that keeps crashing would otherwise accept more of them at each start.
     pub(crate) fn record_commit(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) {
         if last_queued(raft) > self.recorded
             && let Some(position) = raft.log.id(last_queued(raft))

@@ -269,3 +269,16 @@ fn the_call_in_which_a_node_crashed_is_named_until_the_state_is_past_it() {
     rig.advance(SECOND / 10);
     assert_eq!(rig.status(1).crashed_in, None);
 }
+
+#[test]
+fn a_node_that_keeps_crashing_records_what_it_learns_to_be_committed() {
+    let mut rig = Rig::cluster(3);
+    for _ in 0..5 {
+        rig.write(1, 1);
+        rig.restart(3);
+        let found = rig.server(3).raft().log.last().index;
+        let known = rig.server(3).raft().commit;
+        rig.until(|rig| rig.server(3).raft().commit > known);
+        assert!(rig.host(3).disk.stored.commit.index >= found);
+    }
+}
