@@ -132,7 +132,7 @@ fn finish_founding(identity: &mut Identity, log: &NodeUpdate) {
     }
     // The roster is of another cluster, so either we have founded that one in place, or we have joined
     // ours and still have the old log. Only in the first case does it have the ID that we would derive.
-    let earlier = (log.first..index).zip(&log.entries).last();
+    let earlier = (log.first..index).zip(&log.entries).next_back();
     let last = earlier.map_or(log.base, |(index, entry)| LogId { term: entry.term, index });
     let founder = identity.taken_over(roster.cluster, &roster.predecessors, last);
     if roster.replicas.contains_key(&founder.replica) {

@@ -131,21 +131,12 @@ fn check_latest_copies(
     Ok(())
 }
 
-/// The listed node that has the data directory of one of the founder's members, and could follow it
-/// into a new cluster.
+/// The listed node that has the data directory of one of the founder's members.
 fn directory_of<'l>(
     replica: ReplicaID, founder: &PeerInfo, listed: &'l Listed,
 ) -> Option<&'l PeerInfo> {
     let entry = founder.members.get(&replica)?;
-    let peer = listed.get(&entry.node)?;
-    let can_follow = may_leave(&peer.identity, founder.identity.cluster?);
-    (can_follow && peer.identity.has_directory_of(replica, entry)).then_some(peer)
-}
-
-/// Whether a directory may follow a founder out of `cluster`. One that has missed an earlier bootstrap
-/// in place may not, because its log can clash with that of `cluster`.
-fn may_leave(directory: &Identity, cluster: ClusterID) -> bool {
-    directory.cluster.is_none_or(|own| own == cluster)
+    listed.get(&entry.node).filter(|peer| peer.identity.has_directory_of(replica, entry))
 }
 
 /// Whether `candidate` would win an election in which `voter` says who votes for each member.
@@ -219,7 +210,7 @@ pub(crate) fn invitation(raft: &NodeRaft, peers: &Peers) -> Option<Identity> {
     peers.inbound().find_map(|peer| {
         let Identity { cluster_name, cluster, predecessors, .. } = &peer.identity;
         let predecessor = *predecessors.last()?;
-        if *cluster_name != own.cluster_name || !may_leave(own, predecessor) {
+        if *cluster_name != own.cluster_name || own.cluster.is_some_and(|it| it != predecessor) {
             return None;
         }
         let identity = own.taken_over((*cluster)?, predecessors, raft.log.last());

@@ -313,6 +313,7 @@ fn an_old_copy_is_refused_if_only_an_old_machine_knows_better() {
         rig.host(host).disk = copy;
     }
     start_copies(&mut rig, &[1, 2, 3]);
+    rig.wipe(13);
     rig.host(3).disk = latest;
     rig.start(3);
     rig.advance(SECOND);
