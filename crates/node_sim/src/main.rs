@@ -12,7 +12,7 @@ use std::panic::catch_unwind;
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// So many seeds must reach every rule. The number is a guess.
+/// A run with at least this many seeds must reach every rule. The number is a guess.
 const LONG_RUN: u64 = 10_000;
 
 /// Runs real servers and clients in simulated clusters with faults, and checks the invariants.

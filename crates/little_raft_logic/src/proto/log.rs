@@ -228,7 +228,7 @@ pub enum Command<'a> {
         to: u64,
     },
     /// Freezes the state, so that the leader can try the migration that these capabilities require.
-    /// It is followed by an `Enable`, an `Abort` or a new term.
+    /// It is followed by an `Enable` or an `Abort`, possibly from a later leader.
     Prepare {
         /// The ID of the operator's request, or `None` if the leader started the attempt by itself.
         request: Option<u64>,

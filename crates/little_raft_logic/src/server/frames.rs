@@ -2,9 +2,9 @@
 //!
 //! Anybody can connect to a node and claim to be anything, so we only trust a connection as far as
 //! we have to. Until its handshake arrives, it may send nothing else. A client is read only while
-//! there is memory for its requests. A node that is not a member may only send small frames, and we
-//! only tell it our status, or let it ask for a bootstrap in place. Only members are always read, because heartbeats must never wait
-//! behind backpressure.
+//! there is memory for its requests. A node to which we have no route (see `peers`) may only send
+//! small frames, and we only tell it our status, or let it ask for a bootstrap in place. Only nodes
+//! with a route are always read, because heartbeats must never wait behind backpressure.
 
 use super::Server;
 use super::calls::admission::{Need, Paused};

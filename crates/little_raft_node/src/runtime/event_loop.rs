@@ -72,7 +72,7 @@ impl Published {
 #[derive(Debug)]
 pub(super) enum Input {
     Event(Event),
-    /// See [`Inputs::barrier`]. The loop drops the sender when it gets here.
+    /// See [`Inputs::sync`]. The loop drops the sender when it gets here.
     Sync(Sender<()>),
     Dialed(ConnectionID, io::Result<Dialed>),
     Transport(ConnectionID, Arrival),

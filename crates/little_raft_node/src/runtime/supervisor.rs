@@ -32,8 +32,9 @@ fn watch(
     while until.recv_timeout(keepalive).is_err_and(|error| error.is_timeout()) {
         let has_arrived = inputs.sync();
         if has_arrived.recv_timeout(request).is_err_and(|error| error.is_timeout()) {
-            metrics.set_stuck();
             published.update(|published| published.is_stuck = true);
+            // This comes second, because the loop may be stuck in the metrics recorder.
+            metrics.set_stuck();
             let _ = has_arrived.recv();
             published.update(|published| published.is_stuck = false);
         }

@@ -1,8 +1,8 @@
 //! The budget for disk space.
 //!
-//! A node stops if it runs out of disk space while writing its WAL or a checkpoint. Exports,
-//! backups and the archive can all wait or be done again, so they must never be what fills the
-//! disk. We therefore keep a *reserve* of free space for the WAL and checkpoints:
+//! A node stops if its WAL runs out of disk space, and cannot compact its log if a checkpoint does.
+//! Exports, backups and the archive can all wait or be done again, so they must never be what fills
+//! the disk. We therefore keep a *reserve* of free space for the WAL and checkpoints:
 //!
 //! * We stop writing exports, backups and the archive when the free space is down to the reserve.
 //! * A snapshot from the leader, or a backup to bootstrap from, may use all but 16 MB of the

@@ -32,8 +32,8 @@ pub(crate) fn in_progress(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::InProgress, reason.into())
 }
 
-/// We did nothing, and the next step is impossible at the moment. The client keeps asking for
-/// `Timeouts::blocked`.
+/// We have not changed the membership, and the next step is impossible at the moment. The client
+/// keeps asking for `Timeouts::blocked`.
 #[track_caller]
 pub(crate) fn blocked(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::Blocked, reason.into())

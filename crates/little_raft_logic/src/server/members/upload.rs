@@ -1,6 +1,6 @@
 //! The backup that a client sends to an empty node, before it asks for `bootstrap --from`.
 //!
-//! It is stored like a snapshot from a leader, so it is durable, and known to be loadable, before
+//! It is stored like a snapshot from a leader, so it is durable, and has been verified, before
 //! a cluster is founded on it. An interrupted upload resumes where it stopped, if the client is
 //! back before we have given up on it.
 
