@@ -192,8 +192,11 @@ impl Server {
 
     pub(super) fn tick_clients(&mut self) {
         // A client gives up on a silent node, so tell the clients that we are throttling that we
-        // are still alive.
-        if self.schedule.pings.fire_if_due(self.now.monotonic, self.config.timeouts.throttled) {
+        // are still alive. If our applier is stuck, the memory that they are waiting for may never be
+        // freed, so then we let them give up.
+        if self.watchdog.stuck_in().is_none()
+            && self.schedule.pings.fire_if_due(self.now.monotonic, self.config.timeouts.throttled)
+        {
             for client in self.admission.waiting() {
                 self.publisher.send_handshake(client, &mut self.io);
             }
