@@ -30,14 +30,14 @@ async fn interrupted_change(change: &str, body: Value, last_bytes: &[u8]) -> Htt
 
 #[tokio::test]
 async fn a_transfer_that_may_still_happen_is_reported_as_unknown() {
-    let cluster = Processes::start(3, SETTINGS).await;
-    let first = &cluster.http[0];
+    let cluster = Processes::start_with_proxies(3, SETTINGS).await;
     cluster.make_first_lead().await;
     cluster.wait_until_writable(1).await;
-    send(&cluster.http[1], "GET", "/kv/ready", &[], "").await.ok();
-    // The leader tells node 2 to take over, which it may do whenever it wakes up.
-    cluster.signal(1, "-STOP");
-    run(first, &["transfer", "node2"]).fails(4, "may or may not");
+    // The leader gets the request from node 2, which never hears what has become of it.
+    let line = &cluster.lines[&(1, 0)];
+    line.send_replace(Line::HangsAfter(b"Transfer".to_vec()));
+    run(&cluster.http[1], &["transfer", "node3"]).fails(4, "may or may not");
+    assert!(*line.borrow() == Line::Hangs, "the line was never cut");
 }
 
 #[tokio::test]
