@@ -192,9 +192,9 @@ impl Server {
 
     pub(super) fn tick_clients(&mut self) {
         // A client gives up on a silent node, so tell the clients that we are throttling that we
-        // are still alive. If our applier is stuck, the memory that they are waiting for may never be
-        // freed, so then we let them give up.
-        if self.watchdog.stuck_in().is_none()
+        // are still alive. But the memory that they are waiting for is not freed while the applier is
+        // in a long call or checkpoint, so then we let them try another node.
+        if self.watchdog.running_for() <= self.config.timeouts.stuck
             && self.schedule.pings.fire_if_due(self.now.monotonic, self.config.timeouts.throttled)
         {
             for client in self.admission.waiting() {

@@ -1288,7 +1288,7 @@ fn a_client_cannot_queue_up_the_chunks_of_a_backup() {
     cluster.client().draw(&"a".repeat(2 << 20)).wait().unwrap();
     let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
     send_frame(&mut stream, 1, CLIENT_HELLO);
-    send_frame(&mut stream, 9, &[]);
+    send_frame(&mut stream, 9, &postcard::to_stdvec(&false).unwrap());
     let (name, _size): (String, u64) = postcard::from_bytes(&read_result(&mut stream)).unwrap();
     let mut requests = Vec::new();
     for _ in 0..100 {

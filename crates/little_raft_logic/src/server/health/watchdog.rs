@@ -52,6 +52,11 @@ impl Watchdog {
         self.crashed_in.as_ref()
     }
 
+    /// How long the applier has been in its current call, or zero if it is idle.
+    pub(crate) fn running_for(&self) -> Duration {
+        self.seen_for
+    }
+
     /// Whether the call that was running at the previous tick is still running.
     pub(crate) fn is_in_long_call(&self) -> bool {
         self.is_in_long_call
