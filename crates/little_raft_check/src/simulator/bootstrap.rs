@@ -136,10 +136,7 @@ impl Cluster<'_> {
             outcome if step == Step::InPlace => {
                 self.note(format_args!("that ends as {:?}", outcome.map(drop)));
                 self.founding = None;
-                // This stands for restarting the clients that have not met the new addresses yet.
-                for client in &self.clients {
-                    client.session.known().expect_restore();
-                }
+                self.redirect_clients();
                 return self.connect_directly(0);
             }
             Ok(response) if step == Step::Uploading => {

@@ -158,6 +158,7 @@ impl Cluster<'_> {
         if self.operator.cluster != leader.lineage.cluster {
             self.coverage.count("clusters bootstrapped in place");
             self.operator.images.clear();
+            self.redirect_clients();
         } else if self.now < moving.adds_at {
             self.coverage.count("nodes moved by themselves");
         }
@@ -177,6 +178,13 @@ impl Cluster<'_> {
             }
         }
         self.operator.change = Some(*moving.then);
+    }
+
+    /// Stands for restarting the clients that have not met the new addresses yet, as the documents ask.
+    pub(super) fn redirect_clients(&self) {
+        for client in &self.clients {
+            client.session.known().expect_restore();
+        }
     }
 
     /// Starts a copy of a data directory on a new machine, whose own address is in its list.

@@ -228,6 +228,10 @@ impl Cluster<'_> {
         if !is_held_up || self.now < self.scenario.duration + PATIENCE {
             return;
         }
+        // A quorum is not enough for a migration, which waits until all members have its program.
+        if asks_for_help && let Some(host) = self.operator.absent.take() {
+            self.schedule(self.now, super::Due::Start(host));
+        }
         let is_usable = |binary| !self.releases.is_too_old(binary);
         if asks_for_help || !self.common_binary().is_some_and(is_usable) {
             self.releases.current = self.releases.len() - 1;
