@@ -11,6 +11,7 @@ use kv::proto::kv::command::Action;
 use kv::proto::kv::{Caller, Command};
 use prost::Message;
 use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
 
 /// Long election timeouts, so that node 1 stays the leader even on a busy machine.
 const SETTINGS: &str = "election_timeout_milliseconds: [4000, 4500]\n";
@@ -30,13 +31,18 @@ async fn interrupted_change(change: &str, body: Value, last_bytes: &[u8]) -> Htt
 
 #[tokio::test]
 async fn a_transfer_that_may_still_happen_is_reported_as_unknown() {
+    /// How the frame of a transfer begins: its length, and the kind `Admin`.
+    const REQUEST: [u8; 5] = [19, 0, 0, 0, 5];
     let cluster = Processes::start_with_proxies(3, SETTINGS).await;
     cluster.make_first_lead().await;
     cluster.wait_until_writable(1).await;
     // The leader gets the request from node 2, which never hears what has become of it.
     let line = &cluster.lines[&(1, 0)];
-    line.send_replace(Line::HangsAfter(b"Transfer".to_vec()));
-    run(&cluster.http[1], &["transfer", "node3"]).fails(4, "may or may not");
+    line.send_replace(Line::HangsAfter(REQUEST.to_vec()));
+    // The proxies run on this thread, so the command must not block it.
+    let second = cluster.http[1].clone();
+    let command = spawn_blocking(move || run(&second, &["transfer", "node3"]));
+    command.await.unwrap().fails(4, "may or may not");
     assert!(*line.borrow() == Line::Hangs, "the line was never cut");
 }
 
