@@ -85,7 +85,7 @@ fn a_second_attempt_loses_nothing() {
 
 #[test]
 fn founding_in_place_is_safe_in_the_middle_of_a_move() {
-    search("MoveUnderWay", &[Situation::MovedDirectoryVotes, Situation::FoundedDuringChange]);
+    search("DuringMove", &[Situation::MovedDirectoryVotes, Situation::FoundedDuringChange]);
 }
 
 #[test]

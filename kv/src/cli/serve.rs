@@ -75,8 +75,8 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
         .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;
     // This goes to standard output rather than the log, so that scripts can wait for it. We don't wait
     // ourselves, because that may be a full pipe.
-    let greeting = format!("{name} serves clients at {scheme}://{http}/; press Ctrl-C to stop");
-    std::thread::spawn(move || println!("{greeting}"));
+    let banner = format!("{name} serves clients at {scheme}://{http}/; press Ctrl-C to stop");
+    std::thread::spawn(move || println!("{banner}"));
     if let Err(error) = notify_systemd() {
         log::warn!("cannot tell systemd that the node has started: {error}");
     }

@@ -152,7 +152,9 @@ impl Cluster<'_> {
         voters.retain(|host| self.operator.voters.contains(&self.hosts[*host].config.node));
         voters.shuffle(&mut self.random);
         // Faults of the leader matter most.
-        if let Some(leader) = self.leader().filter(|_| self.random.random_ratio(3, 4)) {
+        if let Some(leader) = self.leader()
+            && self.random.random_ratio(3, 4)
+        {
             voters.sort_by_key(|host| *host != leader);
         }
         let (faulty, healthy) = voters.split_at((voters.len() - 1) / 2);

@@ -376,10 +376,14 @@ impl Host {
     pub(super) fn kill(&mut self, loses_power: bool, random: &mut Random) -> Option<Process> {
         let mut process = self.process.take()?;
         self.paused_until = Duration::ZERO;
-        if let Some(write) = process.wal.pop(Duration::MAX).filter(|_| random.random()) {
+        if let Some(write) = process.wal.pop(Duration::MAX)
+            && random.random()
+        {
             self.disk.write(write);
         }
-        if let Some((_, checkpoint)) = process.checkpoint.take().filter(|_| random.random()) {
+        if let Some((_, checkpoint)) = process.checkpoint.take()
+            && random.random()
+        {
             self.disk.checkpoint = Some(checkpoint);
         }
         if loses_power {

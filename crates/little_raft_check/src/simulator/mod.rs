@@ -17,7 +17,7 @@
 //! | calls have results | no call is invalid, and no method panics |
 //! | right clocks are not blamed | until a clock is set, no node warns that they differ or that the cluster time is ahead, however late its messages are |
 //! | cluster time | it only goes back at `reset-time`, is never further ahead than the clocks of a quorum have been, and keeps up with them while all members follow one leader |
-//! | reads see earlier writes | a linearizable read sees every command whose time is earlier than its own, unless a process has ended meanwhile |
+//! | reads see earlier writes | a linearizable read sees every command whose time is earlier than its own, unless a node crashed or stopped in between |
 //! | timers | none is called early, and an idle leader lets none wait |
 //! | programs can follow the log | a leader only logs a method or a version that enough voters have, as far as it can know, and no migration without a trial |
 //! | done means done | when an operator's request succeeds, the latest leader has been in the state that it asks for |
@@ -167,7 +167,7 @@ enum Due {
     NextCall(usize),
     Fault,
     ExtraFault,
-    /// This machine is restarted, and then so many more times.
+    /// Restarts this machine. The number says how many more restarts follow.
     CrashLoop(usize, u32),
     /// This machine gets that release.
     Install(usize, usize),
@@ -219,7 +219,7 @@ struct LocalRead {
     /// The greatest position that any client had seen when it began.
     floor: u64,
     began: time::Began,
-    /// The position and the time that it has seen. The node drops its clone when the read has ended.
+    /// The position and the time that it has seen. The node drops its clone when the read finishes.
     seen: Arc<OnceLock<(u64, u64)>>,
 }
 
@@ -723,7 +723,9 @@ impl<'w> Cluster<'w> {
         let process = process.number;
         let leadership = (is_ours && raft.leader == Some(raft.id)).then_some((raft.id, raft.term));
         let counts = is_ours && !self.is_void();
-        if let Some((replica, term)) = leadership.filter(|_| counts) {
+        if let Some((replica, term)) = leadership
+            && counts
+        {
             self.history.leads(replica, term)?;
             self.check_new_entries(number)?;
         }

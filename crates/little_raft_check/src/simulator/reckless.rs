@@ -131,7 +131,12 @@ impl Cluster<'_> {
             _ if is_rollback_due => self.put_images_back(),
             0 | 1 if !has_witness => {
                 let fault = pick(&FAULTS, &mut self.random);
-                let target = self.leader().filter(|_| self.random.random()).unwrap_or(host);
+                let mut target = host;
+                if let Some(leader) = self.leader()
+                    && self.random.random()
+                {
+                    target = leader;
+                }
                 let until = self.within(Duration::from_secs(2));
                 self.note(format_args!("{fault:?} (host{target}, until {until:.3?})"));
                 self.try_fault(fault, target, until);
@@ -340,7 +345,8 @@ impl Cluster<'_> {
         else {
             return Ok(());
         };
-        let (raft, status) = (process.server.raft(), process.server.status());
+        let raft = process.server.raft();
+        let status = process.server.status();
         if self.history.leaders.last_key_value().is_some_and(|(term, _)| *term > raft.term) {
             return Ok(());
         }

@@ -84,7 +84,7 @@ impl Releases {
         self.get(self.len() - 1)
     }
 
-    /// A new cluster decides anew what to enable.
+    /// Forgets what was enabled, because a new cluster makes its own decisions.
     pub(super) fn begin_again(&mut self) {
         self.enabled.clear();
         self.prepared.clear();
@@ -278,7 +278,9 @@ impl Cluster<'_> {
         let mut dials = std::mem::take(&mut process.knowledge.dials);
         for dial in dials.values_mut().filter(|dial| dial.open_at == self.now) {
             let host = &self.hosts[dial.host];
-            if let Some(peer) = host.process.as_ref().filter(|_| host.binary == dial.binary) {
+            if let Some(peer) = &host.process
+                && host.binary == dial.binary
+            {
                 dial.replica = peer.server.raft().id;
             }
         }
@@ -293,7 +295,8 @@ impl Cluster<'_> {
         let now = self.now;
         let host = &mut self.hosts[number];
         let Some(process) = &mut host.process else { return Ok(()) };
-        let (raft, status) = (process.server.raft(), process.server.status());
+        let raft = process.server.raft();
+        let status = process.server.status();
         let RaftRole::Leader { since, .. } = raft.role else { return Ok(()) };
         let knowledge = &mut process.knowledge;
         for dial in knowledge.dials.values().filter(|dial| dial.open_at == now) {

@@ -46,7 +46,7 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Restarts a process so many more `times`, each after it has run for a moment.
+    /// Kills and restarts a process `times` times, letting it run for a moment after each start.
     pub(super) fn crash_loop(&mut self, host: usize, times: u32) {
         if times > 0 && self.now < self.scenario.duration {
             self.crash(host, false, self.now);

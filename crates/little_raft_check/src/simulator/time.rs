@@ -214,7 +214,8 @@ impl Cluster<'_> {
     /// A period that begins now, if the cluster is steady.
     fn steady_under(&self, leader: usize) -> Option<Steady> {
         let server = &self.hosts[leader].process.as_ref()?.server;
-        let (raft, status) = (server.raft(), server.status());
+        let raft = server.raft();
+        let status = server.status();
         let follows = |it: &Member| matches!(it.state, MemberState::Leader | MemberState::Follower);
         let is_steady = self.hosts[leader].paused_until <= self.now
             && status.health().is_ok()
