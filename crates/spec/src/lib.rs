@@ -6,3 +6,4 @@
 
 pub mod constants;
 pub mod identity;
+pub mod raft;

@@ -1,46 +1,21 @@
 //! Searches the twin of `Identity.tla`, with all of its rules and without each of them.
 
+use crate::checks::{assert_fails, assert_passes, read};
 use spec::identity::Invariant::{self, EmptyDisksDoNotCount, NothingIsLost, OneLogPerCluster};
 use spec::identity::{Address, Identity, Place, Rule, Situation, State, Step};
-use stateright::{Checker, Model};
-use std::fs;
-
-/// A file of this package.
-fn read(path: &str) -> String {
-    fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
-}
+use stateright::Model;
 
 fn model(config: &str) -> Identity {
     Identity::new(&read(&format!("src/identity/configs/{config}.cfg")))
 }
 
-/// The number of states that the table in the README has for a configuration.
-fn published_states(config: &str) -> usize {
-    let first_cell = format!("| `{config}` |");
-    let readme = read("README.md");
-    let row = readme.lines().find(|line| line.starts_with(&first_cell));
-    let states = row.unwrap().rsplit('|').nth(2).unwrap();
-    states.trim().replace(',', "").parse().unwrap()
-}
-
-/// Checks that the invariants hold in every state, and that some state has each of the situations.
 fn search(config: &str, situations: &[Situation]) {
-    let checker = model(config).reaching(situations).checker().spawn_bfs().join();
-    checker.assert_properties();
-    // stateright also reports success for a search that was cut short.
-    assert_eq!(checker.unique_state_count(), published_states(config));
+    assert_passes(model(config).reaching(situations).checker().spawn_bfs(), config);
 }
 
 /// Checks that an invariant fails without a rule, within bounds that pass with it.
 fn assert_needed(rule: Rule, config: &str, invariant: Invariant) {
-    let checker = model(config).without(rule, invariant).checker().spawn_bfs().join();
-    let Some(counterexample) = checker.discoveries().into_values().next() else {
-        panic!("{invariant:?} holds in {config} even without {rule:?}");
-    };
-    println!("Without {rule:?}, these steps break {invariant:?}:");
-    for step in counterexample.into_actions() {
-        println!("    {step:?}");
-    }
+    assert_fails(model(config).without(rule, invariant).checker().spawn_bfs(), rule, invariant);
 }
 
 #[test]

@@ -1,0 +1,58 @@
+------------------------------ MODULE Bounded ------------------------------
+(*
+The part of Raft.tla that we search. Besides the bounds, three shortcuts keep it small. They rest on
+the fact that a message in `net` never prevents a step:
+
+  * A leader sends its entries as soon as it can, each in a message of its own.
+  * A replica that counts votes or responses has heard everything that was sent.
+  * Nobody steps down without a reason, since a leader can just as well do nothing.
+*)
+EXTENDS Raft
+
+CONSTANTS
+    Term1, Term2, Term3, Term4,  \* Who may campaign in each term.
+    MaxLog,                      \* A leader appends no entry beyond this index.
+    MaxResponses,                \* Once this many different responses are sent, Appends get lost.
+    Proposers,                   \* Who may propose.
+    Readers,                     \* Who may begin one read after each start.
+    NewVoters,                   \* The voters to which a leader may change, if any.
+    Slow,                        \* Who writes in the background. For the others, the world waits.
+    Crashing                     \* Who may crash, any number of times.
+
+Candidates(term) == IF term <= 4 THEN <<Term1, Term2, Term3, Term4>>[term] ELSE {}
+
+Appends(i) == {AppendEntries(i, k - 1, k, node[i].commit, Len(node[i].reads)) : k \in 1..Len(node[i].log)}
+MustSend(i) == Leads(i) /\ ~(Appends(i) \subseteq net)
+MustWrite(i) == i \notin Slow /\ (Stored(node[i]) # disk[i] \/ node[i].queued # {})
+
+\* Replicate for each entry, and on a fast disk BeginWrite and EndWrite, all in one step.
+Flush(i) ==
+    LET appends == IF Leads(i) THEN Appends(i) ELSE {}
+    IN IF i \in Slow THEN Send(appends)
+       ELSE /\ disk' = [disk EXCEPT ![i] = Stored(node[i])]
+            /\ writing' = [writing EXCEPT ![i] = Idle(Stored(node[i]))]
+            /\ net' = net \cup appends \cup node[i].queued
+            /\ node' = [node EXCEPT ![i].queued = {}]
+            /\ UNCHANGED <<won, committed>>
+
+Step(i) ==
+    \/ i \in Candidates(node[i].term + 1) /\ Campaign(i)
+    \/ \E m \in net : EnterTerm(i, m.term) \/ Grant(i, m)
+    \/ /\ Cardinality({m \in net : m.type = "response"}) < MaxResponses
+       /\ \E m \in net : Accept(i, m) \/ (i \in Slow /\ \E k \in 1..Len(node[i].log) : RespondEarly(i, m, k))
+    \/ \E k \in 1..Len(node[i].log) : Commit(i, k, net)
+    \/ /\ Len(node[i].log) < MaxLog
+       /\ \/ Win(i, net)
+          \/ i \in Proposers /\ Propose(i, 1)
+          \/ NewVoters # Members(node[i].log).voters /\ BeginChange(i, NewVoters)
+          \/ EndChange(i)
+    \/ i \in Readers /\ node[i].reads = <<>> /\ BeginRead(i)
+    \/ i \in Slow /\ (BeginWrite(i) \/ EndWrite(i))
+    \/ i \in Crashing /\ Restart(i, 0)
+
+BoundedNext ==
+    LET urgent == {i \in Replicas : MustSend(i) \/ MustWrite(i)}
+    IN IF urgent # {} THEN \E i \in urgent : Flush(i) ELSE \E i \in Replicas : Step(i)
+
+BoundedSpec == Init /\ [][BoundedNext]_vars
+===========================================================================
