@@ -483,7 +483,7 @@ impl Invariants {
     /// For a leader that we cannot observe in the middle of an iteration: records what the commit
     /// rule allows it to have committed by now, up to `commit`. If it has committed more, a later
     /// check fails.
-    pub(crate) fn infer_commits(&mut self, id: ReplicaID, commit: Index) -> Result<(), Violation> {
+    pub fn infer_commits(&mut self, id: ReplicaID, commit: Index) -> Result<(), Violation> {
         let Replica { disk, observed, .. } = &self.replicas[id];
         let Some(membership) = disk.memberships().next_back() else { return Ok(()) };
         let term = observed.term;

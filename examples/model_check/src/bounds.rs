@@ -31,6 +31,10 @@ pub struct Bounds {
         value_parser = clap::value_parser!(u8).range(1..=MAX_REPLICAS as i64)
     )]
     pub servers: u8,
+    /// Run the iterations of `Replica` instead of driving `Protocol`. This also checks the outcomes
+    /// of proposals.
+    #[arg(long)]
+    pub replica: bool,
     /// What the network may do to messages.
     #[arg(long, value_enum, default_value_t = Network::Lossy)]
     pub network: Network,
@@ -73,6 +77,9 @@ pub struct Budget {
     /// Transitions that are proposed.
     #[arg(long, default_value_t = 1)]
     pub proposals: u8,
+    /// Linearizable reads.
+    #[arg(long, default_value_t = 0)]
+    pub reads: u8,
     /// Leadership transfers to another voter.
     #[arg(long, default_value_t = 0)]
     pub transfers: u8,

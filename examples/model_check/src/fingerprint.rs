@@ -5,13 +5,14 @@
 //! out. We have to be careful, though: if we leave out something that does matter, the checker
 //! silently skips states.
 //!
-//! From the history that the invariants keep, we only include the leaders and the committed
-//! entries. The rest, such as entries that are no longer in any log, is only checked along the one
-//! path by which the checker reaches a state.
+//! From the history that the invariants keep, we only include the leaders, the committed entries
+//! and what clients were told. The rest, such as entries that are no longer in any log, is only
+//! checked along the one path by which the checker reaches a state. We cannot see which proposals
+//! and reads a [`little_raft::Replica`] holds, so we go by those that its clients are waiting for.
 //!
 //! # Times
 //!
-//! The clocks of different replicas are never compared. A replica uses its own clock for four
+//! The clocks of different replicas are never compared. A replica uses its own clock for five
 //! decisions:
 //!
 //! 1. *Has a timer expired?* That is up to the checker, so the random part of a timeout does not
@@ -24,6 +25,9 @@
 //!    order of the messages between those two replicas.
 //! 4. *Is a rejection still relevant?* It is if the rejected message was sent after
 //!    [`Progress::updated_at`]. All that counts is whether that holds for each message in flight.
+//! 5. *Does a response confirm a read?* It does if the message that it answers was sent after the
+//!    read began. All that counts is how many of the open reads began before each message in
+//!    flight, and before the latest one that each peer has responded to.
 //!
 //! Once a leader's term is over, the timestamps in its messages no longer matter, so we leave them
 //! out.
@@ -40,11 +44,13 @@
 //! replicas, so renaming does not change them.
 
 use crate::bounds::{Bounds, Network};
+use crate::clients::Clients;
 use crate::model::State;
 use crate::replica::{Applied, HEARTBEAT, Log, Message, Packet, Replica, Running};
 use foldhash::quality::FixedState;
-use little_raft::{Body, LogId, Progress, ReplicaID, Role, Snapshot};
+use little_raft::{Body, LogId, Progress, ReplicaID, Role, Snapshot, TransitionState};
 use std::hash::{BuildHasher, Hash};
+use std::mem::discriminant;
 use std::time::Duration;
 
 /// Something that one replica knows about another, or is sending to it.
@@ -140,10 +146,10 @@ fn all_edges(state: &State, network: Network) -> Vec<Edge> {
 }
 
 /// Reduces a message's timestamp to what matters about it: its position among the messages between
-/// the same leader and peer, whether a rejection would still be relevant, and how many heartbeats
-/// ago it was. Returns `None` if the message has no timestamp, or if that no longer matters because
-/// the peer has responded to a later message or the term is over.
-fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> {
+/// the same leader and peer, whether a rejection would still be relevant, how many reads it
+/// confirms, and how many heartbeats ago it was. Returns `None` if the message has no timestamp, or
+/// if that no longer matters because the peer has responded to a later message or the term is over.
+fn describe_time(state: &State, packet: &Packet) -> Option<impl Hash> {
     let exchange = packet.exchange()?;
     let raft = state.replicas[exchange.leader].leader()?;
     let Role::Leader { peers, .. } = &raft.role else { return None };
@@ -163,7 +169,8 @@ fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> 
         }
     }
     let is_news = exchange.sent_at > peer.updated_at;
-    Some((position, is_news, heartbeats_since(exchange.sent_at, raft.now)))
+    let confirms = state.replicas[exchange.leader].clients.reads_before(exchange.sent_at);
+    Some((position, is_news, confirms, heartbeats_since(exchange.sent_at, raft.now)))
 }
 
 /// The part of a message that a leader compares with its own times.
@@ -219,18 +226,38 @@ fn describe_snapshot(snapshot: Option<&Snapshot<Applied>>) -> Option<(LogId, &Ap
 
 /// Computes a replica's label and edges.
 pub(crate) fn describe_replica(replica: &mut Replica, bounds: &Bounds) {
-    let disk = &replica.disk;
+    let Replica { disk, running, clients, .. } = &*replica;
     let mut edges = Edges { from: replica.id, edges: Vec::new() };
     edges.add("persisted vote", disk.voted_for);
-    let running = replica.running.as_ref().map(|running| describe_running(running, &mut edges));
+    let running = running.as_ref().map(|running| describe_running(running, clients, &mut edges));
     replica.label = hash((
         bounds.part(replica.id),
         replica.has_crashed,
         (disk.term, disk.base, &disk.membership, &disk.entries),
         describe_snapshot(disk.snapshot.as_ref()),
         running,
+        describe_clients(clients),
     ));
     replica.edges = edges.edges;
+}
+
+fn describe_clients(clients: &Clients) -> u64 {
+    let Clients { outcomes, answers, open_proposals, open_reads } = clients;
+    let mut parts = Vec::new();
+    for (number, outcome) in outcomes {
+        let reason = match outcome {
+            TransitionState::Abandoned(reason) => Some(discriminant(reason)),
+            _ => None,
+        };
+        parts.push(hash(("outcome", number, discriminant(outcome), reason)));
+    }
+    for (number, answer) in answers {
+        parts.push(hash(("answer", number, discriminant(answer))));
+    }
+    for (number, read) in open_reads {
+        parts.push(hash(("read", number, read.committed, read.local_commit)));
+    }
+    hash((parts, open_proposals))
 }
 
 /// Edges from one replica.
@@ -249,7 +276,7 @@ impl Edges {
 
 /// Hashes everything that a crash destroys. We name every field, so that adding one breaks the
 /// build instead of being forgotten.
-fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
+fn describe_running(running: &Running, clients: &Clients, edges: &mut Edges) -> u64 {
     let little_raft::__private::Raft {
         // These never change.
         id: _,
@@ -281,7 +308,7 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
         new_snapshot,
         commit,
         applied,
-    } = &*running.raft;
+    } = running.raft();
     edges.add("vote", *voted_for);
     edges.add("leader", *leader);
     let mut term_start = None;
@@ -297,7 +324,8 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
             term_start = Some(since);
             edges.add("transferee", *transferee);
             for (id, peer) in peers {
-                edges.add(describe_peer(peer, *now), Some(*id));
+                let confirmed = clients.reads_before(peer.acked_at);
+                edges.add((describe_peer(peer, *now), confirmed), Some(*id));
             }
             "leader"
         }
@@ -307,7 +335,7 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
     let timers = deadlines.map(|deadline| heartbeats_until(*deadline, *now));
     let snapshot = describe_snapshot(new_snapshot.as_ref());
     let indices = (commit, applied, term_start);
-    hash((role, term, timers, describe_log(log), snapshot, indices, &running.applied))
+    hash((role, term, timers, describe_log(log), snapshot, indices, running.applied()))
 }
 
 fn describe_log(log: &Log) -> u64 {

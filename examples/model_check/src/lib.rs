@@ -1,5 +1,5 @@
-//! A model checker for [`little_raft_protocol::Protocol`]. It runs the real code, not a model of
-//! it.
+//! A model checker for [`little_raft_protocol::Protocol`] and [`little_raft::Replica`]. It runs the
+//! real code, not a model of it.
 //!
 //! A state consists of the replicas, what they have persisted, and the messages in flight. An
 //! action either gives one input to one replica, or injects a fault. `stateright` visits every
@@ -7,7 +7,9 @@
 //! at each step.
 
 mod bounds;
+mod clients;
 mod fingerprint;
+mod hosted;
 mod model;
 mod print;
 mod properties;
@@ -15,6 +17,7 @@ mod record;
 mod replica;
 
 pub use bounds::{Bounds, Budget, Network};
+pub use clients::Clients;
 pub use model::{Action, ClusterModel, State};
 pub use print::print_path;
 pub use record::record_path;

@@ -51,6 +51,10 @@ pub struct ClusterModel {
     pub bounds: Bounds,
     /// All permutations of the replicas.
     orders: Vec<Vec<ReplicaID>>,
+    /// Where the search begins, or `None` for a new cluster.
+    start: Option<State>,
+    /// What to check besides the properties that follow from the bounds.
+    extra_properties: Vec<Property<ClusterModel>>,
 }
 
 impl Model for ClusterModel {
@@ -58,6 +62,9 @@ impl Model for ClusterModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
+        if let Some(start) = &self.start {
+            return vec![start.clone()];
+        }
         let membership = self.bounds.first_membership(0);
         let invariants = Invariants::new(self.bounds.replicas(), membership, LogId::default());
         let mut state = State {
@@ -123,7 +130,7 @@ impl Model for ClusterModel {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        properties(self)
+        [properties(self), self.extra_properties.clone()].concat()
     }
 }
 
@@ -131,7 +138,20 @@ impl ClusterModel {
     /// A cluster within these bounds.
     pub fn new(bounds: Bounds) -> ClusterModel {
         let orders = all_orders(bounds.replicas());
-        ClusterModel { bounds, orders }
+        ClusterModel { bounds, orders, start: None, extra_properties: Vec::new() }
+    }
+
+    /// Only searches what can follow `state`, with the budget that it has left. This reaches
+    /// situations that lie too deep for a search from the beginning.
+    pub fn starting_at(self, mut state: State) -> ClusterModel {
+        state.fingerprint = self.fingerprint(&state);
+        ClusterModel { start: Some(state), ..self }
+    }
+
+    /// Also checks `property`.
+    pub fn with_property(mut self, property: Property<ClusterModel>) -> ClusterModel {
+        self.extra_properties.push(property);
+        self
     }
 
     /// A hash that is the same for all equivalent states.
@@ -177,19 +197,24 @@ impl ClusterModel {
         if left.crashes > 0 {
             actions.push(Action::Crash(id));
         }
-        let raft = &running.raft;
+        let raft = running.raft();
         let leads = matches!(raft.role, Role::Leader { .. });
         if raft.now >= raft.deadline() {
             add_iterations(state, id, Input::Tick, actions);
         } else if left.timeouts > 0 || (left.heartbeats > 0 && leads) {
             add_iterations(state, id, Input::Timeout, actions);
         }
-        if !leads {
-            return;
+        if left.reads > 0 {
+            let number = self.bounds.budget.reads - left.reads + 1;
+            add_iterations(state, id, Input::Read(number), actions);
         }
-        if left.proposals > 0 {
+        // A `Replica` reports an outcome even if it is not the leader.
+        if left.proposals > 0 && (leads || self.bounds.replica) {
             let number = self.bounds.budget.proposals - left.proposals + 1;
             add_iterations(state, id, Input::Propose(number), actions);
+        }
+        if !leads {
+            return;
         }
         if left.changes > 0 && !self.bounds.change_to.is_empty() {
             add_iterations(state, id, Input::ChangeMembers, actions);
@@ -203,7 +228,7 @@ impl ClusterModel {
         }
     }
 
-    /// Has a replica run one iteration. Returns `None` if it refuses the input.
+    /// Has a replica run one iteration. Returns `None` if that step is not possible.
     fn run_iteration(
         &self, state: &mut State, id: ReplicaID, input: &Input, crash: Option<CrashPoint>,
     ) -> Option<()> {
@@ -248,6 +273,7 @@ impl State {
             }
             Input::Timeout => self.left.timeouts -= 1,
             Input::Propose(_) => self.left.proposals -= 1,
+            Input::Read(_) => self.left.reads -= 1,
             Input::ChangeMembers => self.left.changes -= 1,
             Input::TransferLeadership(_) => self.left.transfers -= 1,
             Input::Start | Input::Tick => {}

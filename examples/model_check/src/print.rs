@@ -71,6 +71,7 @@ fn show_input(id: ReplicaID, input: &Input, f: &mut Formatter<'_>) -> fmt::Resul
         Input::Timeout => write!(f, "replica {id} times out"),
         Input::Tick => write!(f, "replica {id} does what is due"),
         Input::Propose(number) => write!(f, "proposal {number} at replica {id}"),
+        Input::Read(number) => write!(f, "read {number} at replica {id}"),
         Input::ChangeMembers => write!(f, "replica {id} is asked to change the configuration"),
         Input::TransferLeadership(to) => {
             write!(f, "replica {id} is asked to transfer its leadership to {to}")
@@ -119,8 +120,8 @@ impl Debug for Replica {
         write!(f, "replica {}: ", self.id)?;
         match &self.running {
             None => write!(f, "down")?,
-            Some(running) => match &running.raft.role {
-                Role::Follower => match running.raft.leader {
+            Some(running) => match &running.raft().role {
+                Role::Follower => match running.raft().leader {
                     Some(leader) => write!(f, "follows {leader}")?,
                     None => write!(f, "waits for a leader")?,
                 },
@@ -146,10 +147,19 @@ impl Debug for Replica {
         for (position, entry) in self.disk.entries.iter().enumerate() {
             write!(f, " {}", show_entry(self.disk.base.index + 1 + position, entry))?;
         }
-        match &self.running {
-            Some(running) => write!(f, " (committed: {})", running.raft.commit),
-            None => Ok(()),
+        if let Some(running) = &self.running {
+            write!(f, " (committed: {})", running.raft().commit)?;
         }
+        for (number, outcome) in &self.clients.outcomes {
+            write!(f, ", proposal {number}: {outcome:?}")?;
+        }
+        for (number, answer) in &self.clients.answers {
+            write!(f, ", read {number}: {answer:?}")?;
+        }
+        for number in self.clients.open_reads.keys() {
+            write!(f, ", read {number} is waiting")?;
+        }
+        Ok(())
     }
 }
 

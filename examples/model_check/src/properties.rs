@@ -5,6 +5,7 @@
 //! would satisfy every invariant.
 
 use crate::model::{ClusterModel, State};
+use little_raft::{ReadState, TransitionState};
 use stateright::Property;
 use std::collections::BTreeSet;
 
@@ -17,6 +18,12 @@ pub(crate) fn properties(model: &ClusterModel) -> Vec<Property<ClusterModel>> {
     }
     properties.push(Property::sometimes("a leader is elected", has_leader));
     properties.push(Property::sometimes("an entry is committed", has_committed));
+    if budget.reads > 0 {
+        properties.push(Property::sometimes("a read is answered", has_answered));
+    }
+    if budget.proposals > 0 && model.bounds.replica {
+        properties.push(Property::sometimes("a proposal is reported as applied", has_applied));
+    }
     if budget.crashes > 0 {
         properties.push(Property::sometimes("a leader is elected after a crash", has_new_leader));
     }
@@ -52,6 +59,16 @@ fn has_leader(_: &ClusterModel, state: &State) -> bool {
 
 fn has_committed(_: &ClusterModel, state: &State) -> bool {
     state.history.invariants.commit() > 0
+}
+
+fn has_answered(_: &ClusterModel, state: &State) -> bool {
+    let mut answers = state.replicas.iter().flat_map(|replica| replica.clients.answers.values());
+    answers.any(|answer| *answer == ReadState::Ready)
+}
+
+fn has_applied(_: &ClusterModel, state: &State) -> bool {
+    let mut outcomes = state.replicas.iter().flat_map(|replica| replica.clients.outcomes.values());
+    outcomes.any(|outcome| *outcome == TransitionState::Applied)
 }
 
 fn has_new_leader(_: &ClusterModel, state: &State) -> bool {

@@ -32,7 +32,7 @@ pub fn record_path(path: Path<State, Action>, invariant: &str) -> Recorder {
 
 fn view(replica: &Replica) -> ReplicaView {
     match &replica.running {
-        Some(running) => ReplicaView::of(&running.raft, text),
+        Some(running) => ReplicaView::of(running.raft(), text),
         None => ReplicaView::of_persisted(replica.id, Some(&replica.disk), text),
     }
 }

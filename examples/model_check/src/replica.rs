@@ -1,11 +1,14 @@
-//! One replica: a real [`little_raft_protocol::Protocol`], its disk and its state machine.
+//! One replica: the real code, its disk and its state machine. The code is either a
+//! [`little_raft_protocol::Protocol`], which we drive step by step, or a [`little_raft::Replica`].
 
 use crate::bounds::Bounds;
+use crate::clients::Clients;
 use crate::fingerprint::{Edge, describe_packet, describe_replica};
-use little_raft::{LogId, ReplicaID, Request, Role, Snapshot};
-use little_raft_protocol::append_to;
+use crate::hosted::{Call, Hosted};
+use little_raft::{Index, LogId, ReplicaID, Request, Role, Snapshot};
+use little_raft_protocol::{ReadIndex, append_to};
 use little_raft_sim::invariants::Monitor;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +18,9 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(5);
 /// expires. In a real cluster it is longer than the heartbeat interval. We make it shorter, so that
 /// a leader that gets no responses steps down at its second heartbeat rather than later, which
 /// leaves fewer states.
-const ELECTION: Duration = Duration::from_secs(3);
+pub(crate) const ELECTION: Duration = Duration::from_secs(3);
 /// Every input takes a little time.
-const TICK: Duration = Duration::from_micros(1);
+pub(crate) const TICK: Duration = Duration::from_micros(1);
 
 /// The transitions that we replicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -32,7 +35,8 @@ pub enum Transition {
 pub type Entry = little_raft::Entry<Transition>;
 /// Our state machine is simply the list of all entries that it has applied.
 pub(crate) type Applied = Vec<Entry>;
-pub(crate) type Raft = little_raft_protocol::Protocol<Transition, Applied>;
+pub(crate) type Raft = little_raft::__private::Raft<Transition, Applied>;
+type Protocol = little_raft_protocol::Protocol<Transition, Applied>;
 pub(crate) type Log = little_raft::__private::Log<Transition, Applied>;
 pub(crate) type LogUpdate = little_raft::LogUpdate<Transition, Applied>;
 pub(crate) type Message = little_raft::Message<Transition, Applied>;
@@ -50,10 +54,26 @@ pub enum Input {
     Tick,
     /// A user proposes the transition with this number.
     Propose(u8),
+    /// A user starts the read with this number.
+    Read(u8),
     /// A user asks for the membership change.
     ChangeMembers,
     /// A user asks for a leadership transfer.
     TransferLeadership(ReplicaID),
+}
+
+impl Input {
+    /// The request that this input stands for, if any.
+    pub(crate) fn request(&self, bounds: &Bounds) -> Option<Request> {
+        match self {
+            Input::ChangeMembers => {
+                let voters = BTreeSet::from_iter(bounds.change_to.iter().copied());
+                Some(Request::ChangeMembers { voters, learners: BTreeSet::new() })
+            }
+            Input::TransferLeadership(to) => Some(Request::TransferLeadership(*to)),
+            _ => None,
+        }
+    }
 }
 
 /// Where in an iteration a replica crashes.
@@ -82,6 +102,8 @@ pub struct Replica {
     pub disk: LogUpdate,
     /// What a crash destroys, or `None` if the replica is down.
     pub running: Option<Running>,
+    /// The proposals and reads that were made here.
+    pub clients: Clients,
     /// Whether the replica has ever crashed.
     pub has_crashed: bool,
     /// A hash of everything in this replica's state that does not mention a replica.
@@ -93,10 +115,40 @@ pub struct Replica {
 /// What a crash destroys.
 #[derive(Clone)]
 pub struct Running {
-    /// The protocol.
-    pub raft: Raft,
+    driver: Driver,
+}
+
+#[derive(Clone)]
+enum Driver {
+    Protocol(Box<Driven>),
+    Replica(Hosted),
+}
+
+/// A `Protocol`, and what the loop around it has to keep.
+#[derive(Clone)]
+struct Driven {
+    raft: Protocol,
+    applied: Applied,
+    /// The open reads, by number.
+    reads: BTreeMap<u8, ReadIndex>,
+}
+
+impl Running {
+    /// The state of the protocol.
+    pub fn raft(&self) -> &Raft {
+        match &self.driver {
+            Driver::Protocol(driven) => &driven.raft,
+            Driver::Replica(hosted) => &hosted.current.raft,
+        }
+    }
+
     /// The state machine.
-    pub applied: Vec<Entry>,
+    pub fn applied(&self) -> &[Entry] {
+        match &self.driver {
+            Driver::Protocol(driven) => &driven.applied,
+            Driver::Replica(hosted) => &hosted.current.applied,
+        }
+    }
 }
 
 /// The result of handling one input.
@@ -117,17 +169,25 @@ impl Replica {
             entries: Vec::new(),
             snapshot: None,
         };
-        Replica { id, disk, running: None, has_crashed: false, label: 0, edges: Vec::new() }
+        Replica {
+            id,
+            disk,
+            running: None,
+            clients: Clients::default(),
+            has_crashed: false,
+            label: 0,
+            edges: Vec::new(),
+        }
     }
 
     /// The protocol, if the replica is up and is a leader.
     pub fn leader(&self) -> Option<&Raft> {
-        let raft = &self.running.as_ref()?.raft;
+        let raft = self.running.as_ref()?.raft();
         matches!(raft.role, Role::Leader { .. }).then_some(raft)
     }
 
-    /// Runs one iteration, just as [`little_raft::Replica`] would. Returns `None` if the input is a
-    /// request that the replica refuses.
+    /// Runs one iteration. Returns `None` if the input is a request that the replica refuses, or if
+    /// the iteration never gets to the point of the crash.
     ///
     /// # Panics
     /// If the protocol panics, refuses to start from what it has persisted, or holds back a
@@ -137,8 +197,29 @@ impl Replica {
     ) -> Option<Iteration> {
         let mut next = self.clone();
         let mut running = next.running.take().unwrap_or_else(|| self.start(bounds, history));
-        let raft = &mut running.raft;
-        let now = take_in(raft, input, bounds, history)?;
+        if let Input::Read(number) = input {
+            next.clients.read(*number, running.raft(), history);
+        }
+        let sent = match &mut running.driver {
+            Driver::Protocol(driven) => next.run_protocol(driven, input, crash, bounds, history)?,
+            Driver::Replica(hosted) => next.run_replica(hosted, input, crash, bounds, history)?,
+        };
+        if crash.is_none() {
+            let raft = running.raft();
+            history.check(|invariants| invariants.ends_iteration(raft));
+            assert_eq!(running.applied().len(), raft.commit, "a committed entry is not applied");
+            next.running = Some(running);
+        }
+        Some(next.end_iteration(sent, bounds))
+    }
+
+    /// Takes a `Protocol` through an iteration, up to the crash. Returns the messages that it sends.
+    fn run_protocol(
+        &mut self, driven: &mut Driven, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds,
+        history: &mut Monitor,
+    ) -> Option<Vec<Message>> {
+        let now = driven.take_in(input, bounds, history)?;
+        let raft = &mut driven.raft;
         history.check(|invariants| invariants.observe(raft));
         let ready = raft.ready(now);
         history.check(|invariants| invariants.ready(raft, &ready));
@@ -147,14 +228,14 @@ impl Replica {
         }
         let mut sent = ready.before_persist;
         if crash == Some(CrashPoint::BeforeFsync) {
-            return Some(next.end_iteration(sent, bounds));
+            return Some(sent);
         }
         if let Some(update) = ready.update {
             history.check(|invariants| invariants.persists(self.id, &update));
-            append_to(&mut next.disk, update);
+            append_to(&mut self.disk, update);
         }
         if crash == Some(CrashPoint::AfterFsync) {
-            return Some(next.end_iteration(sent, bounds));
+            return Some(sent);
         }
         raft.persisted();
         history.check(|invariants| invariants.observe(raft));
@@ -162,11 +243,71 @@ impl Replica {
             history.check(|invariants| invariants.sends(self.id, message));
         }
         sent.extend(ready.after_persist);
-        running.update_state_machine(bounds.snapshot_delta, history);
-        history.check(|invariants| invariants.ends_iteration(&running.raft));
-        assert_eq!(running.applied.len(), running.raft.commit, "a committed entry is not applied");
-        next.running = Some(running);
-        Some(next.end_iteration(sent, bounds))
+        driven.update_state_machine(bounds.snapshot_delta, history);
+        for (number, read) in driven.reads.clone() {
+            if let Some(state) = driven.raft.read_state(read) {
+                driven.reads.remove(&number);
+                self.clients.answer(self.id, number, state, history);
+            }
+        }
+        Some(sent)
+    }
+
+    /// Lets a `Replica` run a whole iteration, and then carries out its calls up to the crash.
+    /// Returns the messages that it sends.
+    fn run_replica(
+        &mut self, hosted: &mut Hosted, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds,
+        history: &mut Monitor,
+    ) -> Option<Vec<Message>> {
+        let id = self.id;
+        if let Input::Propose(number) = input {
+            self.clients.propose(*number, &hosted.current.raft, history);
+        }
+        let mut calls = hosted.iterate(input, bounds);
+        if let Some(crash) = crash {
+            let fsync = calls.iter().position(|call| matches!(call, Call::Persist(_)))?;
+            calls.truncate(if crash == CrashPoint::BeforeFsync { fsync } else { fsync + 1 });
+        }
+        let raft = &hosted.current.raft;
+        let applied = &hosted.current.applied;
+        history.check(|invariants| invariants.infer_commits(id, raft.commit));
+        let mut sent = Vec::new();
+        for call in calls {
+            match call {
+                Call::RequestResult(result) => {
+                    result.ok()?;
+                    history.invariants.requested(raft.term, &input.request(bounds)?);
+                }
+                Call::Send(message) => {
+                    history.check(|invariants| invariants.sends(id, &message));
+                    sent.push(message);
+                }
+                Call::Persist(update) => {
+                    history.check(|invariants| invariants.persists(id, &update));
+                    history.check(|invariants| invariants.infer_commits(id, raft.commit));
+                    append_to(&mut self.disk, update);
+                }
+                Call::Restore(snapshot) => {
+                    let last = snapshot.last();
+                    history.check(|invariants| invariants.restores(id, last, &snapshot.data));
+                }
+                Call::Applied(index) => self.check_applied(&applied[..index], history),
+                Call::Report(number, state) => self.clients.report(number, state, applied, history),
+                Call::Answer(number, state) => self.clients.answer(id, number, state, history),
+            }
+        }
+        Some(sent)
+    }
+
+    /// Checks the last entry of `applied`, which a `Replica` has just given to its state machine.
+    fn check_applied(&self, applied: &[Entry], history: &mut Monitor) {
+        let index = applied.len();
+        let mut entry = applied[index - 1].clone();
+        // A state machine never sees the membership, so we take that from the disk.
+        let stored = self.disk.entries.get(index - self.disk.first);
+        entry.membership = stored.and_then(|stored| stored.membership.clone());
+        history.check(|invariants| invariants.applies(self.id, &entry));
+        history.check(|invariants| invariants.applied(self.id, index, &applied));
     }
 
     /// What is left after a crash between two iterations.
@@ -179,14 +320,18 @@ impl Replica {
     fn start(&self, bounds: &Bounds, history: &mut Monitor) -> Running {
         let voters = BTreeSet::new();
         let mut raft =
-            Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
+            Protocol::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
         raft.set_limits(bounds.limit, bounds.limit);
         // By default, the first election comes at a random time, which could be right away.
         raft.campaign_at(ELECTION);
         raft.load(Some(self.disk.clone()), 0)
             .expect("a replica must start with what it has persisted");
         history.invariants.starts(&raft);
-        Running { raft, applied: Vec::new() }
+        if bounds.replica {
+            return Running { driver: Driver::Replica(Hosted::new(Raft::clone(&raft))) };
+        }
+        let driven = Driven { raft, applied: Vec::new(), reads: BTreeMap::new() };
+        Running { driver: Driver::Protocol(Box::new(driven)) }
     }
 
     fn end_iteration(mut self, sent: Vec<Message>, bounds: &Bounds) -> Iteration {
@@ -195,37 +340,42 @@ impl Replica {
             let hash = describe_packet(&message);
             packets.push(Arc::new(Packet { message, hash }));
         }
-        self.has_crashed |= self.running.is_none();
+        if self.running.is_none() {
+            self.has_crashed = true;
+            self.clients.disconnect();
+        }
         describe_replica(&mut self, bounds);
         Iteration { replica: Arc::new(self), sent: packets }
     }
 }
 
-/// Gives one input to the protocol. Returns the time at the end of the iteration, or `None` if the
-/// input is a request that the replica refuses.
-fn take_in(
-    raft: &mut Raft, input: &Input, bounds: &Bounds, history: &mut Monitor,
-) -> Option<Duration> {
-    let now = raft.now + TICK;
-    match input {
-        Input::Start | Input::Tick => {}
-        Input::Message(packet) => raft.step(now, packet.message.clone()),
-        Input::Timeout => return Some(now + HEARTBEAT),
-        Input::Propose(number) => {
-            raft.propose(Arc::new(vec![Transition::Proposal(*number)]))?;
+impl Driven {
+    /// Gives one input to the protocol. Returns the time at the end of the iteration, or `None` if
+    /// the input is a request that the replica refuses.
+    fn take_in(
+        &mut self, input: &Input, bounds: &Bounds, history: &mut Monitor,
+    ) -> Option<Duration> {
+        let raft = &mut self.raft;
+        let now = raft.now + TICK;
+        match input {
+            Input::Start | Input::Tick => {}
+            Input::Message(packet) => raft.step(now, packet.message.clone()),
+            Input::Timeout => return Some(now + HEARTBEAT),
+            Input::Propose(number) => {
+                raft.propose(Arc::new(vec![Transition::Proposal(*number)]))?;
+            }
+            Input::Read(number) => {
+                self.reads.insert(*number, raft.read_index());
+            }
+            Input::ChangeMembers | Input::TransferLeadership(_) => {
+                let request = input.request(bounds)?;
+                raft.request(request.clone()).ok()?;
+                history.invariants.requested(raft.term, &request);
+            }
         }
-        Input::ChangeMembers => {
-            let voters = BTreeSet::from_iter(bounds.change_to.iter().copied());
-            let request = Request::ChangeMembers { voters, learners: BTreeSet::new() };
-            raft.request(request.clone()).ok()?;
-            history.invariants.requested(raft.term, &request);
-        }
-        Input::TransferLeadership(to) => raft.request(Request::TransferLeadership(*to)).ok()?,
+        Some(now + TICK)
     }
-    Some(now + TICK)
-}
 
-impl Running {
     /// Applies the committed entries, and takes a snapshot if one is due.
     fn update_state_machine(&mut self, snapshot_delta: usize, history: &mut Monitor) {
         let id = self.raft.id;
@@ -239,14 +389,23 @@ impl Running {
             let last = self.raft.entry_applied();
             history.check(|invariants| invariants.applied(id, last.index, &self.applied));
         }
-        let last = self.raft.log.id(self.raft.applied).unwrap_or_default();
-        if snapshot_delta > 0 && last.index >= self.raft.log.snapshot_last().index + snapshot_delta
-        {
-            self.raft.compact(Snapshot {
-                last_included_index: last.index,
-                last_included_term: last.term,
-                data: self.applied.clone(),
-            });
+        let previous = self.raft.log.snapshot_last().index;
+        if let Some(snapshot) = due_snapshot(&self.applied, previous, snapshot_delta) {
+            self.raft.compact(snapshot);
         }
     }
+}
+
+/// A snapshot of `applied`, if that has grown by `delta` entries since the snapshot at `previous`.
+pub(crate) fn due_snapshot(
+    applied: &[Entry], previous: Index, delta: usize,
+) -> Option<Snapshot<Applied>> {
+    if delta == 0 || applied.len() < previous + delta {
+        return None;
+    }
+    Some(Snapshot {
+        last_included_index: applied.len(),
+        last_included_term: applied.last()?.term,
+        data: applied.to_vec(),
+    })
 }

@@ -14,12 +14,14 @@ fn a_path_becomes_a_trace() {
         misdeliveries: 0,
         crashes: 0,
         proposals: 1,
+        reads: 0,
         transfers: 0,
         changes: 0,
     };
     let network = Network::Ordered;
     let bounds = Bounds {
         servers: 3,
+        replica: false,
         network,
         limit: 100,
         snapshot_delta: 0,

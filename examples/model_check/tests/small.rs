@@ -1,11 +1,14 @@
 //! Visits all states within small bounds, and shows that the checks can fail.
 
-use little_raft::{LogUpdate, Role};
+use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
+use little_raft::TransitionState::{self, Abandoned};
+use little_raft::{Body, LogUpdate, Message, ReadState, ReplicaID, Role};
 use little_raft_sim::invariants::{DURABILITY, LEADER_COMPLETENESS, LOG_MATCHING};
 use model_check::{
     Action, Bounds, Budget, ClusterModel, Entry, Input, Network, Packet, State, Transition,
+    print_path,
 };
-use stateright::{Checker, Model};
+use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -18,89 +21,234 @@ const ONE_TIMEOUT: Budget = Budget {
     misdeliveries: 0,
     crashes: 0,
     proposals: 0,
+    reads: 0,
     transfers: 0,
     changes: 1,
 };
 
 /// Three replicas.
 fn cluster(network: Network, budget: Budget) -> Bounds {
-    Bounds { servers: 3, network, limit: 100, snapshot_delta: 0, change_to: Vec::new(), budget }
+    Bounds {
+        servers: 3,
+        replica: false,
+        network,
+        limit: 100,
+        snapshot_delta: 0,
+        change_to: Vec::new(),
+        budget,
+    }
 }
 
-/// Visits all states. Fails if an invariant is violated, or if something that must happen never
-/// does.
-fn visit_all(bounds: Bounds) {
-    let checker = ClusterModel::new(bounds).checker().threads(2).spawn_dfs().join();
-    assert!(checker.is_done());
+/// Visits all states of a new cluster.
+#[track_caller]
+fn visit_all(bounds: Bounds, states: usize) {
+    search(ClusterModel::new(bounds), states);
+}
+
+/// Fails if an invariant is violated, or if something that must happen never does. We also insist
+/// on the exact number of states, because a search that skips some would pass as well.
+#[track_caller]
+fn search(model: ClusterModel, states: usize) {
+    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
+    if let Some(path) = checker.discovery("all invariants hold") {
+        print_path(path);
+        panic!("the steps above violate an invariant");
+    }
     checker.assert_properties();
+    assert_eq!(checker.unique_state_count(), states);
 }
 
 #[test]
 fn crash() {
     let budget = Budget { crashes: 1, ..ONE_TIMEOUT };
-    visit_all(cluster(Network::Lossy, budget));
+    visit_all(cluster(Network::Lossy, budget), 3_881);
 }
 
 #[test]
 fn lost_message() {
     let budget = Budget { drops: 1, ..ONE_TIMEOUT };
-    visit_all(cluster(Network::Lossy, budget));
+    visit_all(cluster(Network::Lossy, budget), 794);
 }
 
 #[test]
 fn message_that_arrives_twice() {
     let budget = Budget { duplicates: 1, ..ONE_TIMEOUT };
-    visit_all(cluster(Network::Duplicating, budget));
+    visit_all(cluster(Network::Duplicating, budget), 3_310);
 }
 
 #[test]
 fn message_at_the_wrong_replica() {
     let budget = Budget { misdeliveries: 1, ..ONE_TIMEOUT };
-    visit_all(cluster(Network::Ordered, budget));
-    visit_all(cluster(Network::Instant, Budget { timeouts: 2, ..budget }));
+    visit_all(cluster(Network::Ordered, budget), 213);
+    visit_all(cluster(Network::Instant, Budget { timeouts: 2, ..budget }), 4_654);
 }
 
 #[test]
 fn crash_and_proposal() {
     let budget = Budget { crashes: 1, proposals: 1, ..ONE_TIMEOUT };
-    visit_all(cluster(Network::Ordered, budget));
+    visit_all(cluster(Network::Ordered, budget), 5_970);
 }
 
 #[test]
 fn many_elections() {
     let budget = Budget { timeouts: 3, ..ONE_TIMEOUT };
-    visit_all(Bounds { limit: 1, ..cluster(Network::Instant, budget) });
+    visit_all(Bounds { limit: 1, ..cluster(Network::Instant, budget) }, 17_167);
 }
 
 #[test]
 fn two_replicas() {
     let budget = Budget { timeouts: 2, crashes: 1, proposals: 1, ..ONE_TIMEOUT };
-    visit_all(Bounds { servers: 2, ..cluster(Network::Lossy, budget) });
+    visit_all(Bounds { servers: 2, ..cluster(Network::Lossy, budget) }, 9_004);
 }
 
 #[test]
 fn transfer_of_the_leadership() {
     let budget = Budget { transfers: 1, ..ONE_TIMEOUT };
-    visit_all(cluster(Network::Ordered, budget));
+    visit_all(cluster(Network::Ordered, budget), 20_777);
     let budget = Budget { crashes: 1, ..budget };
-    visit_all(cluster(Network::Instant, budget));
+    visit_all(cluster(Network::Instant, budget), 40_859);
 }
 
 #[test]
 fn snapshots() {
     let budget = Budget { proposals: 1, drops: 1, ..ONE_TIMEOUT };
-    visit_all(Bounds { snapshot_delta: 1, ..cluster(Network::Ordered, budget) });
+    visit_all(Bounds { snapshot_delta: 1, ..cluster(Network::Ordered, budget) }, 1_912);
     let budget = Budget { proposals: 1, crashes: 1, ..ONE_TIMEOUT };
-    visit_all(Bounds { snapshot_delta: 1, ..cluster(Network::Ordered, budget) });
+    visit_all(Bounds { snapshot_delta: 1, ..cluster(Network::Ordered, budget) }, 7_461);
 }
 
 #[test]
 fn change_of_the_members() {
     let budget = Budget { heartbeats: 1, ..ONE_TIMEOUT };
     let bounds = cluster(Network::Ordered, budget);
-    visit_all(Bounds { change_to: vec![0, 1], ..bounds.clone() });
-    visit_all(Bounds { servers: 2, change_to: vec![0, 1, 2], ..bounds.clone() });
-    visit_all(Bounds { servers: 1, change_to: vec![1, 2], ..bounds });
+    visit_all(Bounds { change_to: vec![0, 1], ..bounds.clone() }, 2_808);
+    visit_all(Bounds { servers: 2, change_to: vec![0, 1, 2], ..bounds.clone() }, 534);
+    visit_all(Bounds { servers: 1, change_to: vec![1, 2], ..bounds }, 110);
+}
+
+/// Three replicas that run the iterations of `little_raft::Replica`.
+fn real_replicas(network: Network, budget: Budget) -> Bounds {
+    Bounds { replica: true, ..cluster(network, budget) }
+}
+
+fn has_outcome(state: &State, expected: TransitionState) -> bool {
+    let mut outcomes = state.replicas.iter().flat_map(|replica| replica.clients.outcomes.values());
+    outcomes.any(|outcome| *outcome == expected)
+}
+
+/// Whether proposal 1 has been applied somewhere, although its client was left in doubt.
+fn is_applied_after_all(_: &ClusterModel, state: &State) -> bool {
+    let running = state.replicas.iter().flat_map(|replica| &replica.running);
+    let mut applied = running.flat_map(|running| running.applied());
+    let mut outcomes = state.replicas.iter().flat_map(|replica| replica.clients.outcomes.get(&1));
+    outcomes.any(|outcome| *outcome == Abandoned(OutcomeUnknown))
+        && applied.any(|entry| entry.transitions.contains(&Transition::Proposal(1)))
+}
+
+/// Requires the situation in which a read can go wrong, and the right way out of it.
+fn with_endangered_read(model: ClusterModel) -> ClusterModel {
+    let waits = Property::sometimes("a read waits at an outdated leader", |_, state: &State| {
+        state.replicas.iter().any(|replica| {
+            let last = replica.leader().map(|raft| raft.log.last());
+            last.is_some_and(|last| replica.clients.needed_index() > last.index)
+        })
+    });
+    let ends = Property::sometimes("a read is abandoned", |_, state: &State| {
+        let mut answers =
+            state.replicas.iter().flat_map(|replica| replica.clients.answers.values());
+        answers.any(|answer| *answer == ReadState::Abandoned)
+    });
+    model.with_property(waits).with_property(ends)
+}
+
+#[test]
+fn reads_with_crashes_and_duplicates() {
+    let budget = Budget { reads: 1, crashes: 1, duplicates: 1, ..ONE_TIMEOUT };
+    visit_all(Bounds { servers: 2, ..cluster(Network::Duplicating, budget) }, 3_601);
+    visit_all(Bounds { servers: 2, ..real_replicas(Network::Duplicating, budget) }, 3_236);
+}
+
+/// A new leader may not know yet what its predecessor has committed.
+#[test]
+fn reads_at_a_new_leader() {
+    let budget = Budget { timeouts: 2, reads: 1, crashes: 1, ..ONE_TIMEOUT };
+    visit_all(Bounds { servers: 2, ..real_replicas(Network::Lossy, budget) }, 8_883);
+}
+
+/// The confirmation of one read can be delayed until there is a new leader and a second read.
+#[test]
+fn reads_at_a_deposed_leader() {
+    let budget = Budget { timeouts: 2, reads: 2, ..ONE_TIMEOUT };
+    let model = ClusterModel::new(real_replicas(Network::Ordered, budget));
+    let state = elect(&model, &[0, 1]);
+    search(with_endangered_read(model.starting_at(state)), 25_521);
+}
+
+/// The only remaining voter can move on without the leader that it replaces.
+#[test]
+fn reads_at_a_removed_leader() {
+    let budget = Budget { timeouts: 2, heartbeats: 1, reads: 2, ..ONE_TIMEOUT };
+    let bounds = Bounds { servers: 1, change_to: vec![1], ..cluster(Network::Ordered, budget) };
+    search(with_endangered_read(ClusterModel::new(bounds.clone())), 8_457);
+    search(with_endangered_read(ClusterModel::new(Bounds { replica: true, ..bounds })), 8_457);
+}
+
+#[test]
+fn outcomes_with_a_crash() {
+    let budget = Budget { crashes: 1, proposals: 1, ..ONE_TIMEOUT };
+    visit_all(real_replicas(Network::Ordered, budget), 8_831);
+}
+
+#[test]
+fn outcomes_of_every_kind() {
+    let budget = Budget { timeouts: 3, proposals: 1, ..ONE_TIMEOUT };
+    let model = ClusterModel::new(real_replicas(Network::Instant, budget));
+    let state = elect(&model, &[0, 1]);
+    let model = model
+        .starting_at(state)
+        .with_property(Property::sometimes("a proposal is refused", |_, state| {
+            has_outcome(state, Abandoned(NotLeader))
+        }))
+        .with_property(Property::sometimes("a proposal is replaced", |_, state| {
+            has_outcome(state, Abandoned(ConflictWithLeader))
+        }))
+        .with_property(Property::sometimes("an unknown outcome is a commit", is_applied_after_all));
+    search(model, 24_621);
+}
+
+/// A former leader can get a snapshot that contains its proposal.
+#[test]
+fn outcomes_with_snapshots() {
+    let budget = Budget { timeouts: 2, heartbeats: 1, proposals: 2, ..ONE_TIMEOUT };
+    let bounds = Bounds { snapshot_delta: 1, ..real_replicas(Network::Instant, budget) };
+    let model = ClusterModel::new(bounds);
+    let mut state = elect(&model, &[0, 1]);
+    state = step(&model, &state, 0, Input::Propose(1), |message| message.to_id == 1);
+    state = step(&model, &state, 1, Input::Timeout, |message| message.to_id != 0);
+    let property = Property::sometimes("an unknown outcome is a commit", is_applied_after_all);
+    search(model.starting_at(state).with_property(property), 1_249);
+}
+
+/// With five replicas, an entry that its proposer has lost can survive on another replica, and
+/// still be committed (Figure 8).
+#[test]
+fn outcomes_after_a_truncation() {
+    let budget = Budget { timeouts: 4, proposals: 1, ..ONE_TIMEOUT };
+    let model = ClusterModel::new(Bounds { servers: 5, ..real_replicas(Network::Instant, budget) });
+    let mut state = elect(&model, &[0, 1, 2]);
+    state = step(&model, &state, 0, Input::Propose(1), |message| message.to_id == 1);
+    // Replica 2 is elected, and only gets to overwrite the log of replica 0.
+    state = step(&model, &state, 2, Input::Timeout, |message| {
+        message.to_id == 0 || !is_append(message)
+    });
+    assert_eq!(state.replicas[0].disk.entries[1].term, 2);
+    // Replica 1 learns of that term, so it can win the one election that is left.
+    state = step(&model, &state, 1, Input::Timeout, |_| true);
+    search(model.starting_at(state), 50_127);
+}
+
+fn is_append(message: &Message<Transition, Vec<Entry>>) -> bool {
+    matches!(message.body, Body::Append { .. })
 }
 
 /// What can be observed of a state: which properties it has, and what can follow.
@@ -227,10 +375,56 @@ fn fingerprints_with_everything() {
     same_fingerprint_means_same_future(bounds);
 }
 
-/// Delivers all messages.
-fn settle(model: &ClusterModel, mut state: State) -> State {
+#[test]
+fn fingerprints_with_reads() {
+    let budget = Budget { heartbeats: 1, reads: 2, ..ONE_TIMEOUT };
+    same_fingerprint_means_same_future(Bounds { servers: 2, ..cluster(Network::Lossy, budget) });
+    let budget = Budget { timeouts: 2, proposals: 1, drops: 1, ..budget };
+    same_fingerprint_means_same_future(real_replicas(Network::Lossy, budget));
+}
+
+#[test]
+fn fingerprints_with_outcomes() {
+    let budget = Budget { timeouts: 4, proposals: 2, crashes: 1, ..ONE_TIMEOUT };
+    let bounds = Bounds { snapshot_delta: 1, ..real_replicas(Network::Instant, budget) };
+    same_fingerprint_means_same_future(bounds);
+}
+
+/// A heartbeat from before a read looks just like one from after it, but does not confirm it.
+#[test]
+fn the_order_of_reads_and_messages_counts_in_the_fingerprint() {
+    let budget = Budget { reads: 2, ..ONE_TIMEOUT };
+    // With five replicas, both reads are still open after one response.
+    let model = ClusterModel::new(Bounds { servers: 5, ..cluster(Network::Lossy, budget) });
+    let mut state = with_leader(&model);
+    for number in [1, 2] {
+        state = model.next_state(&state, Action::Iteration(0, Input::Read(number), None)).unwrap();
+    }
+    state.network.retain(|packet| packet.message.to_id == 1);
+    let mut earlier = state.clone();
+    let mut later = state;
+    earlier.network.remove(1);
+    later.network.remove(0);
+    // First the heartbeat arrives, and then the response.
+    for _ in 0..2 {
+        earlier = deliver(&model, &earlier, earlier.network[0].clone());
+        later = deliver(&model, &later, later.network[0].clone());
+        assert_ne!(earlier.fingerprint, later.fingerprint);
+    }
+}
+
+/// Gives a replica an input, and then delivers or drops messages until none is left.
+fn step(
+    model: &ClusterModel, state: &State, id: ReplicaID, input: Input,
+    arrives: impl Fn(&Message<Transition, Vec<Entry>>) -> bool,
+) -> State {
+    let mut state = model.next_state(state, Action::Iteration(id, input, None)).unwrap();
     while let Some(packet) = state.network.first().cloned() {
-        state = deliver(model, &state, packet);
+        if arrives(&packet.message) {
+            state = deliver(model, &state, packet);
+        } else {
+            state.network.remove(0);
+        }
     }
     state
 }
@@ -242,9 +436,14 @@ fn deliver(model: &ClusterModel, state: &State, packet: Arc<Packet>) -> State {
 
 /// Replica 0 leads, and all replicas have its first entry.
 fn with_leader(model: &ClusterModel) -> State {
+    elect(model, &Vec::from_iter(0..model.bounds.servers.into()))
+}
+
+/// Replica 0 leads, and has committed its first entry. Only `quorum` has heard of that, so the
+/// others are free to vote for a rival.
+fn elect(model: &ClusterModel, quorum: &[ReplicaID]) -> State {
     let start = model.init_states().remove(0);
-    let election = model.next_state(&start, Action::Iteration(0, Input::Timeout, None)).unwrap();
-    let state = settle(model, election);
+    let state = step(model, &start, 0, Input::Timeout, |message| quorum.contains(&message.to_id));
     assert_eq!(state.history.invariants.commit(), 1);
     assert_eq!(state.history.violation, None);
     state
@@ -264,8 +463,7 @@ fn rewrite_disk(
 #[test]
 fn a_lost_entry_violates_leader_completeness() {
     let model = ClusterModel::new(cluster(Network::Lossy, Budget { transfers: 1, ..ONE_TIMEOUT }));
-    let transfer = Action::Iteration(0, Input::TransferLeadership(1), None);
-    let mut state = settle(&model, model.next_state(&with_leader(&model), transfer).unwrap());
+    let mut state = step(&model, &with_leader(&model), 0, Input::TransferLeadership(1), |_| true);
     assert!(state.replicas[1].leader().is_some());
     assert_eq!(rewrite_disk(&mut state, 1, |_| {}), None);
     assert_eq!(rewrite_disk(&mut state, 1, |disk| disk.entries.clear()), Some(LEADER_COMPLETENESS));
@@ -320,7 +518,7 @@ fn votes_count_in_the_fingerprint() {
     let vote = state.network.last().unwrap().clone();
     assert_eq!(vote.message.to_id, 0);
     let with_vote = deliver(&model, &state, vote.clone());
-    let role = &with_vote.replicas[0].running.as_ref().unwrap().raft.role;
+    let role = &with_vote.replicas[0].running.as_ref().unwrap().raft().role;
     assert!(matches!(role, Role::Candidate { votes, .. } if votes.len() == 2));
     let mut without_vote = model.next_state(&state, Action::Drop(vote)).unwrap();
     without_vote.left = with_vote.left;
