@@ -113,7 +113,9 @@ impl<'a> Run<'a> {
         let is_snapshot = |it: &Message| matches!(it.body, Body::InstallSnapshot { .. });
         if is_snapshot(&message) || self.random.random_bool(0.2) {
             self.delayed.push(message.clone());
-            if self.delayed.len() > 10 && let Some(oldest) = self.delayed.iter().position(|it| !is_snapshot(it)) {
+            if self.delayed.len() > 10
+                && let Some(oldest) = self.delayed.iter().position(|it| !is_snapshot(it))
+            {
                 self.delayed.remove(oldest);
             }
         }

@@ -19,7 +19,9 @@ fn published_states(config: &str) -> usize {
 }
 
 /// Checks that the invariants hold in every state, and that some state has each of the situations.
-pub(crate) fn assert_passes<M: Model<State: Clone + Debug + PartialEq, Action: Clone + Debug + PartialEq>>(
+pub(crate) fn assert_passes<
+    M: Model<State: Clone + Debug + PartialEq, Action: Clone + Debug + PartialEq>,
+>(
     search: impl Checker<M>, config: &str,
 ) {
     let search = search.join();
@@ -29,7 +31,9 @@ pub(crate) fn assert_passes<M: Model<State: Clone + Debug + PartialEq, Action: C
 }
 
 /// Checks that the search without `rule` finds a counterexample, and prints it.
-pub(crate) fn assert_fails<M: Model<State: Clone + PartialEq, Action: Clone + Debug + PartialEq>>(
+pub(crate) fn assert_fails<
+    M: Model<State: Clone + PartialEq, Action: Clone + Debug + PartialEq>,
+>(
     search: impl Checker<M>, rule: impl Debug, invariant: impl Debug,
 ) {
     let Some(counterexample) = search.join().discoveries().into_values().next() else {
