@@ -38,7 +38,8 @@ use syn::{
 ///
 /// Use `#[replicated(sqlite = MIGRATIONS)]` for a struct whose only field is
 /// `db: little_raft_sqlite::Database`. This implements `Durable`, makes each call a transaction,
-/// and uses the number of migrations as the version. See that package for details.
+/// and uses the number of migrations as the version. `extensions = extend` adds functions of your own
+/// to SQLite. See that package for details.
 ///
 /// A `&self` method that returns a `Poll` is a blocking query. It is called again whenever the
 /// state changes, and once a second, until it returns `Ready`. The client then gets the value
@@ -71,10 +72,12 @@ struct Options {
     is_durable: bool,
     /// The list of migrations.
     sqlite: Option<Expr>,
+    extensions: Option<Expr>,
 }
 
 fn read_options(arguments: Tokens) -> Result<Options> {
-    let mut options = Options { version: 1, migrate: None, is_durable: false, sqlite: None };
+    let mut options =
+        Options { version: 1, migrate: None, is_durable: false, sqlite: None, extensions: None };
     let parser = syn::meta::parser(|option| {
         if option.path.is_ident("durable") {
             options.is_durable = true;
@@ -84,9 +87,11 @@ fn read_options(arguments: Tokens) -> Result<Options> {
             options.migrate = Some(option.value()?.parse()?);
         } else if option.path.is_ident("sqlite") {
             options.sqlite = Some(option.value()?.parse()?);
+        } else if option.path.is_ident("extensions") {
+            options.extensions = Some(option.value()?.parse()?);
         } else {
-            let known = "the options are `durable`, `version = 2`, `migrate = Self::migrate` and \
-                         `sqlite = MIGRATIONS`";
+            let known = "the options are `durable`, `version = 2`, `migrate = Self::migrate`, \
+                         `sqlite = MIGRATIONS` and `extensions = extend`";
             return Err(option.error(known));
         }
         // A node lists every version that it supports in its handshake, so the number needs a
@@ -113,6 +118,11 @@ fn read_options(arguments: Tokens) -> Result<Options> {
         }
         options.is_durable = true;
         options.migrate = Some(sqlite::migrate());
+    } else if let Some(extensions) = &options.extensions {
+        return Err(Error::new(
+            extensions.span(),
+            "extensions are for SQLite: add `sqlite = MIGRATIONS`",
+        ));
     }
     Ok(options)
 }
@@ -204,7 +214,10 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
             }
         }
     });
-    let durable = options.sqlite.as_ref().map(|migrations| sqlite::durable(state, migrations));
+    let durable = options
+        .sqlite
+        .as_ref()
+        .map(|migrations| sqlite::durable(state, migrations, options.extensions.as_ref()));
     let calls = methods.iter().filter(|method| method.called_at.is_none()).map(call);
     let about = format!("Calls the methods of a replicated [`{}`].", segment.ident);
     // A macro cannot see other blocks. If there is a second one, this struct is defined twice, so

@@ -9,8 +9,10 @@ use syn::spanned::Spanned;
 use syn::{Block, Expr, ImplItemFn, ReturnType, Type, parse_quote};
 
 /// Implements `Durable`.
-pub(crate) fn durable(state: &Type, migrations: &Expr) -> Tokens {
-    quote!(::little_raft_sqlite::durable!(#state, #migrations);)
+pub(crate) fn durable(state: &Type, migrations: &Expr, extend: Option<&Expr>) -> Tokens {
+    let nothing = parse_quote!(|_| ::std::result::Result::Ok(()));
+    let extend = extend.unwrap_or(&nothing);
+    quote!(::little_raft_sqlite::durable!(#state, #migrations, #extend);)
 }
 
 /// Each migration is a cluster version.

@@ -10,7 +10,10 @@
 //! write that bypassed the [redo log](crate::redo) could get lost.
 
 use crate::error::{Error, ErrorKind, Result, is_of_machine};
+use crate::extensions::{Extend, Extensions};
 use crate::functions::Inputs;
+use crate::migration::RustSteps;
+use crate::native;
 use crate::redo::{self, Step, Written};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
@@ -38,7 +41,8 @@ pub struct Database {
     pub(crate) sandbox: Sandbox,
     /// This must come after `sandbox`, so that it is dropped when the connection is already closed.
     pub(crate) place: Place,
-    pub(crate) migrations: &'static [&'static str],
+    pub(crate) program: Program,
+    pub(crate) rust_steps: RustSteps,
     /// How many random numbers all successful calls have drawn. It is a part of the state.
     pub(crate) draws: u64,
     /// All that has changed the transaction since the last checkpoint.
@@ -52,6 +56,13 @@ pub struct Database {
     readers: RefCell<()>,
     /// Borrowed while the node is asking when the next timer is due.
     timer_check: RefCell<()>,
+}
+
+/// What the application has given to `#[replicated]`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Program {
+    pub(crate) migrations: &'static [&'static str],
+    pub(crate) extend: Extend,
 }
 
 #[derive(Debug)]
@@ -71,8 +82,7 @@ impl Database {
     /// # Errors
     /// See [`Database`].
     pub fn execute(&mut self, sql: &str, params: impl Params) -> Result<usize> {
-        self.run(sql, params, |_| Ok(()))?;
-        Ok(self.sandbox.connection.changes() as usize)
+        Ok(self.run(sql, params, |_| Ok(()))? as usize)
     }
 
     /// The rowid of the row that this call inserted last, or 0 if it has inserted none.
@@ -137,11 +147,12 @@ impl Database {
         all
     }
 
-    /// Runs a statement. `read` takes the rows that it wants, and fails only if SQLite does.
+    /// Runs a statement, and returns how many rows it changed. `read` takes the rows that it wants, and
+    /// fails only if SQLite does.
     fn run(
         &self, sql: &str, params: impl Params,
         read: impl FnOnce(&mut Rows<'_>) -> rusqlite::Result<()>,
-    ) -> Result<()> {
+    ) -> Result<u64> {
         let may_write = self.depth > 0 && !self.has_readers();
         let _running = self.begin_read();
         if let Some(error) = self.fatal_error.borrow().clone() {
@@ -155,7 +166,7 @@ impl Database {
             ));
         }
         if statement.readonly() || statement.is_explain() != 0 {
-            return self.read(|| read(&mut statement.query(params)?));
+            return self.read(|| read(&mut statement.query(params)?)).map(|()| 0);
         }
         if !may_write {
             return Err(Error::refused(
@@ -196,8 +207,8 @@ impl Database {
     fn write(
         &self, write: Written, statement: &mut Statement<'_>,
         read: impl FnOnce(&mut Rows<'_>) -> rusqlite::Result<()>,
-    ) -> Result<()> {
-        let result = self.sandbox.run_as(Author::Method, |_| {
+    ) -> Result<u64> {
+        let result = self.sandbox.run_write(Author::Method, || {
             let _guard = FailOnPanic { database: self };
             write.bind(statement)?;
             let mut rows = statement.raw_query();
@@ -335,6 +346,7 @@ impl Database {
     pub fn begin_write(&mut self) -> Savepoint {
         if self.depth == 0 {
             self.begin_outermost_call();
+            self.sandbox.reset_deferred_keys().or_stop();
         }
         let savepoint = Savepoint { steps: self.steps.get_mut().len() };
         self.take_step(Step::Begin);
@@ -346,6 +358,15 @@ impl Database {
     pub fn end_write<R: Outcome>(&mut self, savepoint: Savepoint, outcome: thread::Result<R>) -> R {
         self.depth -= 1;
         let is_success = outcome.as_ref().is_ok_and(R::is_success);
+        // SQLite would only check deferred keys at the next checkpoint, long after the call's answer.
+        if is_success
+            && self.depth == 0
+            && native::has_deferred_violations(&self.sandbox.connection)
+        {
+            let error =
+                Error::new(ErrorKind::ForeignKey, "a deferred FOREIGN KEY constraint failed");
+            self.fatal_error.get_mut().get_or_insert(error);
+        }
         let keeps_changes = is_success && self.fatal_error.get_mut().is_none();
         self.take_step(Step::End { keeps_changes });
         let fatal_error = self.fatal_error.get_mut().clone();
@@ -367,19 +388,20 @@ impl Database {
 
 impl Database {
     pub(crate) fn new(
-        sandbox: Sandbox, place: Place, migrations: &'static [&'static str], draws: u64,
-    ) -> Database {
-        Database {
+        sandbox: Sandbox, place: Place, program: Program, draws: u64,
+    ) -> rusqlite::Result<Database> {
+        Ok(Database {
+            rust_steps: Extensions::install(&sandbox.connection, program.extend)?,
             sandbox,
             place,
-            migrations,
+            program,
             draws,
             steps: RefCell::default(),
             depth: 0,
             fatal_error: RefCell::default(),
             readers: RefCell::default(),
             timer_check: RefCell::default(),
-        }
+        })
     }
 
     fn begin_outermost_call(&self) {

@@ -86,7 +86,7 @@ fn kind_of(error: &rusqlite::Error) -> ErrorKind {
     use rusqlite::Error as Rusqlite;
     match error {
         Rusqlite::SqliteFailure(failure, _) => match failure.code {
-            ErrorCode::ConstraintViolation => match failure.extended_code.get() {
+            ErrorCode::ConstraintViolation => match extended_code(failure) {
                 ffi::SQLITE_CONSTRAINT_UNIQUE
                 | ffi::SQLITE_CONSTRAINT_PRIMARYKEY
                 | ffi::SQLITE_CONSTRAINT_ROWID => ErrorKind::Duplicate,
@@ -107,6 +107,11 @@ fn kind_of(error: &rusqlite::Error) -> ErrorKind {
     }
 }
 
+#[allow(clippy::useless_conversion)] // Up to rusqlite 0.43, the field is an `i32` already.
+fn extended_code(failure: &ffi::Error) -> i32 {
+    failure.extended_code.into()
+}
+
 /// Whether another node might not get this error from the same statement.
 pub(crate) fn is_of_machine(error: &rusqlite::Error) -> bool {
     let failure = match error {
@@ -118,7 +123,7 @@ pub(crate) fn is_of_machine(error: &rusqlite::Error) -> bool {
         // Plain SQL can cause both of these on a sound disk: for example by telling a full-text
         // index to delete a row that it does not have.
         ErrorCode::DatabaseCorrupt => !matches!(
-            failure.extended_code.get(),
+            extended_code(failure),
             ffi::SQLITE_CORRUPT_VTAB | ffi::SQLITE_CORRUPT_SEQUENCE
         ),
         ErrorCode::InternalMalfunction

@@ -8,19 +8,29 @@
 #![doc = include_str!("../README.md")]
 
 // From the top: `store` is what the node calls, and `database` is what the user's methods call.
-// Both run their SQL in a `sandbox`, which applies the `rules` and has our `functions`.
+// Both run their SQL in a `sandbox`, which applies the `rules` and has our `functions`. A `migration`
+// ends with the `acceptance` of its schema. All unsafe code is in `native`.
+mod acceptance;
 mod database;
 mod error;
+mod extensions;
 mod functions;
+mod lexer;
+mod migration;
+mod native;
 mod redo;
 mod rules;
 mod sandbox;
 mod schema;
+mod scrub;
 mod store;
 mod wal;
 
 pub use database::Database;
 pub use error::{Error, ErrorKind, Result};
+pub use extensions::{Extend, Extensions};
+pub use migration::{Migration, RustStep};
+pub use native::NativeExtension;
 pub use rusqlite::{self, Row, named_params, params};
 
 /// For the code that `#[replicated(sqlite = …)]` writes.
@@ -28,8 +38,8 @@ pub use rusqlite::{self, Row, named_params, params};
 pub mod macros {
     pub use crate::database::{Outcome, Savepoint};
     pub use crate::store::{
-        adopt, checkpoint, checksums, digest, engine, export, import, migrate, open, records,
-        roll_back, unpack, view,
+        adopt, checkpoint, checksums, digest, engine, export, import, migrate, open, open_with,
+        records, roll_back, unpack, view,
     };
     pub use little_raft_node::{Durable, Export, Records, StoreResult};
 }
@@ -39,7 +49,7 @@ pub mod macros {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! durable {
-    ($state:ty, $migrations:expr) => {
+    ($state:ty, $migrations:expr, $extend:expr) => {
         const _: () = {
             use ::std::{io::Read, path::Path, vec::Vec};
             use $crate::macros::{self as store, Durable, Export, Records, StoreResult};
@@ -49,7 +59,7 @@ macro_rules! durable {
 
             impl Durable for $state {
                 fn open(dir: &Path) -> StoreResult<Self> {
-                    Ok(Self { db: store::open(dir, &$migrations)? })
+                    Ok(Self { db: store::open_with(dir, &$migrations, $extend)? })
                 }
 
                 fn records(&self) -> StoreResult<Records> {

@@ -12,6 +12,7 @@
 
 use crate::error::is_of_machine;
 use crate::functions::Inputs;
+use crate::migration::{self, RustSteps};
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end, temp_store};
 use little_raft_node::StoreResult;
@@ -35,6 +36,7 @@ pub(crate) enum Step {
     Migrate {
         version: u32,
         sql: &'static str,
+        rust_steps: RustSteps,
         inputs: Inputs,
     },
 }
@@ -65,6 +67,7 @@ impl Step {
                     sandbox.execute_own("ROLLBACK TO little_raft_call", [])?;
                 }
                 sandbox.execute_own("RELEASE little_raft_call", [])?;
+                sandbox.reload_changed_settings()?;
             }
             Step::Write { write, has_failed } => match write.run(sandbox) {
                 Ok(()) if *has_failed => {
@@ -73,10 +76,10 @@ impl Step {
                 Err(error) if !has_failed || is_of_machine(&error) => return Err(error.into()),
                 _ => {}
             },
-            Step::Migrate { version, sql, inputs } => {
+            Step::Migrate { version, sql, rust_steps, inputs } => {
                 sandbox.set_inputs(*inputs);
                 reset_counters(sandbox)?;
-                sandbox.migrate(sql)?;
+                migration::run(sandbox, sql, rust_steps)?;
                 sandbox.connection.pragma_update(None, "user_version", version)?;
                 record_migration(&sandbox.connection, *version, sql)?;
             }
@@ -86,8 +89,8 @@ impl Step {
 }
 
 /// `last_insert_rowid()` and `changes()` belong to the connection, so they would be 0 on a node
-/// that has just restarted, and something else on the others. The only way to reset them without
-/// unsafe code is to run statements that leave them at 0.
+/// that has just restarted, and something else on the others. SQLite has no call that resets
+/// both, so we run statements that leave them at 0.
 fn reset_counters(sandbox: &Sandbox) -> rusqlite::Result<()> {
     if sandbox.connection.last_insert_rowid() != 0 {
         sandbox.execute_own("REPLACE INTO little_raft_scratch (rowid) VALUES (0)", [])?;
@@ -111,7 +114,7 @@ impl Written {
         sandbox.reset_ticks();
         let mut statement = sandbox.prepare(Author::Replay, &self.sql)?;
         self.bind(&mut statement)?;
-        sandbox.run_as(Author::Replay, |_| run_to_end(&mut statement))
+        sandbox.run_write(Author::Replay, || run_to_end(&mut statement)).map(drop)
     }
 
     pub(crate) fn bind(&self, statement: &mut Statement<'_>) -> rusqlite::Result<()> {
@@ -139,10 +142,8 @@ pub(crate) fn values_of(
 pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
     debug_assert!(sandbox.connection.is_autocommit());
     sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
-    // The rollback has undone a migration in the file, but not in what the connection has cached.
-    if steps.iter().any(|step| matches!(step, Step::Migrate { .. })) {
-        sandbox.reload_schema()?;
-    }
+    // The rollback has undone migrations and settings in the file, but not in the connection's caches.
+    sandbox.reload_schema()?;
     steps.iter().try_for_each(|step| step.run(sandbox))
 }
 

@@ -11,8 +11,11 @@ use rusqlite::hooks::{AuthAction, AuthContext};
 /// How the names of our own tables begin.
 pub(crate) const OWN_PREFIX: &str = "little_raft_";
 
-pub(crate) const TEMPORARY: &str = "temporary tables, views and triggers are not allowed, because \
-    a node loses them when it restarts. Use a WITH clause, or an ordinary table or trigger";
+pub(crate) const TEMPORARY: &str = "temporary tables, views and triggers are only allowed in a \
+    migration that drops them again, because a node loses them when it restarts";
+
+pub(crate) const TIME_ZONE: &str = "the modifiers 'localtime' and 'utc' are not allowed, because the \
+    nodes may be in different time zones. Times are in UTC: add an offset such as '+2 hours'";
 
 pub(crate) const SNIPPET: &str = "snippet() needs a method with `&self`, because it can falsely \
     report that the machine is out of memory, which in a write would stop every node";
@@ -78,9 +81,9 @@ pub(crate) fn judge(author: Author, context: &AuthContext<'_>) -> Verdict {
         AuthAction::Attach { .. } | AuthAction::Detach { .. } => {
             Verdict::Refuse("ATTACH is not allowed, because only one database is replicated")
         }
-        // `schema::check_temporary_objects` looks for these when the migration has finished.
-        AuthAction::CreateTempTrigger { .. } if author == Author::Migration => Verdict::Allow,
-        _ if is_temporary => Verdict::Refuse(TEMPORARY),
+        AuthAction::Pragma { .. } => Verdict::Refuse(TEMPORARY),
+        // After a migration, `schema::check_temporary_objects` looks for any that are left.
+        _ if is_temporary && author != Author::Migration => Verdict::Refuse(TEMPORARY),
         _ if author != Author::Migration => Verdict::Refuse(
             "a method cannot change the schema, or run ANALYZE or REINDEX: add a migration",
         ),
@@ -88,10 +91,15 @@ pub(crate) fn judge(author: Author, context: &AuthContext<'_>) -> Verdict {
     }
 }
 
-fn judge_function(author: Author, name: &str) -> Verdict {
+pub(crate) fn judge_function(author: Author, name: &str) -> Verdict {
     match name {
         "snippet" if author != Author::Query => Verdict::Refuse(SNIPPET),
-        "load_extension" => Verdict::Refuse("extensions are not supported"),
+        "load_extension" => {
+            Verdict::Refuse("link the extension into the program, and use `Extensions::load`")
+        }
+        "total_changes" => Verdict::Refuse(
+            "total_changes() is not allowed, because it counts from the start of each node. Use changes()",
+        ),
         // These return an address in memory, a random marker, and the name of the compiler.
         "fts3_tokenizer" | "fts5_locale" | "sqlite_compileoption_get" => Verdict::Refuse(
             "this function is not allowed, because its result differs between nodes",
@@ -101,9 +109,6 @@ fn judge_function(author: Author, name: &str) -> Verdict {
 }
 
 fn judge_read(author: Author, table: &str, column: &str) -> Verdict {
-    if table.eq_ignore_ascii_case("dbstat") {
-        return NO_DBSTAT;
-    }
     // Page numbers differ between nodes. We hide them instead of refusing, so that
     // `SELECT * FROM sqlite_schema` works. SQLite itself reads them to drop a table.
     if author != Author::Migration && table == "sqlite_master" && column == "rootpage" {
@@ -127,8 +132,6 @@ fn judge_pragma(author: Author, name: &str, has_value: bool) -> Verdict {
         _ if INSPECTING_PRAGMAS.contains(&name) => Verdict::Allow,
         "page_size" if !has_value => Verdict::Allow,
         "application_id" | "user_version" if !has_value || is_migration => Verdict::Allow,
-        // The usual recipe for changing a table has these, and we do what they ask for anyway.
-        "foreign_keys" | "defer_foreign_keys" if is_migration => Verdict::Ignore,
         // FTS5 asks this to learn whether another connection has written, which never happens.
         "data_version" => Verdict::Ignore,
         _ => Verdict::Refuse(
@@ -150,6 +153,7 @@ fn judge_schema_change(action: AuthAction<'_>) -> Verdict {
         AuthAction::CreateTable { table_name }
         | AuthAction::CreateIndex { table_name, .. }
         | AuthAction::CreateTrigger { table_name, .. }
+        | AuthAction::CreateTempTrigger { table_name, .. }
         | AuthAction::AlterTable { table_name, .. }
         | AuthAction::DropTable { table_name } => judge_table(table_name),
         _ => Verdict::Allow,
@@ -160,6 +164,9 @@ const NO_DBSTAT: Verdict =
     Verdict::Refuse("dbstat is not allowed, because the pages of each node are different");
 
 fn judge_table(table: &str) -> Verdict {
+    if table.eq_ignore_ascii_case("dbstat") {
+        return NO_DBSTAT;
+    }
     if has_prefix(table, OWN_PREFIX) {
         return Verdict::Refuse("tables whose names begin with little_raft_ belong to the node");
     }

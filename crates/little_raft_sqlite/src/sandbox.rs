@@ -2,15 +2,15 @@
 
 use crate::error::Error;
 use crate::functions::{Functions, Inputs, MAX_LENGTH};
-use crate::rules::{Author, SNIPPET, Verdict, judge};
+use crate::native;
+use crate::rules::{Author, SNIPPET, TIME_ZONE, Verdict, judge};
 use crate::schema::{self, GREATEST_ROWID};
-use little_raft_node::{StoreResult, should_yield};
+use little_raft_node::should_yield;
 use rusqlite::config::DbConfig;
-use rusqlite::fallible_iterator::FallibleIterator;
-use rusqlite::hooks::{Action, AuthContext, Authorization};
+use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
-use rusqlite::{Batch, CachedStatement, Connection, Params, Statement};
-use std::cell::RefCell;
+use rusqlite::{CachedStatement, Connection, ErrorCode, Params, Statement};
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::mem::{replace, take};
@@ -26,6 +26,17 @@ const INSTRUCTIONS_PER_TICK: i32 = 1000;
 /// rows, and takes about as long as the checkpoint that it costs to move the read to a view.
 const TICKS_OF_A_QUICK_READ: u32 = 100;
 
+/// The modules of virtual tables that come with SQLite.
+const BUILT_IN_MODULES: [&str; 8] =
+    ["fts3", "fts3tokenize", "fts4", "fts4aux", "fts5", "fts5vocab", "rtree", "rtree_i32"];
+
+/// The tables that a statement of a migration may change, directly or through triggers.
+#[derive(Debug, Default)]
+pub(crate) struct Targets {
+    pub(crate) inserts: BTreeSet<String>,
+    pub(crate) deletes: BTreeSet<String>,
+}
+
 /// What the hooks of a connection share with the code that runs its statements.
 #[derive(Debug, Default)]
 struct Hooks {
@@ -33,6 +44,11 @@ struct Hooks {
     /// Why the authorizer refused the latest statement. SQLite only says "not authorized".
     refusal: Option<&'static str>,
     has_written_greatest_rowid: bool,
+    targets: Targets,
+    /// The tables in which full-text indexes keep their settings.
+    settings_tables: BTreeSet<String>,
+    /// Whether one of those may have been written since the schema was loaded.
+    has_changed_settings: bool,
     /// How long the present call has run.
     ticks: u32,
 }
@@ -43,8 +59,8 @@ pub(crate) struct Sandbox {
     pub(crate) connection: Connection,
     hooks: Arc<Mutex<Hooks>>,
     functions: Functions,
-    /// See [`schema::indexed_functions`].
-    indexed_functions: RefCell<BTreeSet<&'static str>>,
+    /// Whether the schema has a virtual table of an extension.
+    has_extension_tables: Cell<bool>,
     /// The database file, if there is one, so that we can fsync it. Closing it would release SQLite's
     /// POSIX locks too. So all our connections share it, and it must come after `connection`.
     pub(crate) file: Option<Arc<File>>,
@@ -54,7 +70,6 @@ impl Sandbox {
     pub(crate) fn new(mut connection: Connection) -> rusqlite::Result<Sandbox> {
         connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_LENGTH)?;
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         // Otherwise plain SQL can corrupt the file, by writing to the tables behind an FTS index.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         connection.execute_batch(temp_store())?;
@@ -72,21 +87,44 @@ impl Sandbox {
         }))?;
         let shared = hooks.clone();
         connection.progress_handler(INSTRUCTIONS_PER_TICK, Some(move || lock(&shared).tick()))?;
-        Ok(Sandbox {
+        let sandbox = Sandbox {
             connection,
             hooks,
             functions,
-            indexed_functions: RefCell::default(),
+            has_extension_tables: Cell::new(false),
             file: None,
-        })
+        };
+        sandbox.enforce_foreign_keys(true)?;
+        sandbox.allow_quoted_strings(false)?;
+        Ok(sandbox)
+    }
+
+    /// `PRAGMA foreign_keys` does nothing inside a transaction, but this setting works.
+    pub(crate) fn enforce_foreign_keys(&self, is_on: bool) -> rusqlite::Result<()> {
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on).map(drop)
+    }
+
+    /// Sets whether a name in double quotes is a string if there is no such column, as it is by default.
+    /// `WHERE "deleted_at" IS NOT NULL` would then match every row until a migration adds that column.
+    pub(crate) fn allow_quoted_strings(&self, is_on: bool) -> rusqlite::Result<()> {
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, is_on)?;
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, is_on).map(drop)
+    }
+
+    /// Sets SQLite's count of deferred violations to 0, as a commit would. The count can become
+    /// negative. It would then hide the violation of a later call, but only on the nodes that have made
+    /// no checkpoint in between, or it would fail that checkpoint.
+    pub(crate) fn reset_deferred_keys(&self) -> rusqlite::Result<()> {
+        // This pragma acts when it is compiled. Running it would also expire all cached statements.
+        self.connection.prepare("PRAGMA defer_foreign_keys = OFF").map(drop)
     }
 
     pub(crate) fn inputs(&self) -> Inputs {
-        self.functions.lock().inputs
+        *self.functions.inputs()
     }
 
     pub(crate) fn set_inputs(&self, inputs: Inputs) {
-        self.functions.lock().inputs = inputs;
+        *self.functions.inputs() = inputs;
     }
 
     /// Gives a new call its full time before it counts as slow.
@@ -97,29 +135,32 @@ impl Sandbox {
     /// Runs statements of the user's. Afterwards, [`explain`](Self::explain) and
     /// [`check_writes`](Self::check_writes) tell what they did wrong.
     pub(crate) fn run_as<R>(&self, author: Author, run: impl FnOnce(&Connection) -> R) -> R {
-        /// Restores the author even if the user's code panics while it reads a row.
+        /// Restores the author and the clock even if the user's code panics while it reads a row.
         struct Restore<'a> {
             hooks: &'a Mutex<Hooks>,
             author: Author,
+            clock: Option<u64>,
         }
         impl Drop for Restore<'_> {
             fn drop(&mut self) {
                 lock(self.hooks).author = self.author;
+                native::replace_clock(self.clock);
             }
         }
         let previous = replace(&mut lock(&self.hooks).author, author);
-        let _restore = Restore { hooks: &self.hooks, author: previous };
+        let clock = native::replace_clock(Some(self.inputs().time));
+        let _restore = Restore { hooks: &self.hooks, author: previous, clock };
         // A row may be read with further statements, whose findings add to those of the first.
         if previous == Author::Library {
             self.take_refusal();
             lock(&self.hooks).has_written_greatest_rowid = false;
-            self.functions.lock().clock_readers.clear();
+            self.take_targets();
         }
         run(&self.connection)
     }
 
     fn take_refusal(&self) -> Option<&'static str> {
-        let of_function = self.functions.lock().refusal.take();
+        let of_function = native::take_time_zone_refusal().then_some(TIME_ZONE);
         lock(&self.hooks).refusal.take().or(of_function)
     }
 
@@ -134,57 +175,36 @@ impl Sandbox {
         if take(&mut lock(&self.hooks).has_written_greatest_rowid) {
             return Err(Error::refused(GREATEST_ROWID));
         }
-        let clock_readers = take(&mut self.functions.lock().clock_readers);
-        match clock_readers.intersection(&self.indexed_functions.borrow()).next() {
-            Some(name) => Err(Error::refused(format!(
-                "a write cannot give 'now' to {name}(), because an index or a generated column \
-                 uses that function. Give it CURRENT_TIMESTAMP instead"
-            ))),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Runs a migration inside the open transaction. After an error, the caller must roll back.
-    pub(crate) fn migrate(&self, sql: &str) -> StoreResult<()> {
-        // The usual way to change a table is to copy it and drop the original. With foreign keys
-        // on, the drop would cascade, and silently delete the rows that refer to the table.
-        // `PRAGMA foreign_keys` does nothing inside a transaction, but this setting works.
-        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
-        let result = self.run_as(Author::Migration, |connection| {
-            let mut batch = Batch::new(connection, sql);
-            while let Some(mut statement) = batch.next()? {
-                run_to_end(&mut statement)?;
-            }
-            // A migration can change the meaning of an expression. For example, SQLite takes `"done"`
-            // for a string until a column gets that name. A later write would then find the index
-            // corrupt, on every node.
-            for index in schema::computed_indexes(connection)? {
-                connection.execute(&format!("REINDEX main.{index}"), [])?;
-            }
-            Ok(())
-        });
-        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
-        result.map_err(|error| self.explain(&error))?;
-        schema::check_temporary_objects(&self.connection)?;
-        self.accept_schema()
+    /// The targets of the statement that was just compiled.
+    pub(crate) fn take_targets(&self) -> Targets {
+        take(&mut lock(&self.hooks).targets)
     }
 
-    /// Checks a schema that a migration or somebody else has written, and begins to use it.
-    pub(crate) fn accept_schema(&self) -> StoreResult<()> {
-        // With these samples, the planner evaluates `date('now')` while it compiles a statement, so
-        // the plan would depend on how long the statement has been in a node's cache.
-        if self.connection.table_exists(None, "sqlite_stat4")? {
-            self.connection.execute("DELETE FROM sqlite_stat4", [])?;
+    /// Runs a statement of a method that writes, and returns how many rows it changed.
+    ///
+    /// SQLite expects a virtual table to undo its own work if it fails in the middle of a row. Not every
+    /// extension does, so we give the statement a savepoint. A violated constraint is left to its
+    /// conflict rule, because `OR FAIL` has to keep the earlier rows.
+    pub(crate) fn run_write(
+        &self, author: Author, run: impl FnOnce() -> rusqlite::Result<()>,
+    ) -> rusqlite::Result<u64> {
+        let needs_savepoint = self.has_extension_tables.get();
+        if needs_savepoint {
+            self.execute_own("SAVEPOINT little_raft_statement", [])?;
         }
-        // A savepoint makes full-text indexes write what they have buffered, before the reload
-        // replaces them with new instances.
-        self.connection.execute_batch("SAVEPOINT flush; RELEASE flush")?;
-        self.reload_schema()?;
-        // This fails if a virtual table cannot be opened, which an export would take for damage.
-        self.connection.prepare("PRAGMA integrity_check")?;
-        self.check_writes()?;
-        schema::check_stored_columns(&self.connection)?;
-        schema::check_foreign_keys(&self.connection)
+        let result = self.run_as(author, |connection| run().map(|()| connection.changes()));
+        if needs_savepoint && !self.connection.is_autocommit() {
+            if let Err(error) = &result
+                && error.sqlite_error_code() != Some(ErrorCode::ConstraintViolation)
+            {
+                self.execute_own("ROLLBACK TO little_raft_statement", [])?;
+            }
+            self.execute_own("RELEASE little_raft_statement", [])?;
+        }
+        result
     }
 
     /// Makes this connection forget all that it knows about the schema and the statistics, so that
@@ -198,8 +218,20 @@ impl Sandbox {
         }
         self.connection.flush_prepared_statement_cache();
         self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
-        self.indexed_functions.replace(schema::indexed_functions(&self.connection)?);
+        let tables = schema::virtual_tables(&self.connection)?;
+        self.has_extension_tables
+            .set(tables.values().any(|module| !BUILT_IN_MODULES.contains(&module.as_str())));
+        let mut hooks = lock(&self.hooks);
+        hooks.settings_tables = tables.keys().map(|table| format!("{table}_config")).collect();
+        hooks.has_changed_settings = false;
         Ok(())
+    }
+
+    /// Makes full-text indexes read their settings again, if a call may have changed them. Up to
+    /// SQLite 3.54.1, a `rank` that was rolled back would otherwise stay in force until a restart.
+    pub(crate) fn reload_changed_settings(&self) -> rusqlite::Result<()> {
+        let has_changed = lock(&self.hooks).has_changed_settings;
+        if has_changed { self.reload_schema() } else { Ok(()) }
     }
 
     /// Runs a statement of our own that is needed often.
@@ -230,6 +262,18 @@ impl Sandbox {
 
 impl Hooks {
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
+        match context.action {
+            AuthAction::Insert { table_name } if self.author == Author::Migration => {
+                self.targets.inserts.insert(table_name.into());
+            }
+            AuthAction::Delete { table_name } if self.author == Author::Migration => {
+                self.targets.deletes.insert(table_name.into());
+            }
+            AuthAction::Insert { table_name } => {
+                self.has_changed_settings |= self.settings_tables.contains(table_name);
+            }
+            _ => {}
+        }
         match judge(self.author, context) {
             Verdict::Allow => Authorization::Allow,
             Verdict::Ignore => Authorization::Ignore,

@@ -1,12 +1,12 @@
-//! Questions about the schema and the rows as a whole. None of them is asked during a call.
+//! Questions about the schema and the rows as a whole.
 
-use crate::error::{Error, ErrorKind};
-use crate::functions::DATE_FUNCTIONS;
+use crate::error::Error;
+use crate::lexer;
 use crate::rules::{OWN_PREFIX, TEMPORARY};
 use little_raft_node::StoreResult;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 pub(crate) const GREATEST_ROWID: &str = "the rowid 9223372036854775807 is not allowed, because \
@@ -14,18 +14,20 @@ pub(crate) const GREATEST_ROWID: &str = "the rowid 9223372036854775807 is not al
 
 /// A row of `sqlite_schema`.
 #[derive(Debug, Hash)]
-struct Object {
-    kind: String,
-    name: String,
-    sql: String,
+pub(crate) struct Object {
+    pub(crate) kind: String,
+    pub(crate) name: String,
+    /// The table or view to which an index or a trigger belongs. Otherwise the same as `name`.
+    pub(crate) table: String,
+    pub(crate) sql: String,
 }
 
 /// The user's tables, indexes, views and triggers.
-fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
-    let query = "SELECT type, name, sql FROM sqlite_schema
+pub(crate) fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
+    let query = "SELECT type, name, tbl_name, sql FROM sqlite_schema
         WHERE sql NOT NULL AND instr(name, ?) != 1 ORDER BY name";
     let object = |row: &rusqlite::Row<'_>| {
-        Ok(Object { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)? })
+        Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
     };
     connection.prepare(query)?.query_map([OWN_PREFIX], object)?.collect()
 }
@@ -60,103 +62,40 @@ pub(crate) fn computed_indexes(connection: &Connection) -> rusqlite::Result<Vec<
     connection.prepare(query)?.query_map([], |row| row.get(0))?.collect()
 }
 
-/// The date functions whose results are stored in an index or a generated column.
-///
-/// SQLite refuses `'now'` in those places, because the entry of a row must not change over time.
-/// Our wrappers cannot see where they are called from, so a write may not give `'now'` to any of
-/// these functions at all.
-pub(crate) fn indexed_functions(
+/// One of `table`, `view`, `virtual` and `shadow`, or `None` if there is no such table.
+pub(crate) fn table_type(connection: &Connection, name: &str) -> rusqlite::Result<Option<String>> {
+    connection
+        .query_row("SELECT type FROM pragma_table_list(?)", [name], |row| row.get(0))
+        .optional()
+}
+
+/// The module of each virtual table, such as `fts5`, by the name of the table.
+pub(crate) fn virtual_tables(
     connection: &Connection,
-) -> rusqlite::Result<BTreeSet<&'static str>> {
-    let mut functions = BTreeSet::new();
-    for object in objects(connection)? {
-        let tokens = tokens(&object.sql);
-        let stored = match object.kind.as_str() {
-            "index" => tokens,
-            "table" => generated_columns(tokens),
-            _ => continue,
-        };
-        for function in &DATE_FUNCTIONS {
-            if stored.windows(2).any(|pair| pair == [function.name, "("]) {
-                functions.insert(function.name);
-            }
-        }
-    }
-    Ok(functions)
+) -> rusqlite::Result<BTreeMap<String, String>> {
+    // SQLite normalizes the first words of a definition.
+    let tables = objects(connection)?.into_iter().filter(|it| it.sql.starts_with("CREATE VIRTUAL"));
+    Ok(tables.filter_map(|it| Some((it.name, lexer::word_after(&it.sql, &["using"])?))).collect())
 }
 
-/// Keeps the tokens of a `CREATE TABLE` that are inside an `AS (…)`.
-fn generated_columns(tokens: Vec<String>) -> Vec<String> {
-    let mut kept = Vec::new();
-    let mut depth = 0;
-    let mut follows_as = false;
-    for token in tokens {
-        match token.as_str() {
-            "(" if follows_as || depth > 0 => depth += 1,
-            ")" if depth > 0 => depth -= 1,
-            _ => {}
-        }
-        follows_as = token == "as";
-        if depth > 0 {
-            kept.push(token);
-        }
-    }
-    kept
-}
-
-/// Splits valid SQL into its names, keywords and parentheses, in lower case. We need this for two
-/// facts about a schema that no pragma reveals.
-fn tokens(sql: &str) -> Vec<String> {
-    let is_letter = |it: char| it.is_ascii_alphanumeric() || it == '_' || !it.is_ascii();
-    let mut tokens = Vec::new();
-    let mut rest = sql;
-    while let Some(first) = rest.chars().next() {
-        let until = |start: usize, end: &str| rest[start..].split_once(end).unwrap_or(("", ""));
-        let (token, after) = match first {
-            '-' if rest.starts_with("--") => ("", until(2, "\n").1),
-            '/' if rest.starts_with("/*") => ("", until(2, "*/").1),
-            '\'' => ("", until(1, "'").1),
-            '"' | '`' => until(1, &rest[..1]),
-            '[' => until(1, "]"),
-            '(' | ')' => rest.split_at(1),
-            _ if is_letter(first) => {
-                rest.split_at(rest.find(|it| !is_letter(it)).unwrap_or(rest.len()))
-            }
-            _ => ("", &rest[1..]),
-        };
-        if !token.is_empty() {
-            tokens.push(token.to_ascii_lowercase());
-        }
-        rest = after;
-    }
-    tokens
-}
-
-/// Fails if a foreign key is violated, or deferred.
-///
-/// SQLite checks a deferred key at `COMMIT`, which we run only at a checkpoint. By then the call
-/// that violated it has long been answered, and the checkpoint would fail on every node.
-pub(crate) fn check_foreign_keys(connection: &Connection) -> StoreResult<()> {
-    let is_deferred = |words: &[String]| {
-        words[0] != "not" && words[1..] == ["deferrable", "initially", "deferred"]
-    };
-    for Object { kind, name, sql } in objects(connection)? {
-        if kind == "table" && tokens(&sql).windows(4).any(is_deferred) {
-            return Err(Box::new(Error::refused(format!(
-                "the table {name} has a deferred foreign key, which cannot be checked at the end \
-                 of a call. Remove DEFERRABLE INITIALLY DEFERRED, and insert parents first"
-            ))));
-        }
-    }
+/// Describes the first row that violates a foreign key.
+pub(crate) fn first_orphan(connection: &Connection) -> rusqlite::Result<Option<String>> {
     let describe = |row: &rusqlite::Row<'_>| {
         let table: String = row.get("table")?;
         let parent: String = row.get("parent")?;
         Ok(format!("the table {table} has a row whose foreign key refers to no row of {parent}"))
     };
-    match connection.query_row("PRAGMA foreign_key_check", [], describe).optional()? {
-        Some(violation) => Err(Box::new(Error::new(ErrorKind::ForeignKey, violation))),
-        None => Ok(()),
-    }
+    connection.query_row("PRAGMA foreign_key_check", [], describe).optional()
+}
+
+/// Counts the rows that refer to a missing row of `parent`, and that `ON DELETE` would have changed.
+pub(crate) fn missed_cascades(connection: &Connection, parent: &str) -> rusqlite::Result<u64> {
+    let query = r#"SELECT count(*) FROM sqlite_schema AS tables
+        CROSS JOIN pragma_foreign_key_list(tables.name) AS keys
+        CROSS JOIN pragma_foreign_key_check(tables.name) AS orphans
+        WHERE tables.type = 'table' AND keys."table" = ? COLLATE NOCASE AND keys.seq = 0
+            AND keys.on_delete NOT IN ('NO ACTION', 'RESTRICT') AND orphans.fkid = keys.id"#;
+    connection.query_row(query, [parent], |row| row.get(0))
 }
 
 /// Fails if a table has a `STORED` generated column.
@@ -188,8 +127,8 @@ pub(crate) fn check_temporary_objects(connection: &Connection) -> StoreResult<()
 
 /// Fails if there is a `dbstat` table, which describes the pages of one node's file.
 pub(crate) fn check_virtual_tables(connection: &Connection) -> StoreResult<()> {
-    for Object { name, sql, .. } in objects(connection)? {
-        if tokens(&sql).windows(2).any(|pair| pair == ["using", "dbstat"]) {
+    for (name, module) in virtual_tables(connection)? {
+        if module == "dbstat" {
             return Err(format!(
                 "the table {name} uses dbstat, which differs between nodes: drop it"
             )

@@ -4,19 +4,21 @@
 //! A copy is always made of pages, never of SQL text. A dump would create indexes and triggers in
 //! another order, which changes the order in which they fire, and it would lose the rowids.
 
-use crate::database::{Database, Place};
+use crate::database::{Database, Place, Program};
 use crate::error::is_of_machine;
+use crate::extensions::{Extend, Extensions};
 use crate::functions::Inputs;
 use crate::redo::{self, Step};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
-use crate::{schema, wal};
+use crate::scrub::Pages;
+use crate::{acceptance, migration, native, schema, wal};
 use little_raft_node::{Export, Records, StoreResult};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use std::fs::{self, File};
 use std::hash::Hasher;
-use std::io::{self, Read};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -26,17 +28,21 @@ const INDEX_FILE: &str = "db.sqlite-shm";
 /// How the names of the temporary files of exports begin.
 const EXPORT_PREFIX: &str = "export-";
 
-/// The oldest SQLite that we have tested. In older ones, a setting of a full-text index stays in
-/// force after its call was rolled back.
-const OLDEST_SQLITE: i32 = 3_055_000;
+/// The oldest SQLite that we test, which is the one in rusqlite 0.42.
+const OLDEST_SQLITE: i32 = 3_054_001;
+
+/// Makes each commit give its free pages back. It has to be set before the first page is written.
+const SHRINK: &str = "PRAGMA auto_vacuum = FULL";
 
 /// `FULL` makes a commit durable before it returns. A cache of 32 MB holds what a busy second
 /// changes, so that no page is written twice, and a log that a large migration has blown up shrinks
-/// back to twice that. `wal.rs` explains why we turn off the automatic checkpoint.
+/// back to twice that. `wal.rs` explains why we turn off the automatic checkpoint, and `scrub.rs`
+/// what `secure_delete` is for.
 const SETTINGS: &str = "
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = FULL;
     PRAGMA wal_autocheckpoint = 0;
+    PRAGMA secure_delete = FAST;
     PRAGMA cache_size = -32768;
     PRAGMA journal_size_limit = 67108864;";
 
@@ -78,7 +84,17 @@ impl Database {
     /// # Errors
     /// If a migration fails.
     pub fn in_memory(migrations: &'static [&'static str]) -> StoreResult<Database> {
-        let mut database = Database::connect(Place::Memory, migrations)?;
+        Database::in_memory_with(migrations, |_| Ok(()))
+    }
+
+    /// Like [`in_memory`](Self::in_memory), for a program that has [`Extensions`].
+    ///
+    /// # Errors
+    /// If `extend` or a migration fails.
+    pub fn in_memory_with(
+        migrations: &'static [&'static str], extend: Extend,
+    ) -> StoreResult<Database> {
+        let mut database = Database::connect(Place::Memory, Program { migrations, extend })?;
         database.create()?;
         for version in (2..).take(migrations.len().saturating_sub(1)) {
             migrate(&mut database, version)?;
@@ -87,16 +103,27 @@ impl Database {
         Ok(database)
     }
 
-    fn connect(place: Place, migrations: Migrations) -> StoreResult<Database> {
+    fn connect(place: Place, program: Program) -> StoreResult<Database> {
         if rusqlite::version_number() < OLDEST_SQLITE {
             let version = rusqlite::version();
             return Err(format!("SQLite {version} is too old: use the one in rusqlite").into());
         }
-        let connection = match &place {
-            Place::Directory(dir) => Connection::open(dir.join(FILE))?,
-            Place::Memory | Place::View => Connection::open_in_memory()?,
+        let path = match &place {
+            Place::Directory(dir) => dir.join(FILE),
+            Place::Memory | Place::View => ":memory:".into(),
         };
-        let mut sandbox = Sandbox::new(connection)?;
+        let mut sandbox = Sandbox::new(native::open(&path, OpenFlags::default())?)?;
+        let local_time =
+            |it: &Connection| it.query_row("SELECT time('now', 'localtime')", [], |_| Ok(()));
+        if sandbox.run_as(Author::Method, local_time).is_ok() {
+            return Err(
+                "SQL can see this machine's time zone: build SQLite without SQLITE_UNTESTABLE"
+                    .into(),
+            );
+        }
+        if pragma(&sandbox.connection, "page_count")? == 0 {
+            sandbox.connection.execute_batch(SHRINK)?;
+        }
         if let Place::Directory(dir) = &place {
             sandbox.file = Some(Arc::new(File::options().write(true).open(dir.join(FILE))?));
         }
@@ -106,7 +133,7 @@ impl Database {
             wal::trim(&sandbox.connection, &dir.join(LOG_FILE))?;
         }
         sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
-        Ok(Database::new(sandbox, place, migrations, 0))
+        Ok(Database::new(sandbox, place, program, 0)?)
     }
 
     fn has_own_tables(&self) -> rusqlite::Result<bool> {
@@ -117,8 +144,15 @@ impl Database {
     fn create(&mut self) -> StoreResult<()> {
         self.sandbox.connection.execute_batch(CREATE_OWN_TABLES)?;
         // Each node does this by itself, before there is a cluster time, so the clock says 1970.
-        let result = self.run_migration(1, Inputs::default());
-        result.map_err(|error| format!("the first migration failed: {error}").into())
+        self.run_migration(1, Inputs::default())?;
+        if self.draws > 0 {
+            return Err(
+                "migration 1 draws random numbers, which would be the same in every cluster, \
+                because it runs before there is one. Put an empty migration in front of it"
+                    .into(),
+            );
+        }
+        Ok(())
     }
 
     /// Begins to use a database that this node or another one has written.
@@ -131,6 +165,13 @@ impl Database {
         let (written_by, draws): (String, u64) =
             connection.query_row(query, [], |row| row.try_into())?;
         self.draws = draws;
+        let query = "SELECT sql FROM little_raft_migrations ORDER BY version DESC";
+        let latest: String = connection.query_row(query, [], |row| row.get(0))?;
+        migration::check_result(&self.sandbox, &latest).map_err(|error| {
+            format!(
+                "this program cannot use the database. Has it lost one of its extensions? {error}"
+            )
+        })?;
         if written_by != engine() {
             // An index on `round(price, 2)` holds what the other version computed. If ours rounds
             // differently, it misses rows, or reports the file as corrupt.
@@ -159,7 +200,7 @@ impl Database {
         let query = "SELECT sql FROM little_raft_migrations ORDER BY version";
         let mut statement = self.sandbox.connection.prepare(query)?;
         let applied = statement.query_map([], |row| row.get::<_, String>(0))?;
-        for (index, (applied, listed)) in applied.zip(self.migrations).enumerate() {
+        for (index, (applied, listed)) in applied.zip(self.program.migrations).enumerate() {
             let applied = applied?;
             if applied != *listed {
                 return Err(format!(
@@ -174,10 +215,11 @@ impl Database {
     }
 
     fn run_migration(&mut self, version: u32, inputs: Inputs) -> StoreResult<()> {
-        let sql = version.checked_sub(1).and_then(|index| self.migrations.get(index as usize));
+        let sql =
+            version.checked_sub(1).and_then(|index| self.program.migrations.get(index as usize));
         let sql = sql.ok_or_else(|| format!("the program has no migration {version}"))?;
-        let step = Step::Migrate { version, sql, inputs };
-        step.run(&self.sandbox)?;
+        let step = Step::Migrate { version, sql, rust_steps: self.rust_steps.clone(), inputs };
+        step.run(&self.sandbox).map_err(|error| format!("migration {version}: {error}"))?;
         self.draws = self.sandbox.inputs().draws;
         self.steps.get_mut().push(step);
         Ok(())
@@ -193,7 +235,7 @@ impl Database {
     /// Closes the database, lets `write` create a new file in its place, and opens that.
     fn replace_file(&mut self, write: impl FnOnce(&Path) -> StoreResult<()>) -> StoreResult<()> {
         let dir = self.dir()?.clone();
-        *self = Database::connect(Place::Memory, self.migrations)?;
+        *self = Database::connect(Place::Memory, self.program)?;
         // SQLite normally deletes its own log when we close the database, but silently keeps it after
         // a disk error. It would then apply the old database's pages to the new one.
         for suffix in ["", "-wal", "-shm", "-journal"] {
@@ -203,18 +245,18 @@ impl Database {
             }
         }
         write(&dir.join(FILE))?;
-        *self = Database::connect(Place::Directory(dir), self.migrations)?;
+        *self = Database::connect(Place::Directory(dir), self.program)?;
         Ok(())
     }
 
     /// A second connection that keeps seeing the last checkpoint, whatever this one does next.
-    fn snapshot(&self) -> StoreResult<Sandbox> {
+    fn snapshot(&self) -> StoreResult<Database> {
         let mut sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
         sandbox.file.clone_from(&self.sandbox.file);
         sandbox.connection.execute_batch("BEGIN")?;
         // A transaction takes its snapshot at its first read, not at `BEGIN`.
         sandbox.connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))?;
-        Ok(sandbox)
+        Ok(Database::new(sandbox, Place::View, self.program, self.draws)?)
     }
 }
 
@@ -236,7 +278,11 @@ fn create_private(path: &Path) -> io::Result<File> {
 
 fn open_read_only(file: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    Connection::open_with_flags(file, flags)
+    native::open(file, flags)
+}
+
+fn pragma(connection: &Connection, name: &str) -> rusqlite::Result<i64> {
+    connection.pragma_query_value(None, name, |row| row.get(0))
 }
 
 /// Copies a database in steps, and calls `between_steps` after all but the last. `from` must be in a
@@ -271,6 +317,11 @@ fn check_room(path: &Path) -> io::Result<()> {
 
 /// Opens the database in this directory, or creates it with the first migration.
 pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
+    open_with(dir, migrations, |_| Ok(()))
+}
+
+/// Like [`open`], for a program that has extensions.
+pub fn open_with(dir: &Path, migrations: Migrations, extend: Extend) -> StoreResult<Database> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         // A crash during an export left this behind.
@@ -280,7 +331,8 @@ pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
     }
     wal::rewrite(&dir.join(LOG_FILE))?;
     wal::invalidate_index(&dir.join(INDEX_FILE))?;
-    let mut database = Database::connect(Place::Directory(dir.into()), migrations)?;
+    let mut database =
+        Database::connect(Place::Directory(dir.into()), Program { migrations, extend })?;
     match database.has_own_tables()? {
         true => database.resume()?,
         false => database.create()?,
@@ -311,6 +363,7 @@ pub fn checkpoint(
     }
     let update = "UPDATE little_raft_state SET engine = ?, draws = ?";
     sandbox.execute_own(update, (engine(), database.draws))?;
+    sandbox.reset_deferred_keys()?;
     sandbox.connection.execute_batch("COMMIT")?;
     database.steps.get_mut().clear();
     wal::backfill_if_due(sandbox)?;
@@ -323,17 +376,19 @@ pub fn checkpoint(
 pub fn export(database: &Database) -> StoreResult<Export> {
     let snapshot = database.snapshot()?;
     // We open all files now, because the node may delete the directory before the export has run.
-    let mut file = tempfile::Builder::new().prefix(EXPORT_PREFIX).tempfile_in(database.dir()?)?;
+    let file = tempfile::Builder::new().prefix(EXPORT_PREFIX).tempfile_in(database.dir()?)?;
     let mut copy = Connection::open(file.path())?;
     copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     Ok(Box::new(move |to| {
-        check_structure(&snapshot.connection).map_err(|reason| {
+        let connection = &snapshot.sandbox.connection;
+        check_structure(connection).map_err(|reason| {
             format!(
                 "this node's database is damaged or unreadable ({reason}): see \"A damaged \
                  database\" in the documentation of little_raft_sqlite"
             )
         })?;
-        copy_pages(&snapshot.connection, &mut copy, || {
+        let pages = Pages::of(connection)?;
+        copy_pages(connection, &mut copy, || {
             file.as_file().sync_data()?;
             check_room(file.path())
         })?;
@@ -342,8 +397,7 @@ pub fn export(database: &Database) -> StoreResult<Export> {
         // The copy need not be durable, but only an fsync reports pages that the disk has lost. We
         // would otherwise read back garbage, and the node would give it a valid checksum.
         file.as_file().sync_data()?;
-        io::copy(&mut file, to)?;
-        Ok(())
+        Ok(pages.copy_scrubbed(BufReader::new(file), to)?)
     }))
 }
 
@@ -426,7 +480,7 @@ pub fn roll_back(database: &mut Database) -> StoreResult<()> {
 
 /// A read-only database that stays at the last checkpoint.
 pub fn view(database: &Database) -> StoreResult<Database> {
-    Ok(Database::new(database.snapshot()?, Place::View, database.migrations, database.draws))
+    database.snapshot()
 }
 
 /// A hash of all that methods can see, or `None` if the database cannot be read.
@@ -458,27 +512,25 @@ pub fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
     write_durably(file, export)?;
     let connection = Connection::open(file)?;
     // In WAL mode, even a reader would have to create files beside it.
-    connection.execute_batch("PRAGMA journal_mode = DELETE")?;
+    connection.execute_batch("PRAGMA journal_mode = DELETE; PRAGMA secure_delete = ON")?;
     Ok(connection.execute_batch(DROP_OWN_TABLES)?)
 }
 
 /// Replaces the database by a copy of a plain one, and returns the version of that.
 pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
-    let source = open_read_only(file)?;
-    source.execute_batch("BEGIN")?;
-    let user_version: i64 = source.pragma_query_value(None, "user_version", |row| row.get(0))?;
-    let version = u32::try_from(user_version.max(1))?;
-    let Some(applied) = database.migrations.get(..version as usize) else {
+    let Program { migrations, extend } = database.program;
+    let source = Sandbox::new(open_read_only(file)?)?;
+    Extensions::install(&source.connection, extend)?;
+    database.replace_file(|path| copy_compacted(&source, path))?;
+    let version = u32::try_from(pragma(&database.sandbox.connection, "user_version")?.max(1))?;
+    let Some(applied) = migrations.get(..version as usize) else {
         return Err(format!(
             "its user_version is {version}, but the program has no such migration. Set PRAGMA \
              user_version to the number of migrations that the database already has"
         )
         .into());
     };
-    database.replace_file(|path| {
-        copy_pages(&source, &mut Connection::open(path)?, || check_room(path))
-    })?;
-    let expected = Database::in_memory(applied)?;
+    let expected = Database::in_memory_with(applied, extend)?;
     let sandbox = &database.sandbox;
     let connection = &sandbox.connection;
     if let Some(missing) = schema::first_missing(&expected.sandbox.connection, connection)? {
@@ -495,9 +547,22 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
         redo::record_migration(connection, version, sql)?;
     }
     check_foreign_file(sandbox)?;
+    migration::check_result(sandbox, applied[applied.len() - 1])?;
     database.draws = 0;
     checkpoint(database, &Records::new(), &[])?;
     Ok(version)
+}
+
+/// Copies a database from elsewhere, without what was deleted from it, into a file that shrinks. Unlike a
+/// plain `VACUUM`, this keeps the rowids.
+fn copy_compacted(source: &Sandbox, path: &Path) -> StoreResult<()> {
+    source.allow_quoted_strings(true)?;
+    // If the source does not shrink at all, this only affects the copy. Otherwise it would be a write.
+    if pragma(&source.connection, "auto_vacuum")? == 0 {
+        source.connection.execute_batch(SHRINK)?;
+    }
+    source.connection.execute("VACUUM INTO ?", [path.to_str().ok_or("the path is not UTF-8")?])?;
+    Ok(Connection::open(path)?.execute_batch(SHRINK)?)
 }
 
 /// Holds a database from elsewhere to the rules that our own have followed from the start.
@@ -514,5 +579,6 @@ fn check_foreign_file(sandbox: &Sandbox) -> StoreResult<()> {
     reindexed.map_err(|error| sandbox.explain(&error))?;
     schema::check_rowids(connection)?;
     schema::check_virtual_tables(connection)?;
-    sandbox.accept_schema()
+    acceptance::accept_schema(sandbox)?;
+    schema::first_orphan(connection)?.map_or(Ok(()), |violation| Err(violation.into()))
 }

@@ -74,14 +74,18 @@ pub(crate) fn trim(connection: &Connection, path: &Path) -> StoreResult<()> {
     Ok(())
 }
 
-/// Backfills if the log has grown long enough. No transaction may be open.
+/// Backfills if the log has grown long enough, or if that would make the database file shrink by a
+/// tenth. No transaction may be open.
 ///
 /// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have to
 /// stop the node.
 pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
     let Some(file) = &sandbox.file else { return Ok(()) };
     let connection = &sandbox.connection;
-    if committed_pages(connection)? < MAX_PAGES {
+    let query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
+    let needed_bytes: u64 = connection.query_row(query, [], |row| row.get(0))?;
+    let would_shrink = needed_bytes < file.metadata()?.len() / 10 * 9;
+    if committed_pages(connection)? < MAX_PAGES && !would_shrink {
         return Ok(());
     }
     // If one of the next steps fails, the log has the only good copy of some pages, so SQLite must not

@@ -164,7 +164,8 @@ fn a_database_whose_check_cannot_even_start_is_not_exported() {
 
 #[test]
 fn indexes_stay_sound_when_a_new_column_changes_the_meaning_of_their_expressions() {
-    let mut replica = Replica::new(&[r#"CREATE TABLE t (a, b AS (a = "done") UNIQUE);
+    let mut replica = Replica::new(&[r#"PRAGMA little_raft_quoted_strings;
+        CREATE TABLE t (a, b AS (a = "done") UNIQUE);
         CREATE INDEX with_condition ON t (a) WHERE a != "done";
         CREATE INDEX with_expression ON t (a = "done");
         INSERT INTO t VALUES ('done');
@@ -270,7 +271,8 @@ fn a_database_that_would_cause_trouble_later_is_not_packed() {
         ("ALTER TABLE notes RENAME text TO body", "it lacks the column notes.text"),
         ("PRAGMA user_version = 2", "it lacks the index once"),
         ("CREATE TABLE c (n REFERENCES notes); INSERT INTO c VALUES (1)", "refers to no row"),
-        ("CREATE TABLE c (n REFERENCES notes DEFERRABLE INITIALLY DEFERRED)", "deferred"),
+        ("CREATE TABLE c (at DEFAULT (date('now', 'localtime')))", "time zones"),
+        ("CREATE TABLE c (n CHECK (n < total_changes()))", "total_changes()"),
         ("CREATE TABLE c (a, b AS (round(a, 2)) STORED)", "c.b is STORED"),
         ("CREATE VIRTUAL TABLE pages USING dbstat", "uses dbstat"),
         ("INSERT INTO notes VALUES (9223372036854775807, '')", "at random"),
@@ -287,4 +289,71 @@ fn a_database_that_would_cause_trouble_later_is_not_packed() {
         assert!(error.contains(reason), "{error}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
+}
+
+/// Rows of all sizes in random order, so that SQLite keeps moving them between pages.
+const MAILS: &str = "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 3000)
+    INSERT INTO mails (rowid, body) SELECT i * 7919 % 10007,
+        replace(hex(zeroblob(iif(i % 40, i % 9 + 1, 700))), '00', iif(i % 3, 'secret', 'public')) FROM n";
+const MAIL_SCHEMA: &[&str] =
+    &["CREATE TABLE mails (body); CREATE INDEX by_body ON mails (body)", "DROP TABLE mails"];
+const PURGE: &str = "DELETE FROM mails WHERE body GLOB 's*'";
+
+fn count_secrets(file: &[u8]) -> usize {
+    file.windows(6).filter(|text| text == b"secret").count()
+}
+
+/// Seen in 3.55.0, where even `secure_delete` leaves some behind.
+#[test]
+fn an_export_has_no_trace_of_deleted_rows() {
+    let mut replica = Replica::new(MAIL_SCHEMA);
+    replica.sql.run(statements(MAILS)).unwrap();
+    assert!(count_secrets(&replica.export()) > 2000);
+    let reuse = "INSERT INTO mails SELECT zeroblob(4500) FROM mails LIMIT 50";
+    replica.sql.run(statements(&format!("{PURGE}; {reuse}"))).unwrap();
+    assert_eq!(count_secrets(&replica.export()), 0);
+    assert_eq!(replica.copy().copy().sql.digest(), replica.sql.digest());
+}
+
+#[test]
+fn the_file_shrinks_while_the_node_runs_even_if_it_was_packed() {
+    for mode in ["NONE", "INCREMENTAL"] {
+        let mut replica = Replica::new(MAIL_SCHEMA);
+        let plain = replica.dir.path().join("plain.sqlite");
+        let gap = "CREATE TABLE t (a); INSERT INTO t (rowid) VALUES (7)";
+        create(
+            &plain,
+            &format!("PRAGMA auto_vacuum = {mode}; {}; {MAILS}; {PURGE}; {gap}", MAIL_SCHEMA[0]),
+        );
+        replica.sql.adopt(&plain).unwrap();
+        assert_eq!(count_secrets(&replica.export()), 0);
+        let file = replica.dir.path().join("db.sqlite");
+        let before = fs::metadata(&file).unwrap().len();
+        macros::migrate(&mut replica.sql.db, 2).unwrap();
+        replica.checkpoint();
+        assert!(fs::metadata(&file).unwrap().len() < before / 4);
+        assert_eq!(replica.sql.query("SELECT rowid FROM t").unwrap(), "7");
+    }
+}
+
+#[test]
+fn the_command_in_the_readme_turns_a_schema_into_a_first_migration() {
+    let (_, command) =
+        include_str!("../../README.md").split_once("sqlite3 existing.sqlite \"").unwrap();
+    let (query, _) = command.split_once('"').unwrap();
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("existing.sqlite");
+    create(
+        &file,
+        "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, a UNIQUE);
+        CREATE VIRTUAL TABLE words USING fts5 (text); INSERT INTO words VALUES ('milk');
+        CREATE VIEW v AS SELECT * FROM t; ANALYZE",
+    );
+    let existing = Connection::open(&file).unwrap();
+    let mut statement = existing.prepare(query).unwrap();
+    let schema: String =
+        statement.query_map([], |row| row.get::<_, String>(0)).unwrap().flatten().collect();
+    let mut replica = Replica::new(vec![&*schema.leak()].leak());
+    replica.sql.adopt(&file).unwrap();
+    assert_eq!(replica.sql.query("SELECT * FROM words('milk')").unwrap(), "milk");
 }

@@ -5,9 +5,11 @@
 
 mod calls;
 mod cluster;
+mod extensions;
 mod files;
 mod formats;
 #[path = "../../../../examples/ledger/src/ledger.rs"]
 mod ledger;
+mod migrations;
 mod replicas;
 mod traps;

@@ -3,7 +3,7 @@
 use little_raft_node::testing::at;
 use little_raft_node::{Durable, Records, replicated};
 use little_raft_sqlite::rusqlite::types::Value;
-use little_raft_sqlite::{Database, ErrorKind, Result, Row, macros, rusqlite};
+use little_raft_sqlite::{Database, ErrorKind, Extend, Result, Row, macros, rusqlite};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 
@@ -67,12 +67,22 @@ pub struct Replica {
     pub sql: Sql,
     pub dir: TempDir,
     migrations: Migrations,
+    extend: Extend,
 }
 
 impl Replica {
     pub fn new(migrations: Migrations) -> Replica {
+        Replica::extended(migrations, |_| Ok(()))
+    }
+
+    pub fn extended(migrations: Migrations, extend: Extend) -> Replica {
         let dir = TempDir::new().unwrap();
-        Replica { sql: Sql { db: macros::open(dir.path(), migrations).unwrap() }, dir, migrations }
+        Replica {
+            sql: Sql { db: macros::open_with(dir.path(), migrations, extend).unwrap() },
+            dir,
+            migrations,
+            extend,
+        }
     }
 
     pub fn checkpoint(&mut self) {
@@ -84,7 +94,7 @@ impl Replica {
         self.checkpoint();
         self.sql.db = Database::in_memory(&[""]).unwrap();
         meanwhile(&self.dir.path().join("db.sqlite"));
-        self.sql.db = macros::open(self.dir.path(), self.migrations).unwrap();
+        self.sql.db = macros::open_with(self.dir.path(), self.migrations, self.extend).unwrap();
     }
 
     pub fn export(&mut self) -> Vec<u8> {
@@ -96,7 +106,7 @@ impl Replica {
 
     /// A new replica that has imported the state of this one.
     pub fn copy(&mut self) -> Replica {
-        let mut copy = Replica::new(self.migrations);
+        let mut copy = Replica::extended(self.migrations, self.extend);
         copy.sql.import(&mut &self.export()[..]).unwrap();
         copy
     }
@@ -114,8 +124,16 @@ pub struct Replicas {
 impl Replicas {
     /// Runs only the first migration. The time is 2027-01-15 08:00:00.250.
     pub fn new(migrations: Migrations) -> Replicas {
+        Replicas::extended(migrations, |_| Ok(()))
+    }
+
+    pub fn extended(migrations: Migrations, extend: Extend) -> Replicas {
         let time = UNIX_EPOCH + Duration::from_millis(1_800_000_000_250);
-        Replicas { steady: Replica::new(migrations), restless: Replica::new(migrations), time }
+        Replicas {
+            steady: Replica::extended(migrations, extend),
+            restless: Replica::extended(migrations, extend),
+            time,
+        }
     }
 
     #[track_caller]

@@ -4,9 +4,9 @@
 
 use crate::replicas::{Replica, Replicas, Sql, statements};
 use little_raft_node::Durable;
+use little_raft_sqlite::ErrorKind;
 use little_raft_sqlite::rusqlite::functions::FunctionFlags;
 use little_raft_sqlite::rusqlite::{self, Connection};
-use little_raft_sqlite::{Database, ErrorKind};
 use std::time::Duration;
 
 /// Seen in 3.55.0. Up to 3.54.1, only the statement was undone.
@@ -85,18 +85,10 @@ fn a_call_can_neither_end_the_transaction_nor_hold_it_up() {
     assert_eq!(replicas.call("SELECT count(*) FROM t"), "3");
 }
 
-/// Seen in all. From 3.51.3 on, the commit of the first call fails instead.
 #[test]
-fn deferred_foreign_keys_are_refused() {
-    let deferred = &["CREATE TABLE p (id INTEGER PRIMARY KEY);
-        CREATE TABLE c (p REFERENCES p deferrable /* until the end */ INITIALLY\nDEFERRED)"];
-    let error = Database::in_memory(deferred).unwrap_err().to_string();
-    assert!(error.contains("the table c has a deferred foreign key"), "{error}");
-
+fn an_immediate_foreign_key_is_checked_even_if_only_the_first_row_is_read() {
     let mut replicas = Replicas::new(&["CREATE TABLE p (id INTEGER PRIMARY KEY);
-        CREATE TABLE c ( -- not DEFERRABLE INITIALLY DEFERRED; never DEFERRABLE INITIALLY DEFERRED
-            p REFERENCES p NOT DEFERRABLE INITIALLY DEFERRED,
-            q DEFAULT 'x DEFERRABLE INITIALLY DEFERRED' REFERENCES p DEFERRABLE)"]);
+        CREATE TABLE c (p REFERENCES p, q REFERENCES p DEFERRABLE)"]);
     assert_eq!(replicas.error_of("INSERT INTO c VALUES (1, NULL)"), ErrorKind::ForeignKey);
     let returning =
         replicas.both(|it| it.first_number("INSERT INTO c VALUES (NULL, 1) RETURNING q"));
@@ -219,12 +211,13 @@ fn statistics_change_only_with_a_migration_that_succeeds() {
 
 /// Seen in all.
 #[test]
-fn pragma_optimize_is_refused() {
+fn pragma_optimize_is_refused_in_a_method_and_does_nothing_in_a_migration() {
     let mut replicas = Replicas::new(&[POSITIONS, "PRAGMA optimize"]);
     replicas.steady.sql.query("SELECT * FROM t WHERE x = 1 AND y = 0").unwrap();
     replicas.assert_refused("PRAGMA optimize");
     replicas.assert_refused("SELECT * FROM pragma_optimize");
-    assert!(replicas.migrate(2).unwrap_err().contains("PRAGMA is not allowed"));
+    replicas.migrate(2).unwrap();
+    assert_eq!(plan(&mut replicas), "by_y");
 }
 
 /// Seen in all, and the setting of FTS5 up to 3.54.1.
@@ -362,7 +355,7 @@ fn time_and_random_numbers_are_the_same_everywhere_even_inside_the_schema() {
         CREATE TABLE t (
             number DEFAULT (random()), id DEFAULT (randomblob(11)), at DEFAULT CURRENT_TIMESTAMP,
             day DEFAULT (date()) CHECK (day = CURRENT_DATE));
-        INSERT INTO t DEFAULT VALUES"]);
+        INSERT INTO t (number, id) VALUES (0, '')"]);
     replicas.call("INSERT INTO t DEFAULT VALUES; INSERT INTO t DEFAULT VALUES");
     // A read draws its numbers on one node only, which must not change those of the next write.
     replicas.steady.sql.query("SELECT random()").unwrap();
@@ -391,7 +384,7 @@ fn time_and_random_numbers_are_the_same_everywhere_even_inside_the_schema() {
     }
 }
 
-/// SQLite refuses this itself in all, but not once its date functions are replaced.
+/// SQLite refuses this itself in all, as long as nobody replaces its date functions.
 #[test]
 fn the_time_never_gets_into_an_index() {
     let mut replicas = Replicas::new(&[
@@ -399,12 +392,12 @@ fn the_time_never_gets_into_an_index() {
          CREATE INDEX by_day ON t (date(a))",
         "CREATE INDEX by_second ON t (unixepoch(d))",
     ]);
-    replicas.assert_refused("INSERT INTO t (a) VALUES ('now')");
-    replicas.assert_refused("INSERT INTO t (b) VALUES ('now')");
+    assert_eq!(replicas.error_of("INSERT INTO t (a) VALUES ('now')"), ErrorKind::Sql);
+    assert_eq!(replicas.error_of("INSERT INTO t (b) VALUES ('now')"), ErrorKind::Sql);
     replicas.call("INSERT INTO t (a) VALUES (CURRENT_TIMESTAMP)");
     assert_eq!(replicas.call("SELECT count(*) FROM t WHERE date(a) = date('now')"), "1");
     replicas.call("UPDATE t SET d = 'now'");
-    assert!(replicas.migrate(2).unwrap_err().contains("'now' to unixepoch()"));
+    assert!(replicas.migrate(2).unwrap_err().contains("unixepoch() in an index"));
 }
 
 /// Seen in all.
@@ -412,7 +405,7 @@ fn the_time_never_gets_into_an_index() {
 fn time_zones_and_random_rowids_are_refused() {
     let mut replicas = Replicas::new(&["CREATE TABLE t (a); INSERT INTO t VALUES (1)"]);
     replicas.assert_refused("SELECT datetime('2027-01-01', 'localtime')");
-    replicas.assert_refused("INSERT INTO t VALUES (strftime('%H', 'now', '+1 day', 'UTC'))");
+    replicas.assert_refused("INSERT INTO t VALUES (strftime('%H', '2027-01-01', '+1 day', 'UTC'))");
     replicas.assert_refused("UPDATE t SET rowid = 9223372036854775807");
     replicas.call("UPDATE t SET rowid = 9223372036854775806");
     let insert = statements("INSERT INTO t VALUES (2), (3)");

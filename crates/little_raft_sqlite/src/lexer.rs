@@ -1,0 +1,121 @@
+//! Splits SQL into tokens and statements.
+//!
+//! SQLite does the parsing. We only need to know where a statement of a migration begins, and a few
+//! facts about a schema that no pragma reveals.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A keyword, a name, a number or a punctuation mark.
+    Bare,
+    /// A name in double quotes, backticks or brackets.
+    Quoted,
+    String,
+    Comment,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Token {
+    pub(crate) kind: Kind,
+    /// In lower case, and without quotes. A quote that is escaped by doubling starts a new token.
+    pub(crate) text: String,
+    /// The offset in bytes.
+    pub(crate) start: usize,
+}
+
+impl Token {
+    /// Whether this is a certain keyword or punctuation mark.
+    pub(crate) fn is(&self, text: &str) -> bool {
+        self.kind == Kind::Bare && self.text == text
+    }
+}
+
+/// What opens and closes each token that may contain anything.
+const DELIMITERS: [(&str, &str, Kind); 6] = [
+    ("--", "\n", Kind::Comment),
+    ("/*", "*/", Kind::Comment),
+    ("'", "'", Kind::String),
+    ("\"", "\"", Kind::Quoted),
+    ("`", "`", Kind::Quoted),
+    ("[", "]", Kind::Quoted),
+];
+
+pub(crate) fn tokens_and_comments(sql: &str) -> Vec<Token> {
+    let is_letter =
+        |it: char| it.is_ascii_alphanumeric() || it == '_' || it == '$' || !it.is_ascii();
+    // SQLite takes a byte order mark for white space.
+    let is_space = |it: char| it.is_ascii_whitespace() || it == '\u{feff}';
+    let mut tokens = Vec::new();
+    let mut rest = sql.trim_start_matches(is_space);
+    while !rest.is_empty() {
+        let delimiters = DELIMITERS.iter().find(|(open, ..)| rest.starts_with(open));
+        let (text, after) = match delimiters {
+            Some((open, close, _)) => {
+                let inside = &rest[open.len()..];
+                inside.split_once(close).unwrap_or((inside, ""))
+            }
+            None => rest.split_at(rest.find(|it| !is_letter(it)).unwrap_or(rest.len()).max(1)),
+        };
+        let kind = delimiters.map_or(Kind::Bare, |(.., kind)| *kind);
+        tokens.push(Token { kind, text: text.to_ascii_lowercase(), start: sql.len() - rest.len() });
+        rest = after.trim_start_matches(is_space);
+    }
+    tokens
+}
+
+pub(crate) fn tokens(sql: &str) -> Vec<Token> {
+    tokens_and_comments(sql).into_iter().filter(|token| token.kind != Kind::Comment).collect()
+}
+
+/// The text of the token after the first occurrence of these keywords.
+pub(crate) fn word_after(sql: &str, keywords: &[&str]) -> Option<String> {
+    let tokens = tokens(sql);
+    let found = tokens.windows(keywords.len() + 1).find(|window| starts_with(window, keywords))?;
+    Some(found[keywords.len()].text.clone())
+}
+
+pub(crate) fn starts_with(tokens: &[Token], keywords: &[&str]) -> bool {
+    tokens.len() >= keywords.len()
+        && tokens.iter().zip(keywords).all(|(token, word)| token.is(word))
+}
+
+/// Whether a semicolon after these tokens ends the statement. Those inside a trigger do not.
+pub(crate) fn is_complete(tokens: &[Token]) -> bool {
+    let is_trigger = starts_with(tokens, &["create", "trigger"])
+        || starts_with(tokens, &["create", "temp", "trigger"])
+        || starts_with(tokens, &["create", "temporary", "trigger"]);
+    !is_trigger || starts_with(&tokens[tokens.len() - 2..], &[";", "end"])
+}
+
+/// A pair of parentheses, such as the call of a function.
+#[derive(Debug)]
+pub(crate) struct Group {
+    /// The token before the opening parenthesis.
+    pub(crate) name: String,
+    /// The names of the groups around this one.
+    pub(crate) inside: Vec<String>,
+    /// The parts between the commas. A group within one appears as its opening parenthesis.
+    pub(crate) arguments: Vec<Vec<Token>>,
+}
+
+pub(crate) fn groups(sql: &str) -> Vec<Group> {
+    let mut open: Vec<Group> = Vec::new();
+    let mut closed = Vec::new();
+    for pair in tokens(sql).windows(2) {
+        let [previous, token] = pair else { continue };
+        if token.is(")") {
+            closed.extend(open.pop());
+        } else if !token.is(",")
+            && let Some(group) = open.last_mut()
+        {
+            match group.arguments.last_mut() {
+                Some(argument) if !previous.is(",") => argument.push(token.clone()),
+                _ => group.arguments.push(vec![token.clone()]),
+            }
+        }
+        if token.is("(") {
+            let inside = open.iter().map(|group| group.name.clone()).collect();
+            open.push(Group { name: previous.text.clone(), inside, arguments: Vec::new() });
+        }
+    }
+    closed
+}

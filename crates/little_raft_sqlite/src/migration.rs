@@ -1,0 +1,302 @@
+//! Runs a migration, one statement at a time.
+//!
+//! Migration tools write for a connection of their own: they begin and commit transactions, and
+//! switch foreign keys off and on. Ours is in the middle of a transaction that must not end, and
+//! must be as it was afterwards. So we carry out such statements ourselves, in the way that their
+//! author meant them, and hand only the others to SQLite.
+
+use crate::acceptance;
+use crate::error::{Error, ErrorKind, Result};
+use crate::lexer::{self, Kind, Token};
+use crate::rules::Author;
+use crate::sandbox::{Sandbox, run_to_end};
+use crate::schema;
+use little_raft_node::StoreResult;
+use little_raft_node::testing::at;
+use rusqlite::config::DbConfig;
+use rusqlite::{Params, Row, Statement};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// A part of a migration that is written in Rust. See [`Extensions::step`](crate::Extensions::step).
+pub type RustStep = fn(&mut Migration<'_>) -> StoreResult<()>;
+
+/// The steps of a program, by their names in lower case.
+pub(crate) type RustSteps = BTreeMap<String, RustStep>;
+
+/// Pragmas that only tune the connection or the file. We take care of both, so we skip these.
+/// `optimize` would also depend on the queries that each node has served.
+const TUNING_PRAGMAS: [&str; 13] = [
+    "analysis_limit",
+    "auto_vacuum",
+    "busy_timeout",
+    "cache_size",
+    "defer_foreign_keys",
+    "incremental_vacuum",
+    "journal_mode",
+    "journal_size_limit",
+    "mmap_size",
+    "optimize",
+    "synchronous",
+    "temp_store",
+    "wal_checkpoint",
+];
+
+/// How the comments begin with which goose, sql-migrate and dbmate mark the two halves of a file.
+const SECTION_MARKS: [&str; 3] = ["+goose ", "+migrate ", "migrate:"];
+
+const CASCADES: &str = "In a migration, ON DELETE and ON UPDATE only cascade after PRAGMA foreign_keys = ON, \
+    and DROP TABLE never does";
+
+/// A migration that is running, as a [step in Rust](crate::Extensions::step) sees it.
+///
+/// # Errors
+/// A statement that fails fails the whole migration, even if the step goes on.
+#[derive(Debug)]
+pub struct Migration<'a> {
+    sandbox: &'a Sandbox,
+    steps: &'a RustSteps,
+    /// What the latest `PRAGMA foreign_keys` has said.
+    foreign_keys: Option<bool>,
+    /// The tables from which rows were deleted before any such pragma, and so without cascades.
+    deleted_from: BTreeSet<String>,
+    failure: Option<Error>,
+}
+
+/// Runs a migration inside the open transaction. After an error, the caller must roll back.
+pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResult<()> {
+    // We check all keys at the end, so the order of the statements does not matter.
+    sandbox.connection.execute_batch("PRAGMA defer_foreign_keys = ON")?;
+    let mut migration = Migration {
+        sandbox,
+        steps,
+        foreign_keys: None,
+        deleted_from: BTreeSet::new(),
+        failure: None,
+    };
+    for source in statements(sql) {
+        migration.run_source(&source).map_err(|error| format!("{}: {error}", source.place(sql)))?;
+    }
+    // A migration can change the meaning of an expression. For example, in an old schema `"done"` is a
+    // string until a column gets that name. A later write would then find the index corrupt, on every
+    // node.
+    for index in schema::computed_indexes(&sandbox.connection)? {
+        let rebuilt = migration.execute(&format!("REINDEX main.{index}"), []);
+        rebuilt.map_err(|error| format!("the index {index} cannot be rebuilt: {error}"))?;
+    }
+    drop(migration);
+    schema::check_temporary_objects(&sandbox.connection)?;
+    acceptance::accept_schema(sandbox)?;
+    if let Some(violation) = schema::first_orphan(&sandbox.connection)? {
+        return Err(format!("{violation}. {CASCADES}").into());
+    }
+    check_result(sandbox, sql)
+}
+
+/// Fails if methods cannot use the schema that the migration `sql` has left, unless it admits that.
+pub(crate) fn check_result(sandbox: &Sandbox, sql: &str) -> StoreResult<()> {
+    let admits = |source: &Source<'_>| {
+        lexer::starts_with(&source.tokens, &["pragma", "little_raft_repaired_later"])
+    };
+    if statements(sql).iter().any(admits) { Ok(()) } else { acceptance::check_usable(sandbox) }
+}
+
+impl Migration<'_> {
+    /// Runs one statement, and returns how many rows it inserted, updated or deleted.
+    ///
+    /// # Errors
+    /// See [`Migration`].
+    pub fn execute(&mut self, sql: &str, params: impl Params) -> Result<usize> {
+        self.query_all(sql, params, |_| Ok(()))?;
+        Ok(self.sandbox.connection.changes() as usize)
+    }
+
+    /// Runs one statement, and converts all of its rows.
+    ///
+    /// # Errors
+    /// See [`Migration`].
+    pub fn query_all<T>(
+        &mut self, sql: &str, params: impl Params,
+        convert: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        let result =
+            self.run_statement(sql, |statement| statement.query_map(params, convert)?.collect());
+        self.failure = result.as_ref().err().cloned();
+        result
+    }
+
+    fn run_source(&mut self, source: &Source<'_>) -> StoreResult<()> {
+        let words: Vec<&str> = source.tokens.iter().map(|token| token.text.as_str()).collect();
+        let is_handled = match words[..] {
+            ["begin" | "commit" | "end", ref rest @ ..] => rest
+                .iter()
+                .all(|word| ["deferred", "immediate", "exclusive", "transaction"].contains(word)),
+            // The file shrinks at every checkpoint anyway.
+            ["vacuum"] | ["vacuum", "main"] => true,
+            ["pragma", "main", ".", name, ref rest @ ..] | ["pragma", name, ref rest @ ..] => {
+                match rest {
+                    [] => self.run_pragma(name, None)?,
+                    ["=", value] | ["=", "-", value] | ["(", value, ")"] => {
+                        self.run_pragma(name, Some(value))?
+                    }
+                    _ => false,
+                }
+            }
+            _ => false,
+        };
+        if !is_handled {
+            self.run_statement(source.sql, run_to_end)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether this is a pragma that we carry out ourselves.
+    fn run_pragma(&mut self, name: &str, value: Option<&str>) -> StoreResult<bool> {
+        match (name, value) {
+            ("foreign_keys", Some(value)) => self.foreign_keys = Some(boolean(value)?),
+            ("legacy_alter_table", Some(value)) => {
+                self.sandbox
+                    .connection
+                    .set_db_config(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, boolean(value)?)?;
+            }
+            ("little_raft_quoted_strings", None) => self.sandbox.allow_quoted_strings(true)?,
+            ("little_raft_step", Some(name)) => self.run_step(name)?,
+            ("foreign_keys" | "little_raft_repaired_later", None) => {}
+            _ => return Ok(TUNING_PRAGMAS.contains(&name)),
+        }
+        Ok(true)
+    }
+
+    fn run_step(&mut self, name: &str) -> StoreResult<()> {
+        let step =
+            *self.steps.get(name).ok_or("there is no such step: add it with `Extensions::step`")?;
+        // The redo log may run the step again later, and it must see the same time then.
+        let time = UNIX_EPOCH + Duration::from_micros(self.sandbox.inputs().time);
+        let result = at(time, || step(self));
+        self.failure.take().map_or(result, |failure| Err(failure.into()))
+    }
+
+    fn run_statement<R>(
+        &mut self, sql: &str, run: impl FnOnce(&mut Statement<'_>) -> rusqlite::Result<R>,
+    ) -> Result<R> {
+        let sandbox = self.sandbox;
+        let explain = |error| sandbox.explain(&error);
+        // The usual way to change a table is to copy it and drop the original. With foreign keys on,
+        // the drop would cascade, and silently delete the rows that refer to the table. Some tools switch
+        // them on too early, so they are always off while the schema changes.
+        let changes_schema = lexer::tokens(sql)
+            .first()
+            .is_some_and(|it| it.is("create") || it.is("alter") || it.is("drop"));
+        sandbox
+            .enforce_foreign_keys(self.foreign_keys == Some(true) && !changes_schema)
+            .map_err(explain)?;
+        let mut statement = sandbox
+            .run_as(Author::Migration, |_| sandbox.connection.prepare(sql))
+            .map_err(explain)?;
+        let targets = sandbox.take_targets();
+
+        // Without a pragma, we cannot know whether the author expects cascades. That only matters
+        // for the rows that they would have changed. The final check finds those, unless a new parent
+        // has taken the key of the old one by then.
+        let refilled = &targets.inserts & &self.deleted_from;
+        let orphans = self.orphans_of(&refilled).map_err(explain)?;
+        let result = sandbox.run_as(Author::Migration, |_| run(&mut statement));
+        sandbox.check_writes()?;
+        let result = result.map_err(explain)?;
+        if orphans == 0 {
+            self.deleted_from.retain(|table| !refilled.contains(table));
+        } else if self.orphans_of(&refilled).map_err(explain)? < orphans {
+            return Err(Error::new(
+                ErrorKind::ForeignKey,
+                format!(
+                    "a new row would inherit the children of one that was deleted earlier. {CASCADES}. Begin \
+                 the migration with that pragma, or with PRAGMA foreign_keys = OFF to keep the children"
+                ),
+            ));
+        }
+        if self.foreign_keys.is_none() && !changes_schema {
+            self.deleted_from.extend(targets.deletes);
+        }
+        Ok(result)
+    }
+
+    fn orphans_of(&self, parents: &BTreeSet<String>) -> rusqlite::Result<u64> {
+        parents.iter().map(|parent| schema::missed_cascades(&self.sandbox.connection, parent)).sum()
+    }
+}
+
+/// Puts the settings back, even if a step panics.
+impl Drop for Migration<'_> {
+    fn drop(&mut self) {
+        // These only fail for a setting that SQLite does not know.
+        let _ = self.sandbox.enforce_foreign_keys(true);
+        let _ = self.sandbox.allow_quoted_strings(false);
+        let _ = self
+            .sandbox
+            .connection
+            .set_db_config(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, false);
+    }
+}
+
+fn boolean(value: &str) -> StoreResult<bool> {
+    match value {
+        "on" | "true" | "yes" | "1" => Ok(true),
+        "off" | "false" | "no" | "0" => Ok(false),
+        _ => Err("the value must be ON or OFF".into()),
+    }
+}
+
+/// The text of one statement, without its semicolon.
+struct Source<'a> {
+    sql: &'a str,
+    /// There is at least one.
+    tokens: Vec<Token>,
+}
+
+impl Source<'_> {
+    /// Says where the statement is in `migration`, and how it begins.
+    fn place(&self, migration: &str) -> String {
+        const MAX_CHARACTERS: usize = 80;
+        let line = 1 + migration[..self.tokens[0].start].matches('\n').count();
+        let mut text = self.sql.split_whitespace().collect::<Vec<_>>().join(" ");
+        if let Some((offset, _)) = text.char_indices().nth(MAX_CHARACTERS) {
+            text.replace_range(offset.., "…");
+        }
+        format!("line {line} ({text})")
+    }
+}
+
+/// The statements of a migration, except for those in a section that undoes it.
+fn statements(sql: &str) -> Vec<Source<'_>> {
+    let mut statements = Vec::new();
+    let mut finish = |tokens: &mut Vec<Token>, end: usize| {
+        if let Some(first) = tokens.first() {
+            statements.push(Source { sql: &sql[first.start..end], tokens: std::mem::take(tokens) });
+        }
+    };
+    let mut tokens = Vec::new();
+    let mut is_down = false;
+    for token in lexer::tokens_and_comments(sql) {
+        if let Some(section @ ("up" | "down")) = section_mark(&token) {
+            finish(&mut tokens, token.start);
+            is_down = section == "down";
+        } else if token.is(";") && lexer::is_complete(&tokens) {
+            finish(&mut tokens, token.start);
+        } else if token.kind != Kind::Comment && !is_down {
+            tokens.push(token);
+        }
+    }
+    finish(&mut tokens, sql.len());
+    statements
+}
+
+fn section_mark(token: &Token) -> Option<&str> {
+    if token.kind != Kind::Comment {
+        return None;
+    }
+    let rest = SECTION_MARKS.iter().find_map(|mark| token.text.trim_start().strip_prefix(mark))?;
+    rest.split_whitespace().next()
+}
