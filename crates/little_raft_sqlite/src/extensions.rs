@@ -44,7 +44,7 @@ impl Extensions<'_> {
     }
 
     /// Adds a function like `sum`, which combines rows.
-    pub fn aggregate<A: RefUnwindSafe + UnwindSafe, T: SqlFnOutput>(
+    pub fn aggregate<A: Send + RefUnwindSafe + UnwindSafe, T: SqlFnOutput>(
         &mut self, name: &str, arguments: i32, aggregate: impl Aggregate<A, T> + Send + 'static,
     ) -> rusqlite::Result<()> {
         self.connection.create_aggregate_function(name, arguments, PURE, aggregate)

@@ -169,7 +169,7 @@ impl Database {
         let latest: String = connection.query_row(query, [], |row| row.get(0))?;
         migration::check_result(&self.sandbox, &latest).map_err(|error| {
             format!(
-                "this program cannot use the database. Has it lost one of its extensions? {error}"
+                "the program has lost one of its extensions, or the database is damaged: {error}"
             )
         })?;
         if written_by != engine() {

@@ -154,7 +154,9 @@ fn many_violated_constraints_do_not_hide_damage() {
 
 #[test]
 fn a_database_whose_check_cannot_even_start_is_not_exported() {
-    let mut replica = Replica::new(&["CREATE VIRTUAL TABLE boxes USING rtree (id, low, high)"]);
+    // Without the pragma, the restart would already notice the damage.
+    let mut replica = Replica::new(&["PRAGMA little_raft_repaired_later;
+        CREATE VIRTUAL TABLE boxes USING rtree (id, low, high)"]);
     replica.restart(|file| {
         Connection::open(file).unwrap().execute_batch("DELETE FROM boxes_node").unwrap();
     });
