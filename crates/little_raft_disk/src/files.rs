@@ -110,7 +110,11 @@ pub fn write_atomically<R>(
 
 /// A lock on a data directory, which keeps other replicas from using it. Released on drop.
 #[derive(Debug)]
-pub struct Lock(File);
+pub struct Lock {
+    file: File,
+    /// Identifies that file, wherever it is moved.
+    metadata: fs::Metadata,
+}
 
 impl Lock {
     /// Fails unless the path `dir` still leads to the directory that we have locked.
@@ -120,7 +124,7 @@ impl Lock {
     pub(crate) fn check_not_replaced(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join("lock");
         match fs::metadata(&path) {
-            Ok(found) if is_same_file(&found, &self.0.metadata()?) => return Ok(()),
+            Ok(found) if is_same_file(&found, &self.metadata) => return Ok(()),
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(explain(error, "find", &path));
             }
@@ -150,7 +154,7 @@ impl Drop for Lock {
     fn drop(&mut self) {
         // Closing the file is not enough. If another thread is spawning a child process right now,
         // the child has the file open too, and would keep it locked.
-        let _ = self.0.unlock();
+        let _ = self.file.unlock();
     }
 }
 
@@ -179,7 +183,7 @@ fn locked(
     dir: &Path, lock: File, result: Result<(), TryLockError>, holder: &str,
 ) -> io::Result<Lock> {
     match result {
-        Ok(()) => Ok(Lock(lock)),
+        Ok(()) => Ok(Lock { metadata: lock.metadata()?, file: lock }),
         Err(TryLockError::WouldBlock) => {
             let message = format!("{} is in use by {holder}", dir.display());
             Err(io::Error::new(ErrorKind::ResourceBusy, message))
