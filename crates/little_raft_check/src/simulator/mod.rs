@@ -360,8 +360,11 @@ impl<'w> Cluster<'w> {
                 Due::Run(_) => {}
                 Due::Packet(from) => self.deliver(from),
                 Due::Dialing(socket) => self.notify_dialing(socket),
-                Due::Unreachable(socket) if self.is_spared(socket) => {}
-                Due::Unreachable(socket) => self.notify_closed(socket, false),
+                Due::Unreachable(socket) => {
+                    if !self.is_established(socket) {
+                        self.notify_closed(socket, false);
+                    }
+                }
                 Due::Start(host) => self.start(host)?,
                 Due::NextCall(client) => self.call(client),
                 Due::Fault => self.inject_fault()?,
@@ -654,11 +657,10 @@ impl<'w> Cluster<'w> {
         self.wake(to.place, self.now);
     }
 
-    /// A client's connection normally ends with the timeout of its dial, even if it is up by then. In an
-    /// epilogue, a write may take longer than that, and its result would never arrive.
-    fn is_spared(&self, socket: Socket) -> bool {
+    /// Whether a client's dial has succeeded, so that its timeout no longer applies.
+    fn is_established(&mut self, socket: Socket) -> bool {
         let Place::Client(number) = socket.place else { return false };
-        self.epilogue.is_some() && self.clients[number].session.is_connected()
+        self.clients[number].owner_of(socket).is_some_and(|client| client.session.is_connected())
     }
 
     fn notify_closed(&mut self, socket: Socket, is_refused: bool) {
