@@ -58,7 +58,7 @@ pub fn batch_of(time: u64, command: &Command<'_>) -> Batch {
 pub fn batch_of_all(time: u64, commands: &[Command<'_>]) -> Batch {
     let mut bytes = Vec::new();
     for command in commands {
-        Batch::push(&mut bytes, &command.to_bytes(None));
+        Batch::push(&mut bytes, &command.to_bytes(0));
     }
     Batch { time, commands: bytes.into(), ..Batch::default() }
 }

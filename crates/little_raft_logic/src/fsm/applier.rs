@@ -262,8 +262,8 @@ impl Applier {
         let key_bytes = self.machine.key_bytes();
         self.shared.metrics.key_bytes.set(key_bytes as f64);
         self.shared.limits.set_key_bytes(key_bytes);
-        if let Some(header) = self.machine.take_upgraded() {
-            (self.replies.report)(Report::Upgraded(header));
+        if let Some(header) = self.machine.take_new_header() {
+            (self.replies.report)(Report::Header(header));
         }
 
         if self.machine.take_has_changed() {
@@ -314,9 +314,6 @@ impl Applier {
                 for query in take(&mut self.parked) {
                     self.replies.add(query.origin, self.machine.last().index, &[Code::Retry as u8]);
                 }
-            }
-            Task::Barrier { term } => {
-                (self.replies.report)(Report::Barrier { term, time: self.machine.time() });
             }
             Task::TryMigration => self.try_migration()?,
             Task::MarkCurrent => {

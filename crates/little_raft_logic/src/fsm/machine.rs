@@ -43,6 +43,7 @@ use little_raft::{Index, LogId, Term};
 use serde::Serialize;
 use std::any::Any;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -91,8 +92,8 @@ pub struct Machine {
     disabled_queries: Vec<&'static str>,
     /// Always true, because a slow query on the apply thread must always make way for the writes.
     must_yield: Arc<AtomicBool>,
-    /// See [`take_upgraded`](Self::take_upgraded).
-    has_upgraded: bool,
+    /// See [`take_new_header`](Self::take_new_header).
+    has_new_header: bool,
     /// Whether we have called a method that may have changed the state since this flag was last
     /// taken.
     has_changed: bool,
@@ -123,7 +124,8 @@ impl Machine {
     fn with(
         program: &Program, state: Box<dyn AnyState>, mut system: System,
     ) -> Result<Machine, Error> {
-        system.header.version = usable_version(program, &system.header)?;
+        system.header.version =
+            usable_version(program, system.header.version, &system.header.enabled)?;
         Ok(Machine {
             program: program.clone(),
             state,
@@ -131,7 +133,7 @@ impl Machine {
             disabled_queries: disabled_queries(program, &system.header),
             must_yield: Arc::new(AtomicBool::new(true)),
             system,
-            has_upgraded: true,
+            has_new_header: true,
             has_changed: true,
             stays_due_warning: Warning::default(),
             keys_are_full_warning: Warning::default(),
@@ -141,10 +143,10 @@ impl Machine {
         })
     }
 
-    /// Returns the header if the capabilities, the version or the migration attempt have changed
-    /// since the last call.
-    pub(crate) fn take_upgraded(&mut self) -> Option<Box<StateHeader>> {
-        take(&mut self.has_upgraded).then(|| Box::new(self.system.header.clone()))
+    /// Returns the header if the term, the capabilities, the version or the migration attempt have
+    /// changed since the last call.
+    pub(crate) fn take_new_header(&mut self) -> Option<Box<StateHeader>> {
+        take(&mut self.has_new_header).then(|| Box::new(self.system.header.clone()))
     }
 
     /// Whether the state may have changed since the last call.
@@ -178,6 +180,7 @@ impl Machine {
     ) -> Result<Option<Digest>, Error> {
         let index = id.index;
         let last = replace(&mut self.system.header.last, id);
+        self.has_new_header |= id.term != last.term;
         if let Some(roster) = &batch.roster {
             // The cluster only changes in the middle of a log if it was bootstrapped in place.
             if last.index > 0 && roster.cluster != self.system.header.cluster {
@@ -228,7 +231,7 @@ impl Machine {
     }
 
     fn apply_command(
-        &mut self, index: Index, command: Command<'_>, previous: Option<u64>,
+        &mut self, index: Index, command: Command<'_>, previous: u64,
     ) -> Result<Bytes, Error> {
         match command {
             Command::Open => return Ok(done(&self.system.sessions.open(self.system.header.time))),
@@ -266,7 +269,7 @@ impl Machine {
     /// Runs a call, unless it is a duplicate or has to wait for the client's previous call or for a
     /// migration.
     fn call_once(
-        &mut self, call: &SessionCall<'_>, previous: Option<u64>,
+        &mut self, call: &SessionCall<'_>, previous: u64,
         run: impl FnOnce(&mut Self) -> Result<Bytes, Error>,
     ) -> Result<Bytes, Error> {
         if let Some(reply) = self.system.sessions.deduplicate(call, self.system.header.time) {
@@ -285,10 +288,9 @@ impl Machine {
     }
 
     /// Whether the session's previous call still has to be applied. A client sends 0 if there is no
-    /// previous call. That needs no special case: calls are numbered from 1, so the session's
-    /// `answered` is at least 1, and `is_over` is true for any number below that.
-    fn must_wait(&self, session: u64, previous: Option<u64>) -> bool {
-        previous.is_some_and(|previous| !self.system.sessions.is_over(session, previous))
+    /// previous call.
+    fn must_wait(&self, session: u64, previous: u64) -> bool {
+        previous > 0 && !self.system.sessions.is_over(session, previous)
     }
 
     /// Fires the timers that are due. Returns true if we had to give up on one that stays due.
@@ -572,7 +574,7 @@ impl Machine {
             let capabilities = capabilities.iter().map(ToString::to_string).collect();
             let (term, time) = (header.last.term, header.time);
             header.migration = Some(Attempt { request, term, time, capabilities, error: None });
-            self.has_upgraded = true;
+            self.has_new_header = true;
         }
     }
 
@@ -598,9 +600,10 @@ impl Machine {
         self.has_changed |= self.is_new();
         self.system.header.enabled.extend(capabilities.iter().map(ToString::to_string));
         self.disabled_queries = disabled_queries(&self.program, &self.system.header);
-        self.has_upgraded = true;
-        let version = usable_version(&self.program, &self.system.header)?;
-        if version == self.system.header.version {
+        self.has_new_header = true;
+        let header = &self.system.header;
+        let version = usable_version(&self.program, header.version, &header.enabled)?;
+        if version == header.version {
             return Ok(());
         }
         self.migrate_to(version).map_err(|error| {
@@ -638,7 +641,7 @@ impl Machine {
         {
             error!("{error}. The cluster stays at version {}", self.system.header.version);
             attempt.error = Some(error.into());
-            self.has_upgraded = true;
+            self.has_new_header = true;
         }
     }
 }
@@ -691,13 +694,15 @@ pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
     Err(Error::new(ErrorKind::MachineFailed, text))
 }
 
-/// Returns the cluster version, which is the state's own unless a later one has been enabled since.
+/// Returns the cluster version, which is the state's `version` unless a later one is `enabled`.
 ///
 /// # Errors
 /// If this program does not support that version or the cluster's protocol version, or if its
 /// migrations differ from the ones that the cluster ran.
-fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error> {
-    let version = version_in(&header.enabled).max(header.version);
+pub(crate) fn usable_version(
+    program: &Program, version: u32, enabled: &BTreeSet<String>,
+) -> Result<u32, Error> {
+    let version = version_in(enabled).max(version);
     if version > program.version {
         return Err(incompatible(format!(
             "the cluster version is {version}, but this program only supports version {}: run a \
@@ -705,7 +710,7 @@ fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error>
             program.version
         )));
     }
-    let missing = header.enabled.difference(&program.capabilities);
+    let missing = enabled.difference(&program.capabilities);
     if let Some(protocol) = missing.clone().find(|it| it.starts_with(PROTOCOL_PREFIX)) {
         return Err(incompatible(format!(
             "the cluster uses {protocol}, which this release of little_raft_node does not support: \

@@ -60,6 +60,7 @@ impl Description {
             clusters: self.header.predecessors_after_restore(),
             term: self.header.last.term,
             version: self.header.version,
+            enabled: self.header.enabled.clone(),
         }
     }
 

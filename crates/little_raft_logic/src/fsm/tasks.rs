@@ -8,7 +8,7 @@ use crate::proto::frame::{ConnectionID, Origin};
 use crate::proto::log::{Batch, Digest};
 use crate::proto::message::Query;
 use bytes::Bytes;
-use little_raft::{LogId, Term};
+use little_raft::LogId;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,9 +33,6 @@ pub enum Task {
     Resume { connection: ConnectionID, is_open: bool },
     /// This node is no longer the leader, so tell the clients of parked queries to ask again.
     RetryQueries,
-    /// Send a [`Report::Barrier`] once all earlier tasks are done. This node is the leader of
-    /// `term`.
-    Barrier { term: Term },
     /// Try the pending migration, if there still is one, and answer with [`Report::Verdict`].
     TryMigration,
     /// From here on, the state is at least as new as any that this node showed before it restarted.
@@ -106,13 +103,11 @@ pub enum Report {
     /// The state's own store is durable up to this entry. `None` means that the state has no store,
     /// so its checkpoint has to be a snapshot file.
     Checkpoint(Option<LogId>),
-    /// The enabled capabilities, the cluster version or the attempt to migrate have changed.
-    Upgraded(Box<StateHeader>),
+    /// The state was opened or loaded, has reached a new term, or has other capabilities, another
+    /// cluster version or another attempt to migrate.
+    Header(Box<StateHeader>),
     /// The outcome of [`Task::TryMigration`].
     Verdict(Result<(), String>),
-    /// The applier has reached the [`Task::Barrier`] for this term. `time` is the cluster time of
-    /// the latest entry.
-    Barrier { term: Term, time: u64 },
     /// The cluster time at which the leader should append an entry so that a timer fires or a key
     /// expires, or `None` if there is no need. This is only sent when it changes.
     Timer(Option<u64>),

@@ -138,9 +138,11 @@ impl PeerInfo {
     /// If the node is no member only because its address has changed, the member that its data
     /// directory is at the other address.
     pub(crate) fn former_replica(&self) -> Option<(ReplicaID, &RosterEntry)> {
+        if self.entry().is_some() {
+            return None;
+        }
         let mut members = self.members.iter().map(|(replica, entry)| (*replica, entry));
-        let former = members.find(|(id, entry)| self.identity.has_directory_of(*id, entry));
-        former.filter(|_| self.entry().is_none())
+        members.find(|(id, entry)| self.identity.has_directory_of(*id, entry))
     }
 }
 
@@ -242,8 +244,11 @@ impl Identity {
     /// Whether this replica's cluster has taken the place of that of `other`. One that was restored
     /// under another name is only a copy, for example for staging.
     pub(crate) fn supersedes(&self, other: &Identity) -> bool {
-        self.cluster_name == other.cluster_name
-            && other.cluster.is_some_and(|cluster| self.predecessors.contains(&cluster))
+        self.cluster_name == other.cluster_name && self.lineage().supersedes(&other.lineage())
+    }
+
+    pub(crate) fn lineage(&self) -> Lineage {
+        Lineage { cluster: self.cluster, predecessors: self.predecessors.clone() }
     }
 
     /// Who this directory becomes if `cluster` takes it over while its log ends with `last`. See

@@ -292,26 +292,26 @@ impl<'a> Command<'a> {
     }
 
     /// Decodes a command, along with the number of the call in its session that must be applied
-    /// before it. `None` and `Some(0)` both mean that there is no such call.
+    /// before it. No call has the number 0, so that means that there is none.
     ///
     /// # Errors
     /// If the bytes are not a command, or have a field that we don't know. Unlike in other
     /// messages, we must not skip such a field: the nodes that do know it would act on it, and
     /// their states would diverge from ours.
-    pub fn read(bytes: &'a [u8]) -> postcard::Result<(Command<'a>, Option<u64>)> {
+    pub fn read(bytes: &'a [u8]) -> postcard::Result<(Command<'a>, u64)> {
         let (command, rest) = postcard::take_from_bytes(bytes)?;
         if rest.is_empty() {
-            return Ok((command, None));
+            return Ok((command, 0));
         }
         match postcard::take_from_bytes(rest)? {
-            (previous, []) => Ok((command, Some(previous))),
+            (previous, []) => Ok((command, previous)),
             _ => Err(postcard::Error::DeserializeBadEncoding),
         }
     }
 
-    /// The inverse of [`read`](Self::read). No call has the number 0, so we use that for `None`.
-    pub(crate) fn to_bytes(&self, previous: Option<u64>) -> Vec<u8> {
-        encoded(&(self, previous.unwrap_or(0)))
+    /// The inverse of [`read`](Self::read).
+    pub(crate) fn to_bytes(&self, previous: u64) -> Vec<u8> {
+        encoded(&(self, previous))
     }
 }
 

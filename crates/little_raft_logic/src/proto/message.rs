@@ -4,7 +4,7 @@ use crate::config::NodeID;
 use crate::proto::log::{ClusterID, Digest, SnapshotFile};
 use little_raft::{Index, Term};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A call to a method that reads the state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -121,6 +121,8 @@ pub struct Backup {
     pub(crate) term: Term,
     /// The cluster version of its state.
     pub(crate) version: u32,
+    /// The capabilities that its cluster had enabled, which name the migrations that it ran.
+    pub(crate) enabled: BTreeSet<String>,
 }
 
 /// The next bytes of a backup that a client is uploading. The reply is the number of bytes that the

@@ -9,11 +9,12 @@ use super::log::window::MIN_LAG;
 use super::members::upgrade::Cluster;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
+use crate::fsm::snapshot::StateHeader;
 use crate::fsm::tasks::Task;
 use crate::proto::frame::ConnectionID;
 use crate::proto::log::{NodeRaft, NodeUpdate, RaftMessage};
 use crate::proto::message::PeerMessage;
-use little_raft::{Body, Hint, LogId, ReplicaID, Term};
+use little_raft::{Body, Hint, LogId, ReplicaID};
 use rand::RngExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -241,7 +242,6 @@ impl Server {
             self.tick_compaction();
         }
         self.loader.poll(&self.raft, &mut self.io);
-        self.loader.poll_barrier(&self.raft, &mut self.io);
 
         // Publish a new membership before we release any reads, so that a program which reads and
         // then looks at the status never finds older members there.
@@ -295,8 +295,8 @@ impl Server {
         }
         let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
         let cluster = Cluster { raft, peers, rosters };
-        // Until the barrier, an earlier leader may have ended a migration that looks pending to us.
-        if self.loader.is_past_barrier(raft) {
+        // An earlier leader may have ended a migration that still looks pending in our state.
+        if self.upgrade.has_applied_term(raft) {
             self.upgrade.tick(now, cluster, timeouts, proposals, &mut self.io);
         }
         let skew = self.clock.check(self.now, raft, rosters, timeouts.max_clock_skew);
@@ -311,14 +311,11 @@ impl Server {
         }
     }
 
-    /// Called when the applier reaches the barrier of `term`, so that the state contains everything
-    /// from earlier terms. `time` is the cluster time of its latest entry.
-    pub(super) fn handle_barrier(&mut self, term: Term, time: u64) {
-        self.loader.reach_barrier(term);
-        // A later leader may have reset the time since we asked for this barrier.
-        if term == self.raft.term {
-            let epoch = self.rosters.time_epoch();
-            self.clock.see(self.now.monotonic, epoch, time, &self.rosters);
+    pub(super) fn handle_state_header(&mut self, header: StateHeader) {
+        // If all nodes have restarted, only their states know how far the cluster time had got.
+        if let Some(roster) = self.rosters.at(header.last.index) {
+            self.clock.see(self.now.monotonic, roster.time_epoch, header.time, &self.rosters);
         }
+        self.upgrade.set_state(header);
     }
 }

@@ -16,6 +16,7 @@ use super::members::incomplete::{Incomplete, blocked, failed, in_progress, refus
 use super::{Phase, Server};
 use crate::codec::encoding::encoded;
 use crate::codec::values::packed_unit;
+use crate::fsm::machine::usable_version;
 use crate::proto::frame::{Code, Frame, Kind, Origin};
 use crate::proto::handshake::Identity;
 use crate::proto::log::{NodeEntry, NodeUpdate};
@@ -124,11 +125,10 @@ impl Server {
             if !self.upload.confirm(now, &backup.file) {
                 return Err(refused("the node no longer has the backup: try again"));
             }
-            if backup.version > self.upgrade.program.version {
-                return Err(refused(format!(
-                    "the backup has cluster version {}, which is too new for this program",
-                    backup.version
-                )));
+            // Otherwise we would found a cluster whose first snapshot stops us at every start.
+            let program = &self.upgrade.program;
+            if let Err(error) = usable_version(program, backup.version, &backup.enabled) {
+                return Err(refused(format!("this program cannot use the backup: {error}")));
             }
         }
         let Server { bootstrap, config, peers, io, .. } = self;

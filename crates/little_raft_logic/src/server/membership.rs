@@ -232,7 +232,6 @@ impl Server {
         let proposals = &mut self.proposals;
         Admin {
             now,
-            is_past_barrier: self.loader.is_past_barrier(raft),
             raft,
             rosters,
             peers,

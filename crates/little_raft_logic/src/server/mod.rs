@@ -292,7 +292,7 @@ impl Server {
     }
 
     fn leader(&self) -> Option<ReplicaID> {
-        self.raft.leader.filter(|_| self.is_in_cluster())
+        if self.is_in_cluster() { self.raft.leader } else { None }
     }
 
     fn leads(&self) -> bool {
@@ -337,11 +337,8 @@ impl Server {
         match report {
             Report::Replies(replies) => self.deliver_replies(replies),
             Report::Checkpoint(stored) => self.handle_checkpoint(stored),
-            // The applier also sends this whenever it opens or loads a state, which is how
-            // `upgrade` first learns what is enabled.
-            Report::Upgraded(header) => self.upgrade.set_state(*header),
+            Report::Header(header) => self.handle_state_header(*header),
             Report::Verdict(verdict) => self.upgrade.set_verdict(verdict),
-            Report::Barrier { term, time } => self.handle_barrier(term, time),
             Report::Timer(timer) => {
                 self.schedule.timer = timer;
                 self.schedule.timer_entries = Interval::default();

@@ -93,7 +93,7 @@ impl Proposals {
 
     /// Adds one of the leader's own commands, which has no client to reply to.
     pub(crate) fn add_own(&mut self, command: &Command<'_>) {
-        self.add(NOBODY, Party::Unknown, &command.to_bytes(None), 0);
+        self.add(NOBODY, Party::Unknown, &command.to_bytes(0), 0);
     }
 
     /// Makes sure that the next entry gets proposed, even if it is empty.

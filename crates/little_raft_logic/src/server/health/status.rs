@@ -322,8 +322,7 @@ impl Server {
         // Clients never go back from a successor, so we only name ours once it is sure to last.
         let mut lineage = Lineage::default();
         if !self.has_predecessors_state() {
-            lineage.cluster = self.metadata.identity().cluster;
-            lineage.predecessors.clone_from(&self.metadata.identity().predecessors);
+            lineage = self.metadata.identity().lineage();
         }
         NodeStatus {
             id: self.config.node,

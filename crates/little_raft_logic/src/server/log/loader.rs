@@ -2,9 +2,6 @@
 //!
 //! Meanwhile the node votes and persists what the leader sends, because that needs only the log.
 //!
-//! A new leader has to catch up in a similar way before it decides anything from its state. It queues
-//! a *barrier* for the applier, behind the first entry of its term.
-//!
 //! Invariant: we only mark the state as current once it is at least as new as any that this replica
 //! showed before it restarted. Those states only contained committed entries from the log that we
 //! found at startup, so it is enough to apply that whole log or to catch up with a leader.
@@ -20,7 +17,7 @@ use crate::proto::log::{NodeRaft, RaftMessage};
 use crate::proto::status;
 use crate::server::Server;
 use crate::server::io::{Action, Outbox};
-use little_raft::{Body, Index, Role, Term};
+use little_raft::{Body, Index, Term};
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -34,9 +31,6 @@ pub(crate) struct Loader {
     leader_commit: Index,
     is_marked_current: bool,
     load: Load,
-    /// The latest terms whose barrier we have queued, and the applier has reached.
-    barrier_queued: Term,
-    barrier_reached: Term,
 }
 
 /// The work of loading a snapshot and replaying the log after it, at startup or for an import.
@@ -70,8 +64,6 @@ impl Loader {
             leader_term: 0,
             leader_commit: 0,
             is_marked_current: false,
-            barrier_queued: 0,
-            barrier_reached: 0,
             load: Load::begin(raft, &progress),
             progress,
         }
@@ -125,23 +117,6 @@ impl Loader {
             self.is_marked_current = true;
             io.push(Action::Apply(Task::MarkCurrent));
         }
-    }
-
-    pub(crate) fn poll_barrier(&mut self, raft: &NodeRaft, io: &mut Outbox) {
-        let Role::Leader { since, .. } = raft.role else { return };
-        if self.barrier_queued < raft.term && last_queued(raft) >= since {
-            self.barrier_queued = raft.term;
-            io.push(Action::Apply(Task::Barrier { term: raft.term }));
-        }
-    }
-
-    pub(crate) fn reach_barrier(&mut self, term: Term) {
-        self.barrier_reached = term;
-    }
-
-    /// On the leader, whether the state has applied all entries from earlier terms.
-    pub(crate) fn is_past_barrier(&self, raft: &NodeRaft) -> bool {
-        self.barrier_reached == raft.term
     }
 }
 

@@ -91,7 +91,7 @@ impl Rosters {
         let roster =
             Roster { time_epoch: latest.time_epoch.wrapping_add(1), ..Roster::clone(latest) };
         let mut commands = Vec::new();
-        Batch::push(&mut commands, &Command::ResetTime { to }.to_bytes(None));
+        Batch::push(&mut commands, &Command::ResetTime { to }.to_bytes(0));
         let roster = Some(Arc::new(roster));
         let batch = Batch { time: to, commands: commands.into(), roster, ..Batch::default() };
         raft.propose(Arc::new(vec![batch]));

@@ -59,7 +59,6 @@ pub(crate) struct Admin<'a> {
     pub(crate) progress_check: &'a mut ProgressCheck,
     pub(crate) proposals: &'a mut Proposals,
     pub(crate) config: &'a Config,
-    pub(crate) is_past_barrier: bool,
     /// The time on the clocks of a quorum, if the cluster time is far ahead of it.
     pub(crate) time_reset_target: Option<u64>,
 }
@@ -112,7 +111,7 @@ impl Admin<'_> {
         if self.upgrade.is_migration_pending() {
             return Err(in_progress("the migration is running"));
         }
-        if !self.is_past_barrier {
+        if !self.upgrade.has_applied_term(self.raft) {
             return Err(blocked("the leader has only just been elected"));
         }
         let next = self.upgrade.version() + 1;
@@ -135,9 +134,9 @@ impl Admin<'_> {
     }
 
     fn reset_time(&mut self) -> Result<(), Incomplete> {
-        // After a restart, only the state knows the latest cluster time, and it tells us at the
-        // barrier. Until then, we could wrongly conclude that there is nothing to reset.
-        if !self.is_past_barrier {
+        // After a restart, only the state knows the latest cluster time. Until it has caught up,
+        // we could wrongly conclude that there is nothing to reset.
+        if !self.upgrade.has_applied_term(self.raft) {
             return Err(blocked("the leader has only just been elected"));
         }
         let Some(clocks) = self.time_reset_target else { return Ok(()) };
@@ -365,7 +364,7 @@ impl Admin<'_> {
         if member != Some(replica) {
             self.check_history(peer)?;
         }
-        if should_vote && !self.is_past_barrier {
+        if should_vote && !self.upgrade.has_applied_term(self.raft) {
             return Err(blocked("the leader is still loading its state"));
         }
         match self.upgrade.lack_of(peer) {

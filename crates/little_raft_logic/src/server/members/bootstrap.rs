@@ -156,7 +156,9 @@ fn survey(
     // We may have passed an earlier attempt on to the founder, which has done its part since.
     let is_founded = |peer: &PeerInfo| peer.identity.cluster == Some(request.cluster);
     let founder = nodes.values().find(|address| peers.at(address).is_some_and(is_founded));
-    if let Some(address) = founder.filter(|_| request.in_place) {
+    if request.in_place
+        && let Some(address) = founder
+    {
         return Ok(Founder::Other(address.clone()));
     }
     let mut listed = Listed::new();

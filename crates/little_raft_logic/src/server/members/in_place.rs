@@ -98,10 +98,13 @@ fn check_needed(listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
 
 /// Refuses to leave out a member that is running, because it could never follow later.
 fn check_all_listed(founder: &PeerInfo, listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
+    // `founder.members` may also have nodes that were removed long ago, if the founder has lost its
+    // commit position.
+    let seats = founder.log_end.as_ref().map(|end| end.membership.members()).unwrap_or_default();
     let is_left_out = |peer: &&PeerInfo| {
         let Identity { cluster, replica, node, .. } = &peer.identity;
         *cluster == founder.identity.cluster
-            && founder.members.contains_key(replica)
+            && seats.contains(replica)
             && !listed.contains_key(node)
     };
     let Some(peer) = peers.dialed().find(is_left_out) else { return Ok(()) };
@@ -227,7 +230,7 @@ pub(crate) fn log_from(raft: &NodeRaft, first: Index, founding: Option<&NodeEntr
     entries.extend(founding.cloned());
     NodeUpdate {
         term: founding.map_or(raft.term, |entry| entry.term),
-        voted_for: raft.voted_for.filter(|_| founding.is_none()),
+        voted_for: if founding.is_some() { None } else { raft.voted_for },
         base,
         membership: raft.log.membership_at(base.index).clone(),
         first,

@@ -136,6 +136,12 @@ impl Upgrade {
         self.trial = Trial::Over(verdict);
     }
 
+    /// Whether the state has applied an entry of the current term, and with it all that earlier
+    /// leaders have committed (§5.4.2). Until then, a leader must not decide anything from it.
+    pub(crate) fn has_applied_term(&self, raft: &NodeRaft) -> bool {
+        self.state.last.term == raft.term
+    }
+
     /// Whether any method can be called. The first leader of a cluster enables them.
     pub(crate) fn has_begun_serving(&self) -> bool {
         !self.state.is_new()
@@ -175,7 +181,7 @@ impl Upgrade {
     /// If this program cannot decode `call`, or too many nodes lack its method, returns the encoded
     /// `Refuse` command that the leader logs in its place. The call itself must not get into the log,
     /// because nodes would have to stop when they got there.
-    pub(crate) fn refusal(&self, call: SessionCall<'_>, previous: Option<u64>) -> Option<Vec<u8>> {
+    pub(crate) fn refusal(&self, call: SessionCall<'_>, previous: u64) -> Option<Vec<u8>> {
         let SessionCall { method, arguments, .. } = call;
         // The user's `Deserialize` may panic on bad input.
         let reason = match with_new_arguments(|| (self.program.check)(method, arguments)) {

@@ -2,7 +2,6 @@
 
 use super::rig::{BEGIN, Rig, SECOND};
 use crate::config::NodeID;
-use crate::fsm::tasks::Task;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::message::AdminRequest;
 use crate::server::io::Action;
@@ -184,8 +183,8 @@ fn a_cluster_that_is_restored_after_a_reset_does_not_reuse_the_sessions_of_the_o
     }
 }
 
-fn is_barrier(action: &Action) -> bool {
-    matches!(action, Action::Apply(Task::Barrier { .. }))
+fn is_for_the_applier(action: &Action) -> bool {
+    matches!(action, Action::Apply(_))
 }
 
 #[test]
@@ -194,20 +193,21 @@ fn a_leader_resets_nothing_before_it_knows_the_time_of_its_state() {
     (1..=3).for_each(|host| rig.crash(host));
     for host in 1..=3 {
         rig.start(host);
-        rig.host(host).hold(is_barrier);
+        rig.host(host).hold(is_for_the_applier);
     }
-    let leader = elect(&mut rig, &[1, 2, 3]);
+    rig.until(|rig| (1..=3).any(|host| rig.leads(host)));
+    rig.advance(SECOND / 5);
+    let leader = (1..=3).find(|host| rig.leads(*host)).unwrap();
     assert_eq!(rig.admin_once(leader, &AdminRequest::ResetTime).code, Code::Blocked);
 }
 
 #[test]
-fn the_barrier_of_an_earlier_term_does_not_bring_the_old_time_back() {
+fn a_state_that_lags_does_not_bring_the_old_time_back() {
     let mut rig = cluster_that_was_ahead();
-    // The applier of node 2 stalls while that leads, and wakes up after node 1 has reset the time.
-    rig.host(2).hold(is_barrier);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
-    rig.host(2).hold(|action| matches!(action, Action::Apply(_)));
-    assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
+    // The applier of node 2 only reaches the new terms after node 1 has reset the time.
+    rig.host(2).hold(is_for_the_applier);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(3) }).code, Code::Done);
+    assert_eq!(rig.admin(3, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     assert_eq!(rig.admin(1, &AdminRequest::ResetTime).code, Code::Done);
     rig.host(2).release();
     rig.advance(SECOND);

@@ -91,7 +91,7 @@ fn roster() -> Arc<Roster> {
 fn batch(time: u64, commands: &[Command<'_>]) -> Batch {
     let mut bytes = Vec::new();
     for command in commands {
-        Batch::push(&mut bytes, &command.to_bytes(None));
+        Batch::push(&mut bytes, &command.to_bytes(0));
     }
     Batch { layout: Layout::V1, time, commands: bytes.into(), roster: Some(roster()) }
 }
@@ -270,7 +270,13 @@ fn requests(samples: &mut Samples) {
     let bootstrap = BootstrapRequest {
         cluster: 74,
         nodes: Some([(NodeID(2), "host:1".into())].into()),
-        backup: Some(Backup { file: file(), clusters: vec![75], term: 76, version: 77 }),
+        backup: Some(Backup {
+            file: file(),
+            clusters: vec![75],
+            term: 76,
+            version: 77,
+            enabled: ["push".into()].into(),
+        }),
         in_place: true,
     };
     let requests = [
@@ -302,7 +308,7 @@ fn requests(samples: &mut Samples) {
         Command::Prepare { request: Some(81), capabilities: vec!["add"] },
         Command::Abort { error: "error" },
     ] {
-        samples.bytes("Command", &command.to_bytes(Some(9)));
+        samples.bytes("Command", &command.to_bytes(9));
     }
 }
 

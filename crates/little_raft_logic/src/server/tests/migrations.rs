@@ -668,6 +668,22 @@ fn an_old_backup_is_migrated_when_it_is_restored_and_survives_if_that_fails() {
 }
 
 #[test]
+fn a_program_with_another_migration_founds_no_cluster_from_a_backup() {
+    let mut old = Rig::empty(1);
+    old.restart_with::<Scaled<10>>(1);
+    assert_eq!(old.bootstrap(1, &BootstrapRequest::new(1)).code, Code::Done);
+    let backup = old.backup(1);
+
+    let mut rig = Rig::empty(1);
+    rig.restart_with::<Scaled<100>>(1);
+    let request = rig.upload(1, &backup);
+    assert_eq!(rig.bootstrap(1, &request).code, Code::Refused);
+    rig.restart_with::<Scaled<10>>(1);
+    let request = rig.upload(1, &backup);
+    assert_eq!(rig.bootstrap(1, &request).code, Code::Done);
+}
+
+#[test]
 fn a_backup_does_not_carry_a_failed_migration_into_the_new_cluster() {
     let mut old = nearly_upgraded::<Cents>(3);
     old.restart_with::<Cents>(3);

@@ -204,7 +204,7 @@ fn an_unknown_field_cannot_be_nested_without_limit() {
 
 /// A command of a kind that we don't know, and one with a field that we don't know.
 fn unknown_commands() -> [Vec<u8>; 2] {
-    [vec![99, 0], [&Command::Open.to_bytes(None), APPENDED_FIELD].concat()]
+    [vec![99, 0], [&Command::Open.to_bytes(0), APPENDED_FIELD].concat()]
 }
 
 #[test]
