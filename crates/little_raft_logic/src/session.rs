@@ -702,12 +702,17 @@ impl<T: Clone> Session<T> {
             self.lineage.clone_from(&info.lineage);
         }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
+        // A new term may bring a leader, but a mere sign of life does not help. Once our oldest command
+        // was turned away, all that we sent after it will be too. A node that throttles us would work
+        // through those one by one before it read the oldest again, while a new connection skips them.
+        if info.term != self.term {
+            self.failing_since = None;
+        }
         self.node = info.node;
         self.term = info.term;
         if let Some(leader) = info.leader {
             self.known.learn_leader(leader, info.term);
         }
-        self.failing_since = None;
         if self.link == Link::Up {
             return;
         }
@@ -960,7 +965,6 @@ impl<T: Clone> Session<T> {
         if silence > max_silence {
             self.disconnected(now, "the node is not responding");
         } else if let Some(since) = self.failing_since {
-            // We don't ping such a node, because its answer would make us forget that it is failing.
             if now - since > timeout {
                 self.leave(now, ACCEPTS_NO_CALLS);
             }
@@ -1291,6 +1295,19 @@ mod tests {
     }
 
     #[test]
+    fn signs_of_life_do_not_keep_a_client_whose_oldest_command_was_turned_away() {
+        for (term, stays) in [(0, false), (1, true)] {
+            let mut client = client();
+            connect(&mut client, ZERO);
+            let oldest = command(&mut client, 0);
+            client.handle_reply(ZERO, oldest, 0, Code::Retry, b"");
+            client.handle_handshake(millis(200), &ServerInfo { term, ..ServerInfo::default() });
+            client.poll(millis(400));
+            assert_eq!(client.is_connected(), stays);
+        }
+    }
+
+    #[test]
     fn a_slow_query_goes_along_when_the_client_leaves_a_node_that_is_alive() {
         let mut client = client();
         connect(&mut client, ZERO);
@@ -1445,7 +1462,7 @@ mod tests {
         info
     }
 
-    /// Whether the client stays with the node that it finds at an address after so many seconds.
+    /// Whether the client stays with the node that it finds at an address after this many seconds.
     fn uses(client: &mut Session<()>, seconds: u64, at: &str, info: &ServerInfo) -> bool {
         let now = Duration::from_secs(seconds);
         client.dial_succeeded(at.into(), now);

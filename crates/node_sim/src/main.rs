@@ -24,7 +24,7 @@ struct Arguments {
     /// The seed after the last one.
     #[arg(long, default_value_t = 1000)]
     to: u64,
-    /// Ends after so many seconds, or after so many violations.
+    /// Ends after this many seconds, or after this many violations.
     #[arg(long, default_value_t = u64::MAX)]
     seconds: u64,
     #[arg(long, default_value_t = 10)]

@@ -4,6 +4,7 @@
 //! needs. Whenever there is a leader, it runs `add` for the nodes that are listed at their old
 //! addresses, and whenever a node suggests `bootstrap --in-place`, it runs that.
 
+use super::network::Place;
 use super::operator::{Change, Role};
 use super::{Cluster, Due, address};
 use little_raft_logic::simulation::AdminRequest;
@@ -181,7 +182,16 @@ impl Cluster<'_> {
     }
 
     /// Stands for restarting the clients that have not met the new addresses yet, as the documents ask.
-    pub(super) fn redirect_clients(&self) {
+    pub(super) fn redirect_clients(&mut self) {
+        // A new process would not get the handshakes that are still on their way from the old machines.
+        for socket in self.network.sockets() {
+            if let Place::Client(_) = socket.place
+                && let Some(Place::Host(host)) = self.network.peer(socket)
+                && self.operator.roles[host] == Role::Retired
+            {
+                self.notify_closed(socket, false);
+            }
+        }
         for client in &self.clients {
             client.session.known().expect_restore();
         }

@@ -145,6 +145,11 @@ impl Network {
         (std::mem::replace(&mut pipe.reported, unsent) != unsent).then_some(unsent)
     }
 
+    /// Where the other end of a connection is.
+    pub(super) fn peer(&self, socket: Socket) -> Option<Place> {
+        Some(self.pipes.get(&socket)?.to.place)
+    }
+
     pub(super) fn sockets(&self) -> Vec<Socket> {
         self.pipes.keys().copied().collect()
     }

@@ -5,6 +5,7 @@
 //! since the operator may roll a node back at any moment. So we hold a leader to what it can know,
 //! which is the programs at the other ends of the connections that it has dialed.
 
+use super::epilogue::Stage;
 use super::errands::Errand;
 use super::network::{Place, Socket};
 use super::operator::Role;
@@ -219,8 +220,10 @@ impl Cluster<'_> {
         }
         let status = self.leader().and_then(|leader| self.status(leader));
         let has_failed = status.is_some_and(|status| status.migration_error.is_some());
-        let asks_for_help = has_failed && status.is_some_and(|status| status.notice.is_some());
-        if has_failed && self.random.random_ratio(1, 10) {
+        let asks_for_help = status.is_some_and(|status| status.notice.is_some());
+        // Each attempt writes to the log, so the cluster would never become idle.
+        let must_rest = self.epilogue.as_ref().is_some_and(Stage::pauses_clients);
+        if has_failed && !must_rest && self.random.random_ratio(1, 10) {
             let id = self.random.random();
             self.ask_cluster(Errand::Migrate, AdminRequest::Migrate { id });
         }

@@ -306,13 +306,7 @@ impl Server {
                 self.config.node,
                 self.config.address()
             )),
-            _ if self.upgrade.has_failed_first_migration() => Some(
-                "serves no calls, because the cluster was created from data that this program \
-                 could not migrate. Restart all nodes with a corrected program and run `migrate`, \
-                 or with a program that needs no migration"
-                    .into(),
-            ),
-            _ => None,
+            _ => self.upgrade.notice(),
         };
         let stalled_wal =
             self.wal.is_stalled(now).then(|| CallSite::thread("WAL", raft.log.durable + 1));

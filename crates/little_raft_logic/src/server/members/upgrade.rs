@@ -95,6 +95,8 @@ pub(crate) struct Upgrade {
     proposals: Interval,
     /// On the leader, the nodes whose program lacks a capability, each with an explanation.
     old_programs: BTreeMap<NodeID, String>,
+    /// On the leader, a node whose migrations differ from ours, so that we enable nothing.
+    other_build: Option<NodeID>,
     /// See [`Upgrade::find_rollbacks`].
     rolled_back: BTreeSet<String>,
     warning: Warning,
@@ -118,6 +120,7 @@ impl Upgrade {
             request: None,
             proposals: Interval::default(),
             old_programs: BTreeMap::new(),
+            other_build: None,
             rolled_back: BTreeSet::new(),
             warning: Warning::default(),
         }
@@ -147,10 +150,25 @@ impl Upgrade {
         !self.state.is_new()
     }
 
-    /// Whether a new or restored cluster failed the migration that precedes its first call. Such
-    /// a cluster has no enabled methods to fall back on, so it serves nothing.
-    pub(crate) fn has_failed_first_migration(&self) -> bool {
-        self.migration_error().is_some() && !self.has_begun_serving()
+    /// If a new or restored cluster cannot get through the migration that precedes its first call,
+    /// says why. It has no enabled methods to fall back on. The text completes "node 1 ...".
+    pub(crate) fn notice(&self) -> Option<String> {
+        if self.has_begun_serving() {
+            return None;
+        }
+        if self.migration_error().is_some() {
+            return Some(
+                "serves no calls, because the cluster was created from data that this program \
+                 could not migrate. Restart all nodes with a corrected program and run `migrate`, \
+                 or with a program that needs no migration"
+                    .into(),
+            );
+        }
+        let node = self.other_build?;
+        Some(format!(
+            "serves no calls, because the cluster is new, and node {node} was last seen with other \
+             migrations. Start all nodes with the same program"
+        ))
     }
 
     pub(crate) fn version(&self) -> u32 {
@@ -222,6 +240,7 @@ impl Upgrade {
         proposals: &mut Proposals, io: &mut Outbox,
     ) {
         self.old_programs.clear();
+        self.other_build = None;
         let common = self.common_capabilities(now, cluster);
         let raises_version = version_in(&common) > self.state.version;
         let error: String;
@@ -295,7 +314,6 @@ impl Upgrade {
             None => founding.map(|roster| &roster.capabilities),
         };
         let mut common = BTreeSet::new();
-        let mut do_migrations_differ = false;
         for capability in own {
             if self.state.enabled.contains(capability) {
                 common.insert(capability.clone());
@@ -307,9 +325,12 @@ impl Upgrade {
                 common.insert(capability.clone());
                 continue;
             };
-            do_migrations_differ |= capabilities_of(lacking)
-                .is_some_and(|it| differing_migration(it, capability).is_some());
             let node = rosters.get(lacking).map_or(NodeID(0), |member| member.node);
+            if capabilities_of(lacking)
+                .is_some_and(|it| differing_migration(it, capability).is_some())
+            {
+                self.other_build = Some(node);
+            }
             let lack = lacks(peers.info(lacking), capability);
             let text = format!(
                 "node {node} {lack}, or is not responding. The cluster will only use it once \
@@ -321,7 +342,7 @@ impl Upgrade {
             }
         }
         // Two builds that disagree about a migration still share the methods that depend on it.
-        if do_migrations_differ {
+        if self.other_build.is_some() {
             common.retain(|it| self.state.enabled.contains(it));
         }
         common
@@ -346,6 +367,7 @@ impl Upgrade {
     /// Called when this node stops being the leader.
     pub(crate) fn abandon(&mut self) {
         self.old_programs.clear();
+        self.other_build = None;
         self.request = None;
     }
 }

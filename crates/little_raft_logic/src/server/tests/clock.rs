@@ -8,7 +8,7 @@ use crate::server::io::Action;
 
 const DAY: i64 = 24 * 3600;
 
-/// Sets the clocks of machines 1, 2, ... to so many seconds ahead of the true time.
+/// Sets the clocks of machines 1, 2, ... to this many seconds ahead of the true time.
 fn set_clocks<const HOSTS: usize>(rig: &mut Rig, seconds: [i64; HOSTS]) {
     for (host, seconds) in (1..).zip(seconds) {
         rig.host(host).clock_offset = seconds * 1_000_000;
