@@ -97,6 +97,9 @@ pub mod service {
     // kv uses this to notice that the clocks were set forward.
     #[doc(hidden)]
     pub use little_raft_logic::fsm::context::leader_time;
+    // little_raft_sqlite uses this to check only the last of several schemas.
+    #[doc(hidden)]
+    pub use little_raft_logic::fsm::context::migration_target;
     pub use little_raft_logic::fsm::service::{Methods, Migrate, NoResult, answer, decode};
     pub use little_raft_logic::fsm::state::{Capture, State, Storable};
 }

@@ -29,8 +29,31 @@ pub(crate) fn accept_schema(sandbox: &Sandbox) -> StoreResult<()> {
     schema::check_stored_columns(connection)
 }
 
+/// If `is_final`, fails unless methods can use the schema. Otherwise another migration follows before
+/// the next call, and may repair it, as happens in the history of many an application.
+pub(crate) fn certify(sandbox: &Sandbox, is_final: bool) -> StoreResult<()> {
+    if is_final {
+        check_usable(sandbox)?;
+    }
+    Ok(sandbox.execute_own("UPDATE little_raft_state SET is_certified = ?", [is_final])?)
+}
+
+/// Fails if the program that wrote the schema could use it, but this one cannot.
+pub(crate) fn check_still_usable(sandbox: &Sandbox) -> StoreResult<()> {
+    let query = "SELECT 1 FROM little_raft_state WHERE is_certified";
+    if sandbox.connection.prepare(query)?.exists([])?
+        && let Err(error) = check_usable(sandbox)
+    {
+        return Err(format!(
+            "the program has lost one of its extensions, or the database is damaged: {error}"
+        )
+        .into());
+    }
+    Ok(())
+}
+
 /// Fails if a table, a view or a trigger cannot be used, whatever the rows are.
-pub(crate) fn check_usable(sandbox: &Sandbox) -> StoreResult<()> {
+fn check_usable(sandbox: &Sandbox) -> StoreResult<()> {
     for object in schema::objects(&sandbox.connection)? {
         let Object { kind, name, table, sql } = &object;
         for group in lexer::groups(sql) {

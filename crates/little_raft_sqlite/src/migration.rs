@@ -90,15 +90,7 @@ pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResul
     if let Some(violation) = schema::first_orphan(&sandbox.connection)? {
         return Err(format!("{violation}. {CASCADES}").into());
     }
-    check_result(sandbox, sql)
-}
-
-/// Fails if methods cannot use the schema that the migration `sql` has left, unless it admits that.
-pub(crate) fn check_result(sandbox: &Sandbox, sql: &str) -> StoreResult<()> {
-    let admits = |source: &Source<'_>| {
-        lexer::starts_with(&source.tokens, &["pragma", "little_raft_repaired_later"])
-    };
-    if statements(sql).iter().any(admits) { Ok(()) } else { acceptance::check_usable(sandbox) }
+    Ok(())
 }
 
 impl Migration<'_> {
@@ -164,7 +156,7 @@ impl Migration<'_> {
             }
             ("little_raft_quoted_strings", None) => self.sandbox.allow_quoted_strings(true)?,
             ("little_raft_step", Some(name)) => self.run_step(name)?,
-            ("foreign_keys" | "little_raft_repaired_later", None) => {}
+            ("foreign_keys", None) => {}
             _ => return Ok(TUNING_PRAGMAS.contains(&name)),
         }
         Ok(true)
@@ -183,7 +175,13 @@ impl Migration<'_> {
         &mut self, sql: &str, run: impl FnOnce(&mut Statement<'_>) -> rusqlite::Result<R>,
     ) -> Result<R> {
         let sandbox = self.sandbox;
-        let explain = |error| sandbox.explain(&error);
+        let explain = |error| match error {
+            // This would repeat the whole statement, which may be pages long.
+            rusqlite::Error::SqlInputError { error, msg, .. } => {
+                sandbox.explain(&rusqlite::Error::SqliteFailure(error, Some(msg)))
+            }
+            error => sandbox.explain(&error),
+        };
         // The usual way to change a table is to copy it and drop the original. With foreign keys on,
         // the drop would cascade, and silently delete the rows that refer to the table. Some tools switch
         // them on too early, so they are always off while the schema changes.

@@ -10,6 +10,7 @@
 //!
 //! That repeats at most the work since the last checkpoint, which is about a second's.
 
+use crate::acceptance;
 use crate::error::is_of_machine;
 use crate::functions::Inputs;
 use crate::migration::{self, RustSteps};
@@ -25,18 +26,15 @@ pub(crate) enum Step {
     /// A call begins.
     Begin,
     /// The innermost call ends.
-    End {
-        keeps_changes: bool,
-    },
+    End { keeps_changes: bool },
     /// A statement of a call. One that failed counts too, because `OR FAIL` keeps earlier rows.
-    Write {
-        write: Written,
-        has_failed: bool,
-    },
+    Write { write: Written, has_failed: bool },
     Migrate {
         version: u32,
         sql: &'static str,
         rust_steps: RustSteps,
+        /// Whether methods run next, rather than another migration.
+        is_final: bool,
         inputs: Inputs,
     },
 }
@@ -76,10 +74,11 @@ impl Step {
                 Err(error) if !has_failed || is_of_machine(&error) => return Err(error.into()),
                 _ => {}
             },
-            Step::Migrate { version, sql, rust_steps, inputs } => {
+            Step::Migrate { version, sql, rust_steps, is_final, inputs } => {
                 sandbox.set_inputs(*inputs);
                 reset_counters(sandbox)?;
                 migration::run(sandbox, sql, rust_steps)?;
+                acceptance::certify(sandbox, *is_final)?;
                 sandbox.connection.pragma_update(None, "user_version", version)?;
                 record_migration(&sandbox.connection, *version, sql)?;
             }

@@ -12,7 +12,8 @@ use crate::redo::{self, Step};
 use crate::rules::Author;
 use crate::sandbox::Sandbox;
 use crate::scrub::Pages;
-use crate::{acceptance, migration, native, schema, wal};
+use crate::{acceptance, native, schema, wal};
+use little_raft_node::service::migration_target;
 use little_raft_node::{Export, Records, StoreResult};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
@@ -57,9 +58,10 @@ const CREATE_OWN_TABLES: &str = "
     CREATE TABLE little_raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     CREATE TABLE little_raft_migrations (version INTEGER PRIMARY KEY, sql TEXT NOT NULL);
     CREATE TABLE little_raft_state (
-        format INTEGER NOT NULL, engine TEXT NOT NULL, draws INTEGER NOT NULL);
+        format INTEGER NOT NULL, engine TEXT NOT NULL, draws INTEGER NOT NULL,
+        is_certified INTEGER NOT NULL);
     CREATE TABLE little_raft_scratch (unused);
-    INSERT INTO little_raft_state VALUES (1, '', 0);";
+    INSERT INTO little_raft_state VALUES (1, '', 0, 0);";
 
 const DROP_OWN_TABLES: &str = "
     DROP TABLE IF EXISTS little_raft_records;
@@ -94,9 +96,13 @@ impl Database {
     pub fn in_memory_with(
         migrations: &'static [&'static str], extend: Extend,
     ) -> StoreResult<Database> {
-        let mut database = Database::connect(Place::Memory, Program { migrations, extend })?;
+        Database::in_memory_at(Program { migrations, extend }, migrations.len() as u32)
+    }
+
+    fn in_memory_at(program: Program, target: u32) -> StoreResult<Database> {
+        let mut database = Database::connect(Place::Memory, program)?;
         database.create()?;
-        for version in (2..).take(migrations.len().saturating_sub(1)) {
+        for version in 2..=target {
             migrate(&mut database, version)?;
         }
         checkpoint(&mut database, &Records::new(), &[])?;
@@ -165,13 +171,7 @@ impl Database {
         let (written_by, draws): (String, u64) =
             connection.query_row(query, [], |row| row.try_into())?;
         self.draws = draws;
-        let query = "SELECT sql FROM little_raft_migrations ORDER BY version DESC";
-        let latest: String = connection.query_row(query, [], |row| row.get(0))?;
-        migration::check_result(&self.sandbox, &latest).map_err(|error| {
-            format!(
-                "the program has lost one of its extensions, or the database is damaged: {error}"
-            )
-        })?;
+        acceptance::check_still_usable(&self.sandbox)?;
         if written_by != engine() {
             // An index on `round(price, 2)` holds what the other version computed. If ours rounds
             // differently, it misses rows, or reports the file as corrupt.
@@ -218,7 +218,10 @@ impl Database {
         let sql =
             version.checked_sub(1).and_then(|index| self.program.migrations.get(index as usize));
         let sql = sql.ok_or_else(|| format!("the program has no migration {version}"))?;
-        let step = Step::Migrate { version, sql, rust_steps: self.rust_steps.clone(), inputs };
+        let is_final =
+            version == migration_target().unwrap_or(self.program.migrations.len() as u32);
+        let step =
+            Step::Migrate { version, sql, rust_steps: self.rust_steps.clone(), is_final, inputs };
         step.run(&self.sandbox).map_err(|error| format!("migration {version}: {error}"))?;
         self.draws = self.sandbox.inputs().draws;
         self.steps.get_mut().push(step);
@@ -530,7 +533,7 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
         )
         .into());
     };
-    let expected = Database::in_memory_with(applied, extend)?;
+    let expected = Database::in_memory_at(database.program, version)?;
     let sandbox = &database.sandbox;
     let connection = &sandbox.connection;
     if let Some(missing) = schema::first_missing(&expected.sandbox.connection, connection)? {
@@ -547,7 +550,7 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
         redo::record_migration(connection, version, sql)?;
     }
     check_foreign_file(sandbox)?;
-    migration::check_result(sandbox, applied[applied.len() - 1])?;
+    acceptance::certify(sandbox, applied.len() == migrations.len())?;
     database.draws = 0;
     checkpoint(database, &Records::new(), &[])?;
     Ok(version)

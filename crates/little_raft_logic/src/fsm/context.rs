@@ -16,6 +16,7 @@ thread_local! {
     static NOW: Cell<Option<SystemTime>> = const { Cell::new(None) };
     static LEADER_TIME: Cell<SystemTime> = const { Cell::new(SystemTime::UNIX_EPOCH) };
     static VERSION: Cell<u32> = const { Cell::new(u32::MAX) };
+    static MIGRATION_TARGET: Cell<Option<u32>> = const { Cell::new(None) };
     static TERM: Cell<usize> = const { Cell::new(0) };
     static FAILURE: Cell<Option<String>> = const { Cell::new(None) };
     static WANTS_DIGEST: Cell<bool> = const { Cell::new(false) };
@@ -104,6 +105,16 @@ pub fn version() -> u32 {
 /// Runs a function with [`version`] set to the given one, so that you can test the older behaviour.
 pub fn at_version<R>(version: u32, run: impl FnOnce() -> R) -> R {
     with(&VERSION, version, run)
+}
+
+/// While a node is migrating, the version at which it will stop. That is the same on every node, and
+/// no method ever sees the versions on the way there.
+pub fn migration_target() -> Option<u32> {
+    MIGRATION_TARGET.get()
+}
+
+pub(crate) fn migrating_to<R>(target: u32, run: impl FnOnce() -> R) -> R {
+    with(&MIGRATION_TARGET, Some(target), run)
 }
 
 /// The term of the log entry that this method is being called for. In a read, it is the term of the

@@ -2,7 +2,7 @@
 //! the cluster migrate, because no node could get past a log entry whose migration fails. See
 //! `server/members/upgrade.rs`.
 
-use crate::fsm::context::{at_version, take_failure};
+use crate::fsm::context::{at_version, migrating_to, take_failure};
 use crate::fsm::service::Service;
 use little_raft::Term;
 use serde::{Deserialize, Serialize};
@@ -32,8 +32,9 @@ pub(crate) struct Attempt {
 /// A description of what went wrong, for the operator. The state may be left half migrated.
 pub fn migrate<S: Service>(state: &mut S, versions: RangeInclusive<u32>) -> Result<(), String> {
     let Some(step) = S::MIGRATE else { return Ok(()) };
+    let target = *versions.end();
     for version in versions {
-        let run = || at_version(version, || step(state, version));
+        let run = || migrating_to(target, || at_version(version, || step(state, version)));
         let result = catch_unwind(AssertUnwindSafe(run));
         let error = match (take_failure(), result) {
             (Some(failure), _) => failure,

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, v1, v2};
 use crate::replicas::{Replica, Sql, statements};
-use little_raft_node::offline::{pack, unpack};
+use little_raft_node::offline::{pack, try_migration, unpack};
 use little_raft_node::{Bootstrap, Durable, Node, Records, Service};
 use little_raft_sqlite::rusqlite::Connection;
 use little_raft_sqlite::{ErrorKind, macros};
@@ -154,9 +154,8 @@ fn many_violated_constraints_do_not_hide_damage() {
 
 #[test]
 fn a_database_whose_check_cannot_even_start_is_not_exported() {
-    // Without the pragma, the restart would already notice the damage.
-    let mut replica = Replica::new(&["PRAGMA little_raft_repaired_later;
-        CREATE VIRTUAL TABLE boxes USING rtree (id, low, high)"]);
+    // Without a pending migration, the restart would already notice the damage.
+    let mut replica = Replica::new(&["CREATE VIRTUAL TABLE boxes USING rtree (id, low, high)", ""]);
     replica.restart(|file| {
         Connection::open(file).unwrap().execute_batch("DELETE FROM boxes_node").unwrap();
     });
@@ -273,8 +272,6 @@ fn a_database_that_would_cause_trouble_later_is_not_packed() {
         ("ALTER TABLE notes RENAME text TO body", "it lacks the column notes.text"),
         ("PRAGMA user_version = 2", "it lacks the index once"),
         ("CREATE TABLE c (n REFERENCES notes); INSERT INTO c VALUES (1)", "refers to no row"),
-        ("CREATE TABLE c (at DEFAULT (date('now', 'localtime')))", "time zones"),
-        ("CREATE TABLE c (n CHECK (n < total_changes()))", "total_changes()"),
         ("CREATE TABLE c (a, b AS (round(a, 2)) STORED)", "c.b is STORED"),
         ("CREATE VIRTUAL TABLE pages USING dbstat", "uses dbstat"),
         ("INSERT INTO notes VALUES (9223372036854775807, '')", "at random"),
@@ -358,4 +355,20 @@ fn the_command_in_the_readme_turns_a_schema_into_a_first_migration() {
     let mut replica = Replica::new(vec![&*schema.leak()].leak());
     replica.sql.adopt(&file).unwrap();
     assert_eq!(replica.sql.query("SELECT * FROM words('milk')").unwrap(), "milk");
+}
+
+#[test]
+fn a_table_that_nobody_could_write_is_found_by_pack_or_else_by_the_trial_of_the_next_migration() {
+    for (column, reason) in [
+        ("DEFAULT (date('now', 'localtime'))", "time zones"),
+        ("CHECK (a < total_changes())", "total_changes()"),
+    ] {
+        let dir = TempDir::new().unwrap();
+        let file = dir.path().join("old.sqlite");
+        let backup = dir.path().join("backup");
+        create(&file, &format!("{}; CREATE TABLE c (a {column})", v1::SCHEMA));
+        assert!(pack::<v1::Notes>(&file, &backup).unwrap_err().to_string().contains(reason));
+        pack::<v2::Notes>(&file, &backup).unwrap();
+        assert!(try_migration::<v2::Notes>(&backup).unwrap_err().to_string().contains(reason));
+    }
 }

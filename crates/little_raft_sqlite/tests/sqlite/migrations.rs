@@ -114,10 +114,11 @@ fn what_would_fail_at_every_write_fails_the_migration() {
     );
 }
 
+/// Since SQLite 3.26, renaming a table takes its children along, which broke many an old migration.
 #[test]
 fn an_old_migration_may_leave_something_for_a_later_one_to_repair() {
     let mut replicas = Replicas::new(&[
-        "PRAGMA little_raft_repaired_later; CREATE TABLE child (a REFERENCES parent)",
+        "CREATE TABLE child (a REFERENCES parent)",
         "CREATE TABLE parent (id INTEGER PRIMARY KEY)",
     ]);
     replicas.migrate(2).unwrap();
