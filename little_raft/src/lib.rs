@@ -69,11 +69,16 @@
 //! }
 //!
 //! fn main() {
-//!     // Two channels for each replica: its inbox, and one that wakes it when a message arrives.
-//!     let channels = [(); 3].map(|()| (unbounded(), bounded(1)));
-//!     let peers = channels.clone().map(|((inbox, _), (wake, _))| Peer { inbox, wake }).to_vec();
+//!     let mut peers = Vec::new();
+//!     let mut receivers = Vec::new();
+//!     for id in 0..3 {
+//!         let (sender, inbox) = unbounded();
+//!         let (wake, recv_msg) = bounded(1);
+//!         peers.push(Peer { inbox: sender, wake });
+//!         receivers.push((id, inbox, recv_msg));
+//!     }
 //!     let mut replicas = Vec::new();
-//!     for (id, ((_, inbox), (_, recv_msg))) in channels.into_iter().enumerate() {
+//!     for (id, inbox, recv_msg) in receivers {
 //!         let network = Channels { inbox, peers: peers.clone(), leader: None };
 //!         let network = Arc::new(Mutex::new(network));
 //!         let counter = Arc::new(Mutex::new(Counter::default()));
@@ -136,7 +141,7 @@
 //!
 //! # Backups
 //!
-//! The library has no backup command, and a copy of a replica's storage is not a backup: a replica
+//! This package has no backup command, and a copy of a replica's storage is not a backup: a replica
 //! that starts from it has forgotten its later votes and acknowledgements. Save a copy of your
 //! state instead. To restore it, found a new cluster with empty storages, and return that copy from
 //! [`StateMachine::get_snapshot`] on every founder.

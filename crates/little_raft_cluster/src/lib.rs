@@ -29,12 +29,13 @@ mod test_cluster;
 mod warnings;
 
 pub use config::Config;
+pub use disk::backup::{Recovered, read_backup, recover, write_backup};
 pub use disk::directory::create;
 pub use entries::{SnapshotData, Transition};
 pub use error::Error;
 pub use handle::{Handle, PendingRead};
 pub use host::Host;
-pub use little_raft::{ReplicaID, Role, Status};
+pub use little_raft::{LogId, ReplicaID, Role, Status};
 pub use little_raft_disk::{ClusterID, Identity};
 pub use memory::MemoryStorage;
 pub use net::channels::ChannelNetwork;

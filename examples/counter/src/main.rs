@@ -41,11 +41,16 @@ impl Cluster<Add> for Channels {
 }
 
 fn main() {
-    // Two channels for each replica: its inbox, and one that wakes it when a message arrives.
-    let channels = [(); 3].map(|()| (unbounded(), bounded(1)));
-    let peers = channels.clone().map(|((inbox, _), (wake, _))| Peer { inbox, wake }).to_vec();
+    let mut peers = Vec::new();
+    let mut receivers = Vec::new();
+    for id in 0..3 {
+        let (sender, inbox) = unbounded();
+        let (wake, recv_msg) = bounded(1);
+        peers.push(Peer { inbox: sender, wake });
+        receivers.push((id, inbox, recv_msg));
+    }
     let mut replicas = Vec::new();
-    for (id, ((_, inbox), (_, recv_msg))) in channels.into_iter().enumerate() {
+    for (id, inbox, recv_msg) in receivers {
         let network = Channels { inbox, peers: peers.clone(), leader: None };
         let network = Arc::new(Mutex::new(network));
         let counter = Arc::new(Mutex::new(Counter::default()));

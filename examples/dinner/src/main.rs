@@ -1,18 +1,15 @@
 //! Guests who agree on where to eat. Each suggests a place, they all hear the suggestions in the
 //! same order, and they all go to the first one.
 
-#![allow(unreachable_pub)] // Only public methods can be called over the network.
-
 use clap::Parser;
-use little_raft_node::testing::NodeExt;
-use little_raft_node::{CallError, Node, replicated};
+use little_raft_cluster::{ClusterID, Config, Handle, State, create};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, Write, stdin, stdout};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::task::Poll;
+use std::sync::Arc;
 use std::thread;
 
 /// What the guests have said, in the order in which all of them hear it.
@@ -21,18 +18,12 @@ struct Table {
     messages: Vec<String>,
 }
 
-#[replicated]
-impl Table {
-    pub fn say(&mut self, message: &str) {
-        self.messages.push(message.to_string());
-    }
+impl State for Table {
+    type Command = String;
+    type Outcome = ();
 
-    /// Waits until there are more than `heard` messages, and returns the new ones.
-    pub fn hear(&self, heard: usize) -> Poll<Vec<String>> {
-        match self.messages.get(heard..) {
-            Some(new) if !new.is_empty() => Poll::Ready(new.to_vec()),
-            _ => Poll::Pending,
-        }
+    fn apply(&mut self, message: String) {
+        self.messages.push(message);
     }
 }
 
@@ -68,10 +59,21 @@ fn main() -> Result<(), Box<dyn Error>> {
     agree(arguments.guests, &arguments.options)
 }
 
-/// Starts a guest's node. Its id is the position of its address in the sorted list of addresses.
-fn seat(own: &str, addresses: &BTreeSet<String>, directory: &Path) -> io::Result<Node<Table>> {
-    let id = 1 + addresses.iter().take_while(|address| *address != own).count() as u64;
-    Ok(Node::open(directory).member(id, (1..).zip(addresses)).bootstrap().start()?)
+/// Starts a guest's replica. Its id is the position of its address in the sorted list of addresses.
+fn seat(own: &str, addresses: &BTreeSet<String>, directory: &Path) -> io::Result<Handle<Table>> {
+    let id = 1 + addresses.iter().take_while(|address| *address != own).count();
+    // A real service makes this a command of its own, so that a lost directory does not go unnoticed.
+    if !directory.exists() {
+        // Guests with different lists would disagree about their ids, so they must not meet.
+        let list = Vec::from_iter(addresses.iter().cloned()).join(",");
+        create(directory, ClusterID::from(u64::from(crc32fast::hash(list.as_bytes()))), id)?;
+    }
+    Handle::open(
+        Config::new(1..=addresses.len()),
+        directory,
+        (1..).zip(addresses),
+        Table::default(),
+    )
 }
 
 /// Seats all guests in this process. Each suggests a place, and hears everybody's suggestions.
@@ -86,22 +88,19 @@ fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
     let mut calls = Vec::new();
     for (number, (guest, place)) in (1..).zip(guests.iter().zip(options.iter().cycle())) {
         writeln!(stdout(), "guest {number} would like {place}")?;
-        calls.push(guest.client().say(place));
+        calls.push(guest.submit(place.clone()));
     }
     for call in calls {
         call.wait()?;
     }
     for (number, guest) in (1..).zip(&guests) {
-        let places = guest.client().hear(0).wait()?;
+        let places = guest.read(|table| table.messages.clone()).wait()?;
         writeln!(
             stdout(),
             "guest {number} hears {}, and goes for {}",
             places.join(", "),
             places[0]
         )?;
-    }
-    for guest in guests {
-        guest.halt()?;
     }
     Ok(())
 }
@@ -114,38 +113,35 @@ fn free_addresses(count: u8) -> io::Result<BTreeSet<String>> {
 }
 
 /// Broadcasts each line that the user types, and prints what everybody says.
-fn talk(own: &str, guest: Node<Table>) -> io::Result<()> {
+fn talk(own: &str, guest: Handle<Table>) -> io::Result<()> {
     writeln!(stdout(), "seated at {own}; Ctrl-C to leave")?;
-    let client = guest.client();
+    let guest = Arc::new(guest);
+    let speaker = guest.clone();
     let name = own.to_string();
     thread::spawn(move || {
         for line in stdin().lines().map_while(Result::ok) {
-            say(&client, &format!("{name}: {line}"));
+            say(&speaker, &format!("{name}: {line}"));
         }
     });
-    let client = guest.client();
+    let mut subscription = guest.subscribe();
     let mut heard = 0;
-    while guest.is_running() {
-        // The wait times out after ten seconds of silence, and then we just ask again.
-        for message in client.hear(heard).wait().unwrap_or_default() {
+    while subscription.changed().wait().is_ok() {
+        // Right after a start, there is nothing to read until we have caught up.
+        for message in
+            guest.read_stale(|table| table.messages[heard..].to_vec()).unwrap_or_default()
+        {
             heard += 1;
             writeln!(stdout(), "{heard}. {message}")?;
         }
     }
-    // The node has stopped by itself, and `stop` returns the reason.
-    Ok(guest.stop()?)
+    guest.wait_until_stopped()
 }
 
-/// Says something exactly once, waiting for a quorum of the guests if necessary.
-fn say(client: &TableClient, message: &str) {
-    let mut call = client.say(message);
-    loop {
-        match call.wait() {
-            Ok(()) => return,
-            // Waiting for the same call again cannot make it happen twice.
-            Err(CallError::Unknown) => {}
-            Err(CallError::NotDone(_)) => call = client.say(message),
-            Err(error) => return eprintln!("{message:?} may not have been heard: {error}"),
+/// Says something at most once, waiting for a quorum of the guests if necessary.
+fn say(guest: &Handle<Table>, message: &str) {
+    while let Err(error) = guest.submit(message.into()).wait() {
+        if error != little_raft_cluster::Error::Timeout {
+            return eprintln!("{message:?} may not have been heard: {error}");
         }
     }
 }

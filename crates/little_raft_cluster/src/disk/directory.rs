@@ -81,15 +81,19 @@ impl Directory {
         self.edit(|manifest| manifest.addresses = addresses)
     }
 
-    /// Returns the directory of a group's log and the identity that it must have. At the group's
-    /// first start, we create that directory.
-    pub(crate) fn group(
-        &self, name: &str, founders: &BTreeSet<ReplicaID>,
-    ) -> io::Result<(PathBuf, Identity)> {
-        let path = self.path.join("groups").join(name);
+    /// Returns the directory of a group's log, and the identity that it must have.
+    pub(super) fn locate(&self, name: &str) -> (PathBuf, Identity) {
         let Identity { cluster, replica } = self.identity();
         // Each group has an ID of its own, so that we notice if their files get mixed up.
         let cluster = (u64::from(cluster) ^ u64::from(crc32fast::hash(name.as_bytes()))).into();
+        (self.path.join("groups").join(name), Identity { cluster, replica })
+    }
+
+    /// Like [`locate`](Self::locate), but at the group's first start, we create that directory.
+    pub(crate) fn group(
+        &self, name: &str, founders: &BTreeSet<ReplicaID>,
+    ) -> io::Result<(PathBuf, Identity)> {
+        let (path, identity) = self.locate(name);
         let recorded = self.manifest.lock().groups.get(name).cloned();
         match recorded {
             Some(recorded) if recorded == *founders => {}
@@ -105,12 +109,12 @@ impl Directory {
                 // An earlier attempt may have crashed between these two steps.
                 if read_identity(&path).is_err() {
                     create_dir(&self.path.join("groups"))?;
-                    little_raft_disk::create(&path, cluster, replica)?;
+                    little_raft_disk::create(&path, identity.cluster, identity.replica)?;
                 }
                 self.edit(|manifest| drop(manifest.groups.insert(name.into(), founders.clone())))?;
             }
         }
-        Ok((path, Identity { cluster, replica }))
+        Ok((path, identity))
     }
 
     fn edit(&self, edit: impl FnOnce(&mut Manifest)) -> io::Result<()> {

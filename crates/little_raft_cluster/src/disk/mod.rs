@@ -9,6 +9,7 @@
 //! ```
 
 pub(crate) mod applied;
+pub(crate) mod backup;
 pub(crate) mod directory;
 mod format;
 pub(crate) mod snapshots;

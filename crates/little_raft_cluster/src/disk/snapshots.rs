@@ -6,12 +6,12 @@
 //! crash.
 
 use super::format::{corrupt, strip_format_line};
-use crate::entries::{SnapshotData, write_with_checksum};
+use crate::entries::{SnapshotData, Transition, contains, write_with_checksum};
 use bytes::Bytes;
-use little_raft::{LogId, Snapshot};
+use little_raft::{LogId, LogUpdate, Snapshot};
 use little_raft_disk::{Identity, Paced, check_owner, explain, open_patiently, write_atomically};
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::PathBuf;
 
 const MAGIC: &str = "little_raft_cluster state";
@@ -55,7 +55,20 @@ impl SnapshotFiles {
         Ok((written.map_err(|error| explain(error, "write", &path))?, header.len() as u64))
     }
 
-    pub(super) fn read(&self, last: LogId) -> io::Result<Snapshot<SnapshotData>> {
+    /// Reads the snapshot that goes with this log.
+    pub(super) fn newest_in(
+        &self, log: &LogUpdate<Transition, ()>,
+    ) -> io::Result<Option<Snapshot<SnapshotData>>> {
+        let newest = self.list()?.into_iter().filter(|last| contains(log, *last)).max();
+        if newest.is_none() && log.base.index > 0 {
+            let text =
+                format!("{} has lost its snapshot: replace this replica", self.dir.display());
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        newest.map(|last| self.read(last)).transpose()
+    }
+
+    fn read(&self, last: LogId) -> io::Result<Snapshot<SnapshotData>> {
         let path = self.path(last);
         let mut file = File::open(&path).map_err(|error| explain(error, "open", &path))?;
         let mut content = Vec::new();
@@ -70,7 +83,7 @@ impl SnapshotFiles {
     }
 
     /// The last entry of each snapshot that has a file.
-    pub(super) fn list(&self) -> io::Result<Vec<LogId>> {
+    fn list(&self) -> io::Result<Vec<LogId>> {
         Ok(self.names()?.iter().filter_map(|name| parse_name(name)).collect())
     }
 

@@ -2,10 +2,10 @@
 
 use super::directory::Directory;
 use super::snapshots::SnapshotFiles;
-use crate::entries::{SnapshotData, Transition, contains};
+use crate::entries::{SnapshotData, Transition};
 use little_raft::{LogUpdate, Snapshot, Storage};
 use little_raft_disk::Wal;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::sync::Arc;
 
 /// Space is freed a segment at a time, so we make a segment as large as the log between two
@@ -39,16 +39,8 @@ impl GroupStorage {
 impl Storage<Transition, SnapshotData> for GroupStorage {
     fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
         let log = self.wal.load()?;
-        let mut candidates = self.snapshots.list()?;
-        candidates.retain(|last| log.as_ref().is_some_and(|log| contains(log, *last)));
-        let newest = candidates.into_iter().max();
-        if newest.is_none() && log.as_ref().is_some_and(|log| log.base.index > 0) {
-            let dir = self.snapshots.dir.display();
-            let text = format!("{dir} has lost its snapshot: replace this replica");
-            return Err(io::Error::new(ErrorKind::InvalidData, text));
-        }
-        let snapshot = newest.map(|last| self.snapshots.read(last)).transpose()?;
-        self.snapshots.delete_all_but(newest)?;
+        let snapshot = log.as_ref().map_or(Ok(None), |log| self.snapshots.newest_in(log))?;
+        self.snapshots.delete_all_but(snapshot.as_ref().map(Snapshot::last))?;
         self.size_segments(snapshot.as_ref());
         Ok(log.map(|log| with_snapshot(log, snapshot)))
     }

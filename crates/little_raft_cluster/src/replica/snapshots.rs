@@ -13,12 +13,11 @@ use super::shared::Shared;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::SnapshotData;
 use crate::net::remote::Remote;
-use crate::state::{STACK_BYTES, State};
+use crate::state::{STACK_BYTES, State, with_large_stack};
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
 use little_raft::{LogId, Snapshot};
 use little_raft_codec::{encode, encode_and_drop};
 use std::io::{self, ErrorKind, Read, Seek, Write};
-use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
@@ -176,11 +175,7 @@ fn write_state<S: State>(
 
 /// Turns the value that a founder was given into its first snapshot.
 pub(super) fn first_snapshot<S: State>(state: &S) -> Taken {
-    let encoded = thread::scope(|scope| {
-        let thread = thread_builder().spawn_scoped(scope, || encode(state))?;
-        Ok::<_, io::Error>(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
-    })?;
-    let encoded = encoded.map_err(|error| {
+    let encoded = with_large_stack(|| encode(state))?.map_err(|error| {
         io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
     })?;
     let data = SnapshotData::new(|memory| {

@@ -1,6 +1,7 @@
 //! Handles, hosts and networks, with real threads, files and sockets.
 
 mod addresses;
+mod backups;
 mod calls;
 mod failures;
 mod formats;

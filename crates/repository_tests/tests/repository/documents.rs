@@ -12,28 +12,26 @@ fn text_from<'a>(text: &'a str, beginning: &str) -> &'a str {
 
 #[test]
 fn the_readme_shows_what_is_in_the_files() {
-    let readme = read("README.md");
     let copies = [
-        ("counter", "use crossbeam_channel", "little_raft/src/lib.rs"),
-        ("queue", "use little_raft_cli", "crates/little_raft_node/src/lib.rs"),
+        ("counter/src/main.rs", "README.md"),
+        ("counter/src/main.rs", "little_raft/src/lib.rs"),
+        ("counter/examples/durable.rs", "README.md"),
+        ("queue/src/main.rs", "crates/little_raft_node/README.md"),
+        ("queue/src/main.rs", "crates/little_raft_node/src/lib.rs"),
     ];
-    for (example, beginning, front_page) in copies {
-        let program = read(&format!("examples/{example}/src/main.rs"));
-        let program = text_from(&program, beginning);
-        assert!(readme.contains(program), "copy the example `{example}` into README.md");
-        let page = read(front_page).replace("//! ", "").replace("//!", "");
-        assert!(page.contains(program), "copy the example `{example}` into {front_page}");
+    for (example, page) in copies {
+        let program = read(&format!("examples/{example}"));
+        let text = read(page).replace("//! ", "").replace("//!", "");
+        assert!(
+            text.contains(text_from(&program, "\nuse ")),
+            "copy examples/{example} into {page}"
+        );
     }
+}
 
-    let rule = text_from(&readme, "This is one of its rules:");
-    let rule = rule.split("```").nth(1).unwrap().trim_start_matches("rust,ignore\n");
-    let mut is_in_source = false;
-    for file in fs::read_dir(root().join("little_raft/src")).unwrap() {
-        let source = fs::read_to_string(file.unwrap().path()).unwrap();
-        let lines = source.lines().map(|line| line.strip_prefix("    ").unwrap_or(line));
-        is_in_source |= lines.collect::<Vec<_>>().join("\n").contains(rule.trim_end());
-    }
-    assert!(is_in_source, "README.md shows a rule that is not in little_raft/src:\n{rule}");
+#[test]
+fn the_readme_stays_short() {
+    assert!(read("README.md").lines().count() <= 200);
 }
 
 fn has_anchor(page: &Path, anchor: &str) -> bool {

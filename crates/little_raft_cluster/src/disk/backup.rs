@@ -1,0 +1,131 @@
+//! Gets a state out of a group, so that it can become the initial state of a new one.
+
+use super::directory::Directory;
+use super::format::strip_format_line;
+use super::snapshots::SnapshotFiles;
+use crate::entries::{Content, SnapshotData, Transition, last_entry, write_with_checksum};
+use crate::state::{State, with_large_stack};
+use bytes::Bytes;
+use little_raft::LogId;
+use little_raft_codec::encode;
+use little_raft_disk::{Paced, Wal, explain, write_atomically};
+use serde::{Serialize, de::DeserializeOwned};
+use std::fs;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, absolute};
+
+const MAGIC: &str = "little_raft_cluster backup";
+
+/// Writes a state to a file, and blocks until that is durable. An existing file is replaced
+/// atomically, but two calls for the same path must not overlap.
+///
+/// ```
+/// use little_raft_cluster::{TestCluster, read_backup, write_backup};
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Sum { value: i64 }
+/// # impl little_raft_cluster::State for Sum {
+/// #     type Command = i64;
+/// #     type Outcome = i64;
+/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+/// # }
+/// # let dir = tempfile::tempdir()?;
+/// # let file = dir.path().join("backup");
+/// # let cluster = TestCluster::of(Sum { value: 40 }, 1);
+/// # let replica = cluster.replica(1);
+///
+/// write_backup(&file, &replica.read(Sum::clone).wait()?)?;
+/// let restored = TestCluster::of(read_backup::<Sum>(&file)?, 3);
+/// assert_eq!(restored.submit(2)?, 42);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Errors
+/// If the state cannot be serialized and read back, or if the disk fails.
+pub fn write_backup<S: State>(file: impl AsRef<Path>, state: &S) -> io::Result<()> {
+    let path = absolute(file)?;
+    let written = write_atomically(&path, |file, _| {
+        let encoded = with_large_stack(|| encode(state))?.map_err(io::Error::other)?;
+        writeln!(file, "{MAGIC} 1")?;
+        write_with_checksum(&mut Paced::new(file, &|| Ok(())), |file| file.write_all(&encoded))
+    });
+    written.map_err(|error| explain(error, "write", &path))
+}
+
+/// Reads what [`write_backup`] has written. To restore it, [create](crate::create) new directories
+/// with a new cluster ID, and give it to every founder as the initial state.
+///
+/// # Errors
+/// [`ErrorKind::InvalidData`] if the file is damaged, or if `S` cannot hold its content exactly.
+pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
+    let path = file.as_ref();
+    let content = Bytes::from(fs::read(path).map_err(|error| explain(error, "read", path))?);
+    let data = strip_format_line(&content, MAGIC, path).ok();
+    let Some(data) = data.and_then(|data| SnapshotData::verify(content.slice_ref(data))) else {
+        let path = path.display();
+        let text =
+            format!("{path} is damaged, or is no backup that this release knows: use another one");
+        return Err(io::Error::new(ErrorKind::InvalidData, text));
+    };
+    with_large_stack(|| decode::<S, _>(&data.take_state(), path))?
+}
+
+/// What [`recover`] has found in a data directory.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Recovered<S> {
+    /// The state after the whole log.
+    pub state: S,
+    /// The last entry of that log. If several replicas have survived, use the one where this is
+    /// highest (§5.4.1).
+    pub last: LogId,
+}
+
+/// Rebuilds a group's state from the directory of a stopped replica, for when a quorum is lost for
+/// good. It leaves the data as it is. The group of [`Handle::open`](crate::Handle::open) is `main`.
+///
+/// One replica cannot know which of its last entries were committed, so we apply them all. The state
+/// may therefore have commands whose callers were told that they had failed, and it lacks any that
+/// only reached the lost replicas.
+///
+/// # Errors
+/// If the replica is running, if it never had a state, if its files are damaged, or if `S` cannot hold
+/// their content exactly.
+pub fn recover<S: State>(dir: impl AsRef<Path>, group: &str) -> io::Result<Recovered<S>> {
+    let directory = Directory::open(dir.as_ref())?;
+    let (dir, identity) = directory.locate(group);
+    let is_empty = || {
+        let text = format!("{} has never received a state: use another replica", dir.display());
+        io::Error::new(ErrorKind::NotFound, text)
+    };
+    let log = Wal::<Transition, ()>::read(&dir)?.ok_or_else(is_empty)?;
+    let snapshot =
+        SnapshotFiles { dir: dir.clone(), identity }.newest_in(&log)?.ok_or_else(is_empty)?;
+    with_large_stack(|| {
+        let mut state: S = decode::<S, _>(&snapshot.data.take_state(), &dir)?;
+        // A founder's first snapshot only counts until the first initial state in the log.
+        let mut is_proposal = snapshot.last_included_term == 0;
+        let entries = log.entries.iter().skip(snapshot.last_included_index - log.base.index);
+        for transition in entries.flat_map(|entry| entry.transitions.iter()) {
+            match &transition.content {
+                Content::InitialState(initial) if is_proposal => {
+                    state = decode::<S, _>(initial, &dir)?;
+                    is_proposal = false;
+                }
+                Content::Command { command, .. } => {
+                    drop(state.apply(decode::<S, _>(command, &dir)?))
+                }
+                Content::InitialState(_) | Content::Noop => {}
+            }
+        }
+        Ok(Recovered { state, last: last_entry(&log) })
+    })?
+}
+
+/// Decodes a state or a command of `S` that comes from `path`.
+fn decode<S: State, V: Serialize + DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
+    little_raft_codec::decode(bytes, S::UNCHECKED_FIELDS).map_err(|reason| {
+        let path = path.display();
+        let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
+        io::Error::new(ErrorKind::InvalidData, text)
+    })
+}

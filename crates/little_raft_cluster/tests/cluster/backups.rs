@@ -1,0 +1,54 @@
+//! Backups, and the way out when a quorum is lost for good.
+
+use crate::support::*;
+use little_raft_cluster::{read_backup, recover, write_backup};
+use std::fs;
+use std::io::ErrorKind;
+use test_support::fixtures;
+
+#[test]
+fn the_backup_of_every_release_is_read_unless_it_is_damaged_or_of_another_type() {
+    for dir in fixtures("cluster-backup", |dir| {
+        write_backup(dir.join("backup"), &Sum { value: 42 }).unwrap()
+    }) {
+        let file = dir.path().join("backup");
+        assert_eq!(read_backup::<Sum>(&file).unwrap().value, 42);
+        assert!(read_backup::<Text>(&file).is_err());
+        let intact = fs::read(&file).unwrap();
+        for position in 0..intact.len() {
+            let mut flipped = intact.clone();
+            flipped[position] ^= 1;
+            for damaged in [&flipped, &intact[..position]] {
+                fs::write(&file, damaged).unwrap();
+                assert_eq!(
+                    read_backup::<Sum>(&file).err().map(|error| error.kind()),
+                    Some(ErrorKind::InvalidData)
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn recovery_finds_every_acknowledged_write_on_a_survivor_that_has_stored_it() {
+    for takes_snapshot in [false, true] {
+        let mut disks = Disks::new(2, 0);
+        disks.config.snapshot_bytes = usize::MAX;
+        // The founders disagree, so one of them has a first snapshot that must not count.
+        let replicas =
+            [1, 2].map(|id| disks.try_start(id, Sum { value: 1000 * id as i64 }).unwrap());
+        replicas[0].submit(1).wait().unwrap();
+        if takes_snapshot {
+            replicas[0].snapshot().wait().unwrap();
+        }
+        let sum = replicas[0].submit(20).wait().unwrap();
+        assert!(recover::<Sum>(disks.dir(1), "main").is_err(), "it is still running");
+        drop(replicas);
+        for id in [1, 2] {
+            // As if this replica had never heard that the last write was committed.
+            fs::remove_file(disks.dir(id).join("groups/main/applied")).unwrap();
+            assert_eq!(recover::<Sum>(disks.dir(id), "main").unwrap().state.value, sum);
+        }
+        assert!(recover::<Sum>(disks.dir(1), "other").is_err());
+    }
+}
