@@ -65,6 +65,14 @@ fn check_usable(sandbox: &Sandbox) -> StoreResult<()> {
             })?;
         }
     }
+    // An extension may only look for its data when a query runs. sqlite-vec loses it in a rename.
+    for (name, module) in schema::virtual_tables(&sandbox.connection)? {
+        if schema::is_of_extension(&module) {
+            let mut scan =
+                sandbox.connection.prepare(&format!("SELECT 1 FROM {}", lexer::quote(&name)))?;
+            scan.exists([]).map_err(|error| format!("SELECT would fail on {name}: {error}"))?;
+        }
+    }
     Ok(())
 }
 
@@ -84,7 +92,7 @@ fn verbs(sandbox: &Sandbox, object: &Object) -> rusqlite::Result<Vec<String>> {
 }
 
 fn compile(sandbox: &Sandbox, verb: &str, table: &str) -> StoreResult<()> {
-    let quoted = format!("\"{}\"", table.replace('"', "\"\""));
+    let quoted = lexer::quote(table);
     let sql = match verb {
         "INSERT" => format!("INSERT INTO {quoted} DEFAULT VALUES"),
         "UPDATE" => {

@@ -184,7 +184,7 @@ impl Database {
     /// would bypass the redo log, so in that case we fail the call.
     fn read(&self, run: impl FnOnce() -> rusqlite::Result<()>) -> Result<()> {
         let changes = self.sandbox.connection.total_changes();
-        let result = self.sandbox.run_as(self.author(), |_| run());
+        let result = self.sandbox.run_as(self.author(), |_| native::unmask(run));
         if self.sandbox.connection.total_changes() == changes {
             return result.map_err(|error| self.sort(error));
         }

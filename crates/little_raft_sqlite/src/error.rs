@@ -112,6 +112,15 @@ fn extended_code(failure: &ffi::Error) -> i32 {
     failure.extended_code.into()
 }
 
+/// Whether SQLite itself has found a constraint violated, rather than a virtual table.
+pub(crate) fn is_conflict(error: &rusqlite::Error) -> bool {
+    error.sqlite_error().is_some_and(|failure| {
+        let is_unspecific =
+            matches!(extended_code(failure), ffi::SQLITE_CONSTRAINT | ffi::SQLITE_CONSTRAINT_VTAB);
+        failure.code == ErrorCode::ConstraintViolation && !is_unspecific
+    })
+}
+
 /// Whether another node might not get this error from the same statement.
 pub(crate) fn is_of_machine(error: &rusqlite::Error) -> bool {
     let failure = match error {

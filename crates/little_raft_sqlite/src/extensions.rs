@@ -57,7 +57,8 @@ impl Extensions<'_> {
         self.connection.create_collation(name, compare)
     }
 
-    /// Adds an extension that is written in C. It must keep all of its data in the database.
+    /// Adds an extension that is written in C. It must keep all of its data in the database. This
+    /// also takes over the process's `SQLITE_CONFIG_LOG`, to see the disk errors that an extension hides.
     pub fn load(&mut self, extension: NativeExtension) -> rusqlite::Result<()> {
         extension.load(self.connection)
     }

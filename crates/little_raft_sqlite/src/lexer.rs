@@ -3,6 +3,8 @@
 //! SQLite does the parsing. We only need to know where a statement of a migration begins, and a few
 //! facts about a schema that no pragma reveals.
 
+use std::ops::Range;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A keyword, a name, a number or a punctuation mark.
@@ -91,6 +93,8 @@ pub(crate) fn is_complete(tokens: &[Token]) -> bool {
 pub(crate) struct Group {
     /// The token before the opening parenthesis.
     pub(crate) name: String,
+    /// The bytes between the parentheses.
+    pub(crate) range: Range<usize>,
     /// The names of the groups around this one.
     pub(crate) inside: Vec<String>,
     /// The parts between the commas. A group within one appears as its opening parenthesis.
@@ -103,7 +107,9 @@ pub(crate) fn groups(sql: &str) -> Vec<Group> {
     for pair in tokens(sql).windows(2) {
         let [previous, token] = pair else { continue };
         if token.is(")") {
-            closed.extend(open.pop());
+            closed.extend(
+                open.pop().map(|group| Group { range: group.range.start..token.start, ..group }),
+            );
         } else if !token.is(",")
             && let Some(group) = open.last_mut()
         {
@@ -114,8 +120,18 @@ pub(crate) fn groups(sql: &str) -> Vec<Group> {
         }
         if token.is("(") {
             let inside = open.iter().map(|group| group.name.clone()).collect();
-            open.push(Group { name: previous.text.clone(), inside, arguments: Vec::new() });
+            open.push(Group {
+                name: previous.text.clone(),
+                range: token.start + 1..sql.len(),
+                inside,
+                arguments: Vec::new(),
+            });
         }
     }
     closed
+}
+
+/// A name as SQL.
+pub(crate) fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }

@@ -10,12 +10,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::lexer::{self, Kind, Token};
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end};
-use crate::schema;
+use crate::schema::{self, Target};
 use little_raft_node::StoreResult;
 use little_raft_node::testing::at;
 use rusqlite::config::DbConfig;
-use rusqlite::{Params, Row, Statement};
+use rusqlite::{Connection, Params, Row, Statement};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// A part of a migration that is written in Rust. See [`Extensions::step`](crate::Extensions::step).
@@ -31,12 +32,12 @@ const TUNING_PRAGMAS: [&str; 13] = [
     "auto_vacuum",
     "busy_timeout",
     "cache_size",
-    "defer_foreign_keys",
     "incremental_vacuum",
     "journal_mode",
     "journal_size_limit",
     "mmap_size",
     "optimize",
+    "page_size",
     "synchronous",
     "temp_store",
     "wal_checkpoint",
@@ -50,6 +51,8 @@ const CASCADES: &str = "In a migration, ON DELETE and ON UPDATE only cascade aft
 
 /// A migration that is running, as a [step in Rust](crate::Extensions::step) sees it.
 ///
+/// Pragmas such as `foreign_keys` belong in the SQL before the step.
+///
 /// # Errors
 /// A statement that fails fails the whole migration, even if the step goes on.
 #[derive(Debug)]
@@ -58,20 +61,21 @@ pub struct Migration<'a> {
     steps: &'a RustSteps,
     /// What the latest `PRAGMA foreign_keys` has said.
     foreign_keys: Option<bool>,
-    /// The tables from which rows were deleted before any such pragma, and so without cascades.
-    deleted_from: BTreeSet<String>,
+    /// Whether we are between the file's own `BEGIN` and `COMMIT`.
+    has_begun: bool,
+    /// What was changed before any `PRAGMA foreign_keys`, and has not been checked for missed cascades yet.
+    changed: BTreeSet<Target>,
     failure: Option<Error>,
 }
 
 /// Runs a migration inside the open transaction. After an error, the caller must roll back.
 pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResult<()> {
-    // We check all keys at the end, so the order of the statements does not matter.
-    sandbox.connection.execute_batch("PRAGMA defer_foreign_keys = ON")?;
     let mut migration = Migration {
         sandbox,
         steps,
         foreign_keys: None,
-        deleted_from: BTreeSet::new(),
+        has_begun: false,
+        changed: BTreeSet::new(),
         failure: None,
     };
     for source in statements(sql) {
@@ -116,16 +120,22 @@ impl Migration<'_> {
         }
         let result =
             self.run_statement(sql, |statement| statement.query_map(params, convert)?.collect());
-        self.failure = result.as_ref().err().cloned();
+        self.failure = result
+            .as_ref()
+            .err()
+            .map(|error| Error::new(error.kind(), format!("{error}, in: {sql}")));
         result
     }
 
     fn run_source(&mut self, source: &Source<'_>) -> StoreResult<()> {
         let words: Vec<&str> = source.tokens.iter().map(|token| token.text.as_str()).collect();
         let is_handled = match words[..] {
-            ["begin" | "commit" | "end", ref rest @ ..] => rest
-                .iter()
-                .all(|word| ["deferred", "immediate", "exclusive", "transaction"].contains(word)),
+            [verb @ ("begin" | "commit" | "end"), ref rest @ ..] => {
+                self.has_begun = verb == "begin";
+                rest.iter().all(|word| {
+                    ["deferred", "immediate", "exclusive", "transaction"].contains(word)
+                })
+            }
             // The file shrinks at every checkpoint anyway.
             ["vacuum"] | ["vacuum", "main"] => true,
             ["pragma", "main", ".", name, ref rest @ ..] | ["pragma", name, ref rest @ ..] => {
@@ -148,7 +158,12 @@ impl Migration<'_> {
     /// Returns whether this is a pragma that we carry out ourselves.
     fn run_pragma(&mut self, name: &str, value: Option<&str>) -> StoreResult<bool> {
         match (name, value) {
+            // SQLite ignores this inside a transaction, so the author has never seen it cascade there.
+            ("foreign_keys", Some(value)) if self.has_begun && boolean(value)? => {}
             ("foreign_keys", Some(value)) => self.foreign_keys = Some(boolean(value)?),
+            ("defer_foreign_keys", Some(value)) => {
+                self.sandbox.connection.pragma_update(None, name, boolean(value)?)?
+            }
             ("legacy_alter_table", Some(value)) => {
                 self.sandbox
                     .connection
@@ -156,7 +171,7 @@ impl Migration<'_> {
             }
             ("little_raft_quoted_strings", None) => self.sandbox.allow_quoted_strings(true)?,
             ("little_raft_step", Some(name)) => self.run_step(name)?,
-            ("foreign_keys", None) => {}
+            ("foreign_keys", None) | ("encoding", Some("utf-8")) => {}
             _ => return Ok(TUNING_PRAGMAS.contains(&name)),
         }
         Ok(true)
@@ -182,48 +197,65 @@ impl Migration<'_> {
             }
             error => sandbox.explain(&error),
         };
+        let tokens = lexer::tokens(sql);
+        let verb = tokens.first().map_or("", |token| &token.text);
+        // Without a pragma, we cannot know whether the author expects cascades. That makes no difference
+        // if the children are deleted next. Any other statement might give them the wrong parent.
+        if verb != "delete" {
+            self.refuse_missed_cascades()?;
+        }
         // The usual way to change a table is to copy it and drop the original. With foreign keys on,
         // the drop would cascade, and silently delete the rows that refer to the table. Some tools switch
         // them on too early, so they are always off while the schema changes.
-        let changes_schema = lexer::tokens(sql)
-            .first()
-            .is_some_and(|it| it.is("create") || it.is("alter") || it.is("drop"));
+        let changes_schema = matches!(verb, "create" | "alter" | "drop");
         sandbox
             .enforce_foreign_keys(self.foreign_keys == Some(true) && !changes_schema)
             .map_err(explain)?;
-        let mut statement = sandbox
-            .run_as(Author::Migration, |_| sandbox.connection.prepare(sql))
-            .map_err(explain)?;
-        let targets = sandbox.take_targets();
-
-        // Without a pragma, we cannot know whether the author expects cascades. That only matters
-        // for the rows that they would have changed. The final check finds those, unless a new parent
-        // has taken the key of the old one by then.
-        let refilled = &targets.inserts & &self.deleted_from;
-        let orphans = self.orphans_of(&refilled).map_err(explain)?;
-        let result = sandbox.run_as(Author::Migration, |_| run(&mut statement));
+        let result = sandbox.run_as(Author::Migration, |connection| {
+            let mut statement = connection.prepare(sql)?;
+            if self.foreign_keys.is_none() && !changes_schema {
+                self.changed.extend(sandbox.take_targets());
+            }
+            let result = run(&mut statement)?;
+            compile_added_expressions(connection, sql, &tokens)?;
+            Ok(result)
+        });
         sandbox.check_writes()?;
-        let result = result.map_err(explain)?;
-        if orphans == 0 {
-            self.deleted_from.retain(|table| !refilled.contains(table));
-        } else if self.orphans_of(&refilled).map_err(explain)? < orphans {
-            return Err(Error::new(
-                ErrorKind::ForeignKey,
-                format!(
-                    "a new row would inherit the children of one that was deleted earlier. {CASCADES}. Begin \
-                 the migration with that pragma, or with PRAGMA foreign_keys = OFF to keep the children"
-                ),
-            ));
-        }
-        if self.foreign_keys.is_none() && !changes_schema {
-            self.deleted_from.extend(targets.deletes);
-        }
-        Ok(result)
+        result.map_err(explain)
     }
 
-    fn orphans_of(&self, parents: &BTreeSet<String>) -> rusqlite::Result<u64> {
-        parents.iter().map(|parent| schema::missed_cascades(&self.sandbox.connection, parent)).sum()
+    fn refuse_missed_cascades(&mut self) -> Result<()> {
+        for parent in take(&mut self.changed) {
+            let missed = schema::missed_cascade(&self.sandbox.connection, &parent);
+            if let Some(child) = missed.map_err(|error| Error::of_data(&error))? {
+                let text = format!(
+                    "an earlier statement has left rows of {child} without their parent. {CASCADES}. \
+                     Begin the migration with that pragma, or with PRAGMA foreign_keys = OFF if \
+                     it takes care of those rows itself"
+                );
+                return Err(Error::new(ErrorKind::ForeignKey, text));
+            }
+        }
+        Ok(())
     }
+}
+
+/// In `ALTER TABLE … ADD`, SQLite takes an unknown name in double quotes for a string, whatever its
+/// settings say. So we compile the expressions of such a statement once more, as a query.
+fn compile_added_expressions(
+    connection: &Connection, sql: &str, tokens: &[Token],
+) -> rusqlite::Result<()> {
+    if lexer::starts_with(tokens, &["alter", "table"])
+        && let Some(add) = tokens.iter().find(|token| token.is("add"))
+    {
+        let table = &sql[tokens[2].start..add.start];
+        for group in lexer::groups(sql) {
+            if group.name == "check" || group.name == "as" {
+                connection.prepare(&format!("SELECT ({}) FROM {table}", &sql[group.range]))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Puts the settings back, even if a step panics.
@@ -272,13 +304,15 @@ fn statements(sql: &str) -> Vec<Source<'_>> {
     let mut statements = Vec::new();
     let mut finish = |tokens: &mut Vec<Token>, end: usize| {
         if let Some(first) = tokens.first() {
-            statements.push(Source { sql: &sql[first.start..end], tokens: std::mem::take(tokens) });
+            statements.push(Source { sql: &sql[first.start..end], tokens: take(tokens) });
         }
     };
     let mut tokens = Vec::new();
     let mut is_down = false;
-    for token in lexer::tokens_and_comments(sql) {
-        if let Some(section @ ("up" | "down")) = section_mark(&token) {
+    let all_tokens = lexer::tokens_and_comments(sql);
+    let has_sections = all_tokens.iter().any(|token| section_mark(token) == Some("up"));
+    for token in all_tokens {
+        if has_sections && let Some(section @ ("up" | "down")) = section_mark(&token) {
             finish(&mut tokens, token.start);
             is_down = section == "down";
         } else if token.is(";") && lexer::is_complete(&tokens) {

@@ -1,15 +1,16 @@
-//! The four things that we need from SQLite's C interface, and that rusqlite does not wrap: the clock,
-//! the time zone, the count of deferred violations, and the entry point of an extension.
+//! What we need from SQLite's C interface, and rusqlite does not wrap: the clock, the time zone, the
+//! count of deferred violations, and the entry points and hidden errors of extensions.
 //!
 //! With its own clock replaced, SQLite's date functions run unchanged and at full speed. They also
 //! know when they are called for an index, and refuse `'now'` there, which no wrapper could do.
 
 #![allow(unsafe_code)]
 
+use crate::error::is_of_machine;
 use rusqlite::auto_extension::RawAutoExtension;
 use rusqlite::{Connection, OpenFlags, ffi};
 use std::cell::Cell;
-use std::ffi::{CStr, c_int, c_void};
+use std::ffi::{CStr, c_char, c_int, c_void};
 use std::path::Path;
 use std::ptr::{null, null_mut};
 use std::sync::Once;
@@ -25,6 +26,7 @@ thread_local! {
     /// The cluster time in microseconds since 1970, while this thread is running the user's SQL.
     static CLOCK: Cell<Option<u64>> = const { Cell::new(None) };
     static HAS_REFUSED_TIME_ZONE: Cell<bool> = const { Cell::new(false) };
+    static LOGGED_FAILURE: Cell<Option<rusqlite::Error>> = const { Cell::new(None) };
 }
 
 /// Sets the time that SQL sees on this thread, and returns the previous one. While there is one,
@@ -93,6 +95,33 @@ unsafe extern "C" fn local_time(time: *const c_void, fields: *mut c_void) -> c_i
     }
 }
 
+/// Runs a statement. If it fails because of this machine, the error says so.
+///
+/// An extension runs statements of its own, and may report their failure as a plain `SQLITE_ERROR`. The
+/// client would then be told that its write has failed, while the other nodes apply it. But SQLite also
+/// passes each failure to its error log, which we listen to once an extension is loaded.
+pub(crate) fn unmask<R>(run: impl FnOnce() -> rusqlite::Result<R>) -> rusqlite::Result<R> {
+    LOGGED_FAILURE.take();
+    run().map_err(|error| match LOGGED_FAILURE.take() {
+        Some(failure) if !is_of_machine(&error) => failure,
+        _ => error,
+    })
+}
+
+fn listen_to_error_log() {
+    type Log = extern "C" fn(*mut c_void, c_int, *const c_char);
+    extern "C" fn log(_argument: *mut c_void, code: c_int, _message: *const c_char) {
+        if code != ffi::SQLITE_OK && CLOCK.get().is_some() {
+            let error = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
+            if is_of_machine(&error) {
+                LOGGED_FAILURE.set(Some(error));
+            }
+        }
+    }
+    // SAFETY: This option takes a function of this type and its argument, and may be set at any time.
+    unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_LOG, log as Log, null_mut::<c_void>()) };
+}
+
 /// Whether a `COMMIT` would fail now, because of a deferred foreign key.
 pub(crate) fn has_deferred_violations(connection: &Connection) -> bool {
     let mut current = 0;
@@ -140,6 +169,8 @@ impl NativeExtension {
     }
 
     pub(crate) fn load(self, connection: &Connection) -> rusqlite::Result<()> {
+        static LISTEN: Once = Once::new();
+        LISTEN.call_once(listen_to_error_log);
         let mut message = null_mut();
         // SAFETY: Whoever called `new` vouches for the function. It leaves `message` null, or points it
         // to a string from SQLite's allocator, which is ours to free.

@@ -1,15 +1,15 @@
 //! A connection on which the user's SQL does the same on every node.
 
-use crate::error::Error;
+use crate::error::{Error, is_conflict};
 use crate::functions::{Functions, Inputs, MAX_LENGTH};
 use crate::native;
 use crate::rules::{Author, SNIPPET, TIME_ZONE, Verdict, judge};
-use crate::schema::{self, GREATEST_ROWID};
+use crate::schema::{self, GREATEST_ROWID, Target};
 use little_raft_node::should_yield;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
-use rusqlite::{CachedStatement, Connection, ErrorCode, Params, Statement};
+use rusqlite::{CachedStatement, Connection, Params, Statement};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -26,17 +26,6 @@ const INSTRUCTIONS_PER_TICK: i32 = 1000;
 /// rows, and takes about as long as the checkpoint that it costs to move the read to a view.
 const TICKS_OF_A_QUICK_READ: u32 = 100;
 
-/// The modules of virtual tables that come with SQLite.
-const BUILT_IN_MODULES: [&str; 8] =
-    ["fts3", "fts3tokenize", "fts4", "fts4aux", "fts5", "fts5vocab", "rtree", "rtree_i32"];
-
-/// The tables that a statement of a migration may change, directly or through triggers.
-#[derive(Debug, Default)]
-pub(crate) struct Targets {
-    pub(crate) inserts: BTreeSet<String>,
-    pub(crate) deletes: BTreeSet<String>,
-}
-
 /// What the hooks of a connection share with the code that runs its statements.
 #[derive(Debug, Default)]
 struct Hooks {
@@ -44,7 +33,7 @@ struct Hooks {
     /// Why the authorizer refused the latest statement. SQLite only says "not authorized".
     refusal: Option<&'static str>,
     has_written_greatest_rowid: bool,
-    targets: Targets,
+    targets: BTreeSet<Target>,
     /// The tables in which full-text indexes keep their settings.
     settings_tables: BTreeSet<String>,
     /// Whether one of those may have been written since the schema was loaded.
@@ -178,8 +167,8 @@ impl Sandbox {
         Ok(())
     }
 
-    /// The targets of the statement that was just compiled.
-    pub(crate) fn take_targets(&self) -> Targets {
+    /// What the migration's statement that was just compiled may change, directly or through triggers.
+    pub(crate) fn take_targets(&self) -> BTreeSet<Target> {
         take(&mut lock(&self.hooks).targets)
     }
 
@@ -195,10 +184,11 @@ impl Sandbox {
         if needs_savepoint {
             self.execute_own("SAVEPOINT little_raft_statement", [])?;
         }
-        let result = self.run_as(author, |connection| run().map(|()| connection.changes()));
+        let result =
+            self.run_as(author, |connection| native::unmask(run).map(|()| connection.changes()));
         if needs_savepoint && !self.connection.is_autocommit() {
             if let Err(error) = &result
-                && error.sqlite_error_code() != Some(ErrorCode::ConstraintViolation)
+                && !is_conflict(error)
             {
                 self.execute_own("ROLLBACK TO little_raft_statement", [])?;
             }
@@ -220,7 +210,7 @@ impl Sandbox {
         self.connection.execute_batch("PRAGMA writable_schema = RESET")?;
         let tables = schema::virtual_tables(&self.connection)?;
         self.has_extension_tables
-            .set(tables.values().any(|module| !BUILT_IN_MODULES.contains(&module.as_str())));
+            .set(tables.values().any(|module| schema::is_of_extension(module)));
         let mut hooks = lock(&self.hooks);
         hooks.settings_tables = tables.keys().map(|table| format!("{table}_config")).collect();
         hooks.has_changed_settings = false;
@@ -263,11 +253,12 @@ impl Sandbox {
 impl Hooks {
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
         match context.action {
-            AuthAction::Insert { table_name } if self.author == Author::Migration => {
-                self.targets.inserts.insert(table_name.into());
+            AuthAction::Update { table_name, column_name } if self.author == Author::Migration => {
+                self.targets
+                    .insert(Target { table: table_name.into(), column: Some(column_name.into()) });
             }
             AuthAction::Delete { table_name } if self.author == Author::Migration => {
-                self.targets.deletes.insert(table_name.into());
+                self.targets.insert(Target { table: table_name.into(), column: None });
             }
             AuthAction::Insert { table_name } => {
                 self.has_changed_settings |= self.settings_tables.contains(table_name);

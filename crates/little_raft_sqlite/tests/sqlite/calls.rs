@@ -117,7 +117,7 @@ fn text_that_is_not_one_statement_is_an_error_of_the_data() {
 }
 
 /// Runs a call that ignores its errors, and returns why it stopped the node all the same.
-fn failure_in(state: &mut Sql, sql: &str) -> String {
+pub fn failure_in(state: &mut Sql, sql: &str) -> String {
     let call = AssertUnwindSafe(|| state.run_carelessly(statements(sql)));
     *catch_unwind(call).unwrap_err().downcast::<String>().unwrap()
 }

@@ -1,5 +1,6 @@
 //! Functions, collations, extensions and steps that an application brings along.
 
+use crate::calls::failure_in;
 use crate::replicas::{Replica, Replicas, statements};
 use little_raft_check::Check;
 use little_raft_node::Durable;
@@ -99,19 +100,46 @@ fn a_step_in_rust_runs_between_the_statements_of_its_migration() {
 /// Seen in sqlite-vec 0.1.9, which only checks the type of `year` once it has written the vector.
 #[test]
 fn an_insert_that_fails_in_an_extension_leaves_no_half_written_row() {
-    let schema = &["CREATE VIRTUAL TABLE films USING vec0 (plot float[2], year integer);
+    let schema =
+        &["CREATE VIRTUAL TABLE films USING vec0 (plot float[2], year integer, +title text);
         CREATE TABLE t (a UNIQUE)"];
     let mut replicas = Replicas::extended(schema, extend);
     let inserts = statements(
         "INSERT INTO films (rowid, plot, year) VALUES (1, '[1, 1]', 1999);
          INSERT INTO films (rowid, plot, year) VALUES (2, '[2, 2]', 'unknown');
          INSERT INTO films (rowid, plot, year) VALUES (3, '[3, 3]', 2004);
+         INSERT INTO films (rowid, plot, year, title) VALUES (4, '[4, 4]', 2019, 1917);
          INSERT OR FAIL INTO t VALUES (1), (1)",
     );
     replicas.both(|state| state.run_carelessly(inserts.clone())).unwrap();
     assert_eq!(replicas.error_of("INSERT OR ROLLBACK INTO t VALUES (1)"), ErrorKind::Duplicate);
     replicas.restless = replicas.restless.copy();
     assert_eq!(replicas.call("SELECT rowid FROM films WHERE plot MATCH '[4, 4]' AND k = 9"), "3 1");
+}
+
+const VECTORS: &str = "CREATE VIRTUAL TABLE v USING vec0 (a float[1])";
+
+/// Seen in sqlite-vec 0.1.9, which leaves the tables behind `v` under their old names.
+#[test]
+fn a_rename_that_breaks_the_table_of_an_extension_fails_its_migration() {
+    let error =
+        Database::in_memory_with(&[VECTORS, "ALTER TABLE v RENAME TO w"], extend).unwrap_err();
+    assert!(error.to_string().contains("SELECT would fail on w"), "{error}");
+}
+
+/// Seen in sqlite-vec 0.1.9, which reports it as an ordinary error.
+#[test]
+fn damage_that_an_extension_runs_into_stops_the_node() {
+    let mut replica = Replica::extended(&[VECTORS], extend);
+    replica.restart(|file| {
+        let query = "SELECT (rootpage - 1) * 4096 FROM sqlite_schema WHERE name = 'v_chunks'";
+        let offset: usize =
+            Connection::open(file).unwrap().query_row(query, [], |row| row.get(0)).unwrap();
+        let mut bytes = std::fs::read(file).unwrap();
+        bytes[offset] = 0;
+        std::fs::write(file, bytes).unwrap();
+    });
+    assert!(failure_in(&mut replica.sql, "INSERT INTO v VALUES (1, '[1]')").contains("malformed"));
 }
 
 pub struct Tickets {

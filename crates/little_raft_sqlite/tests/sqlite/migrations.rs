@@ -7,7 +7,7 @@ use little_raft_sqlite::{Database, ErrorKind};
 use std::time::Duration;
 
 const TEAMS: &str = "CREATE TABLE teams (id INTEGER PRIMARY KEY, name);
-    CREATE TABLE players (name, team REFERENCES teams ON DELETE CASCADE);
+    CREATE TABLE players (name, team REFERENCES teams ON DELETE CASCADE ON UPDATE CASCADE);
     INSERT INTO teams (name) VALUES ('red'), ('blue');
     INSERT INTO players VALUES ('ann', 1), ('bo', 2)";
 const LINEUP: &str = "SELECT players.name, teams.name FROM players JOIN teams ON id = team";
@@ -35,6 +35,8 @@ fn a_quoted_column_that_does_not_exist_is_an_error_unless_a_migration_opts_in() 
     let rename = r#"UPDATE teams SET name = "colour""#;
     assert_fails(rename, "no such column");
     assert_fails(r#"CREATE INDEX by_colour ON teams ("colour")"#, "no such column");
+    assert_fails(r#"ALTER TABLE main.teams ADD size CHECK ("sise" > 0)"#, "no such column");
+    migrated(r#"ALTER TABLE "teams" ADD size CHECK ("size" > length("teams"."name"))"#);
     let mut replicas = migrated(&format!("PRAGMA little_raft_quoted_strings; {rename}"));
     assert_eq!(
         replicas.error_of(r#"DELETE FROM "teams" WHERE "gone" IS NOT NULL"#),
@@ -53,7 +55,14 @@ fn a_delete_cascades_if_the_migration_asks_for_it() {
         "ann|red bo|green"
     );
     assert_fails(delete, "PRAGMA foreign_keys = ON");
-    assert_fails(&replace, "would inherit the children");
+    assert_fails(&replace, "without their parent");
+    assert_fails("UPDATE teams SET id = -id; UPDATE teams SET id = id + 3", "without their parent");
+    let too_late =
+        "BEGIN; PRAGMA foreign_keys = ON; REPLACE INTO teams SELECT * FROM teams; COMMIT";
+    assert_eq!(migrated(too_late).call(LINEUP), "ann|red bo|blue");
+    let protect =
+        "CREATE TABLE cups (team REFERENCES teams ON DELETE RESTRICT); INSERT INTO cups VALUES (2)";
+    assert_fails(&format!("PRAGMA foreign_keys = ON; {protect}; {replace}"), "FOREIGN KEY");
     let by_hand = format!("{delete}; DELETE FROM players WHERE team = 2; {replace}");
     assert_eq!(migrated(&by_hand).call(LINEUP), "ann|red");
 }
@@ -62,7 +71,7 @@ fn a_delete_cascades_if_the_migration_asks_for_it() {
 #[test]
 fn a_rebuild_keeps_the_children_even_if_foreign_keys_are_on() {
     let mut replicas = migrated(
-        "PRAGMA foreign_keys = ON;
+        "PRAGMA foreign_keys = ON; PRAGMA defer_foreign_keys = ON;
          INSERT INTO players VALUES ('cy', 3);
          CREATE TABLE next (id INTEGER PRIMARY KEY, name NOT NULL);
          INSERT INTO next SELECT * FROM teams UNION VALUES (3, 'green');
@@ -142,6 +151,7 @@ fn the_usual_output_of_migration_tools_is_accepted() {
         format!("COMMIT TRANSACTION; PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; {change}; END; BEGIN"),
         format!("PRAGMA journal_mode = WAL; {change};; VACUUM; PRAGMA optimize -- done; really"),
         format!("-- +goose Up\n{change};\n-- +goose Down\nDROP TABLE players;"),
+        format!("-- migrate:down is not supported\n{change}"),
         format!("-- migrate:down\nDROP TABLE players;\n-- migrate:up\n{change}"),
         format!(
             "CREATE TEMP TABLE kept AS SELECT * FROM players; CREATE INDEX by_team ON kept (team);
