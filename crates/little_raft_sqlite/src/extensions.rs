@@ -65,6 +65,7 @@ impl Extensions<'_> {
 
     /// Adds a step that a migration can run with `PRAGMA little_raft_step = name`.
     ///
+    /// It may run more than once, so it must have no effect outside the database.
     /// Nodes compare the text of their migrations, but cannot compare Rust code. So if you correct a
     /// step, give it a new name.
     pub fn step(&mut self, name: &str, step: RustStep) {

@@ -6,16 +6,17 @@
 //! author meant them, and hand only the others to SQLite.
 
 use crate::acceptance;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::lexer::{self, Kind, Token};
 use crate::rules::Author;
 use crate::sandbox::{Sandbox, run_to_end};
-use crate::schema::{self, Target};
+use crate::schema;
 use little_raft_node::StoreResult;
 use little_raft_node::testing::at;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Params, Row, Statement};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::hash::Hasher;
 use std::mem::take;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -49,6 +50,9 @@ const SECTION_MARKS: [&str; 3] = ["+goose ", "+migrate ", "migrate:"];
 const CASCADES: &str = "In a migration, ON DELETE and ON UPDATE only cascade after PRAGMA foreign_keys = ON, \
     and DROP TABLE never does";
 
+const AMBIGUOUS: &str = "its result depends on whether foreign keys cascade. Begin it with \
+    PRAGMA foreign_keys = ON to have cascades, or with PRAGMA foreign_keys = OFF to do without";
+
 /// A migration that is running, as a [step in Rust](crate::Extensions::step) sees it.
 ///
 /// Pragmas such as `foreign_keys` belong in the SQL before the step.
@@ -63,22 +67,54 @@ pub struct Migration<'a> {
     foreign_keys: Option<bool>,
     /// Whether we are between the file's own `BEGIN` and `COMMIT`.
     has_begun: bool,
-    /// What was changed before any `PRAGMA foreign_keys`, and has not been checked for missed cascades yet.
-    changed: BTreeSet<Target>,
+    /// Whether a statement cascades if the migration has not said.
+    cascades_by_default: bool,
+    /// Whether that default has applied to a statement that could cascade.
+    has_used_default: bool,
     failure: Option<Error>,
 }
 
 /// Runs a migration inside the open transaction. After an error, the caller must roll back.
 pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResult<()> {
+    let connection = &sandbox.connection;
+    let inputs = sandbox.inputs();
+    connection.execute_batch("SAVEPOINT little_raft_migration")?;
+    let has_used_default = run_once(sandbox, sql, steps, false)?;
+    // Some tools run their files with foreign keys on, and others with them off. A wrong guess would
+    // delete rows, or give them to the wrong parent. So we try both, and the results have to agree.
+    if has_used_default {
+        let without_cascades = schema::digest(connection)?.finish();
+        connection
+            .execute_batch("ROLLBACK TO little_raft_migration; PRAGMA defer_foreign_keys = ON")?;
+        sandbox.reload_schema()?;
+        sandbox.set_inputs(inputs);
+        run_once(sandbox, sql, steps, true)
+            .map_err(|error| format!("{AMBIGUOUS}. With them: {error}"))?;
+        if schema::digest(connection)?.finish() != without_cascades {
+            return Err(AMBIGUOUS.into());
+        }
+    }
+    if let Some(violation) = schema::first_orphan(connection)? {
+        return Err(format!("{violation}. {CASCADES}").into());
+    }
+    Ok(connection.execute_batch("RELEASE little_raft_migration")?)
+}
+
+/// Returns whether `cascades_by_default` may have made a difference.
+fn run_once(
+    sandbox: &Sandbox, sql: &str, steps: &RustSteps, cascades_by_default: bool,
+) -> StoreResult<bool> {
+    sandbox.reset_counters()?;
     let mut migration = Migration {
         sandbox,
         steps,
         foreign_keys: None,
         has_begun: false,
-        changed: BTreeSet::new(),
+        cascades_by_default,
+        has_used_default: false,
         failure: None,
     };
-    for source in statements(sql) {
+    for source in statements(sql)? {
         migration.run_source(&source).map_err(|error| format!("{}: {error}", source.place(sql)))?;
     }
     // A migration can change the meaning of an expression. For example, in an old schema `"done"` is a
@@ -88,13 +124,11 @@ pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResul
         let rebuilt = migration.execute(&format!("REINDEX main.{index}"), []);
         rebuilt.map_err(|error| format!("the index {index} cannot be rebuilt: {error}"))?;
     }
+    let has_used_default = migration.has_used_default;
     drop(migration);
     schema::check_temporary_objects(&sandbox.connection)?;
     acceptance::accept_schema(sandbox)?;
-    if let Some(violation) = schema::first_orphan(&sandbox.connection)? {
-        return Err(format!("{violation}. {CASCADES}").into());
-    }
-    Ok(())
+    Ok(has_used_default)
 }
 
 impl Migration<'_> {
@@ -158,8 +192,10 @@ impl Migration<'_> {
     /// Returns whether this is a pragma that we carry out ourselves.
     fn run_pragma(&mut self, name: &str, value: Option<&str>) -> StoreResult<bool> {
         match (name, value) {
-            // SQLite ignores this inside a transaction, so the author has never seen it cascade there.
-            ("foreign_keys", Some(value)) if self.has_begun && boolean(value)? => {}
+            // SQLite ignores this inside a transaction, so the author may never have seen it cascade.
+            ("foreign_keys", Some(value)) if self.has_begun && boolean(value)? => {
+                self.foreign_keys = self.foreign_keys.filter(|is_on| *is_on);
+            }
             ("foreign_keys", Some(value)) => self.foreign_keys = Some(boolean(value)?),
             ("defer_foreign_keys", Some(value)) => {
                 self.sandbox.connection.pragma_update(None, name, boolean(value)?)?
@@ -199,44 +235,23 @@ impl Migration<'_> {
         };
         let tokens = lexer::tokens(sql);
         let verb = tokens.first().map_or("", |token| &token.text);
-        // Without a pragma, we cannot know whether the author expects cascades. That makes no difference
-        // if the children are deleted next. Any other statement might give them the wrong parent.
-        if verb != "delete" {
-            self.refuse_missed_cascades()?;
-        }
         // The usual way to change a table is to copy it and drop the original. With foreign keys on,
         // the drop would cascade, and silently delete the rows that refer to the table. Some tools switch
         // them on too early, so they are always off while the schema changes.
-        let changes_schema = matches!(verb, "create" | "alter" | "drop");
-        sandbox
-            .enforce_foreign_keys(self.foreign_keys == Some(true) && !changes_schema)
-            .map_err(explain)?;
+        let changes_rows = matches!(verb, "insert" | "replace" | "update" | "delete" | "with");
+        if changes_rows && self.foreign_keys.is_none() && !self.has_used_default {
+            self.has_used_default = sandbox.could_cascade(sql).map_err(explain)?;
+        }
+        let has_keys = changes_rows && self.foreign_keys.unwrap_or(self.cascades_by_default);
+        sandbox.enforce_foreign_keys(has_keys).map_err(explain)?;
         let result = sandbox.run_as(Author::Migration, |connection| {
             let mut statement = connection.prepare(sql)?;
-            if self.foreign_keys.is_none() && !changes_schema {
-                self.changed.extend(sandbox.take_targets());
-            }
             let result = run(&mut statement)?;
             compile_added_expressions(connection, sql, &tokens)?;
             Ok(result)
         });
         sandbox.check_writes()?;
         result.map_err(explain)
-    }
-
-    fn refuse_missed_cascades(&mut self) -> Result<()> {
-        for parent in take(&mut self.changed) {
-            let missed = schema::missed_cascade(&self.sandbox.connection, &parent);
-            if let Some(child) = missed.map_err(|error| Error::of_data(&error))? {
-                let text = format!(
-                    "an earlier statement has left rows of {child} without their parent. {CASCADES}. \
-                     Begin the migration with that pragma, or with PRAGMA foreign_keys = OFF if \
-                     it takes care of those rows itself"
-                );
-                return Err(Error::new(ErrorKind::ForeignKey, text));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -300,7 +315,7 @@ impl Source<'_> {
 }
 
 /// The statements of a migration, except for those in a section that undoes it.
-fn statements(sql: &str) -> Vec<Source<'_>> {
+fn statements(sql: &str) -> StoreResult<Vec<Source<'_>>> {
     let mut statements = Vec::new();
     let mut finish = |tokens: &mut Vec<Token>, end: usize| {
         if let Some(first) = tokens.first() {
@@ -310,9 +325,14 @@ fn statements(sql: &str) -> Vec<Source<'_>> {
     let mut tokens = Vec::new();
     let mut is_down = false;
     let all_tokens = lexer::tokens_and_comments(sql);
-    let has_sections = all_tokens.iter().any(|token| section_mark(token) == Some("up"));
+    let has_section = |name| all_tokens.iter().any(|token| section_mark(token) == Some(name));
+    if has_section("down") && !has_section("up") {
+        return Err(
+            "a comment marks a \"down\" half, but none marks an \"up\" half: add one".into()
+        );
+    }
     for token in all_tokens {
-        if has_sections && let Some(section @ ("up" | "down")) = section_mark(&token) {
+        if let Some(section @ ("up" | "down")) = section_mark(&token) {
             finish(&mut tokens, token.start);
             is_down = section == "down";
         } else if token.is(";") && lexer::is_complete(&tokens) {
@@ -322,7 +342,7 @@ fn statements(sql: &str) -> Vec<Source<'_>> {
         }
     }
     finish(&mut tokens, sql.len());
-    statements
+    Ok(statements)
 }
 
 fn section_mark(token: &Token) -> Option<&str> {

@@ -52,7 +52,7 @@ impl Step {
         match self {
             Step::Begin => {
                 // In this order, the savepoint need not keep a copy of the scratch table's page.
-                reset_counters(sandbox)?;
+                sandbox.reset_counters()?;
                 sandbox.execute_own("SAVEPOINT little_raft_call", [])?;
             }
             Step::End { keeps_changes } => {
@@ -76,7 +76,6 @@ impl Step {
             },
             Step::Migrate { version, sql, rust_steps, is_final, inputs } => {
                 sandbox.set_inputs(*inputs);
-                reset_counters(sandbox)?;
                 migration::run(sandbox, sql, rust_steps)?;
                 acceptance::certify(sandbox, *is_final)?;
                 sandbox.connection.pragma_update(None, "user_version", version)?;
@@ -85,19 +84,6 @@ impl Step {
         }
         Ok(())
     }
-}
-
-/// `last_insert_rowid()` and `changes()` belong to the connection, so they would be 0 on a node
-/// that has just restarted, and something else on the others. SQLite has no call that resets
-/// both, so we run statements that leave them at 0.
-fn reset_counters(sandbox: &Sandbox) -> rusqlite::Result<()> {
-    if sandbox.connection.last_insert_rowid() != 0 {
-        sandbox.execute_own("REPLACE INTO little_raft_scratch (rowid) VALUES (0)", [])?;
-    }
-    if sandbox.connection.changes() != 0 {
-        sandbox.execute_own("DELETE FROM little_raft_scratch WHERE false", [])?;
-    }
-    Ok(())
 }
 
 /// Keeps the text of a migration, so that we notice if a later release has edited it.

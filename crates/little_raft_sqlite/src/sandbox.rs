@@ -4,7 +4,7 @@ use crate::error::{Error, is_conflict};
 use crate::functions::{Functions, Inputs, MAX_LENGTH};
 use crate::native;
 use crate::rules::{Author, SNIPPET, TIME_ZONE, Verdict, judge};
-use crate::schema::{self, GREATEST_ROWID, Target};
+use crate::schema::{self, GREATEST_ROWID};
 use little_raft_node::should_yield;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
@@ -33,7 +33,8 @@ struct Hooks {
     /// Why the authorizer refused the latest statement. SQLite only says "not authorized".
     refusal: Option<&'static str>,
     has_written_greatest_rowid: bool,
-    targets: BTreeSet<Target>,
+    /// How many updates and deletes the authorizer has seen, including those in triggers and cascades.
+    compiled_writes: u64,
     /// The tables in which full-text indexes keep their settings.
     settings_tables: BTreeSet<String>,
     /// Whether one of those may have been written since the schema was loaded.
@@ -143,7 +144,6 @@ impl Sandbox {
         if previous == Author::Library {
             self.take_refusal();
             lock(&self.hooks).has_written_greatest_rowid = false;
-            self.take_targets();
         }
         run(&self.connection)
     }
@@ -167,9 +167,32 @@ impl Sandbox {
         Ok(())
     }
 
-    /// What the migration's statement that was just compiled may change, directly or through triggers.
-    pub(crate) fn take_targets(&self) -> BTreeSet<Target> {
-        take(&mut lock(&self.hooks).targets)
+    /// Whether foreign keys would add a cascade to this statement of a migration. This leaves them on.
+    pub(crate) fn could_cascade(&self, sql: &str) -> rusqlite::Result<bool> {
+        let count_writes = |has_keys| -> rusqlite::Result<u64> {
+            self.enforce_foreign_keys(has_keys)?;
+            lock(&self.hooks).compiled_writes = 0;
+            // A statement that does not compile cannot cascade either.
+            let compiles =
+                self.run_as(Author::Migration, |connection| connection.prepare(sql).is_ok());
+            Ok(if compiles { lock(&self.hooks).compiled_writes } else { 0 })
+        };
+        // The first compilation may also open virtual tables, which would count too.
+        count_writes(false)?;
+        Ok(count_writes(false)? < count_writes(true)?)
+    }
+
+    /// `last_insert_rowid()` and `changes()` belong to the connection, so they would be 0 on a node
+    /// that has just restarted, and something else on the others. SQLite has no call that resets
+    /// both, so we run statements that leave them at 0.
+    pub(crate) fn reset_counters(&self) -> rusqlite::Result<()> {
+        if self.connection.last_insert_rowid() != 0 {
+            self.execute_own("REPLACE INTO little_raft_scratch (rowid) VALUES (0)", [])?;
+        }
+        if self.connection.changes() != 0 {
+            self.execute_own("DELETE FROM little_raft_scratch WHERE false", [])?;
+        }
+        Ok(())
     }
 
     /// Runs a statement of a method that writes, and returns how many rows it changed.
@@ -253,13 +276,7 @@ impl Sandbox {
 impl Hooks {
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
         match context.action {
-            AuthAction::Update { table_name, column_name } if self.author == Author::Migration => {
-                self.targets
-                    .insert(Target { table: table_name.into(), column: Some(column_name.into()) });
-            }
-            AuthAction::Delete { table_name } if self.author == Author::Migration => {
-                self.targets.insert(Target { table: table_name.into(), column: None });
-            }
+            AuthAction::Update { .. } | AuthAction::Delete { .. } => self.compiled_writes += 1,
             AuthAction::Insert { table_name } => {
                 self.has_changed_settings |= self.settings_tables.contains(table_name);
             }

@@ -94,30 +94,6 @@ pub(crate) fn is_of_extension(module: &str) -> bool {
         .contains(&module)
 }
 
-/// Something that a statement changes.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Target {
-    pub(crate) table: String,
-    /// The column that it updates, or `None` if it deletes rows.
-    pub(crate) column: Option<String>,
-}
-
-/// Names a table with orphans that `ON DELETE` or `ON UPDATE` would have prevented, if foreign keys had
-/// been on while `parent` was changed.
-pub(crate) fn missed_cascade(
-    connection: &Connection, parent: &Target,
-) -> rusqlite::Result<Option<String>> {
-    // A key that names no column refers to the primary key.
-    let query = r#"SELECT tables.name FROM sqlite_schema AS tables
-        CROSS JOIN pragma_foreign_key_list(tables.name) AS keys
-        CROSS JOIN pragma_foreign_key_check(tables.name) AS orphans
-        WHERE tables.type = 'table' AND keys."table" = ?1 COLLATE NOCASE AND orphans.fkid = keys.id
-            AND iif(?2 IS NULL, keys.on_delete, keys.on_update) NOT IN ('NO ACTION', 'RESTRICT')
-            AND (?2 IS NULL OR ?2 = 'ROWID' OR keys."to" = ?2 COLLATE NOCASE
-                OR ?2 IN (SELECT name FROM pragma_table_info(?1) WHERE pk))"#;
-    connection.query_row(query, (&parent.table, &parent.column), |row| row.get(0)).optional()
-}
-
 /// Fails if a table has a `STORED` generated column.
 ///
 /// Every `UPDATE` computes such a column again, but only updates its indexes if one of its inputs was

@@ -18,11 +18,18 @@ fn main() -> Result<(), Box<dyn Error>> {
         ["create", dir, cluster, id] => create(dir, cluster.parse()?, id.parse()?)?,
         ["run", dir, http, ref peers @ ..] => run(dir, http, peers)?,
         ["recover", dir, file] => {
+            // `Handle::open` calls its one group "main".
             let recovered = recover::<Show>(dir, "main")?;
             eprintln!("the log ends at {:?}", recovered.last);
             write_backup(file, &recovered.state)?;
         }
-        _ => return Err("the commands are new-cluster, create, run and recover".into()),
+        ["restore", dir, cluster, id, file] => {
+            let show: Show = read_backup(file)?;
+            create(dir, cluster.parse()?, id.parse()?)?;
+            // A founder stores its initial state at its first start, which needs no peers.
+            Handle::open(Config::new(1..=3), dir, [(id.parse()?, "127.0.0.1:0")], show)?.stop()?;
+        }
+        _ => return Err("the commands are new-cluster, create, run, recover and restore".into()),
     }
     Ok(())
 }
@@ -33,11 +40,7 @@ fn run(dir: &str, http: &str, peers: &[&str]) -> Result<(), Box<dyn Error>> {
         let (id, address) = peer.split_once('=').ok_or("write a peer as ID=ADDRESS")?;
         addresses.push((id.parse()?, address));
     }
-    let initial_state = match env::var_os("RESTORE") {
-        Some(file) => read_backup(file)?,
-        None => Show::new(3),
-    };
-    let replica = Arc::new(Handle::open(Config::new(1..=3), dir, addresses, initial_state)?);
+    let replica = Arc::new(Handle::open(Config::new(1..=3), dir, addresses, Show::new(3))?);
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(TcpListener::bind(http))?;
     runtime.spawn(axum::serve(listener, web::routes(replica.clone())).into_future());

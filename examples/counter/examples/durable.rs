@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let addresses = [(1, "127.0.0.1:7001"), (2, "127.0.0.1:7002"), (3, "127.0.0.1:7003")];
     let replica = Handle::open(Config::new(1..=3), &dir, addresses, Counter::default())?;
     for line in stdin().lines() {
-        println!("{:?}", replica.submit(line?.parse()?).wait());
+        if let Ok(amount) = line?.parse() { println!("{:?}", replica.submit(amount).wait()); }
     }
     Ok(())
 }

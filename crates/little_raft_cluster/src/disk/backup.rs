@@ -1,5 +1,6 @@
 //! Gets a state out of a group, so that it can become the initial state of a new one.
 
+use super::applied::AppliedNote;
 use super::directory::Directory;
 use super::format::strip_format_line;
 use super::snapshots::SnapshotFiles;
@@ -8,7 +9,7 @@ use crate::state::{State, with_large_stack};
 use bytes::Bytes;
 use little_raft::LogId;
 use little_raft_codec::encode;
-use little_raft_disk::{Paced, Wal, explain, write_atomically};
+use little_raft_disk::{Paced, Wal, write_atomically};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fs;
 use std::io::{self, ErrorKind, Write};
@@ -81,7 +82,8 @@ pub struct Recovered<S> {
 }
 
 /// Rebuilds a group's state from the directory of a stopped replica, for when a quorum is lost for
-/// good. It leaves the data as it is. The group of [`Handle::open`](crate::Handle::open) is `main`.
+/// good. It leaves the data as it is, but has to lock the directory, so that must be writable.
+/// The group of [`Handle::open`](crate::Handle::open) is `main`.
 ///
 /// One replica cannot know which of its last entries were committed, so we apply them all. The state
 /// may therefore have commands whose callers were told that they had failed, and it lacks any that
@@ -92,12 +94,25 @@ pub struct Recovered<S> {
 /// their content exactly.
 pub fn recover<S: State>(dir: impl AsRef<Path>, group: &str) -> io::Result<Recovered<S>> {
     let directory = Directory::open(dir.as_ref())?;
+    let groups = directory.groups();
+    if !groups.iter().any(|name| name == group) {
+        let text = format!("there is no group {group:?}, only {groups:?}");
+        return Err(io::Error::new(ErrorKind::NotFound, text));
+    }
     let (dir, identity) = directory.locate(group);
     let is_empty = || {
-        let text = format!("{} has never received a state: use another replica", dir.display());
+        let text = format!("{} holds no state: use another replica, or a backup", dir.display());
         io::Error::new(ErrorKind::NotFound, text)
     };
     let log = Wal::<Transition, ()>::read(&dir)?.ok_or_else(is_empty)?;
+    if AppliedNote::open(&dir)?.read().is_some_and(|applied| applied > last_entry(&log)) {
+        let text = format!(
+            "{} has lost the end of its log: use another replica, or delete the file `applied` \
+             there to recover what is left",
+            dir.display()
+        );
+        return Err(io::Error::new(ErrorKind::InvalidData, text));
+    }
     let snapshot =
         SnapshotFiles { dir: dir.clone(), identity }.newest_in(&log)?.ok_or_else(is_empty)?;
     with_large_stack(|| {
@@ -128,4 +143,9 @@ fn decode<S: State, V: Serialize + DeserializeOwned>(bytes: &[u8], path: &Path) 
         let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
         io::Error::new(ErrorKind::InvalidData, text)
     })
+}
+
+/// Unlike the errors of a data directory, this gives no advice about replacing a replica.
+fn explain(error: io::Error, verb: &str, path: &Path) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot {verb} the backup {}: {error}", path.display()))
 }

@@ -73,6 +73,10 @@ impl Directory {
         self.manifest.lock().identity
     }
 
+    pub(super) fn groups(&self) -> Vec<String> {
+        self.manifest.lock().groups.keys().cloned().collect()
+    }
+
     pub(crate) fn addresses(&self) -> Addresses {
         self.manifest.lock().addresses.clone()
     }

@@ -1,5 +1,6 @@
 //! Backups, and the way out when a quorum is lost for good.
 
+use crate::restarts::files_with;
 use crate::support::*;
 use little_raft_cluster::{read_backup, recover, write_backup};
 use std::fs;
@@ -51,4 +52,21 @@ fn recovery_finds_every_acknowledged_write_on_a_survivor_that_has_stored_it() {
         }
         assert!(recover::<Sum>(disks.dir(1), "other").is_err());
     }
+}
+
+#[test]
+fn recovery_notices_that_a_log_has_lost_its_end() {
+    let mut disks = Disks::new(1, 0);
+    disks.config.snapshot_bytes = usize::MAX;
+    let replica = disks.start::<Sum>(1);
+    replica.submit(1).wait().unwrap();
+    let segment = files_with(&disks.dir(1), "segment").remove(0);
+    let earlier = fs::read(&segment).unwrap();
+    replica.submit(20).wait().unwrap();
+    drop(replica);
+    fs::write(segment, earlier).unwrap();
+    assert_eq!(
+        recover::<Sum>(disks.dir(1), "main").err().map(|error| error.kind()),
+        Some(ErrorKind::InvalidData)
+    );
 }

@@ -10,7 +10,7 @@ fn value_at(replica: &Handle<Sum>) -> i64 {
     insist(|| replica.read(|sum| sum.value).wait())
 }
 
-fn files_with(dir: &Path, extension: &str) -> Vec<PathBuf> {
+pub(crate) fn files_with(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir.join("groups/main")).unwrap().map(|file| file.unwrap().path());
     paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
 }

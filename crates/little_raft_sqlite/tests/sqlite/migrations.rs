@@ -54,16 +54,21 @@ fn a_delete_cascades_if_the_migration_asks_for_it() {
         migrated(&format!("PRAGMA foreign_keys=off; {replace}")).call(LINEUP),
         "ann|red bo|green"
     );
-    assert_fails(delete, "PRAGMA foreign_keys = ON");
-    assert_fails(&replace, "without their parent");
-    assert_fails("UPDATE teams SET id = -id; UPDATE teams SET id = id + 3", "without their parent");
-    let too_late =
-        "BEGIN; PRAGMA foreign_keys = ON; REPLACE INTO teams SELECT * FROM teams; COMMIT";
-    assert_eq!(migrated(too_late).call(LINEUP), "ann|red bo|blue");
+    for ambiguous in [
+        delete,
+        &replace,
+        "INSERT INTO teams VALUES (3, 'green'); UPDATE teams SET id = id - 1",
+        "REPLACE INTO teams VALUES (1, 'green')",
+        &format!("BEGIN; PRAGMA foreign_keys = OFF; PRAGMA foreign_keys = ON; {replace}; COMMIT"),
+    ] {
+        assert_fails(ambiguous, "depends on whether foreign keys cascade");
+    }
     let protect =
         "CREATE TABLE cups (team REFERENCES teams ON DELETE RESTRICT); INSERT INTO cups VALUES (2)";
     assert_fails(&format!("PRAGMA foreign_keys = ON; {protect}; {replace}"), "FOREIGN KEY");
-    let by_hand = format!("{delete}; DELETE FROM players WHERE team = 2; {replace}");
+    let by_hand = format!(
+        "{delete}; DELETE FROM players WHERE team = 2; {replace}; CREATE TABLE t AS SELECT random()"
+    );
     assert_eq!(migrated(&by_hand).call(LINEUP), "ann|red");
 }
 
@@ -146,12 +151,12 @@ fn an_index_on_a_date_function_leaves_its_other_uses_alone() {
 #[test]
 fn the_usual_output_of_migration_tools_is_accepted() {
     let change = "UPDATE teams SET name = name || ';'";
+    assert_fails("-- +goose Down\nDELETE FROM players", "none marks");
     for file in [
         format!("\u{feff}BEGIN; {change}; COMMIT;"),
         format!("COMMIT TRANSACTION; PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE; {change}; END; BEGIN"),
         format!("PRAGMA journal_mode = WAL; {change};; VACUUM; PRAGMA optimize -- done; really"),
         format!("-- +goose Up\n{change};\n-- +goose Down\nDROP TABLE players;"),
-        format!("-- migrate:down is not supported\n{change}"),
         format!("-- migrate:down\nDROP TABLE players;\n-- migrate:up\n{change}"),
         format!(
             "CREATE TEMP TABLE kept AS SELECT * FROM players; CREATE INDEX by_team ON kept (team);

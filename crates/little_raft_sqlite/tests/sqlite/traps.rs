@@ -127,7 +127,7 @@ fn rebuilding_a_table_keeps_its_children() {
          DROP TABLE p;
          ALTER TABLE n RENAME TO p;
          PRAGMA foreign_keys = ON",
-        "DELETE FROM p",
+        "PRAGMA foreign_keys = OFF; DELETE FROM p",
     ]);
     replicas.call("INSERT INTO p VALUES (1); INSERT INTO c VALUES (1)");
     replicas.migrate(2).unwrap();
@@ -344,7 +344,10 @@ fn a_query_does_not_go_on_with_old_rows_after_an_inner_one_has_lost_the_transact
     let sql = &replicas.steady.sql;
     let inner = "SELECT snippet(words, 0, '', '', '', 9) FROM words WHERE rowid = 1";
     let rows = sql.db.query_all("SELECT a FROM t", [], |_| Ok(sql.query(inner).ok()));
-    assert_eq!(rows.unwrap_err().kind(), ErrorKind::TooBig);
+    // Earlier versions simply answer the inner query.
+    let expected =
+        if rusqlite::version_number() < 3_055_000 { Ok(3) } else { Err(ErrorKind::TooBig) };
+    assert_eq!(rows.map(|rows| rows.len()).map_err(|error| error.kind()), expected);
     assert_eq!(sql.query("SELECT a FROM t").unwrap(), "1 2 3");
 }
 
