@@ -397,7 +397,8 @@ impl Host {
     }
 
     pub(super) fn is_writing(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| !process.wal.jobs.is_empty())
+        let Some(process) = &self.process else { return false };
+        !process.wal.jobs.is_empty() || process.checkpoint.is_some()
     }
 
     /// How long it takes to write or to read the whole state.
