@@ -339,3 +339,16 @@ fn a_node_that_was_being_removed_is_the_founder_if_nobody_else_can_win() {
     assert_eq!(rig.status(11).voters(), [NodeID(1)]);
     assert_eq!(rig.write(11, 1), 2);
 }
+
+#[test]
+fn a_removed_node_need_not_be_listed_even_if_the_founder_has_lost_its_commit_position() {
+    let mut rig = Rig::cluster(2);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Done);
+    let sum = rig.write(1, 1);
+    rig.crash(1);
+    rig.host(1).disk.stored.commit = Default::default();
+    start_copies(&mut rig, &[1]);
+    rig.advance(2 * SECOND);
+    assert_eq!(rig.admin(11, &in_place(&[11])).code, Code::Done);
+    assert_eq!(rig.read(11), sum);
+}
