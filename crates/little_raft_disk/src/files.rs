@@ -269,7 +269,7 @@ mod tests {
     fn a_dropped_lock_is_free_even_if_a_child_process_has_its_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let lock = lock_dir(dir.path()).expect("locked");
-        let _file_of_child = lock.0.try_clone().expect("cloned");
+        let _file_of_child = lock.file.try_clone().expect("cloned");
         assert!(lock_dir(dir.path()).is_err());
         drop(lock);
         lock_dir(dir.path()).expect("locked again");
