@@ -13,8 +13,8 @@
 //! such things.
 //!
 //! Start with [`server::Server`] for a node, [`fsm::applier::Applier`] for the replicated state,
-//! and [`session::Session`] for a client. `docs/node.md` in the repository explains how they fit
-//! together.
+//! and [`session::Session`] for a client. `docs/architecture.md` in `little_raft_node` explains how
+//! they fit together.
 
 #[macro_use]
 pub mod logging;

@@ -54,7 +54,7 @@
 #[macro_use]
 extern crate little_raft_logic;
 
-// `docs/node.md` in the repository explains these modules, and which may import which.
+// `docs/architecture.md` explains these modules, and which may import which.
 mod client;
 mod net;
 mod runtime;

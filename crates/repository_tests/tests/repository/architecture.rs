@@ -1,4 +1,4 @@
-//! The layers of `docs/node.md`: which module may import which.
+//! The layers of the node's `docs/architecture.md`: which module may import which.
 //!
 //! The most important boundary, the one between the logic and all that does I/O, runs between two
 //! packages, and the compiler enforces it. These tests cover the layers within each package.
@@ -84,7 +84,7 @@ fn no_module_imports_from_a_layer_above_it() {
     for (package, layers) in PACKAGES {
         let layer_of = |file: &str| {
             let layer = layers.iter().position(|layer| layer.contains(&module_of(file)));
-            layer.unwrap_or_else(|| panic!("add `{file}` to PACKAGES and to docs/node.md"))
+            layer.unwrap_or_else(|| panic!("add `{file}` to PACKAGES and to architecture.md"))
         };
         for (file, imports) in imports(package) {
             for import in imports {
