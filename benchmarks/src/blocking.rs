@@ -18,7 +18,7 @@ use crate::threads::wait_until_applied;
 
 /// The number of the no-op with which a leader begins its term. The state machine ignores it.
 const NOOP: u64 = u64::MAX;
-/// The time between the start of a replica and of the next one.
+/// The delay between starting one replica and the next.
 const HEAD_START: Duration = Duration::from_millis(30);
 
 /// A command or the no-op. Each has a number, because the library needs an ID.
@@ -211,7 +211,8 @@ where
     let halt = Arc::new(AtomicBool::new(false));
     let (machines, replicas) = start_replicas(start, &leads, &halt);
     wait_for_leader(&leads)?;
-    // Not earlier: a replica that does not lead may take transitions and abandon them.
+    // We only connect the client now, because a replica that is not yet the leader may take
+    // transitions and abandon them.
     let (source, remote_client) = connect_client(setup.scenario.placement, client, &replicas[0]);
     lock(&machines[0]).source = source;
     replicas[0].notify();
@@ -321,8 +322,8 @@ fn wait_for_leader(leads: &AtomicBool) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the client in the leader's thread has finished. Looks seldom, because the leader
-/// needs the same lock.
+/// Waits for the client in the leader's thread to finish. We poll rarely, because the leader needs
+/// the same lock.
 fn wait_for_client<C>(leader: &Mutex<Machine<C>>) -> Option<Client> {
     loop {
         thread::sleep(Duration::from_millis(10));

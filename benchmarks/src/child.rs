@@ -1,5 +1,5 @@
-//! Runs each measurement in a process of its own. So no system inherits the memory or threads of
-//! another one, and a system that hangs can be stopped without stopping the run.
+//! Runs each measurement in its own process, so that no system inherits another's memory or
+//! threads, and we can kill one that hangs without stopping the run.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -12,15 +12,15 @@ use crate::options::MEASURE;
 use crate::scenario::{Length, Scenario, Setup};
 use crate::systems::{self, System};
 
-/// The time that a child may take beside the measurement: for the election and the last commands,
-/// also on a busy machine.
+/// The extra time that a child gets for the election and the last commands. It allows for a busy
+/// machine.
 const GRACE: Duration = Duration::from_secs(25);
-/// Makes the allocator of glibc keep its memory. Otherwise it returns large blocks to the system as
-/// soon as they are free. With large batches, the page faults of getting them again would make all
-/// systems up to six times as expensive. The first value is the greatest that glibc accepts.
+/// Makes glibc's allocator keep its memory. Otherwise it returns large blocks to the kernel as soon
+/// as they are freed, and with large batches, faulting them back in would make all systems up to
+/// six times as expensive. The first value is the maximum that glibc accepts.
 const ALLOCATOR: [(&str, &str); 2] =
     [("MALLOC_MMAP_THRESHOLD_", "33554432"), ("MALLOC_TRIM_THRESHOLD_", "1073741824")];
-/// How many lines of the errors of a failed child are shown.
+/// How many lines of a failed child's stderr we show.
 const LAST_LINES: usize = 6;
 
 /// In the child: measures, and writes the figures to the standard output.
@@ -56,7 +56,7 @@ pub fn measure(system: &System, scenario: &Scenario, seconds: f64) -> Result<Mea
 }
 
 fn await_figures(mut child: Child, time_limit: Duration) -> Result<Measurement, String> {
-    // Read from the start, so that a child that writes much is not blocked by a full pipe.
+    // Start reading right away, so that the child never blocks on a full pipe.
     let output = child.stdout.take().map(read_in_background);
     let errors = child.stderr.take().map(read_in_background);
     let deadline = Instant::now() + time_limit;

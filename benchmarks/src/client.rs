@@ -17,7 +17,7 @@ pub struct Measurement {
     pub seconds: f64,
     /// CPU time of the whole process in the measured time.
     pub cpu_seconds: f64,
-    /// From proposal to applied, in microseconds, of the commands that were sampled.
+    /// The time from proposing a sampled command to applying it, in microseconds.
     pub latency_p50: f64,
     pub latency_p99: f64,
     pub samples: usize,
@@ -131,9 +131,9 @@ impl Client {
         self.proposed
     }
 
-    /// Begins to time a command, if it is time for that. The clock is read only for these commands,
-    /// and the phases change only then. Reading it each time would cost as much as some systems
-    /// with small batches.
+    /// Starts timing a command if a sample is due. We only read the clock, and change phases, for
+    /// sampled commands. Reading it every time would cost as much as some systems do with small
+    /// batches.
     fn begin_sample(&mut self) {
         if self.sampled.is_some() || !self.is_timed {
             return;
@@ -210,7 +210,7 @@ fn microseconds_at(sorted: &[Duration], quantile: f64) -> f64 {
     sorted.get(position).map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e6)
 }
 
-/// The CPU time of this process until now.
+/// The CPU time that this process has used so far.
 pub fn cpu_time() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_SELF).expect("the usage of the own process is known");
     let mut total = Duration::ZERO;

@@ -1,4 +1,4 @@
-//! Measures consensus libraries beside each other, in one process and in memory.
+//! Compares consensus libraries, in one process and in memory.
 
 mod blocking;
 mod child;
@@ -81,8 +81,8 @@ fn list(run: &Run) -> Result<(), String> {
     Ok(())
 }
 
-/// Repeats the whole plan, instead of each measurement several times in a row. So a disturbance of
-/// the machine affects all systems alike.
+/// Repeats the whole plan rather than each measurement, so that noise on the machine affects all
+/// systems equally.
 fn measure_all(run: &Run) -> Result<(), String> {
     let plan = plan(run)?;
     let mut report = Report::new(run);

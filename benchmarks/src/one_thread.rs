@@ -8,7 +8,7 @@ use crate::command::{Command, State};
 use crate::node::{Node, REPLICAS};
 use crate::scenario::Setup;
 
-/// After this many rounds, followers that have not applied the last command are given up.
+/// After this many rounds, we give up on followers that have not applied the last command.
 const LAST_ROUNDS: u32 = 10_000;
 
 struct World<N: Node> {
@@ -69,8 +69,8 @@ impl<N: Node> World<N> {
         }
     }
 
-    /// Lets the followers apply the last commands. The leader ticks, because some systems tell the
-    /// followers only with a heartbeat what is committed.
+    /// Lets the followers apply the last commands. The leader ticks, because some systems only
+    /// announce the commit index in a heartbeat.
     fn catch_up(&mut self, target: u64) {
         for _ in 0..LAST_ROUNDS {
             if self.states.iter().all(|state| state.count == target) {

@@ -41,7 +41,7 @@ pub struct Setup {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Length {
-    /// After warming up.
+    /// This long, after the warm-up.
     Time(Duration),
     /// Exactly this many commands, so that the work is the same every time.
     Commands(u64),

@@ -14,7 +14,7 @@ use crate::node::{Node, REPLICAS};
 use crate::scenario::{Placement, Setup};
 
 const TICK: Duration = Duration::from_millis(10);
-/// A busy replica reads the clock only once in this number of loop iterations.
+/// A busy replica only reads the clock once per this many iterations.
 const ITERATIONS_PER_CLOCK_READING: u32 = 64;
 /// How long followers may take, after the last command, to apply what the leader applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ enum CommandSource {
 /// Stops all replicas together when each of them has applied all commands, so that no follower
 /// misses the last messages.
 struct Shutdown {
-    /// The number of all commands, as soon as the client knows it.
+    /// The total number of commands, once the client knows it.
     target: AtomicU64,
     /// How many replicas have applied them.
     finished: AtomicUsize,
@@ -137,8 +137,8 @@ fn run_client<N: Node>(
     client
 }
 
-/// For systems with threads of their own. Waits until each state machine has applied `target`
-/// commands, but not longer than [`CATCH_UP_TIMEOUT`]. `read` returns the present state machines.
+/// For systems with their own threads. Waits up to [`CATCH_UP_TIMEOUT`] for each state machine to
+/// apply `target` commands. `read` returns the current states.
 pub fn wait_until_applied(target: u64, read: impl Fn() -> Vec<State>) -> Vec<State> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {

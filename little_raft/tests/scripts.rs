@@ -116,7 +116,7 @@ impl Iterations {
         iterations
     }
 
-    /// Takes in a message from replica 2.
+    /// Handles a message from replica 2.
     fn receive(&mut self, term: usize, body: Body<&'static str>) {
         self.raft.step(self.now, Message::new(2, 1, term, body));
     }

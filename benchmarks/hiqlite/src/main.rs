@@ -32,7 +32,7 @@ const USAGE: &str = "usage: hiqlite-peer serve ID LOG_SYNC DIR CONTROL_ADDRESS \
                      | OPERATION CLIENTS IN_FLIGHT MILLISECONDS";
 const IDS: [u64; 3] = [1, 2, 3];
 const SECRET: &str = "only for this benchmark";
-/// The same as in `served`.
+/// The same value as in `served`.
 const VALUE: [u8; 256] = [b'7'; 256];
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// The same table as in `served`.

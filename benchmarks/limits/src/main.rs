@@ -21,7 +21,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 const MB: usize = 1 << 20;
 const LONG_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// A state of nearly nothing, so that all memory is the node's.
+/// An almost empty state, so that we only measure the node's own memory.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Sink {
     calls: u64,
@@ -80,7 +80,7 @@ impl Nodes {
             .spawn()?)
     }
 
-    /// The peak resident memory of each, in MB.
+    /// The peak resident memory of each node, in MB.
     fn peaks(&self) -> Vec<u64> {
         let peak = |process: &Child| {
             let status = fs::read_to_string(format!("/proc/{}/status", process.id())).ok()?;
@@ -90,7 +90,7 @@ impl Nodes {
         self.processes.iter().filter_map(peak).collect()
     }
 
-    /// The CPU time of each, in seconds.
+    /// The CPU time of each node, in seconds.
     fn cpu(&self) -> Vec<f64> {
         let seconds = |process: &Child| {
             let stat = fs::read_to_string(format!("/proc/{}/stat", process.id())).ok()?;
@@ -131,7 +131,8 @@ fn read_frame(from: &mut TcpStream) -> Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// So many connections that send what a function returns for their session, and read nothing.
+/// Opens `count` connections, each of which sends what `bytes` returns for its session and never
+/// reads.
 fn misbehave(node: usize, count: usize, bytes: impl Fn(u64) -> Result<Vec<u8>>) -> Result<()> {
     let mut connections = Vec::new();
     for _ in 0..count {

@@ -1,7 +1,7 @@
 //! The baseline: three processes that store data without consensus.
 //!
-//! One of them receives the clients' requests. All that have arrived are a batch. Each process
-//! writes the batch to its disk with one fsync. The clients get their responses when the first
+//! One process receives the clients' requests, and batches whatever has arrived. Each process
+//! writes the batch to its disk with one fsync. The clients get their responses once the first
 //! process and one other have it. There is no log, no term and no election, and nothing is checked.
 
 use crate::load::{Load, Result, Run, VALUE, retry};
@@ -18,7 +18,7 @@ pub const SYSTEM: System =
 
 const LEADER: &str = "127.0.0.1:7301";
 const FOLLOWERS: [&str; 2] = ["127.0.0.1:7302", "127.0.0.1:7303"];
-/// The file is written again from its beginning when it is full, so that it never grows.
+/// Writes wrap around at this size, so that the file never grows.
 const FILE_SIZE: usize = 64 << 20;
 
 fn start(dir: &Path) -> Result<Vec<Process>> {

@@ -31,7 +31,7 @@ const TICK: Duration = Duration::from_millis(20);
 /// The functions through which Rust's allocations enter the C library.
 const C_ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
-/// Counts of callgrind.
+/// What callgrind counted.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Cost {
     instructions: u64,
@@ -54,7 +54,7 @@ impl Cost {
     }
 }
 
-/// One life of a cluster. The cost is that of all three servers together.
+/// One run of a cluster, from start to stop. The cost covers all three servers.
 struct Sample {
     writes: usize,
     elapsed: Duration,

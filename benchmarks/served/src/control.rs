@@ -19,7 +19,7 @@ pub fn request(address: &str, request: &str) -> Result<String> {
     Ok(response)
 }
 
-/// Asks each server who leads, and returns the index of that one if they all agree.
+/// Asks each server who the leader is, and returns its index if they all agree.
 pub fn leader(addresses: &[&str], question: &str) -> Result<usize> {
     let mut ids = Vec::new();
     for address in addresses {

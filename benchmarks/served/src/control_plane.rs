@@ -121,7 +121,7 @@ fn key(object: usize) -> String {
     format!("{PREFIX}namespace-{:03}/workload-{object:09}", object % 200)
 }
 
-/// Random letters, 16 different ones.
+/// Random letters from an alphabet of 16.
 fn value(seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let mut value = Vec::with_capacity(OBJECT_BYTES);
@@ -158,7 +158,7 @@ async fn update(client: &mut Client, object: usize, revision: i64) -> Result<i64
     Ok(response.header.ok_or("a response has no header")?.revision)
 }
 
-/// Each writer goes through its share of the objects: once, or again and again until `end`.
+/// Each writer goes through its share of the objects, either once or repeatedly until `end`.
 async fn write(clients: &[Client], revisions: &Revisions, end: Option<Instant>) -> Result<Run> {
     let started = Instant::now();
     let mut writers = JoinSet::new();

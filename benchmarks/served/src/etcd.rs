@@ -45,7 +45,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How many clients watch the key when events are counted. Each has a connection.
 const WATCHERS: usize = 1000;
-/// Writes go to so many keys in turn.
+/// Writes cycle through this many keys.
 const KEYS: usize = 100_000;
 /// The quota of both systems, in bytes: enough for a million objects of a control plane.
 const QUOTA: u64 = 8 << 30;
@@ -105,7 +105,7 @@ fn start(commands: Vec<Command>) -> Result<Vec<Process>> {
 }
 
 pub fn runtime() -> Result<Runtime> {
-    // One thread takes little time from the servers.
+    // A single thread leaves most of the CPU to the servers.
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
@@ -258,7 +258,7 @@ pub async fn count_events(
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) };
     let mut tasks = JoinSet::new();
     for channel in connect(watchers).await? {
-        // The watch ends when there can be no further requests.
+        // Keep the request stream open, or the watch would end.
         let requests = tokio_stream::once(create.clone()).chain(tokio_stream::pending());
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let mut responses = client.watch(requests).await?.into_inner();

@@ -38,7 +38,7 @@ impl Run {
     }
 }
 
-/// Repeats an attempt until it succeeds, but not longer than [`TIMEOUT`].
+/// Retries `attempt` until it succeeds, for at most [`TIMEOUT`].
 pub fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     loop {

@@ -159,7 +159,7 @@ fn parse_measurement(text: &str) -> Option<&'static str> {
     all_measurements().find(|name| *name == text)
 }
 
-/// Alternates between the systems, so that a disturbance of the machine affects all alike.
+/// Alternates between the systems, so that noise on the machine affects them all equally.
 fn measure_all(options: &Options) -> Result<()> {
     let mut report = Report::default();
     for run in 1..=options.runs {

@@ -32,7 +32,7 @@ pub const SQLITE: System = System {
     has_etcd_api: false,
 };
 
-/// The rows of `node-sqlite` go to this many places of its index in turn.
+/// The inserts of `node-sqlite` cycle through this many places in its index.
 const ACCOUNTS: u64 = 1000;
 
 const ADDRESSES: [&str; 3] = ["127.0.0.1:7311", "127.0.0.1:7312", "127.0.0.1:7313"];
@@ -154,7 +154,7 @@ fn write(load: &Load) -> Result<Run> {
     run(load, |client: &RegisterClient| client.set(&VALUE))
 }
 
-/// Makes one write in each `period`, for `duration`. Returns their number.
+/// Makes one write per `period`, for `duration`. Returns the number of writes.
 pub fn write_slowly(period: Duration, duration: Duration) -> Result<usize> {
     let client = connect::<RegisterClient>(&ADDRESSES).with_timeout(TIMEOUT);
     let writes = duration.div_duration_f64(period) as usize;

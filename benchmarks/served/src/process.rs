@@ -95,7 +95,7 @@ impl Process {
         cpu_time_in(&stat)
     }
 
-    /// The same for the threads that are running now, summed up by their names.
+    /// User and system time of the live threads, summed by thread name.
     pub fn cpu_time_by_thread(&self) -> Result<BTreeMap<String, Duration>> {
         let mut times = BTreeMap::new();
         for thread in fs::read_dir(format!("/proc/{}/task", self.child.id()))? {

@@ -21,7 +21,7 @@ use crate::systems;
 
 const BUDGET: &str = "instructions-budget.json";
 const OURS: &str = "little-raft";
-/// The systems whose instruction count is deterministic. That of openraft's runtime is not.
+/// The systems whose instruction count is deterministic, which rules out openraft and its runtime.
 const SYSTEMS: [&str; 4] = ["omnipaxos-batch", "omnipaxos-append", "tikv-raft", OURS];
 const BATCHES: [u64; 3] = [1, 64, 1024];
 const PLACEMENTS: [Placement; 2] = [Placement::AllInOne, Placement::WithLeader];

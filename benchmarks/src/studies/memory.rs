@@ -84,7 +84,7 @@ fn watch(in_flight: u64, commands: u64) -> Result<Vec<(f64, f64)>, String> {
     }
 }
 
-/// The resident memory of a process in MiB. Nothing if it has just ended.
+/// The resident memory of a process in MiB, or `None` if it just exited.
 fn rss(child: &Child) -> Option<f64> {
     let status = fs::read_to_string(format!("/proc/{}/status", child.id())).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;

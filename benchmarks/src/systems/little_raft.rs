@@ -38,7 +38,7 @@ pub fn system() -> System {
     }
 }
 
-/// The difference to [`system`] in threads is the cost of `Replica`.
+/// Comparing this with [`system`] in threads shows the cost of `Replica`.
 pub fn pure_in_threads() -> System {
     System {
         name: "little-raft-pure",

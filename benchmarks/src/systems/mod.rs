@@ -9,8 +9,8 @@ mod tikv_raft;
 use crate::client::Measurement;
 use crate::scenario::{Scenario, Setup};
 
-/// The most commands that a replica of any system keeps in its log after applying them. The log then
-/// stays in the caches of the CPU, and compacting it still costs nearly nothing.
+/// The maximum number of applied commands that any system keeps in a replica's log. At this size
+/// the log fits in the CPU's caches, and compaction is still almost free.
 const RETAINED: usize = 16 * 1024;
 
 pub struct System {

@@ -127,7 +127,7 @@ fn run_on<T: Send + 'static>(
 ) -> Result<T, String> {
     let (sender, receiver) = mpsc::channel();
     runtime.spawn(async move {
-        // Fails only if the measurement was given up.
+        // This only fails if the measurement was abandoned.
         let _ = sender.send(future.await);
     });
     receiver.recv().map_err(|_| "a task of openraft panicked".into())

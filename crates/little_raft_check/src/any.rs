@@ -1,4 +1,4 @@
-//! Hides the type of a service. So the simulator is compiled once, and not for each service.
+//! Erases the type of a service, so that the simulator is compiled once rather than per service.
 
 use crate::Check;
 use crate::generator::short_name;
@@ -13,14 +13,14 @@ use std::any::type_name;
 use std::io::{Read, Result};
 use std::ops::RangeInclusive;
 
-/// A service that is tested.
+/// A service under test.
 pub(crate) trait AnyService: Sync {
     /// Its name, without its module.
     fn name(&self) -> String;
     fn methods(&self) -> &AllMethods;
     /// The latest version that it supports.
     fn version(&self) -> u32;
-    /// Whether a node with this program can do a call.
+    /// Whether a node with this program can execute `call`.
     fn accepts(&self, call: &Call) -> bool;
     fn is_durable(&self) -> bool;
     fn create(&self) -> Box<dyn AnyState>;

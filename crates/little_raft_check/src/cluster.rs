@@ -1,4 +1,4 @@
-//! Runs a service in a simulated cluster, and compares what it has returned with a run without one.
+//! Runs a service in a simulated cluster, and compares the results with an unreplicated run.
 
 use crate::any::AnyService;
 use crate::corpus::Corpus;
@@ -13,11 +13,12 @@ use rand::RngExt;
 /// Random calls of a service.
 pub(crate) struct Calls<'s> {
     service: &'s dyn AnyService,
-    /// By their IDs.
+    /// Indexed by call ID.
     calls: Vec<Call>,
-    /// What was in the calls and in their results.
+    /// The values seen in arguments and results.
     corpus: Corpus,
-    /// A call whose arguments the nodes cannot read. It is not made: the leader would refuse it.
+    /// A call whose arguments the nodes cannot decode. We skip it, since the leader would refuse
+    /// it.
     unreadable: Option<Call>,
 }
 

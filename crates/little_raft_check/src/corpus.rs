@@ -12,12 +12,12 @@ use serde::ser::{
 };
 use std::collections::BTreeMap;
 
-/// Larger numbers are not tried again. A method may add them up, and return the sum: with each call
-/// it would double, until it overflows.
+/// We do not reuse larger numbers. If a method added them up and returned the sum, the sum could
+/// double with each call until it overflowed.
 const LARGEST_NUMBER: i128 = 1_000;
-/// The same for texts, in bytes.
+/// We do not reuse strings longer than this many bytes.
 const MAX_TEXT: usize = 100;
-/// How much is looked at in one value. A method may return the whole state.
+/// How many parts of a value we inspect. Without a limit, we might walk the whole state.
 const MOST_PARTS: usize = 50;
 /// How many values of each form are kept.
 const MOST_VALUES: usize = 30;
@@ -32,26 +32,26 @@ pub(crate) enum Value {
     Text(String),
     Bytes(Vec<u8>),
     None,
-    /// A value that has others in it: fields, items, or keys and values.
+    /// A compound value, made of fields, items, or keys and values.
     Parts {
         form: Form,
-        /// The number of the variant. 0 if it is no enum.
+        /// The variant's index, or 0 if the value is not an enum.
         variant: u32,
         parts: Vec<Value>,
     },
-    /// It is not tried again. Where it stands, something random is drawn.
+    /// A value that we do not reuse. A random one is drawn in its place.
     Other,
 }
 
 impl Value {
-    /// All of a value.
+    /// Captures a value in full.
     pub(crate) fn whole(value: &impl Serialize) -> Value {
         let mut left = usize::MAX;
         let look = Look { corpus: &mut Corpus::default(), left: &mut left, is_whole: true };
         value.serialize(look).unwrap_or(Value::Other)
     }
 
-    /// Forgets one of the values in it.
+    /// Forgets one of the nested values.
     pub(crate) fn forget_one(&mut self, random: &mut Random) {
         let Value::Parts { parts, .. } = self else { return };
         let Some(part) = parts.choose_mut(random) else { return };
@@ -69,7 +69,7 @@ impl Value {
             Value::Text(_) => Some(Form::Text),
             Value::Bytes(_) => Some(Form::Bytes),
             Value::Parts { form, .. } => Some(*form),
-            // There are few of them, so they meet anyway.
+            // These types have so few values that random draws repeat them anyway.
             Value::Bool(_) | Value::Letter(_) | Value::Float(_) | Value::None | Value::Other => {
                 None
             }
@@ -98,10 +98,10 @@ pub(crate) struct Corpus {
 }
 
 impl Corpus {
-    /// Adds a value and all that is in it.
+    /// Adds a value and everything nested in it.
     pub(crate) fn add(&mut self, value: &(impl Serialize + ?Sized)) {
         let mut left = MOST_PARTS;
-        // If it has too many parts, the first ones have been added.
+        // If the value has too many parts, this fails after adding the first ones.
         let _ = value.serialize(Look { corpus: self, left: &mut left, is_whole: false });
     }
 
@@ -123,17 +123,17 @@ impl Corpus {
     }
 }
 
-/// Looks at a value.
+/// A serializer that inspects a value.
 struct Look<'s> {
     corpus: &'s mut Corpus,
-    /// How many more parts are looked at.
+    /// How many more parts we may inspect.
     left: &'s mut usize,
-    /// Large numbers and long texts belong to it: in an example, and in a `SystemTime`, which
-    /// cannot be added up.
+    /// Whether to keep large numbers and long strings. We do in an example, and in a `SystemTime`,
+    /// which cannot be summed.
     is_whole: bool,
 }
 
-/// Looks at a value that has others in it.
+/// Inspects a compound value.
 struct Parts<'s> {
     look: Look<'s>,
     form: Form,
@@ -273,7 +273,7 @@ impl<'s> Serializer for Look<'s> {
         self, name: &'static str, variant: u32, _: &'static str, value: &V,
     ) -> Result<Value, Refusal> {
         if (name, variant) == ("Result", 1) && !self.is_whole {
-            // An error is written for people.
+            // Errors are meant for people, so we do not reuse them.
             return Ok(Value::Other);
         }
         let mut parts = self.parts(Form::Named(name), variant)?;
@@ -314,13 +314,13 @@ impl<'s> Serializer for Look<'s> {
         self.parts(Form::Named(name), variant)
     }
 
-    /// Values are drawn in the same way.
+    /// This matches the generator.
     fn is_human_readable(&self) -> bool {
         false
     }
 }
 
-/// All of them collect parts.
+/// All the compound serializers just collect their parts.
 macro_rules! parts {
     ($($trait:ident $add:ident($($name:ident)?) $($skip:ident)?,)*) => {
         $(impl $trait for Parts<'_> {

@@ -1,5 +1,4 @@
-//! The coverage of a test: how often each method was called, and how often it has changed the
-//! state.
+//! The coverage of a test: how often each method was called, and how often it changed the state.
 
 use crate::any::AnyService;
 use crate::methods::{AllMethods, Method};
@@ -8,35 +7,34 @@ use crate::report::BEGINNING;
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
 
-/// A method that has not changed the state in so many calls probably never will. With fewer, the
-/// right arguments may only not have come yet.
+/// A method that has not changed the state after this many calls probably never will. With fewer
+/// calls, we may just not have drawn the right arguments yet.
 const ENOUGH_CALLS: u64 = 2_000;
-/// A method needs examples if no more than one in so many of its calls changes the state.
+/// A method needs examples if at most one in this many calls changes the state.
 const SELDOM: u64 = 50;
-/// How many calls are shown that have changed nothing.
+/// How many of the calls that changed nothing we show.
 const SHOWN_CALLS: usize = 3;
 
-/// What all clusters together have reached.
+/// The combined coverage of all clusters.
 #[derive(Default)]
 pub(crate) struct MethodCoverage {
     clusters: u64,
     methods: BTreeMap<&'static str, Uses>,
-    /// The state can be written. Otherwise nobody knows whether it has changed.
+    /// Whether the state can be serialized. If not, we cannot tell whether it changed.
     is_visible: bool,
 }
 
-/// What has become of the calls of a method.
+/// Statistics on the calls to one method.
 #[derive(Default)]
 struct Uses {
     calls: u64,
     changes: u64,
-    /// Some calls that have changed nothing, by their result.
+    /// Some calls that changed nothing, keyed by result.
     in_vain: BTreeMap<String, String>,
 }
 
 impl Uses {
-    /// Keeps those calls that come first in the alphabet. So it does not matter which cluster was
-    /// first.
+    /// Keeps the calls that sort first, so that it does not matter which cluster finishes first.
     fn add_in_vain(&mut self, result: String, call: String) {
         let known = self.in_vain.entry(result).or_insert_with(|| call.clone());
         *known = call.min(take(known));
@@ -77,7 +75,7 @@ impl MethodCoverage {
         Ok(())
     }
 
-    /// Counts the methods that the cluster has called by itself in the latest step.
+    /// Counts the timers that fired in the latest step.
     fn add_timers(&mut self, step: &Step, instance: &Instance<'_>, state: &mut Vec<u8>) {
         if !matches!(step, Step::Timers { .. }) || instance.called_timers.is_empty() {
             return;
@@ -90,7 +88,7 @@ impl MethodCoverage {
         }
     }
 
-    /// Adds what another cluster has reached.
+    /// Adds the coverage of another cluster.
     pub(crate) fn add(&mut self, other: MethodCoverage) {
         self.clusters += 1;
         self.is_visible |= other.is_visible;
@@ -126,7 +124,7 @@ impl MethodCoverage {
         table
     }
 
-    /// A warning for each method without examples that has seldom changed the state.
+    /// A warning for each method that has no examples and rarely changed the state.
     pub(crate) fn warnings(&self, service: &dyn AnyService) -> String {
         let mut warnings = String::new();
         for method in service.methods().all() {
@@ -145,7 +143,7 @@ impl MethodCoverage {
         warnings
     }
 
-    /// Says so if a method was never able to change the state.
+    /// Returns an error message if a method never managed to change the state.
     pub(crate) fn error(&self, service: &dyn AnyService) -> Option<String> {
         if !self.is_visible {
             return None;
@@ -178,7 +176,7 @@ impl MethodCoverage {
     }
 }
 
-/// How the user can help if the arguments of a method are right, and it changes nothing.
+/// Advice for when a method changes nothing even though its arguments are right.
 fn preparation_advice(method: &Method, methods: &AllMethods) -> String {
     let Method { name, types, .. } = method;
     let reason = if types == "()" { "takes no arguments" } else { "has examples" };

@@ -17,8 +17,7 @@ use std::fmt::{self, Display};
 use std::ops::Range;
 
 const WORDS: [&str; 4] = ["a", "b", "c", "d"];
-/// For types that read a text, such as dates. These are near the [`BEGIN`](super::BEGIN) of the
-/// tests.
+/// For types that parse a string, such as dates. The dates are close to [`BEGIN`](super::BEGIN).
 const FORMATS: [&str; 10] = [
     "1",
     "2",
@@ -34,11 +33,11 @@ const FORMATS: [&str; 10] = [
 const BYTES: [&[u8]; 4] = [b"a", b"b", b"ab", b"0123456789abcdef"];
 const FLOATS: [f64; 5] = [0.0, 0.5, 1.0, 2.0, -1.0];
 
-/// How often a type may refuse what it gets.
+/// How many values a type may reject before we give up.
 const TRIES: usize = 200;
-/// A type that refuses this often may want a text of a certain format.
+/// After this many rejections, we guess that the type wants a string in a particular format.
 const TRIES_WITHOUT_FORMATS: usize = 20;
-/// A value that has more parts is drawn again. Recursive types could be endless.
+/// We redraw a value with more parts than this, because a recursive type could grow forever.
 const MOST_PARTS: usize = 200;
 
 /// Draws a value. Parts of it may be values that were seen before.
@@ -53,7 +52,8 @@ pub(crate) fn draw<V: Deserialize<'static>>(
         let has_formats = tries >= TRIES_WITHOUT_FORMATS;
         match V::deserialize(&mut Source { random, corpus, planned: None, parts: 0, has_formats }) {
             Ok(value) => return Ok(value),
-            // A part that refuses everything is never passed. Those before it are passed sometimes.
+            // We never get past a part that rejects everything, but sometimes get past the ones
+            // before it, so we blame the furthest.
             Err(refusal) if refusal.index >= furthest.index => furthest = refusal,
             Err(_) => {}
         }
@@ -134,16 +134,16 @@ pub(crate) fn short_name(name: &str) -> String {
 struct Source<'r> {
     random: &'r mut Random,
     corpus: &'r Corpus,
-    /// If a seen value is used again: the next part of it.
+    /// The next part of the corpus value that we are reusing, if any.
     planned: Option<&'r Value>,
     /// How many parts the value has so far.
     parts: usize,
-    /// Whether texts may have certain formats.
+    /// Whether strings may come from `FORMATS`.
     has_formats: bool,
 }
 
 impl<'r> Source<'r> {
-    /// A value of this form that was seen before. Most values are taken from there.
+    /// A value of this form from the corpus, which is where most values come from.
     fn corpus(&mut self, form: Form) -> Option<&'r Value> {
         let planned = self.planned.take().filter(|planned| planned.form() == Some(form));
         planned.or_else(|| {
@@ -183,7 +183,7 @@ impl<'r> Source<'r> {
 
     fn text(&mut self) -> &'static str {
         if let Some(Value::Text(text)) = self.corpus(Form::Text) {
-            // It may become a `&str`, so it stays in memory.
+            // We leak the string, because the type may borrow it as a `&str`.
             return text.clone().leak();
         }
         let texts: &[&str] = if self.has_formats { &FORMATS } else { &WORDS };
@@ -360,7 +360,7 @@ impl Deserializer<'static> for &mut Source<'_> {
 /// The fields of a struct, the items of a list, or the keys and values of a map.
 struct Parts<'s, 'r> {
     source: &'s mut Source<'r>,
-    /// If the whole value was seen before: its parts.
+    /// The parts of the corpus value that we are reusing, if any.
     corpus: &'r [Value],
     left: Range<usize>,
 }
@@ -413,7 +413,7 @@ impl MapAccess<'static> for Parts<'_, '_> {
 struct Variant<'s, 'r> {
     source: &'s mut Source<'r>,
     number: u32,
-    /// If the whole value was seen before: its parts.
+    /// The parts of the corpus value that we are reusing, if any.
     corpus: &'r [Value],
 }
 

@@ -56,10 +56,10 @@ const ENOUGH_SEEDS: u64 = 100;
 /// reply yet. Each result must be the one that the struct returns when the same calls are made
 /// without a cluster.
 ///
-/// Arguments are small numbers, short texts, and what other calls were given or have returned. The
-/// clusters begin on 15 January 2027, at 8:00 UTC, and dates are near that. At the end, a table is
-/// printed with the calls of each method, and how many have changed the state: run the test with
-/// `--nocapture` to see it.
+/// Arguments are small numbers, short strings, and values that other calls took or returned. The
+/// clusters start on 15 January 2027, at 8:00 UTC, and generated dates are close to that day. At
+/// the end, the test prints how often each method was called and how often it changed the state.
+/// Run it with `--nocapture` to see this table.
 ///
 /// ```
 /// use little_raft_node::replicated;
@@ -89,8 +89,9 @@ const ENOUGH_SEEDS: u64 = 100;
 /// # Panics
 /// If something goes wrong. The message has the shortest calls that show it, and what to do.
 ///
-/// Also if a method with `&mut self` was called 2,000 times or more, and has never changed the
-/// state: then the test says nothing about it. Give examples of its arguments with [`Check`].
+/// Also panics if a `&mut self` method was called 2,000 times or more without ever changing the
+/// state, because the test then says nothing about it. Give examples of its arguments with
+/// [`Check`].
 #[track_caller]
 pub fn check<S: Service>(seeds: Range<u64>) {
     Check::<S>::new().run(seeds);
@@ -98,10 +99,10 @@ pub fn check<S: Service>(seeds: Range<u64>) {
 
 /// Tests whether a cluster survives a rolling upgrade from one version of your program to the next.
 ///
-/// Two nodes make the same random calls. One keeps the old program. The other one restarts again
-/// and again, with the new program or the old one, and both must return the same, until all have
-/// the new program. `Old` is a copy of the struct and its methods, as they are in the version of
-/// your program that runs now:
+/// Two nodes make the same random calls. One keeps the old program, while the other restarts
+/// repeatedly with either the new or the old one. Both must return the same results until all nodes
+/// have the new program. `Old` is a copy of the struct and its methods from the version that you
+/// run today:
 ///
 /// ```
 /// mod old {
@@ -151,8 +152,8 @@ pub fn check<S: Service>(seeds: Range<u64>) {
 /// # Panics
 /// If the nodes diverge. The message has the shortest calls that show it, and what to do.
 ///
-/// Also if the version has changed, and no call in 100 seeds or more has reached what is different.
-/// Then give examples with [`Check`].
+/// Also panics if the version changed, but no call in 100 or more seeds reached the new behavior.
+/// In that case, give examples with [`Check`].
 #[track_caller]
 pub fn check_upgrade<Old: Service, New: Service>(seeds: Range<u64>) {
     Check::<New>::new().run_upgrade::<Old>(seeds);
@@ -213,8 +214,8 @@ impl<S: Service> Check<S> {
         self
     }
 
-    /// Says that a method with `&mut self` never changes the state. Otherwise, the test fails
-    /// because of it.
+    /// Declares that a `&mut self` method never changes the state, which would otherwise fail the
+    /// test.
     ///
     /// # Panics
     /// If there is no such method.
@@ -279,7 +280,7 @@ fn find_error(service: &dyn AnyService, seeds: Range<u64>) -> Option<String> {
     }
 }
 
-/// Runs a test with each of these seeds, on all cores, and prints what all have reached.
+/// Runs a test with each seed, on all cores, and prints the combined coverage.
 ///
 /// # Errors
 /// The first error that is found. The test ends with it.
@@ -318,7 +319,7 @@ fn run_seeds(
     Ok(total)
 }
 
-/// What has happened in one cluster.
+/// What happened in one cluster.
 struct Run {
     result: Result<MethodCoverage, Violation>,
     steps: Vec<Step>,

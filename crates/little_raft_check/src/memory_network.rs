@@ -78,7 +78,7 @@ impl MemoryNetwork {
         cut.extend(listeners.keys().flat_map(|other| [(node, *other), (*other, node)]));
     }
 
-    /// From now on, everything arrives. Connections that have lost bytes end.
+    /// Restores all links, and closes the connections that lost bytes.
     pub fn heal(&self) {
         let mut links = self.lock();
         links.cut.clear();

@@ -17,16 +17,16 @@ use std::sync::Arc;
 /// The arguments of a call.
 #[derive(Clone)]
 pub(crate) struct Arguments {
-    /// As clients send them.
+    /// The arguments as clients encode them.
     pub(crate) bytes: Arc<[u8]>,
-    /// As they stand in a program.
+    /// The arguments as they would appear in source code.
     text: Arc<str>,
 }
 
 impl Arguments {
     fn new(bytes: Vec<u8>, arguments: &impl Serialize) -> Arguments {
         let text = format!("{:?}", to_debug(arguments));
-        // A tuple of one value has a comma, the arguments of a call have none.
+        // A one-element tuple has a trailing comma, but an argument list does not.
         let text = match text.strip_suffix(",)") {
             Some(text) => format!("{text})"),
             None => text,
@@ -35,11 +35,11 @@ impl Arguments {
     }
 }
 
-/// Arguments that the user has given.
+/// Arguments that the user supplied.
 #[derive(Clone)]
 struct Example {
     arguments: Arguments,
-    /// The same, to change a part of it.
+    /// The arguments as a `Value`, so that we can vary one part.
     value: Value,
 }
 
@@ -48,7 +48,7 @@ struct Example {
 pub(crate) struct Method {
     pub(crate) name: &'static str,
     pub(crate) changes_state: bool,
-    /// The user has said that it never changes the state, although it may.
+    /// The user declared that the method never changes the state, although it takes `&mut self`.
     changes_nothing: bool,
     /// The type of its arguments, a tuple.
     pub(crate) types: String,
@@ -59,7 +59,7 @@ pub(crate) struct Method {
     read_example: fn(&[u8]) -> Result<Value, NoResult>,
     /// If there are any, the arguments are taken from here.
     examples: Vec<Example>,
-    /// Says why clients cannot read a result, if that is so.
+    /// Checks that clients can decode a result.
     try_read: fn(&[u8]) -> Result<(), String>,
     /// Shows a result.
     pub(crate) show: fn(&[u8]) -> String,
@@ -99,8 +99,8 @@ impl Method {
         Ok(())
     }
 
-    /// Whether a client learns the same from two replies. Their bytes may differ, because a
-    /// `HashMap` is written in any order.
+    /// Whether two replies mean the same to a client. Their bytes may differ, because a `HashMap`
+    /// is serialized in arbitrary order.
     pub(crate) fn is_same_reply(&self, reply: &[u8], other: &[u8]) -> bool {
         if reply == other {
             return true;
@@ -155,7 +155,7 @@ fn remember_arguments<A: Serialize + Deserialize<'static>>(
 }
 
 fn read_example<A: Serialize + Deserialize<'static>>(bytes: &[u8]) -> Result<Value, NoResult> {
-    // The arguments may borrow from the bytes, so these stay in memory.
+    // We leak the bytes, because the arguments may borrow from them.
     let arguments: A = decode(bytes.to_vec().leak())?;
     Ok(Value::whole(&arguments))
 }
@@ -187,14 +187,14 @@ impl Call {
         Some(Call { method, arguments })
     }
 
-    /// Whether its arguments are an example, if there are any.
+    /// True if the arguments are one of the method's examples, or if it has no examples.
     pub(crate) fn is_usual(&self) -> bool {
         let is_same = |example: &Example| example.arguments.bytes == self.arguments.bytes;
         let examples = &self.method.examples;
         examples.is_empty() || examples.iter().any(is_same)
     }
 
-    /// The client has this reply. What it says may become an argument of later calls.
+    /// Adds the values in `reply` to the corpus, so that later calls can use them as arguments.
     pub(crate) fn remember(&self, reply: &[u8], corpus: &mut Corpus) {
         if let Some((Code::Done, result)) = Code::read(reply) {
             (self.method.remember)(result, corpus);
@@ -282,12 +282,12 @@ impl AllMethods {
         self.all().find(|method| method.name == name)
     }
 
-    /// Takes over the examples for methods that are here too.
+    /// Copies the examples from `other` for the methods that both have.
     pub(crate) fn take_examples(&mut self, other: &AllMethods) {
         for method in self.commands.iter_mut().chain(&mut self.queries) {
             let Some(other) = other.get(method.name) else { continue };
             for example in &other.examples {
-                // An older program may not know what is in it.
+                // An older program may not be able to decode the example.
                 let _ = Arc::make_mut(method).add_example(example.arguments.clone());
             }
         }
@@ -298,7 +298,7 @@ impl AllMethods {
         self.commands.iter().chain(&self.queries).map(|method| &**method)
     }
 
-    /// Why the methods cannot be tested, if that is so.
+    /// Why the methods cannot be tested, or `None` if they can.
     pub(crate) fn error(&self) -> Option<String> {
         if self.commands.is_empty() && self.queries.is_empty() {
             let advice = "put `#[replicated]` on its methods, or write `Service::list_methods`";

@@ -19,7 +19,7 @@ const TRIES: usize = 12;
 pub(crate) enum Step {
     /// A call, at a time in microseconds since 1970.
     Call { call: Call, time: u64 },
-    /// The cluster calls the methods whose time has come, at a time in microseconds since 1970.
+    /// The cluster fires the timers that are due at `time`, in microseconds since 1970.
     Timers { time: u64 },
     /// The state is written to a snapshot and restored. A durable one also crashes between two
     /// checkpoints.
@@ -91,7 +91,7 @@ pub(crate) struct Instance<'s> {
     /// The program whose version is the cluster version.
     version_of: &'s dyn AnyService,
     pub(crate) replies: Vec<Vec<u8>>,
-    /// The methods that the cluster has called by itself in the latest [`Step::Timers`].
+    /// The timers that fired in the latest [`Step::Timers`].
     pub(crate) called_timers: Vec<&'static str>,
 }
 
@@ -114,7 +114,7 @@ impl<'s> Instance<'s> {
         Instance { service, state, version_of, replies: Vec::new(), called_timers: Vec::new() }
     }
 
-    /// Stops, and goes on with another program.
+    /// Restarts with another program.
     pub(crate) fn restart(
         &mut self, index: usize, service: &'s dyn AnyService,
     ) -> Result<(), Failure> {
@@ -150,7 +150,7 @@ impl<'s> Instance<'s> {
         Ok(())
     }
 
-    /// Calls the methods whose time has come. Returns their names.
+    /// Fires the timers that are due, and returns their names.
     pub(crate) fn call_timers(&mut self, index: usize, time: u64) -> Result<Vec<u8>, Failure> {
         let Instance { state, version_of, .. } = self;
         let run = || state.call_timers(&version_of.methods().timers);
@@ -196,7 +196,7 @@ impl<'s> Instance<'s> {
         }
     }
 
-    /// Makes a checkpoint, goes on, and comes back to the checkpoint after a crash.
+    /// Takes a checkpoint, keeps running, and then crashes back to the checkpoint.
     fn crash(&mut self, index: usize, next: &[Step], is_killed: bool) -> Result<(), String> {
         let record = |key: u8| (vec![key], index.to_le_bytes().to_vec());
         let expected = Records::from([record(2), record(3)]);
@@ -282,7 +282,7 @@ impl<'s> Instance<'s> {
         bytes
     }
 
-    /// The same for equal states.
+    /// Equal states have equal fingerprints.
     fn fingerprint(&self) -> Vec<u8> {
         match caught(|| self.state.digest()).ok().flatten() {
             Some(digest) => digest.to_le_bytes().to_vec(),
@@ -337,7 +337,7 @@ fn compare(mut first: Instance<'_>, mut second: Instance<'_>, steps: &[Step]) ->
     difference(&first, &second, steps)
 }
 
-/// How two instances differ that have done the same steps.
+/// How two instances differ after running the same steps.
 pub(crate) fn difference(
     first: &Instance<'_>, second: &Instance<'_>, steps: &[Step],
 ) -> Option<Failure> {
@@ -370,7 +370,7 @@ pub(crate) fn forgets(service: &dyn AnyService, steps: &[Step]) -> Option<Failur
     different_results(Defect::LostInSnapshot, steps, &restored, &original)
 }
 
-/// The first call to which two instances have given different replies.
+/// The first call to which two instances replied differently.
 fn different_results(
     defect: Defect, steps: &[Step], first: &Instance<'_>, second: &Instance<'_>,
 ) -> Option<Failure> {
@@ -422,7 +422,7 @@ pub(crate) fn diagnose(service: &dyn AnyService, calls: &[Step]) -> Option<Diagn
     Some(Diagnosis::new(shorten(&steps, failure, |steps| forgets(service, steps))))
 }
 
-/// The same steps, with a [`Step::Snapshot`] before each `period` of them.
+/// Returns `steps` with a [`Step::Snapshot`] before every `period` steps.
 pub(crate) fn with_snapshots(steps: &[Step], period: usize) -> Vec<Step> {
     steps.chunks(period).flat_map(|steps| [&[Step::Snapshot], steps].concat()).collect()
 }

@@ -10,7 +10,7 @@ const LINES: usize = 40;
 /// A state with a longer text is not shown.
 const MAX_STATE: usize = 300;
 
-/// What an example with a date needs to know.
+/// The start date, which users need to know to write an example with a date.
 pub(crate) const BEGINNING: &str = "All tests begin on 15 January 2027, at 8:00 UTC.";
 
 const PANIC_ADVICE: &str = "\
@@ -79,7 +79,7 @@ arguments:
 - don't rely on the order of a `HashMap`, and don't use a `HashSet`, whatever the hasher: use a
   `BTreeMap` or a `BTreeSet`.";
 
-/// A defect of the service itself. `divergence` is how nodes have differed in the cluster.
+/// Describes a defect of the service itself. `divergence` is how the nodes differed in the cluster.
 pub(crate) fn service(
     service: &dyn AnyService, diagnosis: &Diagnosis, seed: u64, divergence: Option<&str>,
 ) -> String {
@@ -137,7 +137,7 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
 
 fn advice(defect: Defect, is_durable: bool) -> &'static str {
     match defect {
-        // Whether its changes stay depends on the store.
+        // Whether the changes from before the panic survive depends on the store.
         Defect::Panics if is_durable => DURABLE_PANIC_ADVICE,
         Defect::CannotBeSerialized | Defect::CannotBeLoaded | Defect::LostInSnapshot
             if is_durable =>
@@ -189,10 +189,10 @@ fn calls(service: &dyn AnyService, diagnosis: &Diagnosis) -> String {
     table(&rows) + &states(failure)
 }
 
-/// If states differ, and are short: both.
+/// Shows both states, if they differ and are short enough.
 pub(crate) fn states(failure: &Failure) -> String {
     let Failure { defect, what, other, .. } = failure;
-    // A state whose format is not text has left both empty.
+    // Both are empty if the state has no text format.
     let is_legible = (1..MAX_STATE).contains(&what.len().max(other.len()));
     if *defect != Defect::DifferentStates || !is_legible {
         return String::new();

@@ -21,10 +21,10 @@ use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::TempDir;
 
-/// How many calls and restarts there are with one seed.
+/// The number of calls and restarts per seed.
 const EVENTS: usize = 60;
 
-/// So many of them come when no old node runs, and the cluster version is still the old one.
+/// How many events happen after the last old node stops, but before the cluster version is raised.
 const EVENTS_WITH_OLD_VERSION: usize = 5;
 
 const LOADING_ADVICE: &str = "\
@@ -44,11 +44,11 @@ the old program can store, or repair the data first, with a method in an earlier
 pub(crate) struct Upgrade<'s> {
     pub(crate) old: &'s dyn AnyService,
     pub(crate) new: &'s dyn AnyService,
-    /// In some run, the new version has behaved differently from the old one.
+    /// Whether the new version behaved differently from the old one in any run.
     pub(crate) has_covered_change: AtomicBool,
 }
 
-/// How far an upgrade is.
+/// The stage of an upgrade.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     /// Some nodes have the old program. Clients send nothing that they cannot read.
@@ -116,7 +116,7 @@ impl<'s> Upgrade<'s> {
         run(self.old) != run(self.new)
     }
 
-    /// Says so if no call has reached what is different in the new version.
+    /// Returns an error message if no call reached the behavior that the new version changes.
     pub(crate) fn blind_spot(&self) -> Option<String> {
         let [old, new] = [self.old.version(), self.new.version()];
         if old == new || self.has_covered_change.load(Ordering::Relaxed) {
@@ -132,7 +132,7 @@ impl<'s> Upgrade<'s> {
         ))
     }
 
-    /// Draws what happens. One node does it already, and shows what that has reached.
+    /// Draws the events of a run. One node executes them as we go, which gives us the coverage.
     fn draw(&self, seed: u64, coverage: &mut MethodCoverage) -> Vec<Event> {
         let mut random = Random::seed_from_u64(seed);
         let mut corpus = self.new.methods().corpus.clone();
@@ -175,7 +175,7 @@ impl<'s> Upgrade<'s> {
         let query =
             if random.random_ratio(1, 4) { methods.draw_query(random, corpus) } else { None };
         let call = query.or_else(|| methods.draw_command(random, corpus))?;
-        // A method may go when no client calls it any more.
+        // A method may be removed once no client calls it.
         self.new.methods().get(call.method.name)?;
         let is_done = match stage {
             Stage::Mixed => !is_new || self.old.accepts(&call),
@@ -211,7 +211,7 @@ impl<'s> Upgrade<'s> {
                     nodes.has_new = !nodes.has_new;
                     let program = if nodes.has_new { self.new } else { self.old };
                     if is_empty {
-                        // It has serialized nothing yet.
+                        // The node has not serialized anything yet.
                         nodes.changing = Instance::with_version_of(program, self.old);
                     } else if let Err(failure) = nodes.changing.restart(index, program) {
                         return Some(failure);
@@ -311,7 +311,7 @@ impl<'s> Upgrade<'s> {
         if is_query && what.is_ok() && other.is_ok() {
             return None;
         }
-        // Clients with both programs must read the same.
+        // Old and new clients must decode the same result.
         let new = self.new.methods().get(call.method.name);
         for method in [Some(&*call.method), new].into_iter().flatten() {
             let is_same = match (&what, &other) {
@@ -397,7 +397,7 @@ fn enable(program: &Program) -> Command<'_> {
     Command::Enable { capabilities: program.capabilities.iter().map(String::as_str).collect() }
 }
 
-/// Both nodes call the methods whose time has come, as at each entry of the log.
+/// Fires the due timers on both nodes, as happens at every log entry.
 fn compare_timers(nodes: &mut Nodes<'_>, index: usize, time: u64) -> Option<Failure> {
     let what = nodes.old.call_timers(index, time);
     let other = nodes.changing.call_timers(index, time);
@@ -415,8 +415,8 @@ fn compare_timers(nodes: &mut Nodes<'_>, index: usize, time: u64) -> Option<Fail
     Some(Failure { defect: Defect::DifferentResults, at: index, what, other })
 }
 
-/// If both nodes fail in the same way: how. That matters only with the new version or new
-/// arguments. Otherwise, the old program had the same defect.
+/// Returns the failure if both nodes fail in the same way. We only report it under the new version
+/// or with new arguments, because otherwise the old program had the same defect.
 fn same_failure(
     reply: &Result<Vec<u8>, Failure>, other: &Result<Vec<u8>, Failure>,
 ) -> Option<Failure> {
@@ -425,7 +425,7 @@ fn same_failure(
     (failure.defect == other.defect).then(|| failure.clone())
 }
 
-/// What has become of a call, as a client with this method sees it.
+/// The outcome of a call, as a client with this method sees it.
 fn outcome(reply: &Result<Vec<u8>, Failure>, method: &Method) -> String {
     match reply {
         Ok(reply) => format!("returns {}", (method.show)(&reply[1..])),

@@ -1,10 +1,10 @@
-//! How to test a state machine of your own: here a bank.
+//! How to test your own state machine, with a bank as the example.
 //!
 //! ```text
 //! cargo run --release -p little_raft_sim --example your_state_machine -- 1000
 //! ```
 //!
-//! runs a thousand seeds. Copy this file, replace the types by yours, and keep it as a test.
+//! runs a thousand seeds. Copy this file, swap in your own types, and keep it as a test.
 
 use little_raft::{ReplicaID, Snapshot, StateMachine, StateMachineTransition, TransitionState};
 use little_raft_sim::{Counters, MemoryStorage, ProposalOutcome, Random, Simulation, Subject};
@@ -12,7 +12,7 @@ use rand::RngExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What is replicated: transfers from one account to another.
+/// The transition that we replicate: a transfer from one account to another.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Transfer {
     number: u64,
@@ -29,7 +29,7 @@ impl StateMachineTransition for Transfer {
     }
 }
 
-/// The balance of each account in the beginning.
+/// The opening balance of each account.
 const INITIAL_BALANCE: u64 = 100;
 
 /// The state machine: accounts that are never overdrawn.
@@ -119,7 +119,7 @@ impl Subject for Banks {
         }
     }
 
-    /// Replicas that have applied the same transfers must return the same.
+    /// Replicas that applied the same transfers must return the same digest.
     fn digest(&self, bank: &Bank) -> u64 {
         let mut digest = bank.transfers;
         for balance in bank.accounts {
@@ -157,7 +157,7 @@ impl Subject for Banks {
     }
 }
 
-/// Runs these seeds, and adds up what has happened.
+/// Runs `seeds`, and adds up their counters.
 ///
 /// # Errors
 /// The first seed that violates an invariant, and how.

@@ -14,13 +14,13 @@ pub(crate) fn nanos(duration: Duration) -> Time {
 pub(crate) struct Clock {
     /// When the clock was last set.
     set_at: Time,
-    /// What it showed then.
+    /// The clock's reading at `set_at`.
     set_to: Time,
     /// How fast it runs, in millionths.
     rate: u64,
-    /// It shows only multiples of this. Zero: each look at it shows another time.
+    /// Readings are multiples of this. If it is zero, no two readings are equal.
     granularity: Time,
-    /// What it showed last.
+    /// The previous reading.
     shown: Time,
 }
 
@@ -34,7 +34,7 @@ impl Clock {
         self.set_to + passed as Time
     }
 
-    /// Looks at the clock.
+    /// Reads the clock.
     pub(crate) fn read(&mut self, now: Time) -> Duration {
         let exact = self.exact(now);
         if self.granularity == 0 {

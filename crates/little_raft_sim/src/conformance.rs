@@ -50,23 +50,23 @@ pub trait Fixture {
     /// The storage under test.
     type Storage: Storage<Write>;
 
-    /// Opens the storage of this fixture. It is new, or it has what was persisted there before. The
-    /// previous one has been dropped.
+    /// Opens the fixture's storage, which holds whatever was persisted there before. The previous
+    /// instance is always dropped first.
     ///
     /// # Errors
-    /// Those of the storage.
+    /// If the storage cannot be opened.
     fn open(&mut self) -> std::io::Result<Self::Storage>;
 }
 
 /// A fixture whose storage can be made to fail.
 pub trait FailingFixture: Fixture {
-    /// Makes the next write fail, at a point that depends on the number: before anything is
-    /// written, after everything is written, or in between.
+    /// Makes the next write fail. `point` selects when: before anything is written, after
+    /// everything is written, or in between.
     fn fail_next_persist(&mut self, storage: &mut Self::Storage, point: usize);
 }
 
-/// Checks that a storage loads what was persisted, after each of hundreds of updates like those of
-/// replicas: new entries, truncations, compactions and snapshots.
+/// Checks that a storage loads what was persisted, after each of hundreds of realistic updates: new
+/// entries, truncations, compactions and snapshots.
 ///
 /// # Panics
 /// At the first difference, with what was persisted and what was loaded.
@@ -90,8 +90,8 @@ pub fn check<P: Fixture>(new: impl Fn() -> P) {
     }
 }
 
-/// Checks that a write which fails is atomic, that the storage
-/// refuses further writes after it, and that it continues from there when it is opened again.
+/// Checks that a failed write is atomic, that the storage then refuses further writes, and that it
+/// works again once it is reopened.
 ///
 /// # Panics
 /// At the first violation.
@@ -140,7 +140,7 @@ fn load(storage: &mut impl Storage<Write>) -> Option<LogUpdate<Write>> {
     storage.load().expect("the storage must load")
 }
 
-/// Makes changes like those of a replica.
+/// Generates the kinds of updates that a replica would.
 struct Writer {
     random: Random,
     /// What the storage must hold.
@@ -222,7 +222,7 @@ impl Writer {
         }
     }
 
-    /// Replaces the whole log by a snapshot of the leader.
+    /// Replaces the whole log with a snapshot from the leader.
     fn install(&mut self, persisted: &LogUpdate<Write>, update: &mut LogUpdate<Write>) {
         let snapshot =
             persisted.snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
@@ -243,7 +243,7 @@ impl Writer {
         }
     }
 
-    /// A few entries, whose terms do not fall.
+    /// A few entries with non-decreasing terms.
     fn entries(&mut self, previous_term: Term, term: Term) -> Vec<Entry<Write>> {
         let mut entries = Vec::new();
         let mut least = previous_term.max(1);

@@ -1,17 +1,17 @@
-//! How often things have happened. A fault that never happened was not tested.
+//! Counts the events of a run. A fault that never happened was not tested.
 
 use std::fmt;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident)*) => {
-        /// How often things have happened. If a counter is zero after many seeds, that was not
-        /// tested.
+        /// How often each kind of event happened. A counter that is still zero after many seeds
+        /// points to an untested case.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         #[non_exhaustive]
         pub struct Counters { $($(#[$doc])* pub $name: u64,)* }
 
         impl Counters {
-            /// Adds those of another run.
+            /// Adds the counters of another run.
             pub fn add(&mut self, other: &Counters) {
                 $(self.$name += other.$name;)*
             }
@@ -25,21 +25,21 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Arrivals of messages, iterations, acts of clients and faults.
+    /// Message arrivals, iterations, client requests and faults.
     events
     /// Iterations of replicas.
     iterations
-    /// Times when a replica took in messages, transitions or reads while it persisted.
+    /// Times that a replica accepted messages, transitions or reads during an fsync.
     inputs_while_persisting
     /// Messages sent.
     sent
-    /// Messages lost, also because a link was cut.
+    /// Messages lost, including those on a cut link.
     lost
     /// Messages that arrived twice.
     duplicated
     /// Messages that arrived seconds later.
     late
-    /// Messages that arrived at another replica than their receiver.
+    /// Messages delivered to the wrong replica.
     misdelivered
     /// Hints that a replica has crashed.
     crash_hints
@@ -69,9 +69,9 @@ counters! {
     joint_configurations
     /// Final configurations committed.
     final_configurations
-    /// Requests of a leader to start an election at once.
+    /// `TimeoutNow` messages, with which a leader asks for an immediate election.
     timeouts_now
-    /// Requests for votes in an early election, after such a request or a hint.
+    /// Vote requests in an early election, after a `TimeoutNow` or a hint.
     early_elections
     /// Entries committed.
     committed
@@ -107,7 +107,7 @@ counters! {
     crashes_applying
     /// Restarts of a replica.
     restarts
-    /// Cuts of links, and the ends of cuts.
+    /// Times that links were cut or restored.
     cuts
     /// Pauses of a replica.
     pauses

@@ -1,14 +1,14 @@
-//! What a run is like: the cluster, its users and its faults.
+//! The parameters of a run: the cluster, its clients and its faults.
 //!
-//! All of it is drawn anew for each seed, so that each run has some faults often rather than all of
-//! them seldom (swarm testing).
+//! Each seed draws its own parameters, so that a run sees a few kinds of faults often rather than
+//! every kind rarely (swarm testing).
 
 use crate::Random;
 use rand::RngExt;
 use std::ops::Range;
 use std::time::Duration;
 
-/// A chance in a million.
+/// A probability, in parts per million.
 pub type PerMillion = u32;
 
 /// The settings of a simulated cluster, and what happens to it. Faults that have a `Duration`
@@ -34,25 +34,25 @@ pub struct Faults {
     /// Otherwise the simulator drives a [`Protocol`](little_raft_protocol::Protocol) in a loop of
     /// its own. This is never drawn at random.
     pub runs_replica: bool,
-    /// The number of first voters. They are the replicas 0 to `voters - 1`.
+    /// The number of initial voters. They are the replicas 0 to `voters - 1`.
     pub voters: usize,
     /// The number of replicas that wait to be added.
     pub joining: usize,
-    /// How long faults happen.
+    /// How long the fault phase lasts.
     pub duration: Duration,
-    /// Whether the cluster must show after that time that it works again.
+    /// Whether the cluster must make progress again after the fault phase.
     pub must_recover: bool,
     /// The time between two heartbeats.
     pub heartbeat_timeout: Duration,
-    /// The least and the greatest time after which a replica starts an election.
+    /// The minimum and maximum election timeout.
     pub election_timeout_range: (Duration, Duration),
     /// See [`Protocol::set_limits`](little_raft_protocol::Protocol::set_limits).
     pub max_batch: usize,
     /// See [`Protocol::set_limits`](little_raft_protocol::Protocol::set_limits).
     pub max_inflight: usize,
-    /// Transitions between two snapshots. Zero: no snapshots.
+    /// The number of transitions between snapshots, or zero for no snapshots.
     pub snapshot_delta: usize,
-    /// How long it takes to complete a snapshot. Zero: it is taken at once.
+    /// How long a snapshot takes. If this is zero, snapshots complete immediately.
     pub snapshot_time: Duration,
     /// Whether the state machines keep their states on disk.
     pub state_on_disk: bool,
@@ -60,12 +60,12 @@ pub struct Faults {
     pub initial_state: bool,
     /// The longest time that an fsync takes.
     pub fsync_time: Duration,
-    /// Whether replicas take in messages, transitions and reads while they persist. A `Replica`
-    /// never does.
+    /// Whether replicas accept messages, transitions and reads during an fsync. A `Replica` never
+    /// does.
     pub inputs_while_persisting: bool,
-    /// The least delay of a message.
+    /// The minimum delay of a message.
     pub least_delay: Duration,
-    /// What comes on top of that, on average.
+    /// The mean delay on top of `least_delay`.
     pub more_delay: Duration,
     /// Messages that are lost.
     pub lost: PerMillion,
@@ -73,23 +73,23 @@ pub struct Faults {
     pub duplicated: PerMillion,
     /// Messages that arrive seconds later.
     pub late: PerMillion,
-    /// Messages that arrive at another replica than their receiver.
+    /// Messages that are delivered to the wrong replica.
     pub misdelivered: PerMillion,
     /// Whether the other replicas get a [`Hint::Down`](little_raft::Hint::Down) after a crash.
     pub crash_hints: bool,
-    /// Hints of any kind about any replica, whatever it does.
+    /// Random hints about any replica, regardless of its real state.
     pub wrong_hints: Option<Duration>,
     /// The replicas 0 to `misled - 1` get the wrong hints.
     pub misled: usize,
-    /// The most by which clocks run too fast or too slow.
+    /// The maximum rate at which a clock drifts, in either direction.
     pub clock_skew: PerMillion,
-    /// Clocks show only multiples of this. Zero: a clock shows another time whenever it is read.
+    /// Clock readings are multiples of this. If it is zero, no two readings of a clock are equal.
     pub clock_granularity: Duration,
     /// Crashes of a replica, at any point of an iteration.
     pub crashes: Option<Duration>,
     /// How long a replica is down after a crash, on average.
     pub downtime: Duration,
-    /// Fsyncs that take long, or never end.
+    /// Fsyncs that are slow, or hang forever.
     pub stalls: Option<Duration>,
     /// Cuts of links. Each time, either all links are restored or more are cut.
     pub cuts: Option<Duration>,
@@ -103,13 +103,13 @@ pub struct Faults {
     pub member_changes: Option<Duration>,
     /// Requests to transfer the leadership.
     pub transfers: Option<Duration>,
-    /// The interval between two requests of clients.
+    /// The interval between client requests.
     pub clients: Duration,
-    /// How many of them are reads.
+    /// The share of client requests that are reads.
     pub reads: PerMillion,
-    /// The greatest number of transitions that are proposed together.
+    /// The maximum number of transitions that are proposed together.
     pub batch: usize,
-    /// The greatest number of transitions that are applied in one iteration.
+    /// The maximum number of transitions that are applied in one iteration.
     pub applied_at_once: usize,
     /// How long a replica leaves messages unread on average, so that many are read in one
     /// iteration.
@@ -265,12 +265,12 @@ fn milliseconds(random: &mut Random, range: Range<u64>) -> Duration {
     Duration::from_millis(random.random_range(range))
 }
 
-/// With a chance of one half none, otherwise up to `most`.
+/// Zero half of the time, and otherwise a random rate up to `most`.
 fn per_million(random: &mut Random, most: PerMillion) -> PerMillion {
     if random.random() { random.random_range(0..most) } else { 0 }
 }
 
-/// With this chance, a mean interval of so many milliseconds.
+/// With the given probability, draws a mean interval from a range of milliseconds.
 fn interval(
     random: &mut Random, numerator: u32, denominator: u32, range: Range<u64>,
 ) -> Option<Duration> {

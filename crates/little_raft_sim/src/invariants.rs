@@ -39,7 +39,7 @@ pub const COMMIT_RULE: &str = "Commit Rule";
 pub const DURABILITY: &str = "Durability";
 /// A replica persists its term, vote and entries before it acknowledges or applies them.
 pub const WRITE_AHEAD: &str = "Write-Ahead";
-/// A peer has persisted all that its leader counts for it, and that count never decreases.
+/// A peer's log is durable up to its leader's match index for it, which never decreases.
 pub const MATCH_INDEX: &str = "Match Index";
 /// The membership changes only on request, one change at a time, through a joint configuration, and
 /// only to voters of which a quorum has caught up (§6).
@@ -49,7 +49,7 @@ pub const LATEST_CONFIGURATION: &str = "Latest Configuration";
 /// Snapshot, applied index, commit index and last index are in this order. The first three never
 /// decrease while a replica runs, and the log has no gaps.
 pub const INDEX_ORDER: &str = "Index Order";
-/// A proposal ends once and is committed at most once. One that was rejected is never committed.
+/// A proposal has one outcome and is committed at most once. A rejected one is never committed.
 pub const PROPOSAL_OUTCOMES: &str = "Proposal Outcomes";
 /// A read sees everything that was committed before it began (thesis §6.4).
 pub const NO_STALE_READS: &str = "No Stale Reads";
@@ -81,7 +81,7 @@ struct Known {
     summary: Summary,
     previous_term: Term,
     transitions: Arc<[Digest]>,
-    /// The configuration in force after this entry, and the entry that has set it.
+    /// The configuration in force after this entry, and the entry that introduced it.
     membership: Arc<Membership>,
     configured_by: LogId,
 }
@@ -110,7 +110,7 @@ struct RequestedChange {
     learners: BTreeSet<ReplicaID>,
 }
 
-/// What has become of a proposed transition.
+/// The outcome of a proposed transition.
 #[derive(Clone, Copy, Debug)]
 enum Outcome {
     Pending,
@@ -243,7 +243,7 @@ impl Invariants {
         self.committed.values().skip(1)
     }
 
-    /// The greatest commit index that any replica has had.
+    /// The highest commit index that any replica has reached.
     pub fn commit(&self) -> Index {
         self.last_committed().id.index
     }
@@ -284,21 +284,21 @@ impl Invariants {
 
 /// The volatile state of replicas.
 impl Invariants {
-    /// A replica has started from what it had persisted.
+    /// Records that a replica started from its persisted state.
     pub fn starts<T: Clone, D>(&mut self, raft: &Raft<T, D>) {
         let replica = &mut self.replicas[raft.id];
         replica.observed = Observed::of(raft);
         replica.applied = raft.applied;
     }
 
-    /// A leader has accepted a request in this term.
+    /// Records that a leader accepted `request` in `term`.
     pub fn requested(&mut self, term: Term, request: &Request) {
         if let Request::ChangeMembers { voters, learners } = request.clone() {
             self.requested_changes.push(RequestedChange { term, voters, learners });
         }
     }
 
-    /// A replica has handed out what to send and to persist.
+    /// Checks what a replica wants to send and persist.
     pub fn ready<T: Clone + Hash, D>(
         &mut self, raft: &Raft<T, D>, ready: &Ready<T, D>,
     ) -> Result<(), Violation> {
@@ -599,7 +599,7 @@ impl Invariants {
 
 /// Disks and messages.
 impl Invariants {
-    /// An update has become durable.
+    /// Checks an update that just became durable.
     pub fn persists<T: Hash, D>(
         &mut self, id: ReplicaID, update: &LogUpdate<T, D>,
     ) -> Result<(), Violation> {
@@ -672,7 +672,7 @@ impl Invariants {
         }
         let sender = &self.replicas[from];
         let disk = &sender.disk;
-        // What was promised in a term before the durable one does not count any more.
+        // Promises from before the durable term are no longer binding.
         let is_current = term == disk.term;
         let is_true = match &message.body {
             Body::RequestVote { pre_vote, last, .. } => {
@@ -795,8 +795,8 @@ impl Invariants {
 
 /// State machines and their clients.
 impl Invariants {
-    /// A replica has loaded the snapshot that ends with `last`. `state` is a digest of its state
-    /// now.
+    /// Checks a replica that loaded the snapshot ending at `last`. `state` is a digest of its new
+    /// state.
     pub fn restores(
         &mut self, id: ReplicaID, last: LogId, state: &impl Hash,
     ) -> Result<(), Violation> {
@@ -893,14 +893,14 @@ impl Invariants {
 
 /// For tests that step outside Raft's fault model, to set a scene or to see how a replica copes.
 impl Invariants {
-    /// A test forges a message or a disk, so the history lacks events. Three checks need all of
-    /// them, and end here: that a leader is the first to commit an entry, that committed entries
-    /// stay on a quorum, and [`JOINT_CONSENSUS`].
+    /// Call this when a test forges a message or a disk, which leaves gaps in the history. It turns
+    /// off the three checks that need every event: that a leader is the first to commit an entry,
+    /// that committed entries stay on a quorum, and [`JOINT_CONSENSUS`].
     pub fn tamper(&mut self) {
         self.is_tampered = true;
     }
 
-    /// A replica loses all that it has persisted. Its leader may still count that.
+    /// Records that a replica lost its disk. Its leader may still count the lost entries.
     pub fn wipes(&mut self, id: ReplicaID) {
         self.tamper();
         self.replicas[id] = Replica { has_lost_data: true, ..Replica::default() };

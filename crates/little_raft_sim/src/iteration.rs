@@ -20,11 +20,10 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A coarse clock may not have reached a deadline when it should have. Then the replica waits so
-/// long.
+/// How long a replica waits if its coarse clock does not show yet that a deadline has passed.
 const MIN_WAIT: Duration = Duration::from_millis(1);
 
-/// Whether a replica has survived a part of its iteration, or has crashed in it.
+/// Whether a replica survived a part of its iteration, or crashed in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Survives,
@@ -86,8 +85,8 @@ impl<S: Subject> Simulation<S> {
         Ok(())
     }
 
-    /// Sends what does not depend on the fsync, and applies what the responses that have arrived
-    /// commit.
+    /// Sends the messages that do not depend on the fsync, and applies the entries that new
+    /// responses committed.
     fn go_on_while_persisting(
         &mut self, id: ReplicaID, replica: &mut Running<S>,
     ) -> Result<(), Violation> {
@@ -160,7 +159,8 @@ impl<S: Subject> Simulation<S> {
             || !replica.new_reads.is_empty();
         let slow_slice = nanos(self.faults.heartbeat_timeout) / 4;
         if has_backlog && !self.is_calm {
-            // It applies for a part of a heartbeat timeout, and then runs another iteration.
+            // The replica spends part of a heartbeat timeout applying, and then runs another
+            // iteration.
             next_iteration = self.now + self.random.random_range(0..slow_slice);
         } else if has_inputs || has_backlog {
             next_iteration = self.now + 1_000;
@@ -477,7 +477,7 @@ impl<S: Subject> Simulation<S> {
         Ok(())
     }
 
-    /// These transitions have ended without being applied here.
+    /// Abandons transitions that were not applied at this replica.
     pub(crate) fn abandon(
         &mut self, id: ReplicaID, replica: &mut Running<S>, transitions: &[S::Transition],
         reason: TransitionAbandonedReason,
@@ -520,7 +520,7 @@ impl<S: Subject> Simulation<S> {
         Ok(())
     }
 
-    /// `committed` is what was committed when the read began.
+    /// `committed` is the commit index from when the read began.
     pub(crate) fn answer_read(
         &mut self, id: ReplicaID, replica: &Running<S>, number: u64, committed: Index,
         state: ReadState,

@@ -11,7 +11,7 @@
 //! | property | |
 //! | --- | --- |
 //! | linearizability | one order of all calls explains what clients have seen |
-//! | liveness | if a quorum is connected, transitions are applied and reads are answered. When all faults have ended, replicas also catch up and join, and every proposal and read ends, also at replicas that were removed |
+//! | liveness | if a quorum is connected, transitions are applied and reads are answered. Once all faults stop, replicas also catch up and join, and every proposal and read gets an outcome, even at replicas that were removed |
 //! | quiescence | an idle cluster sends only heartbeats, and persists nothing |
 //! | traits | a `Replica` calls the traits as their documentation promises, for example in what it reports about each transition |
 //! | storage | a storage loads what was persisted |

@@ -9,7 +9,7 @@
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// What the object that clients call must do.
+/// The sequential specification of the object that clients call.
 ///
 /// ```
 /// use little_raft_sim::linearizability::{Call, Model, Verdict, check};
@@ -74,9 +74,9 @@ pub struct Call<O> {
 pub enum Verdict {
     /// There is an order that explains the history.
     Linearizable,
-    /// There is none.
+    /// No order explains the history.
     NotLinearizable,
-    /// The search has taken as many steps as it was allowed.
+    /// The search hit its step limit.
     Undecided,
 }
 
@@ -104,8 +104,8 @@ struct Event {
 struct Linearized<S> {
     /// The index of its invocation among the events.
     event: usize,
-    /// The state before it. Nothing if the call only reads: no other call has to be tried in its
-    /// place.
+    /// The state before the call, or `None` if it only reads, in which case we need not try another
+    /// call in its place.
     before: Option<S>,
 }
 
@@ -113,7 +113,7 @@ struct Linearized<S> {
 struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [Call<M::Operation>],
-    /// All events, in the order of time.
+    /// All events, in chronological order.
     events: Vec<Event>,
     /// For each call, the index of its return among the events.
     returns: Vec<Option<usize>>,
@@ -121,7 +121,7 @@ struct Search<'a, M: Model> {
     /// beginning and its end.
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// The event that is looked at.
+    /// The current event.
     at: usize,
     /// In each state, the calls that only read are linearized first.
     linearizes_reads: bool,
@@ -129,7 +129,7 @@ struct Search<'a, M: Model> {
     /// One bit for each call that is linearized.
     linearized: Vec<u64>,
     order: Vec<Linearized<M::State>>,
-    /// Sets of linearized calls, with the states that they have led to.
+    /// The sets of linearized calls that we already tried, with their resulting states.
     seen: HashSet<(Vec<u64>, M::State)>,
 }
 

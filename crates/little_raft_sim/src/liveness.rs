@@ -112,12 +112,12 @@ impl<S: Subject> Simulation<S> {
             }
         }
         configurations.extend(self.invariants.membership_at(self.invariants.commit()).cloned());
-        // A replica that joins has an empty one at first.
+        // A joining replica starts with an empty configuration.
         configurations.retain(|membership| !membership.voters.is_empty());
         configurations
     }
 
-    /// The others are dead for good, or lack some of their links.
+    /// Replicas outside `connected` stay down for good, or lose some of their links.
     fn disconnect_others(&mut self, connected: &BTreeSet<ReplicaID>) {
         let replicas = self.nodes.len();
         self.counters.permanent_faults += u64::from(connected.len() < replicas);
@@ -156,7 +156,7 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    /// These replicas run from now on.
+    /// Keeps the `connected` replicas running from now on.
     fn revive(&mut self, connected: &BTreeSet<ReplicaID>) {
         for id in connected.iter().copied() {
             let node = &mut self.nodes[id];
@@ -234,8 +234,7 @@ impl<S: Subject> Simulation<S> {
         })
     }
 
-    /// Waits until all proposals and reads have ended, also at replicas that are no members any
-    /// more.
+    /// Waits until every proposal and read has an outcome, even at replicas that were removed.
     fn wait_for_endings(&mut self, deadline: Time) -> Result<(), Violation> {
         self.wait_until("all proposals and reads have ended", deadline, |simulation| {
             simulation.nodes.iter().all(|node| {
@@ -303,8 +302,8 @@ impl<S: Subject> Simulation<S> {
         let before = self.counters;
         let heartbeats = 20;
         self.run_until(self.now + heartbeats * nanos(self.faults.heartbeat_timeout))?;
-        // Each heartbeat has a response. A replica that is no member any more may ask all others
-        // for votes, and learn that there is a newer term.
+        // Each heartbeat gets a response. A removed replica may also ask all the others for votes,
+        // and be told of a newer term.
         let replicas = self.nodes.len() as u64;
         let most = 2 * (heartbeats + 1) * replicas * replicas.max(2);
         let sent = self.counters.sent - before.sent;

@@ -120,7 +120,7 @@ fn run_one(name: &str, simulation: Simulation<Registers>, arguments: &Arguments)
     result.is_ok()
 }
 
-/// What has happened in many runs.
+/// The totals over many runs.
 struct Summary {
     runs_replica: bool,
     began: Instant,

@@ -10,7 +10,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The events that happen again and again.
+/// The recurring events.
 const RECURRING: [Event; 9] = [
     Event::Client,
     Event::Crash,
@@ -280,8 +280,8 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    /// One step as the documentation tells users to take it: a new replica begins as a learner, and
-    /// becomes a voter when it has caught up.
+    /// One step of the documented procedure: a new replica starts as a learner, and becomes a voter
+    /// once it catches up.
     fn careful_change(&mut self) -> Option<Request> {
         let id = self.any_replica();
         let leader = self.nodes[self.leader()?].replica.as_ref()?.status();

@@ -28,7 +28,7 @@ pub(crate) struct Network<T, D> {
     /// The packets in flight. A free slot is empty.
     packets: Vec<Option<Packet<T, D>>>,
     free_slots: Vec<usize>,
-    /// Whether the faults have ended.
+    /// True once the fault phase is over.
     pub(crate) is_reliable: bool,
 }
 
@@ -42,7 +42,7 @@ impl<T: Clone, D: Clone> Network<T, D> {
         }
     }
 
-    /// Takes a message. It arrives once, or twice, or not at all, and perhaps at another replica.
+    /// Sends a message, which may be lost, duplicated or misdelivered.
     pub(crate) fn send(
         &mut self, now: Time, message: Message<T, D>, faults: &Faults, random: &mut Random,
         counters: &mut Counters,
@@ -103,7 +103,7 @@ impl<T: Clone, D: Clone> Network<T, D> {
         self.packets().map(|packet| &packet.message)
     }
 
-    /// The same with their receivers.
+    /// The messages in flight, with their destinations.
     pub(crate) fn packets(&self) -> impl Iterator<Item = &Packet<T, D>> {
         self.packets.iter().flatten()
     }

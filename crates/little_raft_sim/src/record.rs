@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 pub(crate) struct Recording<S: Subject> {
     recorder: Recorder,
     text: fn(&S::Transition) -> String,
-    /// The number of lines of the trace that are already in it.
+    /// How many lines of the trace are already recorded.
     lines: usize,
     /// What was last seen of each replica.
     seen: BTreeMap<ReplicaID, ReplicaView>,
@@ -25,7 +25,7 @@ impl<S: Subject> Simulation<S> {
         Simulation { recording: Some(recording), ..self.traced() }
     }
 
-    /// What was recorded until now, if this run is [`recorded`](Self::recorded).
+    /// The recording so far, if this run is [`recorded`](Self::recorded).
     pub fn recording(&mut self) -> Option<&mut Recorder> {
         self.record();
         self.recording.as_mut().map(|recording| &mut recording.recorder)
@@ -37,7 +37,7 @@ impl<S: Subject> Simulation<S> {
         let lines = self.trace.as_deref().unwrap_or_default();
         let mut notes = Vec::new();
         for line in &lines[recording.lines..] {
-            // A line begins with its time. The step has that already.
+            // Strip the line's timestamp, because the step has its own.
             let event = line.trim_start().split_once(' ').map_or("", |(_, event)| event);
             notes.push(event.to_string());
         }
@@ -67,7 +67,7 @@ impl<S: Subject> Recording<S> {
         let text = self.text;
         let nothing = || ReplicaView::of_persisted::<S::Transition, ()>(id, None, text);
         let mut view = self.seen.get(&id).cloned().unwrap_or_else(nothing);
-        // It is down, so only what it has persisted is left.
+        // The replica is down, so only its persisted state is left.
         let last = disk.last();
         view.role = RoleView::Down;
         view.term = disk.term;

@@ -123,7 +123,7 @@ pub enum Access {
     Write {
         /// The new value.
         written: u64,
-        /// The answer: the value before.
+        /// The answer, which is the previous value.
         replaced: u64,
     },
     /// Tried to write this value, and got no answer. But another client has seen the value.
@@ -182,7 +182,7 @@ impl Model for Register {
     }
 }
 
-/// The most steps to check the history of one register. Nearly all need far fewer.
+/// The step limit for checking one register's history. Nearly all need far fewer steps.
 const STEPS: usize = 50_000_000;
 
 /// Registers, with the history of what clients have seen.
@@ -195,9 +195,9 @@ pub struct Registers {
     initial: Option<Snapshot<Values>>,
     /// Counts the calls and answers. This puts those of the same virtual time in order.
     moment: u64,
-    /// The writes that have not ended.
+    /// The pending writes.
     writes: Map<u64, OpenWrite>,
-    /// When each read that has not ended was asked for.
+    /// When each pending read started.
     reads: Map<u64, u64>,
     histories: [Vec<Call<Access>>; REGISTERS],
 }
@@ -254,7 +254,7 @@ impl Registers {
         Simulation::new(Registers::default(), seed).run()
     }
 
-    /// The same with [`Simulation::of_replicas`].
+    /// Like [`simulate`], but with [`Simulation::of_replicas`].
     ///
     /// # Errors
     /// The first invariant that is violated.

@@ -1,4 +1,4 @@
-//! Makes a run that fails simpler.
+//! Shrinks a failing run to a simpler one.
 
 use crate::{Faults, Simulation, Subject, Violation};
 use std::time::Duration;
@@ -54,7 +54,7 @@ struct Failure {
 }
 
 impl Failure {
-    /// Runs a seed. Returns nothing if no invariant is violated.
+    /// Runs a seed. Returns `None` if no invariant is violated.
     fn find<S: Subject>(subject: S, faults: Faults, seed: u64) -> Option<Failure> {
         let mut simulation = Simulation::with_faults(subject, faults.clone(), seed);
         let violation = simulation.run_caught().err()?;
@@ -63,7 +63,7 @@ impl Failure {
 }
 
 /// Searches for the simplest faults, and a seed, that violate the same invariant. A simplification
-/// is kept if one of `seeds` seeds still breaks it. Returns nothing if the run does not fail.
+/// is kept if one of `seeds` seeds still breaks it. Returns `None` if the run does not fail.
 pub fn shrink<S: Subject>(
     subject: impl Fn() -> S, faults: Faults, seed: u64, seeds: u64,
 ) -> Option<(Faults, u64, Violation)> {

@@ -73,7 +73,7 @@ pub(crate) struct Proposal<T> {
 pub(crate) struct OpenReads {
     pub(crate) read: ReadIndex,
     pub(crate) numbers: Vec<u64>,
-    /// What was committed when the reads were asked for.
+    /// The commit index from when the reads started.
     pub(crate) committed: Index,
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct Running<S: Subject> {
     pub(crate) driver: Driver<S>,
     pub(crate) storage: S::Storage,
     pub(crate) machine: S::Machine,
-    /// What was last seen of it.
+    /// The replica's state when we last observed it.
     pub(crate) observed: Observed,
     pub(crate) messages: Vec<MessageOf<S>>,
     pub(crate) hints: Vec<Hint>,
@@ -107,14 +107,14 @@ pub(crate) struct Running<S: Subject> {
     pub(crate) new_reads: Vec<u64>,
     /// The transitions that were proposed here and have no outcome yet, by entry.
     pub(crate) proposals: BTreeMap<LogId, Arc<Vec<S::Transition>>>,
-    /// The numbers of the proposals that have not ended.
+    /// The numbers of the pending proposals.
     pub(crate) open: Map<Digest, u64>,
     pub(crate) reads: Vec<OpenReads>,
     pub(crate) persisting: Option<Persisting<S>>,
     /// How many transitions of the next entry have been applied.
     pub(crate) applied_in_entry: usize,
     pub(crate) applied_since_snapshot: usize,
-    /// A snapshot that takes long, and when it is complete.
+    /// A background snapshot, and when it completes.
     pub(crate) unfinished_snapshot: Option<(Time, Snapshot<S::Data>)>,
 }
 
@@ -207,7 +207,7 @@ pub struct Simulation<S: Subject> {
     pub(crate) random: Random,
     pub(crate) now: Time,
     pub(crate) queue: BinaryHeap<Reverse<(Time, u64, Event)>>,
-    /// How many events were scheduled. It puts events of the same time in order.
+    /// How many events were scheduled. This breaks ties between simultaneous events.
     pub(crate) scheduled: u64,
     pub(crate) nodes: Vec<Node<S>>,
     pub(crate) network: Network<S::Transition, S::Data>,
@@ -217,12 +217,12 @@ pub struct Simulation<S: Subject> {
     pub(crate) counted_commit: Index,
     pub(crate) next_proposal: u64,
     pub(crate) next_read: u64,
-    /// How proposals ended, and how reads were answered, after the faults had ended.
+    /// The outcomes of proposals and reads in the liveness phase.
     pub(crate) outcomes: Map<u64, ProposalOutcome>,
     pub(crate) answers: Map<u64, ReadState>,
     pub(crate) trace: Option<Vec<String>>,
     pub(crate) recording: Option<Recording<S>>,
-    /// Whether the faults have ended.
+    /// True once the fault phase is over.
     pub(crate) is_calm: bool,
 }
 
@@ -295,7 +295,7 @@ impl<S: Subject> Simulation<S> {
         self
     }
 
-    /// How often things have happened so far.
+    /// The event counts so far.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
@@ -305,7 +305,7 @@ impl<S: Subject> Simulation<S> {
         &self.faults
     }
 
-    /// What has happened so far, one event a line, if it is [`traced`](Self::traced).
+    /// The events so far, one per line, if this run is [`traced`](Self::traced).
     pub fn trace(&self) -> &[String] {
         self.trace.as_deref().unwrap_or_default()
     }
@@ -391,7 +391,7 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    /// There is something new for a replica. It runs an iteration now or a little later.
+    /// Schedules an iteration, now or a little later, for a replica that has new input.
     pub(crate) fn wake_soon(&mut self, id: ReplicaID) {
         let idleness = nanos(self.faults.idleness);
         let mut at = self.now;
@@ -552,7 +552,7 @@ impl<S: Subject> Simulation<S> {
         self.nodes[id].paused_until = self.now;
         self.start_later(id);
         if self.faults.crash_hints {
-            // A transport notices it after the last messages have arrived.
+            // A transport notices the crash after the last messages arrive.
             let delay = nanos(self.faults.least_delay + 2 * self.faults.more_delay);
             self.schedule(self.now + delay, Event::CrashHint(id));
         }

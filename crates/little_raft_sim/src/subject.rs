@@ -44,7 +44,7 @@ pub trait Subject {
     /// The first transition of each leader.
     fn noop(&self) -> Self::Transition;
 
-    /// A transition to propose. It must be different from all others; no `number` comes twice.
+    /// A transition to propose. It must differ from all others, and `number` is unique.
     fn transition(&mut self, number: u64, random: &mut Random) -> Self::Transition;
 
     /// A digest of a state. Replicas that have applied the same transitions must have the same one.
@@ -53,14 +53,14 @@ pub trait Subject {
     /// A transition was proposed.
     fn proposed(&mut self, _at: Duration, _number: u64, _transition: &Self::Transition) {}
 
-    /// A proposal has ended. `machine` is the state machine of the replica where it was made.
+    /// Reports the outcome of a proposal. `machine` is the state machine of the replica where it
+    /// was made.
     fn ended(
         &mut self, _at: Duration, _number: u64, _ending: ProposalOutcome, _machine: &Self::Machine,
     ) {
     }
 
-    /// A linearizable read was asked for. The numbers of reads are independent of those of
-    /// proposals.
+    /// A linearizable read started. Reads and proposals are numbered independently.
     fn read(&mut self, _at: Duration, _number: u64) {}
 
     /// A read can be answered from this state machine.

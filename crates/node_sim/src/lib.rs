@@ -34,7 +34,8 @@ macro_rules! ledger {
             pub struct Ledger {
                 balance: u64,
                 audit_at: Option<SystemTime>,
-                /// The migration raises it. A node that skips or repeats that has other results.
+                /// The migration raises the fee, so a node that skips or repeats it returns
+                /// different results.
                 fee: u64,
             }
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const RULES: &str = include_str!(concat!(env!("OUT_DIR"), "/rules.txt"));
 
 thread_local! {
-    /// The places that the present run has reached.
+    /// The source locations that the current run has reached.
     static REACHED: RefCell<BTreeSet<String>> = const { RefCell::new(BTreeSet::new()) };
 }
 

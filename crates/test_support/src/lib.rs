@@ -9,10 +9,9 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::{env, thread};
 
-/// A loopback address on which no program listens. Each call returns another one.
+/// A loopback address that nothing listens on. Each call returns a different one.
 ///
-/// The port is below those that systems give to outgoing connections. So it is still free when a
-/// node that was stopped starts again.
+/// The port is below the ephemeral range, so it is still free when a stopped node restarts.
 pub fn free_address() -> String {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     // Processes that run at the same time should not choose the same ports.
@@ -20,8 +19,8 @@ pub fn free_address() -> String {
     loop {
         let port = 10_000 + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
         let address = format!("127.0.0.1:{port}");
-        // This test opens no listener. A process that another thread starts at this moment would
-        // keep the listener open for a short time, and the port would be in use.
+        // We probe by connecting rather than by listening. If another thread spawned a process
+        // right now, the child would briefly inherit our listener and keep the port in use.
         if TcpStream::connect(&address).is_err() {
             return address;
         }

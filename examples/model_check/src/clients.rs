@@ -15,7 +15,7 @@ pub struct Clients {
     pub outcomes: BTreeMap<u8, TransitionState>,
     /// The answer to each read that has one.
     pub answers: BTreeMap<u8, ReadState>,
-    /// The proposals that have not ended yet, and the entry that each went into.
+    /// The pending proposals, and the entry that each went into.
     pub(crate) open_proposals: BTreeMap<u8, LogId>,
     pub(crate) open_reads: BTreeMap<u8, OpenRead>,
 }

@@ -29,7 +29,7 @@ fn a_path_becomes_a_trace() {
         budget,
     };
     let checker = ClusterModel::new(bounds).checker().spawn_bfs().join();
-    // Among what must be possible is a committed proposal.
+    // One of the properties requires that a proposal can be committed.
     let (_, path) = checker
         .discoveries()
         .into_iter()

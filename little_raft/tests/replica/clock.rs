@@ -52,7 +52,7 @@ fn a_step_of_the_wall_clock_causes_no_work() {
     run_with(JUMPING_CLOCK, "run_while_the_clock_jumps");
 }
 
-/// Runs one of the ignored tests below in a process that has this clock.
+/// Runs one of the ignored tests below in a process whose wall clock is replaced by `clock`.
 fn run_with(clock: &str, test: &str) {
     let directory = env::temp_dir().join(format!("little_raft_{test}_{}", std::process::id()));
     fs::create_dir_all(&directory).unwrap();

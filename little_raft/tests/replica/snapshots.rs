@@ -24,7 +24,7 @@ fn a_state_to_begin_with_survives_restarts() {
         for was_started in [false, true] {
             let mut storage = Memory::default();
             if was_started {
-                // It has voted, but its log is empty.
+                // The replica voted, but its log is empty.
                 let voted = LogUpdate {
                     term: 3,
                     voted_for: Some(2),

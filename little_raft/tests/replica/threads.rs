@@ -7,7 +7,7 @@ use little_raft_cluster::{ChannelNetwork, Remote};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
-/// The replicas 0 and up.
+/// A cluster whose replicas are numbered from 0.
 pub(crate) struct Threads {
     pub(crate) network: ChannelNetwork,
     pub(crate) replicas: Vec<Member>,
@@ -84,7 +84,7 @@ impl Threads {
         leader.unwrap()
     }
 
-    /// Proposes a number at the leader, and returns whether that has seen it applied.
+    /// Proposes a number at the leader, and returns whether the leader applied it.
     pub(crate) fn write(&self, number: usize) -> bool {
         self.replicas[self.wait_for_leader()].write(number)
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 pub(super) struct Backup {
     download: BackupDownload,
     bytes: Vec<u8>,
-    /// A new cluster is restored from it.
+    /// Whether a new cluster will be restored from this backup.
     is_restored: bool,
 }
 

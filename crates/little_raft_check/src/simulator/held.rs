@@ -9,7 +9,7 @@ use std::path::Path;
 use tempfile::TempDir;
 
 pub(crate) struct Held<S> {
-    /// To look at a durable state needs a checkpoint, and so `&mut`.
+    /// Inspecting a durable state takes a checkpoint, which needs `&mut`.
     pub(crate) state: RefCell<S>,
     dir: Option<TempDir>,
 }
@@ -50,8 +50,8 @@ impl<S: Storable> Held<S> {
         simulation::text(self.capture(true))
     }
 
-    /// What the next process would find of a durable state, with the records of its node. The
-    /// present one is either killed, or drops the state first.
+    /// Reopens a durable state and its node's records as the next process would. The current
+    /// process is either killed, or drops the state first.
     pub(crate) fn reopen(self, is_killed: bool) -> io::Result<(Held<S>, Records)> {
         let Held { state, dir } = self;
         let _still_open = is_killed.then_some(state);

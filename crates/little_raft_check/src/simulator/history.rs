@@ -15,7 +15,7 @@ pub(crate) const SAME_RESULTS: &str = "same commands, same results";
 pub struct Call {
     /// The name of the method.
     pub method: &'static str,
-    /// The call as it stands in a program, for messages.
+    /// The call as it would appear in source code, for messages.
     pub text: String,
     /// Its arguments, as [`arguments`](little_raft_logic::simulation::arguments) writes them.
     pub arguments: Vec<u8>,
@@ -26,9 +26,10 @@ pub struct Call {
 #[derive(Debug)]
 struct Record {
     call: Call,
-    /// The greatest position that any client had seen when it was made. For a stale read: its own.
+    /// The highest position that any client had seen when the call was made. For a stale read, only
+    /// its own client counts.
     floor: u64,
-    /// The command of the same client before it.
+    /// The same client's previous command.
     previous: Option<usize>,
     /// It has an idempotency key, so several clients may make it.
     has_key: bool,
@@ -48,11 +49,11 @@ pub struct History {
     pub commands: Vec<Execution>,
     /// The queries that clients have seen answered.
     pub queries: Vec<Execution>,
-    /// The greatest position that any client has seen.
+    /// The highest position that any client has seen.
     pub(super) seen: u64,
     committed: BTreeMap<usize, Term>,
     pub(super) leaders: BTreeMap<Term, ReplicaID>,
-    /// How many resets of the cluster time are in some log, and have yet to show.
+    /// How many resets of the cluster time are in some log, but have not taken effect yet.
     pub(super) resets: u32,
     /// The latest time that a linearizable read has seen since the last command.
     read_time: u64,
@@ -113,7 +114,7 @@ impl History {
         }
     }
 
-    /// A node has executed a command, perhaps again after a restart.
+    /// Records that a node executed a command, possibly again after a restart.
     pub(super) fn executes(
         &mut self, node: NodeID, execution: Execution, workload: &dyn Workload,
     ) -> Result<(), Violation> {
@@ -198,7 +199,7 @@ impl History {
         one.call == other.call && one.time == other.time && is_same_result
     }
 
-    /// A client has got this outcome. Returns what it has seen, if anything.
+    /// Records the outcome that a client got. Returns what the client saw, if anything.
     pub(super) fn ends(
         &mut self, id: usize, outcome: Outcome, workload: &dyn Workload,
     ) -> Result<Option<Execution>, Violation> {
@@ -247,8 +248,8 @@ impl History {
         Ok(Some(seen))
     }
 
-    /// A new cluster begins with a backup that has so many commands. The last of them were
-    /// `replayed` for it, and need not have been committed.
+    /// Starts a new cluster from a backup with `position` commands. The last of them were
+    /// `replayed` for the backup, and may never have been committed.
     pub(super) fn restore(&mut self, position: u64, replayed: Vec<Execution>) {
         let common = position - replayed.len() as u64;
         self.commands.truncate(common as usize);

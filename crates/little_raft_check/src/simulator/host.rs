@@ -27,7 +27,7 @@ use std::time::Duration;
 
 /// Snapshots are sent in chunks of this size, so that there are several.
 const CHUNK: usize = 700;
-/// What an entry takes on the disk beside its commands.
+/// An entry's size on disk, not counting its commands.
 const ENTRY_HEADER: u64 = 32;
 
 /// A snapshot that is being fetched.
@@ -49,7 +49,7 @@ pub(super) struct Disk {
     part: Option<PartialFile>,
     /// The commit position before the latest one, which was not synced.
     earlier_commit: LogId,
-    /// The greatest position that a process with this directory has shown to a local read.
+    /// The highest position that any process with this directory has shown to a local read.
     pub(super) shown: u64,
 }
 
@@ -62,7 +62,7 @@ pub(super) fn size_of<'a>(entries: impl IntoIterator<Item = &'a NodeEntry>, over
     entries.into_iter().map(size).sum()
 }
 
-/// Whether these bytes are that file, undamaged.
+/// Whether `bytes` are the undamaged contents of `file`.
 fn is_sound(mut bytes: &[u8], file: &SnapshotFile) -> bool {
     describe(&mut bytes).and_then(|found| found.expect(file)).is_ok()
 }
@@ -79,7 +79,7 @@ impl Disk {
         self.stored.log.as_ref()?.snapshot.as_ref()?.data.file.as_ref()
     }
 
-    /// Changes a byte of that snapshot. Returns whether there is one.
+    /// Corrupts a byte of the WAL's snapshot. Returns false if there is no snapshot.
     pub(super) fn rot(&mut self, random: &mut Random) -> bool {
         let Some(file) = self.snapshot() else { return false };
         let Some(mut bytes) = self.read(file).map(<[u8]>::to_vec) else { return false };
@@ -107,7 +107,7 @@ impl Disk {
         self.stored.log.as_ref().map_or(0, |log| log.base.index + log.entries.len())
     }
 
-    /// The names of all files, including one of which only a part is here.
+    /// The names of all files, including a partly fetched one.
     pub(super) fn file_names(&self) -> BTreeSet<String> {
         let part = self.part.as_ref().map(|part| &part.name);
         self.files.keys().chain(self.segments.keys()).chain(part).cloned().collect()
@@ -118,7 +118,7 @@ impl Disk {
         self.files.keys().chain(self.part.as_ref().map(|part| &part.name)).cloned().collect()
     }
 
-    /// The size of the largest of them.
+    /// The size of the largest snapshot.
     pub(super) fn largest_snapshot(&self) -> u64 {
         self.files.values().map(|bytes| bytes.len() as u64).max().unwrap_or(0)
     }
@@ -178,7 +178,7 @@ pub(super) enum Input {
     Bytes(ConnectionID, Vec<u8>),
 }
 
-/// What a process has done that concerns others.
+/// The effects of a process that the rest of the simulator needs to see.
 pub(super) enum Output {
     /// `Dial`, `Send` or `Close`.
     Network(Action),
@@ -190,7 +190,7 @@ pub(super) enum Output {
     SnapshotFailed(String),
     SnapshotFetched,
     SnapshotLoaded,
-    /// Something else has happened that is worth counting.
+    /// Any other event that is worth counting.
     Count(&'static str),
     /// The WAL found the disk full, although nobody else was using it.
     OutOfSpace,
@@ -199,7 +199,7 @@ pub(super) enum Output {
     Stopped(Result<(), Error>),
 }
 
-/// Jobs that one thread does in their order, each with the time at which it ends.
+/// Jobs that one thread runs in order, each with its completion time.
 struct Queue<J> {
     jobs: VecDeque<(Duration, J)>,
 }
@@ -223,7 +223,7 @@ impl<J> Queue<J> {
 #[derive(Default)]
 pub(super) struct Buffer {
     bytes: Vec<u8>,
-    /// The server sees no more of it until it says so.
+    /// The server gets no more input from this connection until it asks to resume.
     is_paused: bool,
 }
 
@@ -232,7 +232,7 @@ pub(super) struct Process {
     pub(super) server: Server,
     pub(super) fsm: Applier,
     pub(super) inbox: Vec<Input>,
-    /// What has arrived through each open connection, and was not used yet.
+    /// The unprocessed input from each open connection.
     pub(super) inputs: BTreeMap<ConnectionID, Buffer>,
     pub(super) knowledge: Knowledge,
     began: Duration,
@@ -248,7 +248,7 @@ pub(super) struct Process {
     /// The checkpoint of a durable state for which the apply thread is waiting, and when it ends.
     checkpoint: Option<(Duration, Checkpoint)>,
     flushed_at: Duration,
-    /// The apply thread has ended, or is in a call that never returns.
+    /// The apply thread exited, or is stuck in a call that never returns.
     has_halted: bool,
 }
 
@@ -371,8 +371,8 @@ impl Host {
         Ok(())
     }
 
-    /// Ends the process. The write in flight may have reached the disk. If the power is lost, so
-    /// may be what was not synced.
+    /// Kills the process. The write in flight may or may not reach the disk. A power loss may also
+    /// lose unsynced data.
     pub(super) fn kill(&mut self, loses_power: bool, random: &mut Random) -> Option<Process> {
         let mut process = self.process.take()?;
         self.paused_until = Duration::ZERO;
@@ -417,7 +417,7 @@ impl Host {
         }
     }
 
-    /// Does all that is due. `wall` is the true time. Returns when to do this again.
+    /// Runs everything that is due, and returns when to run next. `wall` is the true time.
     pub(super) fn run(
         &mut self, now: Duration, wall: u64, random: &mut Random, outputs: &mut Vec<Output>,
     ) -> Duration {
@@ -705,7 +705,7 @@ impl Process {
         !self.has_halted && self.checkpoint.is_none()
     }
 
-    /// The apply thread ends at an error.
+    /// The apply thread exits on an error.
     fn check(&mut self, result: Result<(), Error>) {
         if let Err(error) = result {
             self.has_halted = true;

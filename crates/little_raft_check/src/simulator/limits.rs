@@ -7,7 +7,7 @@ use super::operator::MAX_MEMBERS;
 use super::violation::{Violation, violation};
 use std::time::Duration;
 
-/// What an entry takes in memory beside its commands.
+/// An entry's size in memory, not counting its commands.
 const ENTRY_OVERHEAD: u64 = 256;
 /// With a tiny budget, the node's lower limits take its place: twice 64 unconfirmed entries, and a
 /// window of 8 KB, which is full of small ones.

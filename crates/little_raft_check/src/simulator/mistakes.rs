@@ -36,7 +36,7 @@ enum Kind {
 #[derive(Debug)]
 pub(super) struct Mistake {
     kind: Kind,
-    /// The machines that it concerns, with what they had before.
+    /// The affected machines, with their original configs and disks.
     originals: BTreeMap<usize, (Config, Disk)>,
     until: Duration,
 }

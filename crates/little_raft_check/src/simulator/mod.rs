@@ -100,7 +100,7 @@ pub(crate) const BEGIN: u64 = 1_800_000_000_000_000;
 const NAME: &str = "simulated";
 /// The cluster must recover within this time after the last fault.
 const RECOVERY: Duration = Duration::from_secs(90);
-/// A process or a client does nothing twice within this time.
+/// The minimum time between two runs of a process or a client.
 const STEP: Duration = Duration::from_micros(10);
 /// How many calls a client has in flight at most.
 const IN_FLIGHT: usize = 4;
@@ -110,26 +110,26 @@ pub trait Workload {
     /// The versions of the program, the oldest first.
     fn binaries(&self, scenario: &Scenario) -> Vec<Binary>;
 
-    /// Draws the next call. Its ID is the number of those before it.
+    /// Draws the next call. IDs count up from 0.
     fn next_call(&mut self, random: &mut Random) -> Option<Call>;
 
-    /// A client has got this result.
+    /// Called when a client gets a result.
     fn observe(&mut self, _call: usize, _result: &[u8]) {}
 
-    /// Whether a client learns the same from two results of a call.
+    /// Whether two results of a call mean the same to a client.
     fn is_same_result(&self, _call: usize, one: &[u8], other: &[u8]) -> bool {
         one == other
     }
 }
 
-/// How often things have happened. It shows what runs have really tested.
+/// Counts of faults and events, which show what the runs really tested.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     /// The time that has passed in the clusters.
     pub simulated: Duration,
     /// How often each fault was injected.
     pub faults: BTreeMap<Fault, u64>,
-    /// How often other things have happened, by name.
+    /// How often each other event happened, by name.
     pub events: BTreeMap<&'static str, u64>,
 }
 
@@ -138,7 +138,7 @@ impl Coverage {
         *self.events.entry(event).or_default() += 1;
     }
 
-    /// Adds that of another run.
+    /// Adds the coverage of another run.
     pub fn add(&mut self, other: &Coverage) {
         self.simulated += other.simulated;
         for (fault, count) in &other.faults {
@@ -153,7 +153,7 @@ impl Coverage {
 /// May change each packet.
 type Tamper = Box<dyn FnMut(&mut Vec<u8>)>;
 
-/// What happens at a time.
+/// A scheduled event.
 #[derive(Clone, Copy, Debug)]
 enum Due {
     Run(Place),
@@ -169,7 +169,7 @@ enum Due {
     ExtraFault,
     /// Restarts this machine. The number says how many more restarts follow.
     CrashLoop(usize, u32),
-    /// This machine gets that release.
+    /// Installs a release (the second field) on a machine (the first).
     Install(usize, usize),
     Heal,
     Operator,
@@ -184,7 +184,7 @@ struct Client {
     /// The tags of the calls for which somebody waits, by ID.
     in_flight: BTreeMap<usize, u64>,
     latest_command: Option<usize>,
-    /// The greatest position that it has seen.
+    /// The highest position that this client has seen.
     seen: u64,
     /// Runs a [`Session::scout`] while the client's node is silent.
     scout: Option<Box<Client>>,
@@ -216,7 +216,7 @@ impl Client {
 
 /// A linearizable read by the program of a node itself.
 struct LocalRead {
-    /// The greatest position that any client had seen when it began.
+    /// The highest position that any client had seen when the read began.
     floor: u64,
     began: time::Began,
     /// The position and the time that it has seen. The node drops its clone when the read finishes.
@@ -343,7 +343,7 @@ impl<'w> Cluster<'w> {
         self.run_until(Duration::MAX)
     }
 
-    /// The same, but not beyond this simulated time.
+    /// Like [`run`](Self::run), but stops at the simulated time `end`.
     ///
     /// # Errors
     /// The first invariant that is violated.
@@ -522,7 +522,7 @@ impl<'w> Cluster<'w> {
         Ok(())
     }
 
-    /// Ends a process. Unless the power is lost, the system closes its connections.
+    /// Kills a process. Unless the power is lost, the kernel closes its connections.
     fn kill(&mut self, host: usize, loses_power: bool) {
         let Some(process) = self.hosts[host].kill(loses_power, &mut self.random) else { return };
         self.history.forget_read_times();
@@ -644,7 +644,7 @@ impl<'w> Cluster<'w> {
         let connection: ConnectionID = to.connection;
         match packet {
             Packet::Bytes(bytes) => process.inbox.push(Input::Bytes(connection, bytes)),
-            // The answer to a dial of its own.
+            // This is the answer to the process's own dial.
             _ if connection.is_dialed() => return,
             _ => {
                 process.inputs.insert(connection, Buffer::default());
@@ -850,7 +850,7 @@ impl<'w> Cluster<'w> {
                 let is_command = call.is_command;
                 let may_be_refused = is_command && self.releases.is_new_method(call.method);
                 let id = self.history.begin(call, floor, previous, has_key);
-                // The next command may run before the client hears of that.
+                // The next command may run before the client hears of the refusal.
                 if may_be_refused {
                     self.history.cancel(id);
                 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// With little bandwidth, bytes arrive in segments of this size.
 const SEGMENT: usize = 1400;
-/// So many bytes that have not arrived count as sent.
+/// Up to this many bytes count as sent before they arrive.
 const SOCKET_BUFFER: usize = 16 << 10;
 
 /// A machine on the network.
@@ -52,7 +52,7 @@ struct Pipe {
     busy_until: Duration,
     /// The bytes in the packets.
     queued: usize,
-    /// What the sender was last told about those that are unsent.
+    /// The number of unsent bytes that we last reported to the sender.
     reported: usize,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Network {
     /// Packets from the first place to the second one wait, as they would be retransmitted.
     pub(super) cuts: BTreeSet<(Place, Place)>,
     pub(super) max_latency: Duration,
-    /// In bytes a second, for each direction of a connection.
+    /// In bytes per second, for each direction of a connection.
     pub(super) bandwidth: Option<u64>,
     /// When to look at which pipes again.
     pub(super) due: Vec<(Duration, Socket)>,

@@ -21,7 +21,7 @@ use std::io;
 
 use std::time::Duration;
 
-/// The cluster grows no further.
+/// The maximum size of the cluster.
 pub(super) const MAX_MEMBERS: usize = 6;
 
 /// What a machine is to the operator.
@@ -35,7 +35,7 @@ pub(super) enum Role {
     Unsound,
     /// It has a copy of another machine's data directory.
     Clone,
-    /// It was switched off for good, and has booted all the same. It must do no harm.
+    /// It was switched off for good, but booted anyway. It must do no harm.
     Old,
     /// It belongs to another cluster, which no fault touches.
     Stranger,
@@ -76,7 +76,7 @@ impl Change {
 }
 
 pub(super) struct Operator {
-    /// Of each machine.
+    /// The role of each machine.
     pub(super) roles: Vec<Role>,
     pub(super) change: Option<Change>,
     /// The ID of the cluster, as of the latest bootstrap or move that is complete.
@@ -93,10 +93,10 @@ pub(super) struct Operator {
     pub(super) is_asking: bool,
     /// The tag of the latest request.
     pub(super) tag: u64,
-    /// While all attempts of a removal have ended as `NotDone`: the term in which it began, and
-    /// whether the node voted.
+    /// The term in which a removal began, and whether the node was a voter. We keep this as long as
+    /// every attempt returns `NotDone`.
     pub(super) before_removal: Option<(Term, bool)>,
-    /// Why the latest request has failed.
+    /// Why the latest request failed.
     error: String,
     /// An earlier copy of a machine's data directory.
     pub(super) images: BTreeMap<usize, Disk>,
@@ -176,7 +176,8 @@ impl Cluster<'_> {
         self.members().iter().filter_map(term_led).max().map(|(_, host)| host)
     }
 
-    /// Begins what an operator does, or must repair. Returns whether that is possible now.
+    /// Starts an operator's change, or a fault that the operator must repair. Returns whether that
+    /// is possible now.
     pub(super) fn try_change(&mut self, fault: Fault, host: usize) -> bool {
         if self.operator.roles[host] != Role::Member {
             return false;
@@ -371,7 +372,7 @@ impl Cluster<'_> {
         Some(Change::Replace(host))
     }
 
-    /// A node has stopped by itself, or does not start.
+    /// Handles a node that stopped on its own, or failed to start.
     pub(super) fn stopped(
         &mut self, host: usize, result: Result<(), Error>,
     ) -> Result<(), Violation> {
@@ -440,8 +441,7 @@ impl Cluster<'_> {
         })
     }
 
-    /// A quorum must be enough for liveness. So one member stays down for now, if there is one
-    /// more.
+    /// A quorum must be enough for liveness, so we keep one member down for now if we can spare it.
     pub(super) fn keep_a_node_down(&mut self) {
         if self.operator.can_spare_a_node && !self.scenario.faults.is_empty() {
             let host = pick(&self.members(), &mut self.random);
@@ -478,7 +478,7 @@ impl Cluster<'_> {
             Some(Change::Bootstrap) => self.run_bootstrap(),
             Some(Change::Heal { host, .. }) => {
                 let disk = &self.hosts[host].disk;
-                // A node that is loading may have yet to open the corrupt one.
+                // A node that is still loading may not have opened the corrupt snapshot yet.
                 let is_current = self.status(host).is_some_and(|status| status.is_current);
                 if is_current && disk.snapshot().is_none_or(|file| disk.read(file).is_some()) {
                     self.coverage.count("snapshots healed");
@@ -661,7 +661,7 @@ impl Cluster<'_> {
             if !follows || !is_current {
                 return Some(format!("node {node} does not catch up: {state:?}"));
             }
-            // Its latest snapshot, and the next one.
+            // A node may keep its latest snapshot and the next one.
             let files = self.hosts[host].disk.file_names();
             (files.len() > 2).then(|| format!("node {node} keeps too many files: {files:?}"))
         })

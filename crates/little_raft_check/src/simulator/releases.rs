@@ -22,20 +22,20 @@ use std::time::Duration;
 const INVARIANT: &str = "programs can follow the log";
 /// How long a leader's decision may wait before it is in the log: one tick and one slow fsync.
 const GRACE: Duration = Duration::from_millis(200);
-/// So long after the last fault, the operator replaces the programs that hold the cluster up.
+/// This long after the last fault, the operator replaces the programs that hold the cluster up.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 pub(super) struct Releases {
-    /// The oldest first.
+    /// The releases, oldest first.
     binaries: Vec<Binary>,
-    /// The one that new machines get.
+    /// The release that new machines get.
     pub(super) current: usize,
     /// All that any leader has enabled, in this cluster or in one that it was restored from.
     ever_enabled: BTreeSet<String>,
     /// What the leaders of this cluster have enabled, and the index at which one first did.
     enabled: BTreeSet<String>,
     first_enabled_at: Option<Index>,
-    /// What they have tried a migration for.
+    /// The capabilities for which this cluster's leaders tried a migration.
     prepared: BTreeSet<String>,
 }
 
@@ -247,7 +247,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// The program of all members, if they have the same.
+    /// The program that all members run, or `None` if they differ.
     fn common_binary(&self) -> Option<&Binary> {
         let mut binaries = self.members().into_iter().map(|host| &self.hosts[host].binary);
         binaries.next().filter(|first| binaries.all(|other| other == *first))

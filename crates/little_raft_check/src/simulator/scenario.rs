@@ -1,5 +1,5 @@
-//! What a run is made of. Each seed leaves out other kinds of faults, so that the rest reach
-//! deeper.
+//! The parameters of a run. Each seed leaves out different kinds of faults, so that the rest are
+//! explored more deeply.
 
 use super::Random;
 use super::operator::MAX_MEMBERS;
@@ -20,13 +20,13 @@ pub enum Fault {
     Reset,
     /// Packets between some machines wait, in one direction or in both.
     Partition,
-    /// For a while, connections may lead to another node than the one that was dialed.
+    /// For a while, connections may reach the wrong node.
     Misrouting,
     /// For a while, the address of a node leads to another machine.
     ReusedAddress,
     /// For a while, it takes seconds to look up an address.
     SlowLookups,
-    /// For a while, what one node sends arrives ever later, but without a pause.
+    /// For a while, one node's packets keep arriving, but with a growing delay.
     SlowLink,
     /// For a while, some packets arrive with a flipped bit.
     FlippedBits,
@@ -38,9 +38,9 @@ pub enum Fault {
     FullDisk,
     /// A process is killed, and restarted with the same arguments.
     Crash,
-    /// The same for its machine: nobody is told, and unsynced writes are lost.
+    /// A machine loses power and reboots. Its peers are not told, and unsynced writes are lost.
     PowerLoss,
-    /// The same for all machines at once.
+    /// All machines lose power at once.
     Blackout,
     /// A process is stopped gracefully, and restarted.
     Restart,
@@ -48,10 +48,11 @@ pub enum Fault {
     Pause,
     /// A process is killed and restarted in a loop, up to 200 times.
     CrashLoop,
-    /// The wall clock of a node is set wrong, or corrected. Without the next kind, only one clock is
+    /// A node's wall clock is set wrong, or corrected. Without `WrongClocks`, only one clock is
     /// wrong at a time.
     WrongClock,
-    /// The same for all nodes. The operator runs `reset-time` when the status asks for it.
+    /// Like `WrongClock`, but for all nodes. The operator runs `reset-time` when the status asks
+    /// for it.
     WrongClocks,
     /// For some seconds, the only calls are reads inside the nodes' processes.
     Idle,
@@ -78,7 +79,7 @@ pub enum Fault {
     Rollback,
     /// A copy of a data directory runs on another machine.
     Clone,
-    /// A node reports other results than the others. It must stop, and is replaced.
+    /// A node's results differ from the others'. It must stop, and is replaced.
     Diverge,
     /// A WAL loses entries that its node had applied. The node must not start, and is replaced.
     TruncatedLog,
@@ -102,9 +103,9 @@ pub enum Fault {
     /// Some nodes move while the cluster is stopped, and the others are slow to come back. As soon as
     /// the new machines work, the power fails, and the old machines boot along with the rest.
     MoveSome,
-    /// The same, but the cluster is stopped while a node is being added, demoted or removed.
+    /// Like `MoveSome`, but the cluster is stopped while a node is being added, demoted or removed.
     MoveDuringChange,
-    /// Machines boot that were switched off after a move, a removal or a restore.
+    /// Machines that were switched off after a move, a removal or a restore boot again.
     OldMachines,
     /// The leadership is transferred.
     Transfer,
@@ -112,7 +113,7 @@ pub enum Fault {
     Upgrade,
     /// A client fetches a backup from a node. Other faults may interrupt that.
     Backup,
-    /// The same. Then the cluster is destroyed, and a new one is restored from the backup.
+    /// A client fetches a backup. Then the cluster is destroyed, and a new one is restored from it.
     Restore,
     /// The cluster is destroyed, and a new one is restored from the data directory of one node.
     Recover,
@@ -223,25 +224,25 @@ pub struct Scenario {
     pub clients: usize,
     /// The mean time between two calls of a client.
     pub call_interval: Duration,
-    /// How long there are faults. Afterwards the cluster must recover.
+    /// How long the fault phase lasts. Afterwards the cluster must recover.
     pub duration: Duration,
     /// The faults to choose from.
     pub faults: Vec<Fault>,
-    /// The mean time between two of them.
+    /// The mean time between faults.
     pub fault_interval: Duration,
-    /// The longest that one of them lasts.
+    /// The maximum duration of a fault.
     pub max_outage: Duration,
-    /// The greatest latency of the network, in one direction.
+    /// The maximum one-way latency of the network.
     pub max_latency: Duration,
-    /// The bytes a second of each connection, if they are few.
+    /// The bandwidth of each connection in bytes per second, or `None` for no limit.
     pub bandwidth: Option<u64>,
     /// The longest fsync of a healthy disk.
     pub max_fsync: Duration,
     /// What each machine adds to every fsync, until a write has succeeded after the last fault.
     /// Machines beyond the list add nothing.
     pub fsync_delays: Vec<Duration>,
-    /// The longest that each node's applier takes for a task, by machine. Machines beyond the list
-    /// begin it again. Unlike [`Fault::SlowNode`], this lasts after the faults have ended.
+    /// The longest that each node's applier takes for a task, by machine. The list wraps around.
+    /// Unlike [`Fault::SlowNode`], this outlasts the fault phase.
     pub max_apply: Vec<Duration>,
     /// The size of each disk in bytes, if it is small enough to matter. Half of it is the reserve.
     pub disk_size: Option<u64>,
@@ -251,7 +252,7 @@ pub struct Scenario {
     pub memory_budget: usize,
     /// New and empty nodes join by themselves.
     pub auto_joins: bool,
-    /// The nodes take the state for a durable one, if the workload has that choice.
+    /// Whether the nodes treat the state as durable, if the workload supports that.
     pub is_durable: bool,
     /// The period of the divergence check, for which compaction waits.
     pub compare: Duration,
@@ -259,9 +260,9 @@ pub struct Scenario {
     pub tick: Duration,
     /// What follows once the cluster has recovered, if anything.
     pub epilogue: Option<Epilogue>,
-    /// How long it takes a node to look up a name, even after the faults have ended.
+    /// How long a node takes to look up a name, even after the fault phase.
     pub lookup: Duration,
-    /// What follows after that, if anything.
+    /// What follows the epilogue, if anything.
     pub recklessness: Option<Recklessness>,
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Cluster<'_> {
-    /// A node has stopped by itself, or does not start.
+    /// Handles a node that stopped on its own, or failed to start.
     pub(super) fn exited(
         &mut self, host: usize, result: Result<(), Error>,
     ) -> Result<(), Violation> {

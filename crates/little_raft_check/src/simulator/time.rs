@@ -45,12 +45,12 @@ struct Steady {
     term: Term,
     /// How far the clocks of a quorum are ahead, in microseconds.
     offset: i64,
-    /// The last entry of the leader, and since when it has had no other to apply.
+    /// The leader's last index, and since when it has had nothing else to apply.
     last: Index,
     idle_since: Duration,
 }
 
-/// When a call began, and what its time must be at least.
+/// When a call began, and a lower bound on the time that it may see.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Began {
     at: Duration,
@@ -68,7 +68,7 @@ impl Cluster<'_> {
         let is_only_one = !self.scenario.faults.contains(&Fault::WrongClocks);
         match wrong {
             Some(wrong) if is_only_one || wrong == host => self.hosts[wrong].clock_offset = 0,
-            // The nodes may still go by the previous one.
+            // The nodes may still be using readings from the previous wrong clock.
             None if is_only_one && !self.times.offsets.is_empty() => return false,
             // A clock that is ahead can do more harm.
             _ => {
@@ -80,7 +80,7 @@ impl Cluster<'_> {
         true
     }
 
-    /// Sets all clocks, as a time server does that goes wrong or is repaired.
+    /// Sets all clocks, like a time server that breaks or is repaired.
     pub(super) fn set_all_clocks(&mut self) {
         let offset =
             pick(&[0, self.random.random_range(-MAX_OFFSET..MAX_OFFSET)], &mut self.random);
@@ -148,7 +148,7 @@ impl Cluster<'_> {
         began
     }
 
-    /// Checks the time that such a read has seen, in the state after `position` commands.
+    /// Checks the time that a linearizable read saw, in the state after `position` commands.
     pub(super) fn check_time_of_read(
         &mut self, began: Began, position: u64, time: u64,
     ) -> Result<(), Violation> {
@@ -158,7 +158,7 @@ impl Cluster<'_> {
         self.check_not_behind(began, time)
     }
 
-    /// Checks that such a call has not seen too early a time.
+    /// Checks that the time which a command or a linearizable read saw is not too early.
     pub(super) fn check_not_behind(&mut self, began: Began, time: u64) -> Result<(), Violation> {
         let term = self.leader().and_then(|leader| self.status(leader)).map(|status| status.term);
         let has_lasted = |steady: Steady| steady.since < began.at && Some(steady.term) == term;

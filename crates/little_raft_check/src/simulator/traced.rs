@@ -41,13 +41,13 @@ thread_local! {
 /// A command that a state has executed, or a query that it has answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Execution {
-    /// How many commands the state had executed afterwards.
+    /// The number of commands that the state had executed after this call.
     pub position: u64,
-    /// The ID of the call. Nothing for a timer.
+    /// The ID of the call, or `None` for a timer.
     pub call: Option<usize>,
     /// The cluster time, in microseconds since 1970.
     pub time: u64,
-    /// What the method has returned. Nothing if it has panicked.
+    /// What the method returned, or `None` if it panicked.
     pub result: Option<Vec<u8>>,
 }
 
@@ -67,8 +67,8 @@ pub(super) fn take_executions() -> Vec<Execution> {
     EXECUTIONS.take()
 }
 
-/// The term that methods see at a cluster time. It grows twice a second. So calls can be repeated
-/// without a cluster, with the same results.
+/// The term that methods see at a cluster time. It increases twice a second. Deriving it from the
+/// time lets us replay calls without a cluster and get the same results.
 pub(crate) fn term_at(time: u64) -> Term {
     1 + (time.saturating_sub(super::BEGIN) / 500_000) as Term
 }
@@ -288,7 +288,7 @@ where
         if call.is_none() && self.timer.get().is_none_or(|timer| time < timer) {
             WAS_EARLY.set(true);
         }
-        // It is recorded first, because the method may panic.
+        // Record the execution first, because the method may panic.
         let execution = Execution { position: self.position, call, time, result: None };
         EXECUTIONS.with_borrow_mut(|executions| executions.push(execution));
         let start = reply.len();
@@ -351,7 +351,7 @@ impl Binary {
         }
     }
 
-    /// The same, but its node takes it for a durable state, whatever it is.
+    /// Like [`of`](Self::of), but the node treats the state as durable, whether it is or not.
     pub fn durable<S: Service>() -> Binary {
         Binary::new::<S, true>()
     }

@@ -1,4 +1,4 @@
-//! `check` and `check_upgrade`, tried on services that are right and on services with mistakes.
+//! Tests `check` and `check_upgrade` on both correct and buggy services.
 
 #![allow(unreachable_pub, missing_docs)] // Only public methods can be called over the network.
 

@@ -1,4 +1,4 @@
-//! `check` finds what can be wrong with a struct that is replicated, and says so.
+//! `check` finds and explains the bugs that a replicated struct can have.
 
 use little_raft_check::{Check, check};
 use little_raft_node::{Service, now, replicated};
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
-/// What a test says that must fail.
+/// Runs a test that must fail, and returns its message.
 fn failure_of(test: impl FnOnce() + UnwindSafe) -> String {
     let panic = catch_unwind(test).expect_err("the bug must be found");
     *panic.downcast::<String>().expect("the panic has a text")
@@ -441,7 +441,7 @@ fn a_result_that_cannot_be_sent_is_found() {
     ]);
 }
 
-/// Gives free slots to new entries, and does not serialize in which order.
+/// Reuses free slots for new entries, in an order that is not serialized.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Places {
     jobs: slab::Slab<String>,
@@ -527,7 +527,7 @@ impl Bookings {
         Ok(())
     }
 
-    /// Tickets that wait for their payment, with the time at which they are given back.
+    /// Unpaid tickets, each with the time at which it is released.
     pub fn open(&self) -> Vec<(Ticket, SystemTime)> {
         let mut open = Vec::new();
         for (ticket, payment) in &self.sold {
@@ -547,7 +547,7 @@ impl Bookings {
     }
 }
 
-/// Each method needs what another one was given or has returned. `check` fails if one of them never
+/// Each method needs a value that another one took or returned. `check` fails if one of them never
 /// works.
 #[test]
 fn calls_meet_the_data_of_other_calls() {
@@ -582,7 +582,7 @@ fn a_method_that_never_works_needs_an_example() {
         "a tuple of type `(&str,)`:\n\n",
         ".example(\"redeem\", …)",
     ]);
-    // After a few calls, nobody can say that it never works.
+    // A few calls are not enough to conclude that the method never works.
     check::<Discounts>(0..20);
 
     let check = Check::<Discounts>::new().example("redeem", ("summer-28",));
@@ -713,7 +713,7 @@ impl ForgetsTheHour {
 
     #[call_at(next_end)]
     fn end(&mut self) {
-        // This keeps what is over, and not what is still held.
+        // The bug: this keeps the expired holds and drops the live ones.
         self.held.retain(|_, until| *until <= now());
     }
 }

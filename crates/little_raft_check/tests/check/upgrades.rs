@@ -1,4 +1,4 @@
-//! `check_upgrade` finds changes of a program that nodes cannot make one after the other.
+//! `check_upgrade` finds the changes to a program that are unsafe in a rolling upgrade.
 
 #[path = "../../../little_raft_node/tests/node/support/seats.rs"]
 mod seats;

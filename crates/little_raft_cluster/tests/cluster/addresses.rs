@@ -9,7 +9,7 @@ use test_support::free_address;
 #[test]
 fn replicas_learn_addresses_from_each_other() {
     let [mut first, mut second, mut third] = [1, 2, 3].map(Peer::new);
-    // The two newer ones only know the first.
+    // The two newer replicas only know the first.
     second.network.set_peer(1, first.address());
     third.network.set_peer(1, first.address());
     third.reach(&mut second);

@@ -198,7 +198,7 @@ impl Model for Counter {
     }
 }
 
-/// Reads and writes in turns. We give up at the first failure, so that a partition does not take
+/// Alternates reads and writes. We give up at the first failure, so that a partition does not take
 /// long.
 fn run_client(replica: &Handle<Sum>, clock: &AtomicU64) -> Vec<Call<Operation>> {
     let mut history = Vec::new();

@@ -59,7 +59,7 @@ fn local_reads_never_go_back_after_a_restart_without_a_quorum() {
     let local = |replica: &Handle<Sum>| replica.read_stale(|sum| sum.value);
     assert_eq!(local(&disks.start(1)), Ok(5));
 
-    // A power loss may take the note of what was applied with it.
+    // A power loss may destroy the record of what was applied.
     fs::write(disks.dir(1).join("groups/main/applied"), "").unwrap();
     let first = disks.start(1);
     assert_eq!(local(&first), Err(Error::NotCurrent));

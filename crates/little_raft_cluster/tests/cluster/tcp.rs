@@ -1,4 +1,4 @@
-//! Connections that break, lie, crawl and swallow.
+//! Connections that break, or that corrupt, delay or drop data.
 
 use crate::proxy::{Filter, proxy};
 use crate::support::*;

@@ -35,7 +35,7 @@ release!(first, [], {}, { Deposit { amount: u32 }, Bonus }, |change| match chang
     Change::Bonus => 1,
 });
 
-// It has a new variant in front, a wider number, and new fields. It no longer has `Bonus`.
+// The second release adds a variant in front, widens a number, adds fields and drops `Bonus`.
 release!(
     second, [],
     { #[serde(default)] pub(super) is_frozen: bool, },
@@ -46,7 +46,7 @@ release!(
     }
 );
 
-// It has dropped the field again, and says so.
+// The third release drops the field again, and declares that it did.
 release!(third, ["is_frozen"], {}, { Charge(i64) }, |Change::Charge(amount)| -amount);
 
 fn is_outdated<V>(result: Result<V, Error>) -> bool {

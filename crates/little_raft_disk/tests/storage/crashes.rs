@@ -14,7 +14,7 @@ const SECTOR: usize = 512;
 struct CrashStates {
     files: Files,
     states: Vec<Files>,
-    /// Whether the write has reused the file of an old segment.
+    /// Whether the write reused the file of an old segment.
     reuses_segment: bool,
 }
 

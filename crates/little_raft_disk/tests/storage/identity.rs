@@ -1,4 +1,4 @@
-//! A directory knows whose it is, and is never created by accident.
+//! A directory records its owner, and is never created by accident.
 
 use crate::changes::next_vote;
 use crate::files::{create, empty_dir, identity, load, new_dir, open, read_files};

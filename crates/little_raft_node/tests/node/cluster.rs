@@ -65,7 +65,7 @@ fn each_call_is_done_once_while_nodes_crash() {
                 }
                 let owner = format!("{client}/{round}");
                 let call = tickets.draw(&owner);
-                // After `Unknown`, the call goes on.
+                // The call keeps running after `Unknown`.
                 let number = loop {
                     match call.wait() {
                         Ok(number) => break number,
@@ -112,7 +112,7 @@ fn each_call_is_done_once_while_nodes_crash() {
     }
 }
 
-/// Tells the others to stop, also when an assertion fails.
+/// Tells the other threads to stop, even if an assertion fails.
 struct StopAtEnd<'a>(&'a AtomicBool);
 
 impl Drop for StopAtEnd<'_> {
@@ -153,7 +153,7 @@ fn small_calls_do_not_overtake_large_ones() {
     assert_eq!(calls.map(|call| call.wait().unwrap()), [1, 2, 3, 4, 5]);
 }
 
-/// The leader changes again and again. Only the last node ever stops.
+/// The leader keeps changing. Only the last node ever stops.
 fn keep_order(cluster: &mut Cluster, clients: [TicketsClient; 2]) {
     let stop = AtomicBool::new(false);
     let drawn = [AtomicU64::new(0), AtomicU64::new(0)];
@@ -214,7 +214,7 @@ fn a_call_with_wrong_arguments_stops_no_node() {
     let result = tickets.client().command::<u64>("draw", &()).wait();
     assert!(matches!(&result, Err(CallError::NotDone(_))), "{result:?}");
     assert_eq!(tickets.draw("a").wait(), Ok(1));
-    // The node repeats its log.
+    // The node replays its log.
     cluster.halt(1);
     cluster.start(1);
     assert_eq!(tickets.draw("b").wait(), Ok(2));
@@ -338,7 +338,7 @@ fn a_node_stops_at_a_call_in_its_log_that_it_cannot_read() {
     let node = Node::<changed::Tickets>::open(cluster.directory(1));
     let error = error_of(node.member(1, cluster.addresses.clone()).bootstrap().start()).to_string();
     assert!(error.contains("a call to `draw` whose arguments this program cannot read"), "{error}");
-    // The program that made the call still has everything.
+    // The original program can still read all of its data.
     cluster.start(1);
     assert_eq!(cluster.client().owner(1).wait(), Ok(Some("a".into())));
 }
@@ -410,7 +410,7 @@ fn a_removal_that_is_given_up_before_it_commits_is_unknown_and_then_happens() {
 #[test]
 fn clients_forget_the_addresses_of_nodes_that_were_removed() {
     let mut cluster = Cluster::new(3, None);
-    // One has learned the address of node 3, the other one was given it.
+    // One client discovers node 3's address, and the other is given it.
     let clients = [TicketsClient::connect([cluster.addresses[&1].clone()]), cluster.client()];
     for tickets in &clients {
         tickets.draw("a").wait().unwrap();
@@ -469,7 +469,7 @@ impl Transport for Lossy {
 
 #[test]
 fn a_call_that_a_transport_has_lost_is_made_again() {
-    // This is over before the node would notice the loss by itself.
+    // This timeout expires before the node would notice the loss by itself.
     lose_a_call(true, Duration::from_secs(4));
 }
 
@@ -512,7 +512,7 @@ fn a_follower_whose_state_is_slow_falls_behind_instead_of_filling_its_memory() {
     let slow = slow.start().unwrap();
     let has = |count| (slow.read_stale(|state| state.latest).unwrap() == count).then_some(());
     wait_for("the node has its state", || has(2));
-    // Its state does nothing until the gate is dropped.
+    // Block the slow node's apply thread until `gate` is dropped.
     let (gate, closed) = mpsc::channel::<()>();
     slow.watch(move |_| {
         let _ = closed.recv();

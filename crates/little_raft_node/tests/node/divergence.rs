@@ -15,10 +15,10 @@ use test_support::free_address;
 static LATEST: AtomicU32 = AtomicU32::new(0);
 /// The number of the state that gives wrong answers.
 static WRONG: AtomicU32 = AtomicU32::new(0);
-/// Tests that use these numbers wait for each other.
+/// Serializes the tests that use these numbers.
 static NUMBERS: Mutex<()> = Mutex::new(());
 
-/// Each node begins with another number, which no method shows, unless it is the wrong one.
+/// Each node starts with a different number, which only affects results if it equals `WRONG`.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Calculator {
     number: u32,
@@ -128,8 +128,9 @@ fn a_node_alone_compares_with_its_log() {
         .start()
         .unwrap();
     let client = node.client();
-    // The log begins with three other entries. What follows besides calls are the comparisons, and
-    // the second one has the first results. One more does no harm.
+    // The log starts with three other entries. After those, every entry that is not a call is a
+    // comparison, and the second comparison has the first results. We wait for an extra one to be
+    // safe.
     let mut calls = 0;
     wait_for("comparison", || {
         assert_eq!(client.double(5).wait(), Ok(10));

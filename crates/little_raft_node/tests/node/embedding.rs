@@ -108,7 +108,7 @@ fn linearizable_reads_are_done_at_the_node_that_is_asked() {
     for node in nodes.values() {
         let own =
             wait_for("it serves", || node.read_with(Consistency::Local, Probe::thread).wait().ok());
-        // A node that cannot help at a moment passes the call on.
+        // A node forwards the call if it cannot answer right now.
         let client = node.client().with_consistency(Consistency::Local);
         let at_home = (0..20).filter(|_| client.thread().wait().unwrap() == own).count();
         assert!(at_home > 10, "{at_home} of 20");

@@ -1,4 +1,4 @@
-//! A process that is forked inherits the memory of its parent, but none of its threads.
+//! A forked process inherits its parent's memory, but none of its threads.
 
 use crate::support::{Cluster, TicketsClient};
 use fork::{Fork, fork};

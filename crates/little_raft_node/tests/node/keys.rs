@@ -1,4 +1,4 @@
-//! Calls with a key happen once, also if another client makes them again.
+//! A call with a key runs only once, even if another client retries it.
 
 use crate::support::{Cluster, wait_for};
 use little_raft_node::{CallError, Connect, Node, replicated};
@@ -9,7 +9,7 @@ use test_support::free_address;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Counts what is done.
+/// Counts the calls that were executed.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Bookings {
     count: u32,
@@ -41,7 +41,7 @@ fn another_client_gets_the_first_result_after_a_crash() {
     let tickets = cluster.client();
     let again = tickets.with_key("order 7", DAY);
     assert_eq!(again.draw("a").wait(), Ok(1));
-    // A call that only reads ignores the key, also one that no other call may have.
+    // A read ignores the key, even one that would be invalid for a write.
     assert_eq!(tickets.with_key("", DAY).count().wait(), Ok(1));
     let Err(CallError::Invalid(reason)) = again.draw("b").wait() else { panic!() };
     assert!(reason.contains("with different arguments"), "{reason}");
@@ -76,7 +76,7 @@ fn new_keys_are_refused_while_the_known_ones_take_too_much() {
     assert_eq!(bookings.hold(5).wait(), Ok(results.len() as u32 + 1));
 }
 
-/// A program whose results have these further fields, with nothing in them.
+/// A program whose results have the given extra fields, left empty.
 macro_rules! shop {
     ($version:ident $(, $field:ident)*) => {
         mod $version {

@@ -1,4 +1,4 @@
-//! Nodes whose states take long to load.
+//! Nodes whose states are slow to load.
 
 use crate::support::restore;
 use crate::support::wait_for;
@@ -19,11 +19,11 @@ use test_support::free_address;
 /// The size of a serialized state.
 const SIZE: usize = 100_000;
 
-/// The next states of a cluster that are loaded wait in the middle until the sender is gone. A
-/// quarter more is loaded when something is sent.
+/// Each gate pauses one of its cluster's next loads halfway, until the sender is dropped. Sending a
+/// message lets another quarter load.
 static GATES: Mutex<Vec<(u8, Receiver<()>)>> = Mutex::new(Vec::new());
 
-/// Counts. The first byte of a serialized state is the number of its cluster.
+/// A counter. The first byte of a serialized state is the number of its cluster.
 struct Counter {
     cluster: u8,
     count: u8,
@@ -80,7 +80,7 @@ impl Counter {
     }
 }
 
-/// Three nodes that have snapshots. None of them runs.
+/// Three stopped nodes that have snapshots.
 struct Nodes {
     cluster: u8,
     directory: tempfile::TempDir,
@@ -125,7 +125,7 @@ impl Nodes {
     /// Starts a node whose state is loaded when the sender is dropped.
     fn start_slowly(&self, id: u64) -> (Sender<()>, JoinHandle<Result<Node<Counter>, Error>>) {
         let sender = self.close_gate();
-        // The memory for calls is full as soon as one waits for the state.
+        // A single call that waits for the state uses up this budget.
         let builder = self.builder(id).memory_budget(1);
         let start = thread::spawn(move || builder.start());
         wait_for("the state is being loaded", || {
@@ -174,7 +174,7 @@ fn the_status_says_how_much_of_its_state_a_node_has_loaded() {
     wait_for("another node says it", || {
         state_of(1, &others[0]).filter(|state| is_half_loaded(*state))
     });
-    // These calls wait for the state of the node, which must answer nevertheless.
+    // These calls wait for the node's state to load, but the node must stay responsive.
     let counter = nodes.client(&[2, 3]);
     assert_eq!(counter.add().wait(), Ok(2));
     let committed = others[0].status().committed;
@@ -222,7 +222,7 @@ fn a_leader_that_loads_its_state_hands_over_to_a_node_that_has_it() {
     let _first = nodes.builder(1).start().unwrap();
     wait_for("node 1 leads", || (nodes.status(1).leader() == Some(NodeID(1))).then_some(()));
     assert_eq!(query.wait(), Ok(1));
-    // The node to which the client is connected passes its calls on.
+    // The node that the client is connected to forwards its calls.
     for count in 2..5 {
         assert_eq!(counter.add().wait(), Ok(count));
     }

@@ -20,7 +20,7 @@ use std::path::Path;
 const TTL: u64 = 100;
 const VERSION_2: &str = "cluster version 2";
 
-/// Counts what is done.
+/// Counts the calls that were executed.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Bookings {
     count: u32,
@@ -94,7 +94,7 @@ fn call(node: &mut Machine, time: u64, method: &str, key: &str, seat: u32) -> (C
     call_with(node, time, method, key, seat, false)
 }
 
-/// The leader has found that keys take too much memory.
+/// Makes a call for which the leader found that keys take too much memory.
 fn call_when_full(
     node: &mut Machine, time: u64, method: &str, key: &str, seat: u32,
 ) -> (Code, String) {
@@ -201,7 +201,7 @@ fn keys_are_in_snapshots() {
     assert_eq!(call(&mut loaded, 1 + TTL, "hold", "order 7", 5), done(2));
 }
 
-/// The checksum of a file would refuse these first, but a peer can send one that fits.
+/// In a file, the checksum would catch these bytes first, but a peer can send a matching checksum.
 #[test]
 fn no_bytes_in_a_snapshot_cause_a_panic() {
     const GREATEST: &[u8] = &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];

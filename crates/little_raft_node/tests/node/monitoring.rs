@@ -1,4 +1,4 @@
-//! The numbers for Prometheus, and the page that explains them.
+//! The Prometheus metrics, and the page that documents them.
 
 use crate::support::{Tickets, wait_for};
 use little_raft_node::{Connect, Node, NodeID, replicated};
@@ -52,7 +52,7 @@ fn calls_wait_at_the_client_while_the_state_is_busy() {
     assert!((1..130_000).contains(&largest), "{largest} bytes of 10 MB waited in the node");
 }
 
-/// Tells when a call has begun, and lets it wait.
+/// Signals that a call started, and then blocks it.
 static BUSY: Mutex<Option<(Sender<()>, Receiver<()>)>> = Mutex::new(None);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -138,7 +138,7 @@ fn the_page_explains_all_metrics() {
     let mut documented: BTreeSet<&str> = rows.filter_map(|row| row.split('`').next()).collect();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let reported: BTreeSet<&str> = types.filter_map(|line| line.split(' ').next()).collect();
-    // Otherwise its alert would never end.
+    // Otherwise its alert would never clear.
     assert!(
         documented.remove("little_raft_certificate_seconds_left"),
         "this node has no certificate"

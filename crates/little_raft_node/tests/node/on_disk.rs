@@ -41,7 +41,7 @@ fn add(notes: &Client, id: u64) {
     assert_eq!(notes.command("add", &(note(id),)).wait(), Ok(id));
 }
 
-/// The node has exactly so many notes.
+/// Asserts that the node has exactly `count` notes.
 fn assert_has<S: Service<Client: Connect>>(node: &Node<S>, count: u64) {
     wait_for("it has caught up", || node.read_with(Consistency::Local, |_| ()).wait().ok());
     let notes = node.client().client().with_consistency(Consistency::Local);
@@ -55,9 +55,9 @@ fn files(dir: &Path) -> Vec<String> {
     files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// Adds more notes after `count` than the log may have.
+/// Continuing from `count`, adds more notes than the log may hold.
 fn add_many(notes: &Client, mut count: u64) -> u64 {
-    // Compaction waits for the divergence check of each second.
+    // Compaction waits for the divergence check, which runs once a second.
     for _ in 0..3 {
         for _ in 0..19 {
             count += 1;
@@ -83,7 +83,7 @@ fn a_state_in_redb_survives_crashes_and_is_exported_only_for_others() {
     add(&once, 1);
     nodes[2].halt().unwrap();
     let mut count = 1;
-    // The log begins with the last checkpoint but one.
+    // The log starts at the second-to-last checkpoint.
     let mut first_checkpoint = None;
     loop {
         count = add_many(&notes, count);
@@ -103,7 +103,7 @@ fn a_state_in_redb_survives_crashes_and_is_exported_only_for_others() {
         nodes[0] = start(1);
         nodes[1] = start(2);
     }
-    // A crash in the middle of an import has left this.
+    // Pretend that a crash during an import left this behind.
     fs::create_dir(cluster.directory(1).join("state/0123")).unwrap();
     let store = || fs::read(cluster.directory(3).join("state/current")).unwrap();
     let old_store = store();

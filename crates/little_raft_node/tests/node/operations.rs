@@ -50,7 +50,7 @@ fn a_program_sees_each_change_of_the_state() {
     // The sender is dropped when the function has seen enough.
     let mut seen: Vec<u64> = latest.iter().collect();
     seen.dedup();
-    // The first one may have been seen before this node had the first ticket.
+    // The watch may have run once before this node applied the first ticket.
     assert_eq!(seen[seen.len() - 5..], [1, 2, 3, 4, 5]);
 }
 
@@ -181,7 +181,7 @@ fn a_caller_can_wait_for_a_time_although_nothing_changes() {
     let lease = node.client();
     lease.take(Duration::from_millis(200)).wait().unwrap();
     assert_eq!(lease.wait_for_end().wait(), Ok(()));
-    // A long lease does not end in time.
+    // A long lease does not expire in time.
     lease.take(Duration::from_secs(3600)).wait().unwrap();
     let patient = lease.client().with_timeout(Duration::from_millis(300));
     assert_eq!(LeaseClient::with(patient).wait_for_end().wait(), Err(CallError::Unknown));
@@ -242,7 +242,7 @@ fn a_new_cluster_begins_with_a_backup() {
     tickets.draw("not in the backups").wait().unwrap();
 
     for backup in [fetched, written] {
-        // Other ids, other addresses, and fewer nodes.
+        // Different ids, different addresses, and fewer nodes.
         let addresses = BTreeMap::from([(7, free_address()), (8, free_address())]);
         let start = |id: u64| {
             let node = Node::<Tickets>::open(backup.with_extension(id.to_string()));
@@ -255,7 +255,7 @@ fn a_new_cluster_begins_with_a_backup() {
         assert_eq!(client.owner(20).wait(), Ok(Some("a".into())));
         let status = nodes[0].status();
         assert_eq!(status.members.keys().copied().collect::<Vec<_>>(), [7, 8].map(NodeID));
-        // A restart with the same arguments goes on with the present state.
+        // A restart with the same arguments keeps the current state.
         nodes = nodes.map(|node| {
             let id = node.status().id;
             node.halt().unwrap();
@@ -341,12 +341,12 @@ fn clients_of_an_old_cluster_get_no_answers_of_others() {
     // Its session is unknown here, whatever numbers the sessions of the new cluster have.
     // Several calls are in flight when it learns that.
     let calls: Vec<_> = (0..50).map(|_| old.draw("old")).collect();
-    // Those that were first sent to the old cluster may have been done there.
+    // Calls that were first sent to the old cluster may have run there.
     let is_expired = |result: &Result<u64, CallError>| *result == Err(CallError::Expired);
     let results = calls.iter().map(Call::wait).skip_while(is_expired);
     let mut tickets: Vec<u64> = results.map(Result::unwrap).collect();
     tickets.push(old.draw("old").wait().unwrap());
-    // Each of the others is done once.
+    // Every other call runs exactly once.
     let latest = new.count().wait().unwrap();
     assert_eq!(tickets, (4..=latest).collect::<Vec<_>>());
 }
@@ -434,7 +434,7 @@ fn a_learner_stays_one_until_it_is_promoted() {
     wait_for("the learner has all tickets", || {
         cluster.nodes[&2].read_stale(|tickets| tickets.latest == 2).unwrap().then_some(())
     });
-    // The cluster does not need it.
+    // The cluster can do without node 2.
     cluster.halt(2);
     assert_eq!(tickets.draw("a").wait(), Ok(3));
     cluster.start(2);
@@ -449,12 +449,12 @@ fn a_learner_stays_one_until_it_is_promoted() {
     assert_eq!(tickets.draw("a").wait(), Ok(4));
 }
 
-/// In the first entries of the log, only node 1 is a member. So a new node must also follow a
-/// leader that is no member in the part of the log that it has.
+/// At the start of the log, node 1 is the only member. So a new node must follow a leader even if
+/// its own part of the log does not list that leader as a member.
 fn all_nodes_are_replaced(network: Option<MemoryNetwork>) {
     let mut cluster = Cluster::new(1, network);
     let tickets = cluster.client();
-    // More entries than one message takes.
+    // More entries than fit in one message.
     for _ in 0..200 {
         tickets.draw("a").wait().unwrap();
     }
@@ -501,7 +501,7 @@ fn a_node_can_move_to_another_address() {
     cluster.addresses.insert(moved, address.clone());
     cluster.start(moved);
     tickets.client().add_node(moved, &address).wait().unwrap();
-    // The cluster needs it now.
+    // The quorum now depends on the node that moved.
     cluster.halt(6 - leader - moved);
     assert_eq!(tickets.draw("b").wait(), Ok(2));
     let client = TicketsClient::connect([address.clone()]);
@@ -704,7 +704,7 @@ impl Page {
         if self.text == text { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    // Arguments can have the names that the written code uses.
+    // An argument may share its name with a variable in the generated code.
     pub fn set(&mut self, reply: &str) {
         self.text = reply.to_string();
     }
@@ -913,7 +913,7 @@ fn a_frame_that_is_too_large_is_refused_before_it_has_arrived() {
     send_frame(&mut frame, 3, &vec![0; 5 << 20]);
     stream.write_all(&frame[..100]).unwrap();
     read_until(&mut stream, "the limit is 4 MB");
-    // The connection goes on after it, here with an empty query.
+    // The connection stays usable afterwards, here for an empty query.
     stream.write_all(&frame[100..]).unwrap();
     send_frame(&mut stream, 10, &[]);
     read_until(&mut stream, "the request cannot be read");
@@ -1008,10 +1008,10 @@ fn entries_that_wait_for_the_apply_thread_do_not_count_as_applied() {
     wait_for("it is applied", || (status().applied >= held.committed).then_some(()));
 }
 
-/// Code of the user that runs until the node has stopped listening, and a while longer.
+/// User code that runs until the node stops listening, and a while longer.
 fn outlast_node(address: &str, has_ended: &AtomicBool) {
     wait_for("the node closes its port", || TcpStream::connect(address).err());
-    // A `stop` that does not wait for this thread returns meanwhile.
+    // If `stop` did not wait for this thread, it would return during this sleep.
     thread::sleep(Duration::from_millis(200));
     has_ended.store(true, Ordering::SeqCst);
 }
@@ -1152,7 +1152,7 @@ fn a_client_that_reads_no_answers_gets_no_more_of_them() {
     let node = node.start().unwrap();
     let address = node.address().to_string();
     node.client().lend().wait().unwrap();
-    // Brings the node's handshake to the client, and then nothing more.
+    // Forwards the node's handshake to the client, and then goes silent.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = LibraryClient::connect([listener.local_addr().unwrap().to_string()]);
     let calls: Vec<_> = (0..100).map(|_| client.lend()).collect();
@@ -1164,7 +1164,7 @@ fn a_client_that_reads_no_answers_gets_no_more_of_them() {
     let mut handshake = [0; 1000];
     let length = from_node.read(&mut handshake).unwrap();
     to_client.write_all(&handshake[..length]).unwrap();
-    // The client gives the connection up, because nothing arrives.
+    // The client drops the connection, because nothing arrives.
     let _ = passing_on.join().unwrap();
     // By then, the state has looked at all queries that have reached the node.
     node.read_stale(|_| ()).unwrap();
@@ -1274,7 +1274,7 @@ fn take_parcels_without_reading(asked: u64) {
         assert!(read_result(&mut stream).len() > PARCEL);
     }
 
-    // If the client asks again, only the latest results are still there. No call is done twice.
+    // If the client retries, only the latest results are still there. No call runs twice.
     take(&mut stream, 1);
     assert_eq!(read_result(&mut stream).len(), 0);
     take(&mut stream, 90);
@@ -1299,7 +1299,7 @@ fn a_client_cannot_queue_up_the_chunks_of_a_backup() {
     assert!(replies.any(|reply| reply.ends_with(b"fetch one chunk at a time")));
 }
 
-/// What the next reply says. It must be that of a request that was done.
+/// Reads the result from the next reply, whose request must have succeeded.
 fn read_result(from: &mut TcpStream) -> Vec<u8> {
     let reply = iter::repeat_with(|| read_frame(from)).find(|frame| frame[0] != 1).unwrap();
     // A reply from the state begins with its log index.
@@ -1319,7 +1319,7 @@ fn read_frame(from: &mut TcpStream) -> Vec<u8> {
 #[test]
 fn a_backup_is_fetched_where_the_client_reaches_the_node() {
     let directory = tempfile::tempdir().unwrap();
-    // As in a container, whose port has another number outside.
+    // Like a container whose port is mapped to a different one outside.
     let outside = free_address();
     let node = Node::<Tickets>::open(directory.path().join("data"))
         .member(1, [(1, free_address())])
@@ -1330,7 +1330,7 @@ fn a_backup_is_fetched_where_the_client_reaches_the_node() {
     tickets.client().backup(directory.path().join("backup")).wait().unwrap();
 }
 
-/// Passes connections on to a node. What follows the handshake of a client waits for the gate.
+/// Proxies connections to a node. Everything after a client's handshake waits for `gate`.
 fn pass_on(listener: &TcpListener, node: &str, gate: &Arc<Mutex<()>>, held: &mpsc::Sender<()>) {
     for from_client in listener.incoming() {
         let mut from_client = from_client.unwrap();
@@ -1377,7 +1377,7 @@ fn a_node_that_does_not_read_or_answer_holds_up_only_its_own_client() {
     let unanswered = TicketsClient::connect([silent.local_addr().unwrap().to_string()]);
     let unanswered = unanswered.draw("nobody");
     let slow = TicketsClient::connect([slow_address]).with_timeout(Duration::from_secs(60));
-    // More than the buffers of the system take.
+    // More than the socket buffers can hold.
     let calling = thread::spawn(move || {
         let owner = "a".repeat(1 << 20);
         let calls: Vec<_> = (0..CALLS).map(|_| slow.draw(&owner)).collect();
@@ -1398,7 +1398,7 @@ fn a_node_that_does_not_read_or_answer_holds_up_only_its_own_client() {
     drop(unanswered);
 }
 
-/// The waker of a program with a mistake.
+/// A buggy waker.
 struct PanickingWaker;
 
 impl Wake for PanickingWaker {
@@ -1429,7 +1429,7 @@ fn an_address_that_does_not_answer_holds_up_only_its_own_client() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     rustix::net::listen(&listener, 0).unwrap();
     let address = listener.local_addr().unwrap();
-    // When the queue of the listener is full, the system does not answer any more.
+    // Once the listener's backlog is full, the kernel stops answering.
     let queue = iter::from_fn(|| TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok());
     let _queue: Vec<_> = queue.collect();
     let connect = || TicketsClient::connect([address.to_string()]).with_timeout(LONG);
@@ -1541,7 +1541,7 @@ impl<T: Transport> Transport for SlowConnection<T> {
 
     fn send(&mut self, connection: ConnectionID, bytes: Vec<u8>) {
         let is_slow = self.is_slow.load(Ordering::Relaxed);
-        // The calls of this test are longer.
+        // The calls in this test are larger than any chunk.
         let is_chunk = (900_000..2_000_000).contains(&bytes.len());
         if is_chunk && self.parts.fetch_add(1, Ordering::Relaxed) > 0 && is_slow {
             self.stalled.entry(connection).or_default();
@@ -1586,7 +1586,7 @@ fn a_slow_node_gets_its_snapshot_although_newer_ones_are_due() {
     };
     let first = open(1).bootstrap().transport(transport).start().unwrap();
     let page = first.client();
-    // It has three parts.
+    // The snapshot takes three chunks.
     let text = "x".repeat(3_000_000);
     let of_node = |id: u64| snapshots(&directory.path().join(id.to_string()));
     let write_snapshot = || {
@@ -1617,7 +1617,7 @@ fn a_slow_node_gets_its_snapshot_although_newer_ones_are_due() {
         let expected = text.clone();
         second.read_stale(move |page| page.text == expected).unwrap().then_some(())
     });
-    // The node has arrived, so the leader keeps nothing for it any more.
+    // The node caught up, so the leader no longer keeps anything for it.
     let is_deleted = (0..6).any(|_| {
         write_snapshot();
         !of_node(1).contains(&fetched)

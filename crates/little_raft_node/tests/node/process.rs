@@ -1,5 +1,5 @@
-//! How a node gets along with the limits, the umask and the metrics of its process. These belong to
-//! the whole process, so each test starts itself again in one of its own.
+//! How a node handles its process's limits, umask and metrics. These are process-wide, so each test
+//! reruns itself in a child process.
 
 use crate::support::{Cluster, keep_warnings, send_frame, wait_for, warning_with};
 use little_raft_node::Connect;

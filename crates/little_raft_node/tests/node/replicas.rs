@@ -50,7 +50,8 @@ fn assert_accepts_no_writes(cluster: &Cluster) {
     assert!(matches!(result, Err(CallError::NotDone(_))), "{result:?}");
 }
 
-/// Waits until each node has a route to each other one. Then it has persisted their incarnations.
+/// Waits until every node has a route to every other, which means that it persisted their
+/// incarnations.
 fn wait_until_connected(cluster: &Cluster) {
     let client = cluster.client();
     wait_for("all nodes reach each other", || {
@@ -221,7 +222,7 @@ fn a_wiped_first_node_of_a_grown_cluster_serves_nothing_until_it_is_added() {
     wait_for_notice(&alone, &format!("`add 1={address}`"));
     let result = alone.client().with_timeout(Duration::from_secs(1)).draw("lost").wait();
     assert!(matches!(result, Err(CallError::NotDone(_))), "{result:?}");
-    // Clients that know the other nodes go on.
+    // Clients that know the other nodes keep working.
     assert_eq!(cluster.client().draw("b").wait(), Ok(2));
     cluster.client().client().add_node(1, &address).wait().unwrap();
     wait_for_ticket(&alone, 2);
@@ -278,7 +279,7 @@ fn roll_back(network: Option<MemoryNetwork>) {
     assert_eq!(error.kind(), ErrorKind::StaleData, "{error}");
     assert_eq!(cluster.client().draw("b").wait(), Ok(2));
 
-    // It needs no witness any more.
+    // The node no longer needs a witness.
     cluster.halt(1);
     cluster.halt(2);
     assert_eq!(cluster.builder(3).start().err(), Some(error));
@@ -361,7 +362,7 @@ fn lose_committed_entries(is_restarted: bool) {
     let network = MemoryNetwork::default();
     let mut cluster = cluster_in_use(Some(network.clone()));
     let tickets = cluster.client();
-    // So no other node leads in the latest term that node 1 knows.
+    // Make sure that no other node leads in the latest term that node 1 knows.
     tickets.client().transfer_leadership(1).wait().unwrap();
     let older = cluster.directory(4);
     cluster.halt(2);
@@ -415,7 +416,8 @@ fn a_clone_is_ignored() {
             assert_eq!(error_of(started).kind(), ErrorKind::StaleData);
         }
 
-        // The cluster needs the original now, and its restart is no clone.
+        // The quorum now depends on the original, which must not be mistaken for a clone when it
+        // restarts.
         cluster.halt(2);
         assert_eq!(cluster.client().draw("b").wait(), Ok(2));
         cluster.halt(3);
@@ -457,8 +459,7 @@ fn a_restart_without_a_leader_never_shows_an_older_state() {
 #[test]
 fn a_restart_without_a_leader_replays_what_was_committed() {
     let mut cluster = cluster_in_use(None);
-    // An entry whose fate is open would keep the state from being current. So try until the log
-    // has been quiet.
+    // An undecided entry would keep the state from being current, so retry until the log is quiet.
     wait_for("the earlier state", || {
         let committed = cluster.nodes[&1].status().committed;
         for node in std::mem::take(&mut cluster.nodes).into_values().rev() {

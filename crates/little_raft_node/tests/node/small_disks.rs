@@ -143,7 +143,7 @@ fn on_disks_of_their_own() {
     wait_for("the backup is deleted", || is_tidy(1).then_some(()));
     wait_for("no alert", || nodes[0].status().disk_alert.is_none().then_some(()));
 
-    // With less space, the node says so and refuses a backup, but goes on.
+    // With less space, the node reports the shortage and refuses a backup, but keeps running.
     client.transfer_leadership(1).wait().unwrap();
     allocate(&cluster.directory(1).join("something else"), 280 * MB).unwrap();
     wait_for("an alert", || nodes[0].status().disk_alert);

@@ -43,8 +43,8 @@ impl NamedArchive {
     }
 }
 
-/// One program writes a snapshot. Then another one leads with it, and a third one is added within
-/// so many seconds.
+/// `Writer` writes a snapshot, `Leader` leads a cluster that starts from it, and `New` is added
+/// with the given timeout in seconds.
 fn add_node<Writer: Service, Leader: Service<Client: Connect>, New: Service>(
     seconds: u64,
 ) -> Result<(), CallError> {

@@ -1,4 +1,4 @@
-//! Which values survive a snapshot, and which are noticed not to.
+//! Which values survive a snapshot, and whether we detect those that do not.
 
 use little_raft_logic::simulation::arguments;
 use little_raft_node::macros::{read_back, try_argument};

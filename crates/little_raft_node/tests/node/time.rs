@@ -1,4 +1,4 @@
-//! The time of the cluster, while clocks are wrong. And methods that it calls by itself.
+//! Timers, and the cluster time when clocks are wrong.
 
 use crate::support::{keep_warnings, wait_for, warning_with};
 use little_raft_node::testing::{NodeBuilderExt, NodeExt};
@@ -18,7 +18,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 struct Diary {
     entries: u64,
     reminders: BTreeSet<SystemTime>,
-    /// The reminders that have ended, and when.
+    /// The reminders that fired, and when.
     ended: Vec<(SystemTime, SystemTime)>,
 }
 
@@ -41,7 +41,7 @@ impl Diary {
         self.reminders.insert(time);
     }
 
-    /// Waits until so many reminders have ended.
+    /// Waits until `count` reminders have fired.
     pub fn ended(&self, count: usize) -> Poll<Vec<(SystemTime, SystemTime)>> {
         if self.ended.len() < count { Poll::Pending } else { Poll::Ready(self.ended.clone()) }
     }
@@ -92,8 +92,8 @@ impl Cluster {
         self.nodes.insert(id, node);
     }
 
-    /// Waits until the log does not grow. After calls, the nodes compare their results each second
-    /// for a while.
+    /// Waits until the log stops growing. After a call, the nodes compare their results once a
+    /// second for a while.
     fn wait_until_quiet(&self) {
         let committed = || self.nodes.values().map(|node| node.status().committed).max();
         let mut latest = (committed(), Instant::now());
@@ -145,8 +145,7 @@ fn the_time_does_not_go_back_when_the_leader_changes() {
     let diary = cluster.client();
     diary.client().transfer_leadership(1).wait().unwrap();
     for round in 1..10 {
-        // All clocks are ahead while something is read. Only the node that leads answers, and
-        // nothing is written.
+        // All clocks are ahead during a read. Only the leader answers, and nothing is written.
         DAYS_AHEAD.store(round, Ordering::SeqCst);
         let before = diary.read().wait().unwrap();
         DAYS_AHEAD.store(0, Ordering::SeqCst);
@@ -228,7 +227,7 @@ fn the_cluster_calls_a_method_when_its_time_has_come() {
                 let leader = diary.client().status().wait().unwrap().leader().unwrap();
                 diary.client().transfer_leadership(u64::from(leader) % 3 + 1).wait().unwrap();
             }
-            // The time comes while no node runs.
+            // The timer comes due while all nodes are down.
             3 => {
                 for (_, node) in std::mem::take(&mut cluster.nodes) {
                     node.halt().unwrap();

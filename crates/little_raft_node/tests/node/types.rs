@@ -163,7 +163,7 @@ fn grow(shelf: &ShelfClient) {
     }
 }
 
-/// Both as text, because `NaN` is not equal to itself.
+/// Compares the values as text, because `NaN` is not equal to itself.
 fn assert_same(one: &impl Debug, other: &impl Debug) {
     assert_eq!(format!("{one:?}"), format!("{other:?}"));
 }
@@ -221,7 +221,7 @@ fn a_state_that_cannot_be_loaded_again_stays_in_the_log() {
     let reason = "in the call to `label`, `labels` cannot be serialized: missing field `labels`";
     assert_eq!(refused, CallError::Invalid(reason.into()));
     assert_eq!(shelf.is_labelled().wait(), Ok(false));
-    // The method is called all the same, because nobody can know its result before.
+    // The method still runs, because we cannot know its result in advance.
     let unreadable = shelf.label_all().wait().unwrap_err();
     assert_eq!(unreadable, CallError::Unreadable("missing field `labels`".into()));
     assert_eq!(shelf.is_labelled().wait(), Ok(true));
@@ -283,7 +283,7 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
     keep_warnings();
     // The node is a learner by then, so the change has begun.
     assert_eq!(client.add_node(2, new_address).wait(), Err(CallError::Unknown));
-    // It is catching up, or has stopped at what it cannot read.
+    // Node 2 is either catching up, or stopped because it cannot read the state.
     assert!(warning_with("may still complete, so check the status: node 2").is_some());
     assert_eq!(node.status().voters(), [1].map(NodeID));
     drop(new);
@@ -333,7 +333,7 @@ fn a_state_that_grows_deeper_and_deeper_does_not_end_the_process() {
     fill_log();
     let error = wait_for("a error", || node.status().snapshot_error);
     assert!(error.contains("nested too deeply"), "{error}");
-    // A clone of this would fill the stack.
+    // Cloning this chain would overflow the stack.
     chain.add_links(5_000_000).wait().unwrap();
     fill_log();
     let error = node.backup(directory.path().join("backup")).unwrap_err().to_string();

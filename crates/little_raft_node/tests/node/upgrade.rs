@@ -1,4 +1,4 @@
-//! A program gets a new version, one process after the other, while clients write.
+//! Rolling upgrades, one process at a time, while clients write.
 
 #[path = "support/seats.rs"]
 mod seats;
@@ -26,7 +26,7 @@ macro_rules! version {
         mod $module {
             use super::*;
 
-            /// Is an argument of a method, and a part of the state.
+            /// Used both as a method's argument and as part of the state.
             #[derive(Clone, Debug, Default, Serialize, Deserialize)]
             pub struct Order {
                 $($field)*
@@ -72,7 +72,7 @@ macro_rules! version {
 }
 
 version!(old,);
-// The new field comes first, so every other one has another place.
+// The new field comes first, which shifts all the others.
 version!(new, #[serde(default)] pub urgent: Option<bool>,);
 
 macro_rules! laundry {
@@ -202,7 +202,7 @@ impl Servers {
         self.start(id, version);
     }
 
-    /// Waits until all nodes are there and have nearly everything, as `docs/upgrading.md` says.
+    /// Waits until all nodes are up and nearly caught up, as `docs/upgrading.md` says.
     fn wait_until_complete(&self) {
         if let Err(error) = self.wait("60") {
             panic!("{error}{}", fs::read_to_string(self.errors()).unwrap());
@@ -291,7 +291,7 @@ fn a_new_variant_in_a_new_method_is_refused_until_all_nodes_are_new() {
             servers.wait_until_complete();
             servers.client.transfer_leadership(leader).wait().unwrap();
             for (fabric, grams) in new_arguments.clone() {
-                // The calls around it are done, in their order.
+                // The calls before and after the rejected one still run, in order.
                 let before = laundry.wash(Cotton, Some(1));
                 let new = laundry.wash_any(fabric, grams);
                 let after = laundry.wash(Cotton, Some(1));
@@ -311,7 +311,7 @@ fn a_new_variant_in_a_new_method_is_refused_until_all_nodes_are_new() {
         assert!(reason.contains("cannot read the arguments of `wash`"), "{reason}");
     }
 
-    // An old node that does not answer holds nothing up, and still keeps the new method away.
+    // An unresponsive old node blocks no other calls, but still keeps the new method disabled.
     servers.client.transfer_leadership(1).wait().unwrap();
     let frozen = Pid::from_child(&servers.processes[&3]);
     kill_process(frozen, Signal::STOP).unwrap();
@@ -362,7 +362,7 @@ fn an_old_node_stops_at_a_variant_that_came_too_early_and_goes_on_with_the_new_p
     assert_eq!(result(&laundry.wash(Wool, Some(1))), Ok(3));
 }
 
-/// Customers come one after the other, and each wants three seats. Returns how many each has got.
+/// Customers arrive one at a time, and each wants three seats. Returns how many each got.
 fn sell(seats: &two::SeatsClient, stop: &AtomicBool, count: &AtomicU64) -> Vec<u32> {
     let mut sold = Vec::new();
     while !stop.load(Ordering::Relaxed) {
@@ -377,7 +377,7 @@ fn sell(seats: &two::SeatsClient, stop: &AtomicBool, count: &AtomicU64) -> Vec<u
     sold
 }
 
-/// Lets the customers buy while something happens. Returns how many seats each has got.
+/// Lets the customers buy while `run` runs. Returns how many seats each got.
 fn while_seats_are_sold(seats: &two::SeatsClient, run: impl FnOnce(&AtomicU64)) -> Vec<u32> {
     let stop = AtomicBool::new(false);
     let count = AtomicU64::new(0);
@@ -387,7 +387,7 @@ fn while_seats_are_sold(seats: &two::SeatsClient, run: impl FnOnce(&AtomicU64)) 
             run(&count);
             wait_for_more(&count);
         }));
-        // Also after a failure, or the scope would never end.
+        // Stop even after a failure, or the scope would never return.
         stop.store(true, Ordering::Relaxed);
         result.unwrap_or_else(|panic| resume_unwind(panic));
         sold.join().unwrap()
@@ -453,7 +453,7 @@ fn a_node_whose_rule_was_changed_by_mistake_stops() {
         let told = status.best().unwrap().stopped.get(&NodeID(leader)).cloned().unwrap_or_default();
         assert!(told.contains("`hold` returned a different result"), "{status}");
 
-        // With the right program it goes on.
+        // With the right program, the node recovers.
         servers.start(leader, "two seats");
         servers.wait_until_complete();
         assert!(servers.client.status().wait().unwrap().best().unwrap().stopped.is_empty());

@@ -71,13 +71,13 @@ impl Nodes {
             .unwrap()
     }
 
-    /// Starts a node again that has ended.
+    /// Restarts a node that exited.
     pub fn restart(&mut self, id: u64) {
         let process = self.run(id, &self.addresses());
         self.nodes.get_mut(&id).unwrap().process = process;
     }
 
-    /// `kill -9`, and a new start.
+    /// Kills the nodes with `kill -9`, and restarts them.
     pub fn crash(&mut self, ids: &[u64]) {
         for id in ids {
             let process = &mut self.nodes.get_mut(id).unwrap().process;
@@ -94,7 +94,7 @@ impl Nodes {
         kill_process(Pid::from_child(&self.nodes[&id].process), signal).unwrap();
     }
 
-    /// Waits until a process has ended by itself.
+    /// Waits for a process to exit on its own.
     pub fn wait_for_end(&mut self, id: u64) -> ExitStatus {
         let deadline = Instant::now() + Duration::from_secs(60);
         let process = &mut self.nodes.get_mut(&id).unwrap().process;

@@ -85,7 +85,8 @@ impl Shell {
     pub fn new() -> Shell {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("queue");
-        // Another thread may fork while this process has the file open. Then it could not be run.
+        // If we wrote the file ourselves, another thread could fork while it is open, and executing
+        // it would then fail.
         let write = Command::new("sh")
             .args(["-c", r#"printf %s "$0" > "$1""#, WRAPPER])
             .arg(&program)
@@ -104,7 +105,7 @@ impl Shell {
         self.dir.path().join(name)
     }
 
-    /// Runs a command line. Returns what it has printed, as an error if it has failed.
+    /// Runs a command line and returns its output, as an `Err` if the command fails.
     pub fn try_run(&self, line: &str) -> Result<String, String> {
         let output = File::create(self.path("output")).unwrap();
         let mut shell = Command::new("sh");
@@ -127,14 +128,14 @@ impl Shell {
     }
 
     pub fn is_running(&self, id: u64) -> bool {
-        // Nobody may be there to reap it, so a zombie does not count.
+        // There may be nobody to reap the process, so a zombie does not count as running.
         let threads = self.pid(id).and_then(|pid| fs::read_dir(format!("/proc/{pid}/task")).ok());
         let states = threads.into_iter().flatten().flatten();
         let mut states = states.filter_map(|it| fs::read_to_string(it.path().join("stat")).ok());
         states.any(|state| !state.contains(") Z "))
     }
 
-    /// Waits until a node has ended with this in its log.
+    /// Waits for a node to exit with `text` in its log.
     pub fn wait_for_end(&self, id: u64, text: &str) {
         wait_for(text, || self.log(id).contains(text) && !self.is_running(id));
     }

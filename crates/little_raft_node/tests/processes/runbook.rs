@@ -48,7 +48,7 @@ impl Cluster {
         });
     }
 
-    /// Runs the commands of a section. Returns what they have printed.
+    /// Runs the commands in a section, and returns their output.
     fn follow(&self, heading: &str) -> String {
         let mut sections = RUNBOOK.split("\n## ");
         let section = sections.find(|section| section.starts_with(heading)).unwrap();

@@ -1,4 +1,4 @@
-//! Processes that have to serve, or to end, while something around them hangs.
+//! Processes that must keep serving, or exit, while something around them hangs.
 
 use crate::DiaryClient;
 use little_raft_node::Connect;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
 use std::time::Duration;
 
-/// How often each kind of thing has happened.
+/// How often each kind of event happened.
 pub(crate) type Counts = BTreeMap<&'static str, usize>;
 
 pub(crate) struct Run<'a> {

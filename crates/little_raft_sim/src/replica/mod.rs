@@ -47,7 +47,7 @@ pub(crate) struct Hosted<S: Subject> {
     taken: VecDeque<S::Transition>,
     /// The proposals that it has reported as queued.
     queued: Vec<S::Transition>,
-    /// The proposals that it has applied, as long as the rest of their entry is not.
+    /// The applied proposals whose entry is still only partly applied.
     applied: Vec<S::Transition>,
     requests: VecDeque<Request>,
     reads: VecDeque<OpenRead<S>>,
@@ -154,7 +154,7 @@ impl<S: Subject> Simulation<S> {
         if self.faults.snapshot_time.is_zero() {
             replica = replica.with_snapshots(self.faults.snapshot_delta);
         }
-        // The constructor has drawn these two from the operating system.
+        // The constructor got these two from the operating system's randomness.
         let raft = &mut replica.raft;
         raft.random = Random::seed_from_u64(self.random.random());
         raft.election_at = self.random.random_range(Duration::ZERO..=*raft.election_timeout.end());

@@ -1,8 +1,8 @@
 //! Files that say what the replicas of a cluster did, step by step. The lab (`examples/lab`) shows
 //! them.
 //!
-//! A [`Recorder`] gets the whole state after each step, and writes what has changed.
-//! [`Trace::parse`] puts it together again.
+//! A [`Recorder`] gets the whole state after each step, and writes only the changes.
+//! [`Trace::parse`] rebuilds the states from them.
 //!
 //! ```
 //! use little_raft_protocol::Protocol;
@@ -45,7 +45,7 @@ use std::time::Duration;
 
 /// The version of the format.
 const VERSION: u32 = 1;
-/// The greatest number of steps in a file. Of a longer run, these are the last ones.
+/// The maximum number of steps in a file. For a longer run, we keep the last ones.
 const MAX_STEPS: usize = 10_000;
 
 /// A message in flight.
@@ -56,7 +56,7 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// `text` writes a transition.
+    /// `text` formats a transition.
     pub fn of<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Packet {
         let body = match &message.body {
             Body::RequestVote { last, pre_vote, early } => {
@@ -112,7 +112,7 @@ pub struct Numbered {
 pub struct Step {
     /// The time since the beginning.
     pub at: Duration,
-    /// What has happened, as sentences.
+    /// Sentences that describe what happened.
     pub notes: Vec<String>,
     /// The replicas, in the order of their ids.
     pub replicas: Vec<Arc<ReplicaView>>,
@@ -123,9 +123,9 @@ pub struct Step {
 /// A run, as it was recorded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trace {
-    /// What it is about.
+    /// The title of the run.
     pub title: String,
-    /// The steps, in the order of time. There is at least one.
+    /// The steps, in chronological order. There is at least one.
     pub steps: Vec<Step>,
 }
 
@@ -136,7 +136,7 @@ struct Header {
     title: String,
 }
 
-/// Each other line: what a step has changed.
+/// Every line after the header holds the changes from one step.
 #[derive(Serialize, Deserialize)]
 struct Changes {
     /// In microseconds.
@@ -161,8 +161,8 @@ impl Recorder {
         Recorder { title: title.into(), steps: VecDeque::new(), sent: 0 }
     }
 
-    /// Adds the state after a step: all replicas, also those that are down, and all messages in
-    /// flight. Does nothing if that is the same as before.
+    /// Adds the state after a step: all replicas, including those that are down, and all messages
+    /// in flight. Does nothing if the state is unchanged.
     pub fn add(
         &mut self, at: Duration, notes: Vec<String>, replicas: Vec<ReplicaView>,
         packets: Vec<Packet>,
@@ -211,7 +211,7 @@ impl Recorder {
         file.flush()
     }
 
-    /// Writes the trace, one step a line.
+    /// Writes the trace, one step per line.
     ///
     /// # Errors
     /// If `to` cannot be written.

@@ -5,7 +5,7 @@ use little_raft::{Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Role, T
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The greatest number of entries that a view contains. They are the last ones of the log.
+/// A view holds at most this many entries, from the end of the log.
 const MAX_ENTRIES: usize = 24;
 
 /// An entry of a log.
@@ -22,7 +22,7 @@ pub struct EntryView {
 }
 
 impl EntryView {
-    /// `text` writes a transition.
+    /// `text` formats a transition.
     pub fn of<T>(entry: &Entry<T>, text: impl Fn(&T) -> String) -> EntryView {
         let texts: Vec<String> = entry.transitions.iter().map(text).collect();
         let members = entry.membership.as_deref().cloned();
@@ -36,23 +36,23 @@ impl EntryView {
 pub struct PeerView {
     /// The other replica.
     pub id: ReplicaID,
-    /// It has persisted the same log up to here.
+    /// The peer's durable log matches the leader's up to this index.
     pub matched: Index,
 }
 
-/// What a replica is.
+/// The role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RoleView {
     /// It is down. The view shows what it has persisted.
     Down,
-    /// It follows a leader, or waits for one.
+    /// Following a leader, or waiting for one.
     Follower,
-    /// It asks who would vote for it.
+    /// Asking for pre-votes.
     PreCandidate,
-    /// It asks for votes.
+    /// Asking for votes.
     Candidate,
-    /// It leads.
+    /// The leader of its term.
     Leader,
 }
 
@@ -61,13 +61,13 @@ pub enum RoleView {
 pub struct ReplicaView {
     /// Its id.
     pub id: ReplicaID,
-    /// What it is.
+    /// Its role.
     pub role: RoleView,
     /// Its term.
     pub term: Term,
     /// Its vote in that term.
     pub voted_for: Option<ReplicaID>,
-    /// The leader that it hears.
+    /// The leader that it follows.
     pub leader: Option<ReplicaID>,
     /// The votes or pre-votes that it has, if it is a candidate.
     pub votes: BTreeSet<ReplicaID>,
@@ -96,7 +96,7 @@ pub struct ReplicaView {
 }
 
 impl ReplicaView {
-    /// The state of a replica that runs.
+    /// The state of a running replica.
     pub fn of<T: Clone, D: Clone>(raft: &Raft<T, D>, text: impl Fn(&T) -> String) -> ReplicaView {
         let log = &raft.log;
         let mut view = ReplicaView {
@@ -135,13 +135,13 @@ impl ReplicaView {
                     view.peers.push(PeerView { id: *id, matched: peer.matched });
                 }
             }
-            // The view starts out as that of a follower.
+            // The view defaults to a follower.
             _ => {}
         }
         view
     }
 
-    /// What a replica that is down has persisted.
+    /// The persisted state of a replica that is down.
     pub fn of_persisted<T, D>(
         id: ReplicaID, persisted: Option<&LogUpdate<T, D>>, text: impl Fn(&T) -> String,
     ) -> ReplicaView {

@@ -1,4 +1,4 @@
-//! The checker of histories, compared with one that tries every order.
+//! Compares the linearizability checker with one that tries every order.
 
 use little_raft_sim::Random;
 use little_raft_sim::linearizability::{Call, Model, Verdict, check};

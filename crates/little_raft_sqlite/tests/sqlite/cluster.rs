@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use test_support::free_address;
 
-/// It is generous, for machines that are very busy.
+/// A generous timeout, for very busy machines.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub mod v1 {

@@ -1,4 +1,4 @@
-//! Exports, and the way between a backup and a plain database.
+//! Exports, and conversion between a backup and a plain database.
 
 use crate::cluster::{Cluster, v1, v2};
 use crate::replicas::{Replica, Sql, statements};

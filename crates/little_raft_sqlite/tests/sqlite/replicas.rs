@@ -114,9 +114,9 @@ impl Replica {
 
 /// Every method asserts that both replicas return the same, and have the same rows afterwards.
 pub struct Replicas {
-    /// It never restarts, and has all calls in one transaction.
+    /// This replica never restarts, and runs all calls in one transaction.
     pub steady: Replica,
-    /// It restarts before each call.
+    /// This replica restarts before each call.
     pub restless: Replica,
     pub time: SystemTime,
 }

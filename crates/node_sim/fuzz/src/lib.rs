@@ -1,4 +1,4 @@
-//! The fuzz targets for all that a node reads. Each may end in any error, but must not panic.
+//! Fuzz targets for everything that a node reads. They may fail with any error, but must not panic.
 //!
 //! Random bytes would rarely pass a handshake or a checksum. So the input of a target is a list of
 //! [`Edit`]s, which it applies to valid data. That also makes a seed corpus unnecessary.
@@ -28,11 +28,11 @@ const MAX_VARINT: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x
 
 type Wal = little_raft_disk::Wal<Batch, SnapshotHeader>;
 
-/// Replaces some bytes by others.
+/// Replaces a range of bytes.
 struct Edit {
-    /// So many packets before it stay as they are.
+    /// How many packets to leave unchanged before this edit.
     skip: u8,
-    /// It wraps around at the end of the data.
+    /// Where to edit. The offset wraps around at the end of the data.
     offset: usize,
     removed: usize,
     inserted: Vec<u8>,
@@ -40,7 +40,7 @@ struct Edit {
 
 impl Edit {
     /// Reads `skip: u8 | offset: u16 | removed: 4 bits | length: 4 bits | inserted`, repeated. The
-    /// greatest length stands for [`MAX_VARINT`].
+    /// maximum length stands for [`MAX_VARINT`].
     fn read_all(mut input: &[u8]) -> VecDeque<Edit> {
         let mut edits = VecDeque::new();
         while let Some((&[skip, low, high, lengths], rest)) = input.split_first_chunk() {
@@ -63,8 +63,8 @@ impl Edit {
         bytes.splice(start..end, self.inserted.iter().copied());
     }
 
-    /// The same for frames. The frame that it hits gets correct checksums, and a correct length
-    /// too unless the edit is in its header.
+    /// Applies the edit to a sequence of frames. We fix up the edited frame's checksums, and also
+    /// its length unless the edit is in the header.
     fn apply_to_frames(&self, bytes: &mut Vec<u8>) {
         let offset = self.offset % (bytes.len() + 1);
         let mut start = 0;

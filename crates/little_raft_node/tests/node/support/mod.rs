@@ -16,7 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 use test_support::free_address;
 
-/// Tickets with numbers. Each number must be given out once.
+/// Numbered tickets. Each number must be handed out only once.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Tickets {
     pub latest: u64,
@@ -39,7 +39,7 @@ impl Tickets {
         self.latest
     }
 
-    /// Waits until this ticket was drawn.
+    /// Waits until `ticket` is drawn.
     pub fn wait_for_owner(&self, ticket: u64) -> Poll<String> {
         match self.owners.get(&ticket) {
             Some(owner) => Poll::Ready(owner.clone()),
@@ -121,7 +121,7 @@ pub fn restore<S: Service>(node: &Node<S>, backup: impl Into<PathBuf>) -> Result
     node.bootstrap(Bootstrap::new().from_backup(backup)).wait()
 }
 
-/// Waits until there is a result, with a deadline for machines that are very busy.
+/// Polls `look` until it returns `Some`. The deadline allows for a very busy machine.
 pub fn wait_for<R>(what: &str, mut look: impl FnMut() -> Option<R>) -> R {
     let deadline = Instant::now() + Duration::from_secs(60);
     while Instant::now() < deadline {
@@ -162,7 +162,7 @@ impl Log for Warnings {
     fn flush(&self) {}
 }
 
-/// Keeps the warnings of all nodes of this process from now on.
+/// Starts recording the warnings of all nodes in this process.
 pub fn keep_warnings() {
     let _ = log::set_logger(&WARNINGS);
     log::set_max_level(LevelFilter::Warn);
