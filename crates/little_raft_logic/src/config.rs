@@ -86,6 +86,8 @@ pub struct Config {
     pub nodes: BTreeMap<NodeID, String>,
     /// If true, an empty node keeps trying to bootstrap a cluster from `nodes`.
     pub bootstraps: bool,
+    /// If true, a new cluster may only include this node if it starts from a backup.
+    pub needs_backup: bool,
     /// True if the node was given no list of nodes. It then refuses to add others.
     pub is_standalone: bool,
     /// If true, a node that is not a member asks the leader to add it.
@@ -296,6 +298,7 @@ impl Default for Config {
             node: NodeID(1),
             nodes: BTreeMap::from([(NodeID(1), "127.0.0.1:7000".to_string())]),
             bootstraps: false,
+            needs_backup: false,
             is_standalone: false,
             auto_joins: false,
             // These sizes are arbitrary, except that `large_request` equals `FREE_INPUT`.

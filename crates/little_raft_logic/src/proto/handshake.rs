@@ -103,6 +103,9 @@ pub(crate) struct PeerInfo {
     /// `server/members/upgrade.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) prepared_in: Option<Term>,
+    /// A new cluster may only include the node if it starts from a backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) needs_backup: bool,
 }
 
 impl PeerInfo {

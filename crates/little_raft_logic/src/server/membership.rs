@@ -63,6 +63,7 @@ impl Server {
             committed_members: self.raft.log.membership_at(self.raft.commit).members(),
             cannot_checkpoint: self.cannot_checkpoint(),
             prepared_in: self.upgrade.prepared_in,
+            needs_backup: self.config.needs_backup,
         }
     }
 
@@ -210,7 +211,8 @@ impl Server {
             return;
         }
         let mut notice = bootstrap::waiting_for(&self.config, &self.peers);
-        if self.config.founds_by_itself() {
+        // Each of our own attempts would fail, and lower the flag of the operator's attempt.
+        if self.config.founds_by_itself() && !bootstrap::awaits_backup(&self.config, &self.peers) {
             let request = BootstrapRequest::new(self.random.random());
             match self.found_cluster(&request) {
                 Ok(_) => return,

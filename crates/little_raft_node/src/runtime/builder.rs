@@ -161,6 +161,14 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
+    /// Keeps every node from creating an empty cluster that includes this one. It can still be
+    /// part of a [restore](crate::Bootstrap::from_backup), or be added to an existing cluster. Use
+    /// this if you find the data of a program that yours replaces.
+    pub fn needs_backup(mut self) -> Self {
+        self.setup.config.needs_backup = true;
+        self
+    }
+
     /// Encrypts all connections, and only accepts peers and clients with a certificate from the
     /// same CA.
     #[cfg_attr(not(feature = "tls"), doc(hidden))]

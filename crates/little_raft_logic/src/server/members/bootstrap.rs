@@ -215,6 +215,12 @@ fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), Incomplet
     if peer.identity.cluster.is_some() {
         return Err(refused(has_data(node)));
     }
+    if peer.needs_backup && backup.is_none() {
+        return Err(refused(format!(
+            "node {node} has data from another program, so its cluster must not start empty: use \
+             `bootstrap --from BACKUP`, or see that node's log"
+        )));
+    }
     let Some(ListedBy { cluster, node: member, has_leader }) = peer.listed_by else {
         return Ok(());
     };
@@ -312,6 +318,11 @@ pub(crate) fn find_cluster_member<'p>(config: &Config, peers: &'p Peers) -> Opti
     members.max_by_key(|peer| peer.leader.is_some())
 }
 
+/// On an empty node, whether it or a node in its list refuses to start without a backup.
+pub(crate) fn awaits_backup(config: &Config, peers: &Peers) -> bool {
+    config.needs_backup || peers.dialed().any(|peer| peer.needs_backup)
+}
+
 /// What an empty node is waiting for, and which command ends the wait. Completes "node 1 ...".
 pub(crate) fn waiting_for(config: &Config, peers: &Peers) -> String {
     let add = format!("`add {}={}`", config.node, config.address());
@@ -323,6 +334,9 @@ pub(crate) fn waiting_for(config: &Config, peers: &Peers) -> String {
             }
             false => format!("If the cluster already exists, run {add}"),
         };
+        if awaits_backup(config, peers) {
+            return format!("is empty, and is waiting for `bootstrap --from BACKUP`. {otherwise}");
+        }
         return format!(
             "is empty, and is waiting for a cluster. To create one, run `bootstrap` once, or \
              `bootstrap --from BACKUP`. {otherwise}"

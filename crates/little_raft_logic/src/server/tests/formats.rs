@@ -179,6 +179,7 @@ fn handshakes(samples: &mut Samples) {
         committed_members: [105].into(),
         cannot_checkpoint: true,
         prepared_in: Some(106),
+        needs_backup: false,
     };
     let without_optional_fields =
         PeerInfo { cannot_checkpoint: false, prepared_in: None, ..peer.clone() };
