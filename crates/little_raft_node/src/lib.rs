@@ -113,7 +113,8 @@ pub mod transport {
 /// cluster, and none of them modifies its input.
 pub mod offline {
     pub use crate::runtime::offline::{
-        DataDirSummary, Inspection, MigrationTrial, inspect, pack, recover, try_migration, unpack,
+        DataDirSummary, Inspection, MigrationTrial, has_data, inspect, pack, recover,
+        try_migration, unpack,
     };
 }
 

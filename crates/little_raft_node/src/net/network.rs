@@ -85,8 +85,8 @@ pub(crate) enum Change {
 pub(crate) struct Network {
     poll: Poll,
     events: Events,
-    /// `None` if neither peers nor clients use TCP.
-    listener: Option<TcpListener>,
+    /// Empty if neither peers nor clients use TCP. They all share one token.
+    listeners: Vec<TcpListener>,
     /// Connections may be waiting to be accepted. The listener only signals new arrivals, so after
     /// an error such as running out of file descriptors, we have to remember to try again.
     must_accept: bool,
@@ -118,11 +118,14 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Creates the network, and starts listening if there is an address.
-    pub(crate) fn open(address: Option<SocketAddr>, tls: Option<Tls>) -> io::Result<Network> {
+    /// Creates the network, and starts listening on `addresses`.
+    pub(crate) fn open(
+        addresses: impl IntoIterator<Item = SocketAddr>, tls: Option<Tls>,
+    ) -> io::Result<Network> {
         let poll = Poll::new()?;
-        let mut listener = address.map(TcpListener::bind).transpose()?;
-        if let Some(listener) = &mut listener {
+        let listeners = addresses.into_iter().map(TcpListener::bind);
+        let mut listeners = listeners.collect::<io::Result<Vec<_>>>()?;
+        for listener in &mut listeners {
             poll.registry().register(listener, LISTENER, Interest::READABLE)?;
         }
         let accepted_ids = AcceptedIDs::default();
@@ -131,7 +134,7 @@ impl Network {
         Ok(Network {
             poll,
             events: Events::with_capacity(1024),
-            listener,
+            listeners,
             must_accept: false,
             accepts_clients: true,
             pipes: PipeDialer { ids: accepted_ids.clone(), events, waker },
@@ -159,7 +162,7 @@ impl Network {
     }
 
     pub(crate) fn local_address(&self) -> Option<SocketAddr> {
-        self.listener.as_ref()?.local_addr().ok()
+        self.listeners.first()?.local_addr().ok()
     }
 
     /// Starts a connection to a node. Returns true if the caller has to open a TCP stream for it
@@ -315,8 +318,10 @@ impl Network {
         }
         self.events = events;
         self.handle_pipe_events();
-        if self.must_accept {
-            self.accept();
+        if take(&mut self.must_accept) {
+            for position in 0..self.listeners.len() {
+                self.accept(position);
+            }
         }
         // These checks visit every connection, so we only run them ten times per timeout. A silent
         // connection is then closed about 10% late at worst.
@@ -366,9 +371,9 @@ impl Network {
         }
     }
 
-    fn accept(&mut self) {
-        while let Some(listener) = &self.listener {
-            match listener.accept() {
+    fn accept(&mut self, position: usize) {
+        loop {
+            match self.listeners[position].accept() {
                 Ok((stream, _)) => {
                     if self.connections.len() >= self.max_connections {
                         self.close_idlest();
@@ -384,11 +389,9 @@ impl Network {
                         );
                     }
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.must_accept = false;
-                    return;
-                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) => {
+                    self.must_accept = true;
                     return self.refused.warn(
                         self.began.elapsed(),
                         &format!("cannot accept a connection: {error}"),

@@ -27,6 +27,9 @@ use x509_cert::der::Decode;
 /// cannot pretend to be a node, and a node may change its address.
 const NODE_NAME: &str = "little-raft-node";
 
+/// Both ends of a node's connection run this library, so neither needs an older version.
+static NODE_VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
+
 /// How often we check whether the files have changed. The value is arbitrary, but short enough that
 /// an operator who replaces a certificate sees the effect right away.
 const RELOAD_PERIOD: Duration = Duration::from_secs(1);
@@ -81,6 +84,9 @@ struct Loaded {
     /// Whether our certificate is a node's rather than a client's.
     is_node: bool,
     expires_at: Option<UnixTime>,
+    /// For the node's own port. It only speaks TLS 1.3, even if the program enables 1.2 in rustls.
+    node_server: Arc<ServerConfig>,
+    /// For the program's other ports.
     server: Arc<ServerConfig>,
     /// Like `server`, but the other side need not present a certificate.
     lenient_server: Arc<ServerConfig>,
@@ -157,7 +163,7 @@ impl Tls {
     /// Starts the server side of a session, for a connection that we have accepted.
     pub(crate) fn accept(&self) -> io::Result<Box<TlsSession>> {
         let session =
-            ServerConnection::new(self.current().server.clone()).map_err(io::Error::other)?;
+            ServerConnection::new(self.current().node_server.clone()).map_err(io::Error::other)?;
         Ok(Box::new(TlsSession { session: session.into(), is_node: self.files.is_node() }))
     }
 
@@ -270,18 +276,19 @@ impl Files {
             let error = format!("it does not belong to {}: {error}", certificate.display());
             invalid(key, &error)
         };
-        let server_with = |verifier| {
+        let server_with = |verifier, versions| {
             ServerConfig::builder_with_provider(provider.clone())
-                .with_safe_default_protocol_versions()
+                .with_protocol_versions(versions)
                 .map_err(io::Error::other)?
                 .with_client_cert_verifier(verifier)
                 .with_single_cert(chain.clone(), private_key.clone_key())
                 .map_err(keys_differ)
         };
-        let server = server_with(verifier)?;
-        let lenient_server = server_with(lenient)?;
+        let node_server = server_with(verifier.clone(), NODE_VERSIONS)?;
+        let server = server_with(verifier, rustls::DEFAULT_VERSIONS)?;
+        let lenient_server = server_with(lenient, rustls::DEFAULT_VERSIONS)?;
         let client = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(NODE_VERSIONS)
             .map_err(io::Error::other)?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, private_key)
@@ -290,6 +297,7 @@ impl Files {
             changed_at,
             is_node,
             expires_at,
+            node_server: Arc::new(node_server),
             server: Arc::new(server),
             lenient_server: Arc::new(lenient_server),
             client: Arc::new(client),

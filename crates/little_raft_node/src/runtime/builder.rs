@@ -97,7 +97,12 @@ impl<S: Service> Node<S> {
         let setup = Setup {
             program: Program::of::<S>(),
             config: Config { data_dir: data_dir.into(), is_standalone: true, ..Config::default() },
-            host: Host { listen: None, tls: None, clock: SystemTime::now, before_fsync: || {} },
+            host: Host {
+                listen: Vec::new(),
+                tls: None,
+                clock: SystemTime::now,
+                before_fsync: || {},
+            },
             transport: None,
             observer: None,
             accepts_clients: true,
@@ -145,8 +150,13 @@ impl<S: Service> NodeBuilder<S> {
 
     /// Sets the address to listen on, if it differs from the one at which the others reach this
     /// node. A node with a [`transport`](Self::transport) only accepts clients there.
-    pub fn listen(mut self, address: impl Into<String>) -> Self {
-        self.setup.host.listen = Some(address.into());
+    pub fn listen(self, address: impl Into<String>) -> Self {
+        self.listen_all([address])
+    }
+
+    /// Like [`listen`](Self::listen), for several addresses.
+    pub fn listen_all(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.setup.host.listen = addresses.into_iter().map(Into::into).collect();
         self
     }
 
@@ -274,20 +284,26 @@ impl Setup {
     /// waits until the latest snapshot is loaded.
     fn start_threads(self) -> Result<Arc<Inner>, Error> {
         self.validate()?;
-        let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
-        let cannot_listen = |error| explained(&error, format!("cannot listen on {listen}"));
-        let uses_tcp = self.host.listen.is_some() || self.transport.is_none();
-        let socket = uses_tcp.then(|| resolve_own(listen).map_err(io::Error::from));
-        let socket = socket.transpose().map_err(cannot_listen)?;
+        let mut listen = self.host.listen.clone();
+        if listen.is_empty() && self.transport.is_none() {
+            listen.push(self.config.address().into());
+        }
+        let cannot_listen =
+            |error| explained(&error, format!("cannot listen on {}", listen.join(", ")));
+        let uses_tcp = !listen.is_empty();
+        let sockets = listen.iter().map(|address| resolve_own(address).map_err(io::Error::from));
+        let sockets = sockets.collect::<io::Result<Vec<_>>>().map_err(cannot_listen)?;
         // Try the port before we create a data directory. If the user gave the wrong node ID, the
         // port is probably taken, and the directory would be tied to that ID for good.
         if read_metadata(&self.config.data_dir)?.is_none() {
-            socket.map(TcpListener::bind).transpose().map_err(cannot_listen)?;
+            for socket in &sockets {
+                TcpListener::bind(socket).map_err(cannot_listen)?;
+            }
         }
 
         let mut shared = Shared::new(&self.config, self.program.commands);
         let (mut stored, mut wal, snapshots) = self.open_data_dir(&shared)?;
-        let mut network = Network::open(socket, self.host.tls.clone()).map_err(cannot_listen)?;
+        let mut network = Network::open(sockets, self.host.tls.clone()).map_err(cannot_listen)?;
         self.begin_incarnation(&mut stored, &mut wal)?;
         if !self.accepts_clients {
             network.refuse_clients();

@@ -119,8 +119,8 @@ impl Inputs {
 /// The settings that only concern the runtime, and so are not part of the [`Config`].
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
-    /// The address to listen on, if it differs from the one at which the others reach the node.
-    pub(crate) listen: Option<String>,
+    /// The addresses to listen on, if they differ from the one at which the others reach the node.
+    pub(crate) listen: Vec<String>,
     pub(crate) tls: Option<Tls>,
     pub(crate) clock: fn() -> SystemTime,
     /// Tests use this to make the disk slow.

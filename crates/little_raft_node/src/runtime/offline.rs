@@ -86,6 +86,23 @@ pub fn inspect<S: Service>(path: impl AsRef<Path>) -> Result<Inspection, Error> 
     inspect_with(Program::of::<S>(), path.as_ref().to_path_buf())
 }
 
+/// Whether a data directory has ever received anything from a cluster. This is false if it does not
+/// exist, or if its node has only been waiting for one. It is much cheaper than [`inspect`].
+///
+/// # Errors
+/// If the directory cannot be read, or is corrupt. It may also fail if the node is running.
+pub fn has_data(data_dir: impl AsRef<Path>) -> Result<bool, Error> {
+    let dir = data_dir.as_ref();
+    if read_commit(dir)?.index > 0 {
+        return Ok(true);
+    }
+    if read_metadata(dir)?.is_none() {
+        return Ok(false);
+    }
+    let (summary, _) = read_data_dir(dir)?;
+    Ok(summary.last_index > 0)
+}
+
 fn inspect_with(program: Program, path: PathBuf) -> Result<Inspection, Error> {
     with_large_stack(move || {
         if !path.is_dir() {
