@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The etcd release whose responses are recorded in `conformance`, and so the one we claim to be.
-const ETCD_VERSION: &str = "3.5.30";
+pub const ETCD_VERSION: &str = "3.5.30";
+/// Our part of a data directory that we share with etcd.
+pub(crate) const SUBDIRECTORY: &str = "kv";
 /// A sanity limit. Every voter adds work to each write, and few clusters need more than five.
 const MAX_FOUNDERS: usize = 9;
 /// The smallest `memory_bytes`. Incoming requests get an eighth of the budget, and a single one is
@@ -49,6 +51,11 @@ pub struct Config {
     pub bootstraps: bool,
     /// Where the data goes. Each node uses a subdirectory named after itself.
     pub data_directory: PathBuf,
+    /// Whether this is a translation of etcd's flags. Those have no IDs, so each new member gets the
+    /// one that [`id_at`] derives from its address. And a node may be renamed, so its subdirectory is
+    /// always `kv`.
+    #[serde(skip)]
+    pub replaces_etcd: bool,
     /// The host to bind to, such as `0.0.0.0`. By default, a node binds to its own addresses.
     pub listen: Option<String>,
     /// The interval between the leader's heartbeats.
@@ -65,6 +72,8 @@ pub struct Config {
     /// space runs short. With `None`, history is never compacted because of its age.
     #[serde(rename = "history_seconds", deserialize_with = "seconds")]
     pub history: Option<Duration>,
+    /// If set, everything but this many of the latest revisions is compacted every five minutes.
+    pub history_revisions: Option<u64>,
     /// How often a quiet watch gets a progress notification, if it asked for them.
     #[serde(rename = "watch_progress_milliseconds", deserialize_with = "milliseconds")]
     pub watch_progress: Duration,
@@ -75,13 +84,15 @@ pub struct Config {
     pub limits: Limits,
     /// The certificates. Without them, nothing is encrypted.
     pub tls: Option<Tls>,
+    /// Separate certificates for the client port. They work with or without `tls`.
+    pub client_tls: Option<ClientTls>,
     /// The SHA-256 of the root token, in hexadecimal. If it is set, clients have to authenticate
     /// even before `auth enable`.
     pub root_token_sha256: Option<String>,
 }
 
 /// One node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
     /// A name that is unique in the cluster.
@@ -90,13 +101,68 @@ pub struct NodeConfig {
     pub id: u64,
     /// Where the other nodes reach it, as `host:port`.
     pub raft: String,
-    /// Where clients reach it, as `host:port`.
+    /// Where clients reach it, as `host:port`. Other nodes may leave this empty, and then go by
+    /// what the node announces.
+    #[serde(default)]
     pub http: String,
+    /// What the member list shows in place of `http`, if clients reach the node in several ways.
+    #[serde(default)]
+    pub client_urls: Vec<Url>,
+    /// Where it listens, if that is not where it is reached.
+    #[serde(default)]
+    pub listen: Listen,
     /// An extra address that serves only health checks and metrics, without TLS, as `host:port`.
     pub metrics: Option<String>,
     /// If true, `kv bootstrap` leaves this node out, and you add it later with `kv members add`.
     #[serde(default)]
     pub joining: bool,
+}
+
+/// The addresses that a node binds to. An empty list stands for the node's address of that name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Listen {
+    /// For the other nodes, as `host:port`.
+    pub raft: Vec<String>,
+    /// For clients.
+    pub http: Vec<Url>,
+    /// For health checks and metrics.
+    pub metrics: Vec<Url>,
+}
+
+/// `http://host:port` or `https://host:port`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Url {
+    /// Whether the scheme is `https`.
+    pub has_tls: bool,
+    /// `host:port`.
+    pub address: String,
+}
+
+impl TryFrom<String> for Url {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Url, String> {
+        match text.trim_end_matches('/').split_once("://") {
+            Some((scheme @ ("http" | "https"), address)) if is_address(address) => {
+                Ok(Url { has_tls: scheme == "https", address: address.into() })
+            }
+            _ => Err(format!("cannot use {text:?}; write http://host:port or https://host:port")),
+        }
+    }
+}
+
+impl Display for Url {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}://{}", if self.has_tls { "https" } else { "http" }, self.address)
+    }
+}
+
+/// The ID of a member that joins at the address `raft`, under etcd's flags. It is never
+/// 0, and small enough for JavaScript. All releases have to agree on it.
+pub fn id_at(raft: &str) -> u64 {
+    u64::from(crc32fast::hash(raft.to_ascii_lowercase().as_bytes())) + 1
 }
 
 /// Nodes that differ only in a number, such as the pods of a StatefulSet. In the addresses, `{}`
@@ -127,6 +193,7 @@ impl Replicas {
             http: address(&self.http),
             metrics: self.metrics.as_deref().map(address),
             joining: ordinal >= self.founders,
+            ..NodeConfig::default()
         }
     }
 }
@@ -162,7 +229,7 @@ impl Default for Limits {
 }
 
 /// The paths of the PEM files for TLS. In each, `{name}` stands for the node's name.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
     /// The certificate of the CA that signed the nodes' and clients' certificates.
@@ -177,13 +244,39 @@ pub struct Tls {
     /// Whether clients must present a certificate signed by the CA. Otherwise that is optional.
     #[serde(default)]
     pub require_client_certificates: bool,
+    /// Whether a certificate that names a host but has no extended key usage counts as a node's.
+    #[serde(default)]
+    pub allow_missing_usage: bool,
+}
+
+/// TLS for the client port alone. In each path, `{name}` stands for the node's name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct ClientTls {
+    /// The certificate that the node shows to clients.
+    pub certificate: PathBuf,
+    /// Its private key.
+    pub key: PathBuf,
+    /// If set, clients must present a certificate that this CA has signed.
+    pub authority: Option<PathBuf>,
+    /// If true, the common name in a client's certificate does not log it in as that user.
+    pub ignore_common_names: bool,
+    /// Whether to refuse TLS 1.2.
+    pub require_tls13: bool,
+    /// If not empty, TLS 1.2 may only use the cipher suites with these IANA names.
+    pub cipher_suites: Vec<String>,
+}
+
+/// Replaces `{name}` in the path of a TLS file.
+pub(crate) fn path_for_node(path: &Path, name: &str) -> PathBuf {
+    path.to_string_lossy().replace("{name}", name).into()
 }
 
 impl Tls {
     /// Returns a copy with `{name}` replaced by `name` in each path.
     #[must_use]
     pub fn for_node(&self, name: &str) -> Tls {
-        let path = |path: &Path| PathBuf::from(path.to_string_lossy().replace("{name}", name));
+        let path = |path: &Path| path_for_node(path, name);
         Tls {
             authority: path(&self.authority),
             certificate: path(&self.certificate),
@@ -262,15 +355,18 @@ impl Config {
             replicas: None,
             bootstraps: false,
             data_directory: data_directory.to_path_buf(),
+            replaces_etcd: false,
             listen: None,
             heartbeat: Duration::from_millis(100),
             election_timeout: (Duration::from_millis(500), Duration::from_millis(1000)),
             request_timeout: Duration::from_secs(5),
             history: None,
+            history_revisions: None,
             watch_progress: Duration::from_secs(5),
             etcd_version: ETCD_VERSION.to_string(),
             limits: Limits::default(),
             tls: None,
+            client_tls: None,
             root_token_sha256: None,
         }
     }
@@ -290,6 +386,11 @@ impl Config {
         config.data_directory = dir.join(&config.data_directory);
         if let Some(tls) = &mut config.tls {
             for path in [&mut tls.authority, &mut tls.certificate, &mut tls.key] {
+                *path = dir.join(&*path);
+            }
+        }
+        if let Some(tls) = &mut config.client_tls {
+            for path in [&mut tls.certificate, &mut tls.key].into_iter().chain(&mut tls.authority) {
                 *path = dir.join(&*path);
             }
         }
@@ -353,6 +454,39 @@ impl Config {
     pub(crate) fn etcd_cluster_version(&self) -> String {
         let (minor_version, _) = self.etcd_version.rsplit_once('.').unwrap_or_default();
         format!("{minor_version}.0")
+    }
+
+    /// The directory that holds the data of `node`.
+    pub fn dir_of(&self, node: &NodeConfig) -> PathBuf {
+        self.data_directory.join(if self.replaces_etcd { SUBDIRECTORY } else { &node.name })
+    }
+
+    fn has_client_tls(&self) -> bool {
+        self.client_tls.is_some() || self.tls.as_ref().is_some_and(|tls| tls.clients)
+    }
+
+    /// Where clients reach `node`. The list is empty if we do not know.
+    pub fn client_urls(&self, node: &NodeConfig) -> Vec<Url> {
+        if node.client_urls.is_empty() && !node.http.is_empty() {
+            return vec![Url { has_tls: self.has_client_tls(), address: node.http.clone() }];
+        }
+        node.client_urls.clone()
+    }
+
+    /// Everything that `node` binds to. Only the list `metrics` can be empty.
+    pub fn listeners(&self, node: &NodeConfig) -> Listen {
+        let mut listen = node.listen.clone();
+        if listen.raft.is_empty() {
+            listen.raft.push(self.listen_address(&node.raft));
+        }
+        if listen.http.is_empty() {
+            let address = self.listen_address(&node.http);
+            listen.http.push(Url { has_tls: self.has_client_tls(), address });
+        }
+        if let Some(metrics) = node.metrics.as_ref().filter(|_| listen.metrics.is_empty()) {
+            listen.metrics.push(Url { has_tls: false, address: self.monitoring_address(metrics) });
+        }
+        listen
     }
 
     /// The address to bind to in order to be reachable at `address`, taking `listen` into account.
@@ -446,7 +580,8 @@ fn check_node(node: &NodeConfig) -> Result<(), String> {
     if node.id == 0 {
         return Err("in etcd's API, the id 0 means \"no member\"; use 1 or higher".into());
     }
-    for address in [&node.raft, &node.http].into_iter().chain(&node.metrics) {
+    let http = Some(&node.http).filter(|http| !http.is_empty());
+    for address in [&node.raft].into_iter().chain(http).chain(&node.metrics) {
         if !is_address(address) {
             return Err(format!("{address:?} is not a valid address; use host:port"));
         }
@@ -469,6 +604,9 @@ impl Config {
         }
         if self.tls.as_ref().is_some_and(|tls| tls.require_client_certificates && !tls.clients) {
             return source.refuse("tls", "require_client_certificates needs `clients: true`");
+        }
+        if self.client_tls.is_some() && self.tls.as_ref().is_some_and(|tls| tls.clients) {
+            return source.refuse("client_tls", "use either `client_tls` or `clients: true`");
         }
         if let Some(hash) = &self.root_token_sha256
             && (hash.len() != 64 || !hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
@@ -507,14 +645,18 @@ impl Config {
             let line = source.node_lines.get(position).copied().or(source.line_of("replicas"));
             let error = |reason| ConfigError { line, file: None, reason };
             check_node(node).map_err(error)?;
+            let mut urls = node.listen.http.iter().chain(&node.listen.metrics);
+            if urls.any(|url| url.has_tls) && !self.has_client_tls() {
+                return Err(error("https needs `client_tls`, or `clients: true` in `tls`".into()));
+            }
             let unique = [
                 format!("the name {}", node.name),
                 format!("the id {}", node.id),
                 format!("the address {}", node.raft),
-                format!("the address {}", node.http),
             ];
+            let http = (!node.http.is_empty()).then(|| format!("the address {}", node.http));
             let metrics = node.metrics.as_deref().map(|it| describe_metrics_address(node, it));
-            for value in unique.into_iter().chain(metrics) {
+            for value in unique.into_iter().chain(http).chain(metrics) {
                 if let Some(other) = seen.insert(value.clone(), line.unwrap_or(1)) {
                     return Err(error(format!("{value} is already used on line {other}")));
                 }

@@ -20,7 +20,7 @@ use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, NodeRecord, Outcome, UnstartedMember};
 use crate::stall::StallDetector;
 use crate::store::{DurableStore, DurableStoreClient, Retention, Store};
-use crate::tls;
+use crate::tls::{self, ServerConfigs};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use little_raft_node::status::NodeStatus;
@@ -70,7 +70,10 @@ pub struct Database {
     metrics: Metrics,
     failed_proposals: Counter,
     pending_proposals: Gauge,
-    tls: Option<Tls>,
+    /// `None` if clients do not use TLS.
+    pub(crate) client_tls: Option<ServerConfigs>,
+    /// If the node started empty beside etcd's data, what the operator has to do.
+    pub(crate) etcd_advice: Option<String>,
     /// The disk is nearly full, so backups have to give their space back.
     pub(crate) is_disk_short: AtomicBool,
     store: Stores,
@@ -208,6 +211,8 @@ impl Database {
         let own = config.node(name).map_err(io::Error::other)?.clone();
         let metrics = Metrics::new()?;
         let tls = config.tls.as_ref().map(|files| tls::open(&files.for_node(name))).transpose()?;
+        let client_tls = tls::open_for_clients(&config, name, tls.clone())?;
+        let etcd_advice = crate::etcd::check_data(&config, &own)?;
         let (publish, store) = watch::channel(None);
         let unknown = Role {
             leader: None,
@@ -220,7 +225,8 @@ impl Database {
         let leader_changes = metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
         let publisher =
             RolePublisher { role: publish_role, store: publish.clone(), leader_changes };
-        let builder = node_builder(&config, &own, tls.clone());
+        let builder = node_builder(&config, &own, tls);
+        let builder = if etcd_advice.is_some() { builder.needs_backup() } else { builder };
         let builder = builder.on_status(move |status| publisher.publish(status));
         let registry = metrics.clone();
         let starting = tokio::task::spawn_blocking(move || registry.scope(|| builder.start()));
@@ -249,7 +255,8 @@ impl Database {
             failed_proposals: metrics.scope(|| counter!("etcd_server_proposals_failed_total")),
             pending_proposals: metrics.scope(|| gauge!("etcd_server_proposals_pending")),
             metrics,
-            tls,
+            client_tls,
+            etcd_advice,
             is_disk_short: AtomicBool::new(false),
             store,
             answered,
@@ -288,7 +295,7 @@ impl Database {
 
     /// The data directory of this node.
     pub(crate) fn dir(&self) -> PathBuf {
-        self.config.data_directory.join(&self.own.name)
+        self.config.dir_of(&self.own)
     }
 
     /// The client for membership changes.
@@ -303,11 +310,6 @@ impl Database {
 
     pub(crate) fn metrics(&self) -> &Metrics {
         &self.metrics
-    }
-
-    /// The node's certificates, or `None` without TLS.
-    pub(crate) fn tls(&self) -> Option<&Tls> {
-        self.tls.as_ref()
     }
 
     /// This node's latest store, which may lag behind the rest of the cluster.
@@ -549,10 +551,10 @@ fn node_builder(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuil
     let bootstraps = config.bootstraps && !own.joining;
     let nodes = config.nodes.iter().filter(|node| !(bootstraps && node.joining));
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
-    let builder = Node::open(config.data_directory.join(&own.name))
+    let builder = Node::open(config.dir_of(own))
         .member(own.id, nodes)
         .cluster(&config.cluster)
-        .listen(config.listen_address(&own.raft))
+        .listen_all(config.listeners(own).raft)
         .only_own_clients()
         .timeouts(config.heartbeat, config.election_timeout)
         .memory_budget(Budget::replication_share(config.limits.memory_bytes));
@@ -740,6 +742,7 @@ async fn announce(database: Arc<Database>) {
             id,
             name: own.name.clone(),
             http: own.http.clone(),
+            client_urls: own.client_urls.iter().map(ToString::to_string).collect(),
             raft: member.address.clone(),
             unstarted: None,
         };
@@ -924,8 +927,7 @@ mod tests {
             id: 1,
             raft: free_address(),
             http: free_address(),
-            metrics: None,
-            joining: false,
+            ..NodeConfig::default()
         };
         let config = Config { bootstraps: true, ..Config::new("test", vec![own], dir.path()) };
         let database = Database::start(config, "node1").await.unwrap();

@@ -1,7 +1,7 @@
 //! What kv adds to the node's [`NodeStatus`]: the names of the members, and advice in terms of our
 //! own commands.
 
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, Url};
 use crate::database::Database;
 use little_raft_node::NodeID;
 use little_raft_node::status::{MemberState, NodeStatus};
@@ -31,23 +31,28 @@ impl Database {
         if let Some(call) = status.stuck_in {
             return Some(format!("this node is stuck in {call}"));
         }
+        if self.etcd_advice.is_some() && status.members.is_empty() {
+            return self.etcd_advice.clone();
+        }
         if let Some(notice) = status.notice {
             return Some(format!("this node {}", with_our_commands(&notice, self.own())));
         }
         self.store().is_err().then(|| NOT_CURRENT.into())
     }
 
-    /// A node's name and client address. The configuration takes precedence over what the node has
-    /// announced.
-    pub(crate) fn name_and_http(&self, id: NodeID) -> (String, String) {
-        if let Some(node) = self.config().nodes.iter().find(|node| NodeID(node.id) == id) {
-            return (node.name.clone(), node.http.clone());
+    /// A node's name and client addresses. If the configuration has those, it takes precedence over
+    /// what the node has announced.
+    pub(crate) fn describe(&self, id: NodeID) -> NodeConfig {
+        let configured = self.config().nodes.iter().find(|node| NodeID(node.id) == id);
+        let unknown = || NodeConfig { name: format!("node{id}"), ..NodeConfig::default() };
+        let mut node = configured.cloned().unwrap_or_else(unknown);
+        let record = self.store().ok().and_then(|it| it.nodes().get(&u64::from(id)).cloned());
+        if let Some(record) = record.filter(|it| node.http.is_empty() && !it.name.is_empty()) {
+            node.name = record.name;
+            node.http = record.http;
+            node.client_urls = record.client_urls.into_iter().flat_map(Url::try_from).collect();
         }
-        let store = self.store().ok();
-        match store.as_ref().and_then(|store| store.nodes().get(&u64::from(id))) {
-            Some(node) if !node.name.is_empty() => (node.name.clone(), node.http.clone()),
-            _ => (format!("node{id}"), String::new()),
-        }
+        node
     }
 
     /// The status that a member reports, or `None` if it does not answer.

@@ -11,7 +11,7 @@
 //! `database.rs`).
 
 use crate::api::{Client, RpcResult, Server, client_of};
-use crate::config::is_address;
+use crate::config::{id_at, is_address};
 use crate::database::{Failure, own_command};
 use crate::proto::etcdserverpb::cluster_server::Cluster;
 use crate::proto::etcdserverpb::{
@@ -40,19 +40,16 @@ impl Caller {
 
 impl Server {
     fn members(&self) -> Vec<Member> {
-        let scheme = |has_tls: bool| if has_tls { "https" } else { "http" };
-        let tls = self.database.config().tls.as_ref();
-        let raft_scheme = scheme(tls.is_some());
-        let http_scheme = scheme(tls.is_some_and(|tls| tls.clients));
+        let config = self.database.config();
+        let raft_scheme = if config.tls.is_some() { "https" } else { "http" };
         let mut members = Vec::new();
         for (id, member) in self.database.node_status().unwrap_or_default().members {
-            let (name, http) = self.database.name_and_http(id);
-            let client_url = (!http.is_empty()).then(|| format!("{http_scheme}://{http}"));
+            let node = self.database.describe(id);
             members.push(Member {
                 id: id.into(),
-                name,
+                name: node.name.clone(),
                 peer_ur_ls: vec![format!("{raft_scheme}://{}", member.address)],
-                client_ur_ls: client_url.into_iter().collect(),
+                client_ur_ls: config.client_urls(&node).iter().map(ToString::to_string).collect(),
                 is_learner: !member.is_voter,
             });
         }
@@ -123,20 +120,22 @@ impl Server {
     }
 
     /// Chooses the ID for a new member at `raft`: the one in the configuration if the address is
-    /// listed there, and otherwise the next free one.
+    /// listed there, and otherwise the next free one, except with etcd's flags.
     fn id_for(&self, raft: &str) -> Result<u64, Status> {
         self.check_unused(raft, None)?;
         let members = self.members();
         let nodes = &self.database.config().nodes;
-        let Some(node) = nodes.iter().find(|node| node.raft == raft) else {
+        let derived = self.database.config().replaces_etcd.then(|| id_at(raft));
+        let listed = nodes.iter().find(|node| node.raft == raft).map(|node| node.id);
+        let Some(id) = derived.or(listed) else {
             let configured = nodes.iter().map(|node| node.id);
             let greatest = members.iter().map(|member| member.id).chain(configured).max();
             return Ok(greatest.unwrap_or_default().saturating_add(1));
         };
-        if members.iter().any(|member| member.id == node.id) {
+        if members.iter().any(|member| member.id == id) {
             return Err(Status::failed_precondition("etcdserver: member ID already exist"));
         }
-        Ok(node.id)
+        Ok(id)
     }
 
     /// Adds a running node, or changes its address or whether it votes.

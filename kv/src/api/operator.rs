@@ -4,8 +4,8 @@
 use crate::api::{RpcResult, Server, client_of};
 use crate::backup::unpack;
 use crate::proto::etcdserverpb::{Empty, StatusResponse};
-use crate::proto::kv::BackupPiece;
 use crate::proto::kv::operator_server::Operator;
+use crate::proto::kv::{BackupPiece, FoundersResponse};
 use crate::store::Access;
 use little_raft_node::{Bootstrap, CallError};
 use std::io;
@@ -79,6 +79,13 @@ impl Operator for Arc<Server> {
             bootstrap = bootstrap.from_backup(backup.path());
         }
         self.run_bootstrap(bootstrap).await
+    }
+
+    async fn founders(&self, request: Request<Empty>) -> RpcResult<FoundersResponse> {
+        Access::default().check_root(&client_of(&request)?.caller)?;
+        let founders = self.database.config().nodes.iter().filter(|node| !node.joining);
+        let founders = founders.map(|node| node.id).collect();
+        Ok(Response::new(FoundersResponse { id: self.database.own().id, founders }))
     }
 
     async fn bootstrap_in_place(&self, request: Request<Empty>) -> RpcResult<Empty> {

@@ -2,9 +2,11 @@
 //! nodes already have.
 
 use crate::cli::client::{Client, Repeat};
+use crate::cli::cluster::STATUS_TIMEOUT;
 use crate::cli::failure::Failure;
 use crate::cli::output::{Output, spinner};
 use clap::Args;
+use futures_util::future::join_all;
 use futures_util::stream::{self, Stream, StreamExt};
 use kv::proto::etcdserverpb::Empty;
 use kv::proto::health::CheckRequest;
@@ -47,6 +49,22 @@ fn pieces(file: Arc<File>) -> impl Stream<Item = BackupPiece> {
     stream::iter(std::iter::once(BackupPiece::default()).chain(rest))
 }
 
+/// Finds the node whose list of founders covers most of the nodes that the operator has named.
+/// The lists need not agree: kubeadm only tells each node about those that joined before it.
+async fn choose_founder(client: &Client) -> Option<Client> {
+    let ask = client.each().map(async |node| {
+        let mut quick = node.clone();
+        quick.timeout = quick.timeout.min(STATUS_TIMEOUT);
+        let list = quick.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::founders);
+        Some((node, list.await.ok()?))
+    });
+    let mut answers: Vec<_> = join_all(ask).await.into_iter().flatten().collect();
+    answers.retain(|(_, list)| list.founders.contains(&list.id));
+    let named: Vec<u64> = answers.iter().map(|(_, list)| list.id).collect();
+    let missing = |ids: &[u64]| named.iter().filter(|id| !ids.contains(id)).count();
+    answers.into_iter().min_by_key(|(_, list)| missing(&list.founders)).map(|(node, _)| node)
+}
+
 pub(crate) async fn bootstrap(
     client: &Client, output: Output, bootstrap: Bootstrap,
 ) -> Result<(), Failure> {
@@ -59,6 +77,8 @@ pub(crate) async fn bootstrap(
     client
         .call(Repeat::Yes, CheckRequest::default(), HealthClient::new, HealthClient::check)
         .await?;
+    let founder = choose_founder(client).await;
+    let client = founder.as_ref().unwrap_or(client);
     let progress = spinner("{spinner} bootstrapping");
     let in_place = bootstrap.in_place;
     let send = async |node: &mut OperatorClient<_>, request: Request<Option<Arc<File>>>| {

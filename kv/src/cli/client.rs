@@ -143,6 +143,12 @@ impl Client {
         Ok(client)
     }
 
+    /// One client for each of the nodes.
+    pub(crate) fn each(&self) -> impl Iterator<Item = Client> {
+        let only = |node| Client { nodes: vec![node], preferred: Arc::default(), ..self.clone() };
+        self.nodes.iter().cloned().map(only)
+    }
+
     /// A client for requests that copy the whole store, such as adding a member or writing a
     /// backup. It waits a long time for each answer, but starts no new attempt once `timeout` has
     /// passed.

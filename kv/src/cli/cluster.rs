@@ -22,7 +22,7 @@ use tempfile::NamedTempFile;
 
 /// How long we wait for a node's status. We ask the nodes in turn, so a dead one must not hold us
 /// up for long.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often `members add` and `backup` print their progress. This is a matter of taste.
 const REPORT_PERIOD: Duration = Duration::from_secs(2);
 

@@ -84,8 +84,7 @@ fn config(listeners: &[TcpListener], dir: &Path) -> Result<Config, Failure> {
             id,
             raft: raft.local_addr()?.to_string(),
             http: listener.local_addr()?.to_string(),
-            metrics: None,
-            joining: false,
+            ..NodeConfig::default()
         });
         chosen.push(raft);
     }

@@ -96,6 +96,7 @@ impl<'a> Wanted<'a> {
             )));
         }
         hosts.extend(["localhost".to_string(), "127.0.0.1".to_string()]);
+        hosts.retain(|host| !host.is_empty());
         hosts.sort();
         hosts.dedup();
         Ok(Wanted { file: name, common_name: name, hosts })

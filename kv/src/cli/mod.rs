@@ -4,6 +4,7 @@ mod bootstrap;
 mod client;
 mod cluster;
 mod demo;
+mod etcd;
 mod failure;
 mod guard;
 mod import;
@@ -93,6 +94,8 @@ enum Command {
             in flight and hands over leadership.\n\
             Set RUST_LOG=debug for more detailed logs.")]
     Serve(serve::Serve),
+    /// Run a node with etcd's flags and ETCD_* variables, as kv also does under the name etcd
+    Etcd(etcd::Etcd),
     /// Write a configuration, certificates and a root token for a new cluster
     #[command(after_help = "\
             Examples:\n\
@@ -107,8 +110,8 @@ enum Command {
             Examples:\n\
             \x20 kv bootstrap\n\
             \x20 kv bootstrap --from monday.backup\n\n\
-            The members are taken from the configuration of the node that answers, leaving out \
-            those with `joining: true`.")]
+            The members are taken from the configuration of one of --nodes, leaving out those \
+            with `joining: true`. If their lists differ, name all nodes.")]
     Bootstrap(bootstrap::Bootstrap),
     /// Run three nodes in this process, with their data in a temporary directory
     Demo(demo::Demo),
@@ -180,15 +183,17 @@ enum Command {
 
 /// Parses the arguments, runs the command, and returns its exit code.
 pub(crate) fn run() -> ExitCode {
-    let arguments = Arguments::parse();
-    let level = match arguments.command {
+    let arguments = Arguments::parse_from(etcd::arguments());
+    let level = match &arguments.command {
+        Command::Etcd(etcd) => etcd.log_level(),
         Command::Serve(_) => "info",
         _ => "error",
     };
     let logger = little_raft_cli::init_logger(level);
     let output = arguments.shared.output;
     let threads = match &arguments.command {
-        Command::Serve(serve) => serve.client_threads(),
+        Command::Serve(serve) => serve.threads.client_threads(),
+        Command::Etcd(etcd) => etcd.threads.client_threads(),
         _ => 1,
     };
     let runtime = match runtime(threads) {
@@ -235,6 +240,7 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
     let client = || Client::new(&nodes, timeout, &tls, token);
     match arguments.command {
         Command::Serve(arguments) => serve::serve(arguments).await,
+        Command::Etcd(arguments) => etcd::etcd(arguments).await,
         Command::Init(arguments) => init::init(arguments),
         Command::Bootstrap(arguments) => bootstrap::bootstrap(&client()?, output, arguments).await,
         Command::Demo(arguments) => demo::demo(arguments).await,

@@ -30,12 +30,18 @@ pub(crate) struct Serve {
     /// their disks, you silently get a new, empty cluster
     #[arg(long, env = "KV_BOOTSTRAP")]
     bootstrap: bool,
+    #[command(flatten)]
+    pub(crate) threads: Threads,
+}
+
+#[derive(Args)]
+pub(crate) struct Threads {
     /// How many threads serve the connections of clients [default: half of the cores]
     #[arg(long, env = "KV_CLIENT_THREADS", value_name = "N", value_parser = value_parser!(u16).range(1..=1024))]
     client_threads: Option<u16>,
 }
 
-impl Serve {
+impl Threads {
     /// By default, we leave half of the cores to the node's own threads and to reads from the disk.
     pub(crate) fn client_threads(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -47,20 +53,27 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     let mut config = load(&serve.config)?;
     config.bootstraps = serve.bootstrap;
     let name = choose_node(&mut config, serve.name)?;
-    let own = config.node(&name).map_err(|error| Failure::usage(error.to_string()))?;
-    let http = own.http.clone();
-    let scheme = if config.tls.as_ref().is_some_and(|tls| tls.clients) { "https" } else { "http" };
+    run_node(config, &name).await
+}
+
+/// Runs the node `name` until a signal stops it.
+pub(crate) async fn run_node(config: Config, name: &str) -> Result<(), Failure> {
+    let own = config.node(name).map_err(|error| Failure::usage(error.to_string()))?;
+    let Some(url) = config.client_urls(own).into_iter().next() else {
+        return Err(Failure::usage(format!("{name} needs `http` in its own configuration")));
+    };
+    let listeners = config.listeners(own);
     // Resolving may block until our name appears in DNS. That is fine: nothing else is running yet,
     // and a signal still kills the process.
     let resolve = |address: &str| {
-        resolve_own(&config.listen_address(address)).map_err(|error| {
+        resolve_own(address).map_err(|error| {
             Failure::usage(format!(
                 "cannot listen on {address}: {error}; correct the address, or set `listen`"
             ))
         })
     };
-    resolve(&own.raft)?;
-    let listener = listen(&resolve(&http)?.to_string()).await?;
+    resolve(&listeners.raft[0])?;
+    let listener = listen(&resolve(&listeners.http[0].address)?.to_string()).await?;
     let stop = stop_signal()?;
     limit_shutdown(&config)?;
     little_raft_cli::raise_file_limit();
@@ -70,12 +83,12 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
              reach the Raft port can pose as a node"
         );
     }
-    let database = Database::start(config, &name)
+    let database = Database::start(config, name)
         .await
         .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;
     // This goes to standard output rather than the log, so that scripts can wait for it. We don't wait
     // ourselves, because that may be a full pipe.
-    let banner = format!("{name} serves clients at {scheme}://{http}/; press Ctrl-C to stop");
+    let banner = format!("{name} serves clients at {url}/; press Ctrl-C to stop");
     std::thread::spawn(move || println!("{banner}"));
     if let Err(error) = notify_systemd() {
         log::warn!("cannot tell systemd that the node has started: {error}");

@@ -8,6 +8,8 @@
 
 use crate::api::{Client, Server};
 use crate::budget::{Account, CONNECTION_WINDOW, REQUEST_WINDOW};
+use crate::compaction::{self, compact_by_revisions};
+use crate::config::{Listen, Url};
 use crate::database::Database;
 use crate::http::body::{Outgoing, PIECE};
 use crate::http::cork::{Corked, Socket};
@@ -16,6 +18,7 @@ use crate::http::{Audience, Port};
 use crate::space::report_space;
 use crate::status::probe_members;
 use crate::tls;
+use futures_util::future::join_all;
 use hyper::Version;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -104,28 +107,34 @@ impl Drop for Busy {
 /// Serves clients until `stop` resolves or the node fails. It then finishes the requests in flight
 /// and shuts the node down, handing over leadership first.
 ///
+/// `listener` is bound to the first of the node's client addresses, and we bind the others.
+///
 /// # Errors
-/// Fails if the metrics address is in use, or with the error that stopped the node.
+/// Fails if one of those is in use, or with the error that stopped the node.
 pub async fn serve(
     database: Arc<Database>, listener: TcpListener, stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let monitoring = listen_for_monitoring(&database).await?;
     let server = Server::new(database.clone());
     let port = Arc::new(Port::new(server.clone()));
     let connections = Arc::new(Connections::new());
+    let Listen { http, metrics, .. } = database.config().listeners(database.own());
+    let mut loops = vec![accept(listener, &http[0], Audience::Clients, &port, &connections)];
+    for (urls, audience) in [(&http[1..], Audience::Clients), (&metrics, Audience::Monitoring)] {
+        for url in urls {
+            loops.push(accept(bind(url).await?, url, audience, &port, &connections));
+        }
+    }
     tokio::spawn(report_space(database.clone()));
+    tokio::spawn(compact_by_revisions(database.clone(), compaction::PERIOD));
     tokio::spawn(probe_members(database.clone()));
     // These checks have to run on the threads that serve clients, so that they slow down with them.
     let checks = tokio::spawn(check_regularly(server.clone(), connections.clone()));
     tokio::select! {
         () = stop => {}
-        () = accept(Some(&listener), Audience::Clients, &port, &connections) => {}
-        () = accept(monitoring.as_ref(), Audience::Monitoring, &port, &connections) => {}
+        _ = join_all(loops) => {}
         // The checks only end once the node has stopped, so this is how we notice that it failed.
         _ = checks => {}
     }
-    drop(listener);
-    drop(monitoring);
     // This ends all streams now, and closes each connection after its last response.
     server.is_stopping.send_replace(true);
     let max_wait = database.config().request_timeout + LAST_REQUESTS;
@@ -136,24 +145,18 @@ pub async fn serve(
     database.stop().await
 }
 
-async fn listen_for_monitoring(database: &Database) -> io::Result<Option<TcpListener>> {
-    let Some(address) = &database.own().metrics else { return Ok(None) };
-    let address = database.config().monitoring_address(address);
-    TcpListener::bind(&address).await.map(Some).map_err(|error| {
-        let reason = format!(
-            "cannot listen for monitoring on {address}: {error}; stop whatever is using that \
-             address, or change `metrics` in the configuration"
-        );
-        io::Error::new(error.kind(), reason)
+async fn bind(url: &Url) -> io::Result<TcpListener> {
+    TcpListener::bind(&url.address).await.map_err(|error| {
+        let advice = "stop whatever is using that address, or choose another one";
+        io::Error::new(error.kind(), format!("cannot listen on {url}: {error}; {advice}"))
     })
 }
 
-/// Accepts connections in an endless loop. Without a listener, it never resolves either.
+/// Accepts connections in an endless loop.
 async fn accept(
-    listener: Option<&TcpListener>, audience: Audience, port: &Arc<Port>,
+    listener: TcpListener, url: &Url, audience: Audience, port: &Arc<Port>,
     connections: &Arc<Connections>,
 ) {
-    let Some(listener) = listener else { return std::future::pending().await };
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -187,6 +190,7 @@ async fn accept(
         let accepted = Accepted {
             port: port.clone(),
             audience,
+            has_tls: url.has_tls,
             activity: activity.clone(),
             account: account.clone(),
         };
@@ -213,6 +217,7 @@ async fn accept(
 struct Accepted {
     port: Arc<Port>,
     audience: Audience,
+    has_tls: bool,
     activity: Arc<Activity>,
     account: Arc<Account>,
 }
@@ -220,15 +225,15 @@ struct Accepted {
 impl Accepted {
     async fn serve(&self, stream: TcpStream) -> io::Result<()> {
         let database = &self.port.server.database;
-        let files = database.config().tls.as_ref();
-        let files = files.filter(|files| files.clients && self.audience == Audience::Clients);
-        let Some((tls, files)) = database.tls().zip(files) else {
+        let Some(current) = database.client_tls.as_ref().filter(|_| self.has_tls) else {
             return self.serve_requests(stream, None).await;
         };
-        let (stream, subject) = tls::accept(tls, files.require_client_certificates, stream).await?;
+        let (stream, subject) = tls::accept(current(), stream).await?;
         let Some(subject) = subject else { return self.serve_requests(stream, None).await };
         let validity = subject.expires_at.duration_since(SystemTime::now()).unwrap_or_default();
-        let serving = self.serve_requests(stream, subject.common_name.as_deref());
+        let files = database.config().client_tls.as_ref();
+        let user = subject.common_name.filter(|_| files.is_none_or(|it| !it.ignore_common_names));
+        let serving = self.serve_requests(stream, user.as_deref());
         timeout(validity, serving)
             .await
             .map_err(|_| io::Error::other("its certificate has expired"))?

@@ -50,7 +50,7 @@ pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
     if let Some(Err(reason)) = server.database.node_status().map(|status| status.health()) {
         return Err(Status::unavailable(format!("this node {reason}")));
     }
-    let (leader, _) = server.database.name_and_http(NodeID(leader));
+    let leader = server.database.describe(NodeID(leader)).name;
     Ok(json_response(&json!({ "ready": true, "leader": leader })))
 }
 

@@ -18,7 +18,7 @@ mod silence;
 pub use connections::serve;
 
 use crate::api::{Client, Server};
-use crate::config::MAX_TRANSACTION;
+use crate::config::{MAX_TRANSACTION, NodeConfig};
 use crate::proto::GRPC_PREFIX;
 use crate::proto::etcdserverpb::kv_server::KvServer;
 use body::{Framing, receive};
@@ -63,7 +63,7 @@ const MONITORING_PATHS: [&str; 6] =
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Audience {
     Clients,
-    /// Only health and metrics, without TLS.
+    /// Only health and metrics.
     Monitoring,
 }
 
@@ -256,7 +256,7 @@ impl Port {
         drop(store);
         let members = database.node_status().unwrap_or_default().members;
         let ask = members.into_keys().map(async |id| {
-            let (name, http) = database.name_and_http(id);
+            let NodeConfig { name, http, .. } = database.describe(id);
             json!({ "id": id, "name": name, "http": http, "status": database.status_of(id).await })
         });
         let nodes = join_all(ask).await;

@@ -50,5 +50,6 @@ pub(super) fn check_if_from_browser(parts: &Parts, config: &Config) -> Result<()
 fn is_known_host(host: &str, config: &Config) -> bool {
     let name = without_port(host);
     let is_ip = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    is_ip || !name.contains('.') || config.nodes.iter().any(|node| without_port(&node.http) == name)
+    let mut urls = config.nodes.iter().flat_map(|node| config.client_urls(node));
+    is_ip || !name.contains('.') || urls.any(|url| without_port(&url.address) == name)
 }

@@ -74,6 +74,10 @@ impl Operator for ScriptedNode {
         Err(self.failure.clone())
     }
 
+    async fn founders(&self, _: Request<Empty>) -> RpcResult<kv::proto::kv::FoundersResponse> {
+        Err(self.failure.clone())
+    }
+
     async fn bootstrap_in_place(&self, _: Request<Empty>) -> RpcResult<Empty> {
         Err(self.failure.clone())
     }

@@ -5,6 +5,7 @@ mod cli;
 mod common;
 mod config;
 mod conformance;
+mod etcd_flags;
 mod exit_codes;
 mod formats;
 mod http;

@@ -25,12 +25,12 @@ use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
-struct Ca {
+pub(crate) struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
 impl Ca {
-    fn new() -> Ca {
+    pub(crate) fn new() -> Ca {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
@@ -46,7 +46,7 @@ impl Ca {
         self.write(dir, &params);
     }
 
-    fn write(&self, dir: &Path, params: &CertificateParams) {
+    pub(crate) fn write(&self, dir: &Path, params: &CertificateParams) {
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         std::fs::write(dir.join("ca.pem"), self.issuer.pem()).unwrap();
@@ -55,7 +55,7 @@ impl Ca {
     }
 
     /// Connects with a user's certificate, or without any.
-    fn connect(&self, address: &str, user: Option<&str>) -> Channel {
+    pub(crate) fn connect(&self, address: &str, user: Option<&str>) -> Channel {
         let params = user.map(|user| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, user);
@@ -78,7 +78,7 @@ impl Ca {
     }
 }
 
-async fn try_put(channel: Channel) -> Result<(), Code> {
+pub(crate) async fn try_put(channel: Channel) -> Result<(), Code> {
     KvClient::new(channel).put(put("a", 0)).await.map(drop).map_err(|status| status.code())
 }
 
@@ -89,6 +89,7 @@ fn files_in(dir: &Path) -> Tls {
         key: dir.join("node.key"),
         clients: true,
         require_client_certificates: true,
+        allow_missing_usage: false,
     }
 }
 

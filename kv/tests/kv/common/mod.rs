@@ -28,14 +28,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn node_config(id: usize) -> NodeConfig {
     let raft = free_address();
     let http = free_address();
-    NodeConfig {
-        name: format!("node{id}"),
-        id: id as u64,
-        raft,
-        http,
-        metrics: None,
-        joining: false,
-    }
+    NodeConfig { name: format!("node{id}"), id: id as u64, raft, http, ..NodeConfig::default() }
 }
 
 /// A cluster whose nodes serve clients.

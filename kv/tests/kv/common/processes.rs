@@ -129,12 +129,18 @@ impl Processes {
     }
 
     fn spawn_command(&mut self, index: usize, mut command: Command) {
+        command.args(["serve", "--name", &format!("node{}", index + 1), "--config"]);
+        command.arg(self.config(index));
+        self.spawn_as_is(index, command);
+    }
+
+    /// Starts a node with a command that already has its arguments.
+    pub(crate) fn spawn_as_is(&mut self, index: usize, mut command: Command) {
         // The default depends on the machine, and in-process tests cover the case of one thread.
         command.env("KV_CLIENT_THREADS", "3");
         let log = self.dir.path().join(format!("node{}.log", index + 1));
         let log = File::options().create(true).append(true).open(log).unwrap();
-        command.args(["serve", "--name", &format!("node{}", index + 1), "--config"]);
-        command.arg(self.config(index)).env("RUST_LOG", "info").stdin(Stdio::null());
+        command.env("RUST_LOG", "info").stdin(Stdio::null());
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         self.children[index] = Some(child);
     }
