@@ -111,7 +111,8 @@ impl Flags {
                 Some("peer") => format!("peer-{key}"),
                 _ => key.clone(),
             };
-            match rule_for(&flag) {
+            // The sample file of etcd 3.5 has `enable-v2: true`, which etcd 3.6 ignores as well.
+            match rule_for(&flag).filter(|rule| rule.name != "enable-v2") {
                 Some(rule) => self.set(&rule, &value)?,
                 None if side.is_some() && !value.is_empty() => {
                     return Err(format!("kv cannot honour the setting {flag}; remove it"));

@@ -119,7 +119,7 @@ fn the_command_lines_of_compose_files() {
 #[test]
 fn a_configuration_file_replaces_flags_and_variables() {
     let file = "name: a\nwal-dir:\nproxy: off\nlisten-client-urls: https://0.0.0.0:1\n\
-                cipher-suites: [A, B]\nwatch-progress-notify-interval: 2000000000\n\
+                cipher-suites: [A, B]\nenable-v2: true\nwatch-progress-notify-interval: 2000000000\n\
                 client-transport-security: { cert-file: c, key-file: k, auto-tls: false }\n";
     let flags = "--name a --listen-client-urls https://0.0.0.0:1 --cipher-suites A,B
                  --watch-progress-notify-interval 2s --cert-file c --key-file k";
