@@ -11,7 +11,7 @@ and the hashes of all nodes are compared. One watch per node runs throughout, re
 each event exactly once. Exits with 0 if nothing differs, 1 if something does, and 2 if it could not run.
 
 Left out on purpose: the order of ties in a sort, a limit with a sort target but no order (etcd cuts before it sorts),
-which of two errors of a write is reported, and what kv's README lists as different.
+which of two errors of a write is reported, and what docs/compatibility.md lists as different.
 """
 import collections, itertools, sys, threading
 sys.dont_write_bytecode = True
@@ -147,7 +147,7 @@ def a_txn(is_inner=False):
     def steps():
         chosen = [step() for _ in range(rng.randrange(4))]
         if not is_inner and maybe(0.25):
-            # kv refuses an inner put of a key that is deleted, as its README says.
+            # kv refuses an inner put of a key that is deleted, as docs/compatibility.md says.
             chosen = [it for it in chosen if "request_delete_range" not in it] + [{"request_txn": a_txn(True)}]
         return chosen
     return {"compare": [a_compare() for _ in range(rng.randrange(3))], "success": steps(), "failure": steps()}

@@ -5,7 +5,7 @@
 #     --from-file=cluster.yaml --from-file=ca.pem --from-file=replica.pem --from-file=replica.key
 #
 # Clients connect to https://kv.default.svc:2379. The replicas only become ready once you have run
-# `kv bootstrap`. kv's README shows how to do that, and how to grow, shrink and restore the cluster.
+# `kv bootstrap`. docs/deployment.md shows that, and how to grow, shrink and restore the cluster.
 apiVersion: v1
 kind: Service
 metadata: { name: kv }

@@ -3,7 +3,7 @@
 //! A thousand clients may each ask for a 40 MB list, and then never read it. So before we read a
 //! large request or build a large response, we reserve its size from a [`Share`] of the budget,
 //! waiting in line if necessary. The resulting [`Charge`] travels with the bytes, and gives the
-//! memory back when they are dropped. The README lists the shares and their sizes.
+//! memory back when they are dropped. `docs/operations.md` lists the shares and their sizes.
 //!
 //! A request always takes its shares in the same order (requests, responses, writes), so waiting
 //! cannot deadlock.

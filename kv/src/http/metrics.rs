@@ -1,5 +1,5 @@
 //! `GET /metrics`, and the metrics that we record for each request. We use etcd's names, so that
-//! its dashboards and alerts work. The README explains the few whose meaning differs.
+//! its dashboards and alerts work. `docs/operations.md` explains the few whose meaning differs.
 
 use crate::api::Server;
 use crate::http::gateway::grpc_methods;

@@ -215,7 +215,7 @@ impl Port {
             "/command" => ("/command", "POST"),
             "/cluster/status" => ("/cluster/status", "GET"),
             _ => {
-                let message = format!("there is nothing at {path}; kv's README lists the paths");
+                let message = format!("there is nothing at {path}; kv's manual lists the paths");
                 return (UNKNOWN, Err(Status::not_found(message)));
             }
         };

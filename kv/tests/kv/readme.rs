@@ -1,5 +1,5 @@
-//! Checks that the commands in README.md print what it says, and that its sample configuration
-//! shows the real defaults.
+//! Checks that the commands in README.md print what it says, and that the sample configuration
+//! in docs/deployment.md shows the real defaults.
 //!
 //! In the expected output, `…` matches any text within a line, or any number of lines if it stands
 //! alone.
@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 const README: &str = include_str!("../../README.md");
+const DEPLOYMENT: &str = include_str!("../../docs/deployment.md");
 const PROGRAM: &str = env!("CARGO_BIN_EXE_kv");
 
 /// The README's commands, each with its expected output.
@@ -121,7 +122,7 @@ fn the_commands_print_what_the_readme_shows() {
 
 #[test]
 fn the_configuration_has_the_defaults() {
-    let (_, block) = README.split_once("## Configuration").unwrap();
+    let (_, block) = DEPLOYMENT.split_once("## Configuration").unwrap();
     let (_, block) = block.split_once("```yaml\n").unwrap();
     let config = Config::parse(block.split_once("```").unwrap().0).unwrap();
     assert_eq!(config.limits, Limits::default());
