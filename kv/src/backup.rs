@@ -1,30 +1,22 @@
-//! Backup files: how we frame them for download, verify them, and build one from etcd's data.
-//!
-//! A backup is in the node's own format, but we want `etcdctl snapshot save` to download it, and
-//! that tool checks the length of what it receives. So a downloaded backup has a trailer, which we
-//! strip again before the node reads the file:
-//!
-//! ```text
-//! backup │ zeros │ length of the backup (8 bytes) │ SHA-256 of everything before (32 bytes)
-//! └──────────── a multiple of 512 bytes ──────────┘
-//! ```
+//! Backup files, which are in the node's own format: how we verify one, and how we build one from
+//! etcd's data.
 
+use crate::config::MAX_TRANSACTION;
 use crate::database::own_command;
 use crate::proto::etcdserverpb::{KeyValue, LeaseGrantRequest};
-use crate::proto::kv::Import;
 use crate::proto::kv::command::Action;
+use crate::proto::kv::{Import, Outcome, outcome};
 use crate::store::{DurableStore, DurableStoreClient, Retention};
-use aws_lc_rs::digest;
 use little_raft_node::offline::Inspection;
 use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
 use little_raft_node::{Connect, Node, NodeID};
 use prost::Message;
 use std::fs::File;
-use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
+use std::io;
+use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tempfile::{NamedTempFile, TempDir};
+use tempfile::TempDir;
 
 /// [`BackupBuilder`] closes a batch of keys at this many bytes. That leaves room for one more large
 /// key within the 4 MB that a node accepts in a call.
@@ -33,61 +25,9 @@ const IMPORT_BYTES: usize = 1 << 20;
 const IMPORT_LEASES: usize = 10_000;
 /// How long one batch may take. Nothing else is waiting for it, so we are generous.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
-/// etcd's database files (bbolt) have this number right after the first page header. We look for it
-/// so that we can give a helpful error.
-const BBOLT_MAGIC: u32 = 0xED0C_DAED;
-const BBOLT_PAGE_HEADER: u64 = 16;
-
-/// `etcdctl snapshot save` only accepts a download whose length, without the checksum, is a
-/// multiple of this.
-const BACKUP_BLOCK: u64 = 512;
-const CHECKSUM: usize = 32;
-
-/// The padding and the length field for a backup of `length` bytes. The sender appends the
-/// checksum.
-pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
-    // The 8 bytes are for the length field.
-    let zeros = BACKUP_BLOCK - (length + 8) % BACKUP_BLOCK;
-    let mut trailer = vec![0; zeros as usize];
-    trailer.extend_from_slice(&length.to_le_bytes());
-    trailer
-}
-
-/// The length of a backup without its trailer. A file that does not end in a valid checksum is
-/// taken to have none, like those that `kv recover` and `kv import` write.
-fn length_without_trailer(mut file: &File) -> io::Result<u64> {
-    let mut magic = [0; 4];
-    let has_magic = file.read_exact_at(&mut magic, BBOLT_PAGE_HEADER).is_ok();
-    if has_magic && magic == BBOLT_MAGIC.to_le_bytes() {
-        return Err(io::Error::other(
-            "it is an etcd database; start etcd on it, and convert the data with `kv import \
-             FILE --from HOST:PORT`",
-        ));
-    }
-    let size = file.metadata()?.len();
-    let checked = size.saturating_sub(CHECKSUM as u64);
-    let mut context = digest::Context::new(&digest::SHA256);
-    let mut buffer = vec![0; 1 << 16];
-    let mut before_checksum = file.take(checked);
-    while let length @ 1.. = before_checksum.read(&mut buffer)? {
-        context.update(&buffer[..length]);
-    }
-    let mut checksum = Vec::new();
-    file.read_to_end(&mut checksum)?;
-    if context.finish().as_ref() != checksum || checked < 8 {
-        return Ok(size);
-    }
-    let mut length = [0; 8];
-    file.read_exact_at(&mut length, checked - 8)?;
-    Ok(u64::from_le_bytes(length).min(checked))
-}
-
-/// Strips the trailer, if there is one, by truncating `copy`.
-pub(crate) fn unpack(copy: NamedTempFile) -> io::Result<NamedTempFile> {
-    let length = length_without_trailer(&copy.reopen()?)?;
-    copy.as_file().set_len(length)?;
-    Ok(copy)
-}
+/// The number of actions in one batch. Each change to a role takes time in proportion to all roles,
+/// so a batch of very many could time out.
+const IMPORT_ACTIONS: usize = 1000;
 
 /// Verifies a backup, or the data directory of a stopped node, without changing it.
 ///
@@ -109,16 +49,25 @@ pub fn inspect(path: &Path) -> io::Result<Inspection> {
         }
         return Ok(inspection);
     }
-    let mut copy = NamedTempFile::new_in(&scratch)?;
-    io::copy(&mut File::open(path)?, &mut copy)?;
-    let plain = unpack(copy)?;
-    let inspection = little_raft_node::offline::inspect::<DurableStore>(plain.path())?;
+    // We read the backup twice, and `path` may be a pipe.
+    let copy = scratch.path().join("backup");
+    io::copy(&mut File::open(path)?, &mut File::create(&copy)?)?;
+    let inspection = little_raft_node::offline::inspect::<DurableStore>(&copy)?;
     // This loads the backup and migrates it to this release's version.
-    little_raft_node::offline::try_migration::<DurableStore>(plain.path())?;
+    little_raft_node::offline::try_migration::<DurableStore>(&copy)?;
     Ok(inspection)
 }
 
-/// Builds a backup from keys and leases that come from another system, for `kv import`.
+/// The error for a key that no configuration would let a client write.
+pub fn too_large(kv: &KeyValue) -> io::Error {
+    io::Error::other(format!(
+        "writing the key {} takes more than the {MAX_TRANSACTION} bytes that kv accepts, so it \
+         could never be updated. Shrink or delete it in etcd, and try again",
+        String::from_utf8_lossy(&kv.key).escape_debug().take(100).collect::<String>()
+    ))
+}
+
+/// Builds a backup from data that comes from another system.
 ///
 /// Rather than write the format a second time, we run a private single-node cluster, feed it the
 /// data, and ask it for a backup. Its data lives in a temporary directory next to the backup.
@@ -127,6 +76,9 @@ pub struct BackupBuilder {
     client: DurableStoreClient,
     file: PathBuf,
     revision: i64,
+    /// The next batch of keys, and its size.
+    keys: Vec<KeyValue>,
+    bytes: usize,
     _dir: TempDir,
 }
 
@@ -154,7 +106,8 @@ impl BackupBuilder {
             .transport(NoPeers)
             .start()?;
         let client = node.client().with_timeout(IMPORT_TIMEOUT);
-        Ok(BackupBuilder { node, client, file: file.to_path_buf(), revision, _dir: dir })
+        let file = file.to_path_buf();
+        Ok(BackupBuilder { node, client, file, revision, keys: Vec::new(), bytes: 0, _dir: dir })
     }
 
     /// Adds leases, with their TTLs in seconds. Each ID may only be added once.
@@ -168,43 +121,57 @@ impl BackupBuilder {
         Ok(())
     }
 
-    /// Adds keys, keeping their revisions. Add their leases first.
+    /// Adds a key, keeping its revisions. Add its lease first.
     ///
     /// # Errors
-    /// Fails if the temporary node cannot write its log, and may fail if a key and its value exceed
-    /// 3 MB.
-    pub async fn add_keys(&self, keys: Vec<KeyValue>) -> io::Result<()> {
-        let mut part = Import::default();
-        let mut bytes = 0;
-        for key in keys {
-            bytes += key.encoded_len();
-            part.keys.push(key);
-            if bytes >= IMPORT_BYTES {
-                self.add(std::mem::take(&mut part)).await?;
-                bytes = 0;
-            }
+    /// Fails if the temporary node cannot write its log, or if the key is too large for kv.
+    pub async fn add_key(&mut self, kv: KeyValue) -> io::Result<()> {
+        if kv.key.len() + kv.value.len() > MAX_TRANSACTION {
+            return Err(too_large(&kv));
         }
-        self.add(part).await
+        self.bytes += kv.encoded_len();
+        self.keys.push(kv);
+        if self.bytes >= IMPORT_BYTES { self.flush_keys().await } else { Ok(()) }
+    }
+
+    async fn flush_keys(&mut self) -> io::Result<()> {
+        self.bytes = 0;
+        let keys = take(&mut self.keys);
+        self.add(Import { keys, ..Import::default() }).await
     }
 
     async fn add(&self, part: Import) -> io::Result<()> {
-        let command = own_command(Action::Import(Import { revision: self.revision, ..part }));
-        let no_history = Retention { milliseconds: 0, quota_bytes: 0 };
-        let call = self.client.apply(vec![command.encode_to_vec().into()], no_history);
-        tokio::select! {
-            result = call => result.map(drop).map_err(io::Error::other),
-            // If the disk is full, the node stops, and the call would only time out.
-            Err(error) = self.node.stopped() => Err(error.into()),
+        self.apply(vec![Action::Import(Import { revision: self.revision, ..part })]).await
+    }
+
+    /// Applies actions as root, and fails if the store refuses any of them.
+    pub(crate) async fn apply(&self, actions: Vec<Action>) -> io::Result<()> {
+        let largest = actions.iter().map(Action::encoded_len).max().unwrap_or(1);
+        for batch in actions.chunks((IMPORT_BYTES / largest).clamp(1, IMPORT_ACTIONS)) {
+            let commands = batch.iter().map(|it| own_command(it.clone()).encode_to_vec().into());
+            let no_history = Retention { milliseconds: 0, quota_bytes: 0 };
+            let call = self.client.apply(commands.collect(), no_history);
+            let outcomes = tokio::select! {
+                result = call => result.map_err(io::Error::other)?,
+                // If the disk is full, the node stops, and the call would only time out.
+                Err(error) = self.node.stopped() => return Err(error.into()),
+            };
+            for outcome in outcomes {
+                if let Some(outcome::Result::Refusal(refusal)) = Outcome::decode(outcome)?.result {
+                    return Err(io::Error::other(refusal.message));
+                }
+            }
         }
+        Ok(())
     }
 
     /// Writes the backup file. This blocks the thread while it writes.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub async fn finish(self) -> io::Result<()> {
-        // Record the revision even if there were no keys.
-        self.add(Import::default()).await?;
+    pub async fn finish(mut self) -> io::Result<()> {
+        // This records the revision even if there were no keys.
+        self.flush_keys().await?;
         self.node.backup(&self.file)?;
         Ok(self.node.shutdown().await?)
     }

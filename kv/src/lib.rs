@@ -8,7 +8,7 @@
 //! 3. [`api`] implements etcd's gRPC services.
 //! 4. [`http`] serves them on the client port, along with JSON, metrics and the status page.
 //! 5. `budget`, `space` and `dispatcher` put bounds on memory, disk space and the cost of watches.
-//! 6. [`config`], [`backup`] and the program's `cli` can each be read on their own.
+//! 6. [`config`], [`backup`], [`snapshot`] and the program's `cli` can each be read on their own.
 //!
 //! The remaining modules are small helpers. Read `batches` along with [`database`], and look up
 //! `metrics`, [`proto`], `status` and `tls` when you come across them.
@@ -23,6 +23,7 @@ mod dispatcher;
 pub mod http;
 mod metrics;
 pub mod proto;
+pub mod snapshot;
 mod space;
 mod stall;
 mod status;

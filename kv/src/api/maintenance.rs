@@ -10,7 +10,6 @@ use crate::api::cluster::change_error;
 use crate::api::{
     Client, NO_LEADER, ResponseStream, RpcResult, Server, client_of, run_blocking, until,
 };
-use crate::backup::backup_trailer;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::maintenance_server::Maintenance;
 use crate::proto::etcdserverpb::{
@@ -21,6 +20,7 @@ use crate::proto::health::check_response::Status as Health;
 use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
 use crate::proto::kv::command::Action;
+use crate::snapshot;
 use crate::status::is_learner;
 use crate::store::{Allowance, Span, Store};
 use aws_lc_rs::digest::{Context, SHA256};
@@ -30,7 +30,7 @@ use little_raft_node::status::{CatchUpStep, Member, MemberState, NodeStatus};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::io;
-use std::mem::take;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -38,6 +38,7 @@ use tempfile::TempDir;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
@@ -50,6 +51,9 @@ const BACKUP_STALL: Duration = Duration::from_secs(30);
 /// How often a backup that is waiting for its client checks whether the disk needs its space. That
 /// is about as often as `space.rs` measures the disk.
 const DISK_CHECK: Duration = Duration::from_millis(200);
+/// We stop writing a snapshot when the disk has less free space than this, so that it does not cause
+/// puts to be refused. The node does the same for a backup.
+const SNAPSHOT_RESERVE: u64 = 256 << 20;
 /// The size of each message of a backup, in bytes. etcd uses the same.
 const PIECE: usize = 32 << 10;
 
@@ -154,37 +158,54 @@ impl Server {
     }
 }
 
+/// `kv backup` asks for our own format, and etcd's clients expect theirs.
+pub(super) enum Format {
+    Kv,
+    Etcd,
+}
+
+/// Writes a snapshot in etcd's format. This blocks.
+fn write_snapshot(server: &Server, store: &Store, path: &Path) -> io::Result<()> {
+    let file = std::fs::File::create(path)?;
+    let has_root_token = server.database.config().root_token_sha256.is_some();
+    snapshot::write(store, has_root_token, &file, || {
+        let disk = rustix::fs::fstatvfs(&file)?;
+        let has_room = disk.f_bavail.saturating_mul(disk.f_frsize) >= SNAPSHOT_RESERVE;
+        if has_room { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+    })
+}
+
 /// A backup that is being sent. Dropping it deletes the file.
 struct Backup {
     file: File,
-    /// The padding that `etcdctl snapshot save` expects after the file. See [`backup_trailer`].
-    trailer: Vec<u8>,
     remaining: u64,
     context: Context,
     _dir: TempDir,
 }
 
 impl Backup {
-    async fn open(server: &Server) -> io::Result<Backup> {
+    async fn open(server: Arc<Server>, store: Arc<Store>, format: Format) -> io::Result<Backup> {
         let database = &server.database;
         let parent = database.scratch_dir();
         std::fs::create_dir_all(&parent)?;
         let dir = TempDir::new_in(parent)?;
         let path = dir.path().join("backup");
-        database.backup(path.clone()).await?;
+        let target = path.clone();
+        match format {
+            Format::Kv => database.backup(target).await?,
+            Format::Etcd => {
+                spawn_blocking(move || write_snapshot(&server, &store, &target)).await??
+            }
+        }
         let file = File::open(path).await?;
-        let length = file.metadata().await?.len();
-        let trailer = backup_trailer(length);
-        let remaining = length + trailer.len() as u64;
-        Ok(Backup { file, trailer, remaining, context: Context::new(&SHA256), _dir: dir })
+        let remaining = file.metadata().await?.len();
+        Ok(Backup { file, remaining, context: Context::new(&SHA256), _dir: dir })
     }
 
     /// Reads the next piece, which is empty at the end.
     async fn next(&mut self) -> io::Result<Bytes> {
         let mut piece = BytesMut::with_capacity(PIECE);
-        if self.file.read_buf(&mut piece).await? == 0 {
-            piece.extend_from_slice(&take(&mut self.trailer));
-        }
+        self.file.read_buf(&mut piece).await?;
         self.remaining = self.remaining.saturating_sub(piece.len() as u64);
         self.context.update(&piece);
         Ok(piece.freeze())
@@ -192,6 +213,37 @@ impl Backup {
 }
 
 impl Server {
+    /// Streams a backup for `kv bootstrap --from`. The last message is its SHA-256.
+    pub(super) async fn stream_backup(
+        self: &Arc<Self>, request: Request<Empty>, format: Format,
+    ) -> RpcResult<ResponseStream<SnapshotResponse>> {
+        let client = client_of(&request)?;
+        // This is a linearizable read, so the backup will include every acknowledged write.
+        let store = self.store_for_root(&client.caller).await?;
+        let permit = self.backups.clone().try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted("other backups are in progress; try again later")
+        })?;
+        // Writing the file cannot be cancelled. The task keeps the permit until the file is gone,
+        // even if the client disconnects.
+        let server = self.clone();
+        let opened =
+            tokio::spawn(async move { (Backup::open(server, store, format).await, permit) });
+        let (backup, permit) = opened.await.map_err(|error| backup_failed(error.into()))?;
+        let backup = backup.map_err(backup_failed)?;
+
+        let interrupted = self.interrupted(&client);
+        let server = self.clone();
+        let (sender, mut receiver) = mpsc::channel(1);
+        let sending = tokio::spawn(async move {
+            let _permit = permit;
+            server.send_backup(backup, &client, &sender).await
+        });
+        // The stream consists of the pieces, followed by the task's error if it has one.
+        let failure = stream::once(sending).filter_map(async |sent| sent.ok()?.err().map(Err));
+        let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
+        Ok(Response::new(until(interrupted, pieces.map(Ok).chain(failure))))
+    }
+
     /// Whether backups have to give up their disk space. Accepting puts matters more than a backup,
     /// and so does the snapshot that a follower needs in order to catch up.
     fn needs_space_of_backups(&self) -> bool {
@@ -230,12 +282,14 @@ impl Server {
             };
             self.database.store()?.access().check_root(&client.caller)?;
             let blob = backup.next().await.map_err(backup_failed)?;
+            let version = self.database.config().etcd_cluster_version();
             if blob.is_empty() {
                 let blob = Bytes::copy_from_slice(backup.context.finish().as_ref());
-                room.send(SnapshotResponse { blob, ..SnapshotResponse::default() });
+                room.send(SnapshotResponse { blob, version, ..SnapshotResponse::default() });
                 return Ok(());
             }
-            room.send(SnapshotResponse { header: None, remaining_bytes: backup.remaining, blob });
+            let remaining_bytes = backup.remaining;
+            room.send(SnapshotResponse { header: None, remaining_bytes, blob, version });
         }
     }
 }
@@ -335,32 +389,8 @@ impl Maintenance for Arc<Server> {
 
     type SnapshotStream = ResponseStream<SnapshotResponse>;
 
-    /// Streams a backup for `kv bootstrap --from`. The last message is its SHA-256.
     async fn snapshot(&self, request: Request<Empty>) -> RpcResult<Self::SnapshotStream> {
-        let client = client_of(&request)?;
-        // This is a linearizable read, so the backup will include every acknowledged write.
-        self.store_for_root(&client.caller).await?;
-        let permit = self.backups.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted("other backups are in progress; try again later")
-        })?;
-        // Writing the file cannot be cancelled. The task keeps the permit until the file is gone,
-        // even if the client disconnects.
-        let server = self.clone();
-        let opened = tokio::spawn(async move { (Backup::open(&server).await, permit) });
-        let (backup, permit) = opened.await.map_err(|error| backup_failed(error.into()))?;
-        let backup = backup.map_err(backup_failed)?;
-
-        let interrupted = self.interrupted(&client);
-        let server = self.clone();
-        let (sender, mut receiver) = mpsc::channel(1);
-        let sending = tokio::spawn(async move {
-            let _permit = permit;
-            server.send_backup(backup, &client, &sender).await
-        });
-        // The stream consists of the pieces, followed by the task's error if it has one.
-        let failure = stream::once(sending).filter_map(async |sent| sent.ok()?.err().map(Err));
-        let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
-        Ok(Response::new(until(interrupted, pieces.map(Ok).chain(failure))))
+        self.stream_backup(request, Format::Etcd).await
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<Done> {

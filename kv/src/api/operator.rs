@@ -1,17 +1,19 @@
-//! kv's own `Operator` service, which backs `kv bootstrap` and `kv status`. Unlike etcd's services,
-//! it also answers on a node that is not part of a cluster.
+//! kv's own `Operator` service, which backs `kv bootstrap`, `kv backup` and `kv status`. Unlike
+//! etcd's services, it also answers on a node that is not part of a cluster.
 
-use crate::api::{RpcResult, Server, client_of};
-use crate::backup::unpack;
-use crate::proto::etcdserverpb::{Empty, StatusResponse};
+use crate::api::maintenance::Format;
+use crate::api::{ResponseStream, RpcResult, Server, client_of};
+use crate::proto::etcdserverpb::{Empty, SnapshotResponse, StatusResponse};
 use crate::proto::kv::BackupPiece;
 use crate::proto::kv::operator_server::Operator;
+use crate::snapshot;
 use crate::store::Access;
 use little_raft_node::{Bootstrap, CallError};
 use std::io;
 use std::sync::Arc;
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 use tokio::io::AsyncWriteExt;
+use tokio::runtime::Handle;
 use tonic::{Request, Response, Status, Streaming};
 
 fn unusable(error: io::Error) -> Status {
@@ -32,11 +34,11 @@ impl Server {
         }
     }
 
-    /// Saves an uploaded backup to a temporary file and strips its trailer. Returns `None` if the
-    /// stream is empty, which asks for an empty cluster.
+    /// Saves an uploaded backup to a temporary file. Returns `None` if the stream is empty,
+    /// which asks for an empty cluster.
     async fn receive_backup(
         &self, mut pieces: Streaming<BackupPiece>,
-    ) -> Result<Option<NamedTempFile>, Status> {
+    ) -> Result<Option<TempPath>, Status> {
         let Some(first) = pieces.message().await? else { return Ok(None) };
         let dir = self.database.scratch_dir();
         tokio::fs::create_dir_all(&dir).await.map_err(unusable)?;
@@ -47,9 +49,17 @@ impl Server {
             file.write_all(&piece.bytes).await.map_err(unusable)?;
         }
         file.flush().await.map_err(unusable)?;
-        let unpacking = tokio::task::spawn_blocking(move || unpack(backup));
-        let unpacked = unpacking.await.map_err(|error| Status::internal(error.to_string()))?;
-        unpacked.map(Some).map_err(unusable)
+        if !snapshot::is_snapshot(backup.as_file()) {
+            return Ok(Some(backup.into_temp_path()));
+        }
+        log::info!("converting the snapshot, with the help of a temporary one-node cluster");
+        // Once the snapshot has been read, the backup takes its place.
+        let converting = tokio::task::spawn_blocking(move || {
+            let (file, path) = backup.into_parts();
+            Handle::current().block_on(snapshot::convert(file, &path))?;
+            Ok(Some(path))
+        });
+        converting.await.map_err(|error| unusable(error.into()))?.map_err(unusable)
     }
 }
 
@@ -57,6 +67,12 @@ impl Server {
 impl Operator for Arc<Server> {
     async fn status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
         self.report_status(request).await
+    }
+
+    type BackupStream = ResponseStream<SnapshotResponse>;
+
+    async fn backup(&self, request: Request<Empty>) -> RpcResult<Self::BackupStream> {
+        self.stream_backup(request, Format::Kv).await
     }
 
     async fn bootstrap(&self, request: Request<Streaming<BackupPiece>>) -> RpcResult<Empty> {
@@ -76,7 +92,7 @@ impl Operator for Arc<Server> {
         let founders = self.database.config().nodes.iter().filter(|node| !node.joining);
         let mut bootstrap = Bootstrap::new().nodes(founders.map(|node| (node.id, &node.raft)));
         if let Some(backup) = &backup {
-            bootstrap = bootstrap.from_backup(backup.path());
+            bootstrap = bootstrap.from_backup(backup.to_path_buf());
         }
         self.run_bootstrap(bootstrap).await
     }

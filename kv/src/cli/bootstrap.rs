@@ -23,7 +23,8 @@ const PIECE: u64 = 256 << 10;
 
 #[derive(Args)]
 pub(crate) struct Bootstrap {
-    /// Restore this backup. It is uploaded, so the nodes need no copy; /dev/stdin works too
+    /// Restore this backup, or this file from `etcdctl snapshot save`. It is uploaded, so the nodes
+    /// need no copy; /dev/stdin works too
     #[arg(long, value_name = "BACKUP")]
     from: Option<PathBuf>,
     /// Keep the data that the nodes already have, after a quorum has got new addresses. The old

@@ -347,8 +347,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     // request first finds a node that is alive.
     list(client).await?;
     let patient = client.patient();
-    let asking =
-        patient.call(Repeat::Yes, Empty {}, MaintenanceClient::new, MaintenanceClient::snapshot);
+    let asking = patient.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::backup);
     let mut pieces = tokio::select! {
         pieces = asking => pieces?,
         obstacle = report_progress(client, None) => return Err(obstacle),
@@ -374,6 +373,9 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     while let Some(piece) = pieces.message().await.map_err(|status| cut(status.message()))? {
         // The last message is the checksum of all the others.
         is_complete = context.clone().finish().as_ref() == &piece.blob[..];
+        if is_complete {
+            break;
+        }
         context.update(&piece.blob);
         file.write_all(&piece.blob).map_err(failed)?;
         progress.inc(piece.blob.len() as u64);

@@ -1,7 +1,7 @@
 //! `kv import`, which copies a running etcd into a backup for `kv bootstrap --from`.
 //!
-//! We read through etcd's API rather than its files, so we do not depend on its storage format. All
-//! pages are read at the same revision, which makes the copy consistent.
+//! We read through etcd's API, which also works for a source that cannot save a snapshot, but does
+//! not reveal passwords. All pages are read at the same revision, which makes the copy consistent.
 
 use crate::cli::client::{Client, Repeat, TlsFiles};
 use crate::cli::failure::{Failure, Kind};
@@ -9,7 +9,7 @@ use crate::cli::output::{Output, spinner};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use kv::backup::BackupBuilder;
+use kv::backup::{BackupBuilder, too_large};
 use kv::config::{Limits, MAX_TRANSACTION};
 use kv::proto::etcdserverpb::auth_client::AuthClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
@@ -50,6 +50,9 @@ pub(crate) struct Import {
     #[arg(long, env = "KV_IMPORT_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     #[arg(conflicts_with = "user")]
     from_token: Option<String>,
+    /// Copy a source that requires a login, although the copy will not
+    #[arg(long)]
+    drop_access_control: bool,
 }
 
 async fn range(etcd: &Client, request: RangeRequest) -> Result<RangeResponse, Failure> {
@@ -80,11 +83,7 @@ fn make_writable(limits: &mut Limits, kv: &KeyValue) -> Result<(), Failure> {
     // for when the compare fails.
     let bytes = 3 * kv.key.len() + kv.value.len() + PUT_OVERHEAD;
     if bytes > MAX_TRANSACTION {
-        return Err(Failure::other(format!(
-            "writing the key {} takes {bytes} bytes, but kv accepts at most {MAX_TRANSACTION}, \
-             so it could never be updated. Shrink or delete it in etcd, and try again",
-            String::from_utf8_lossy(&kv.key).escape_debug().take(100).collect::<String>()
-        )));
+        return Err(too_large(kv).into());
     }
     limits.transaction_bytes = limits.transaction_bytes.max(bytes);
     limits.key_bytes = limits.key_bytes.max(kv.key.len());
@@ -99,6 +98,20 @@ async fn copy_leases(
     let leases: Vec<_> = stream::iter(new).buffered(LEASES_AT_ONCE).try_collect().await?;
     copied.extend(leases.iter().map(|lease| lease.id));
     Ok(backup.add_leases(leases).await?)
+}
+
+/// Fails if the source requires a login. etcd 3.4 has no `AuthStatus`, so we try to log in without a
+/// name, to which only an open store answers that authentication is not enabled.
+async fn check_is_open(etcd: &Client) -> Result<(), Failure> {
+    match etcd.call(Repeat::Yes, User::default(), AuthClient::new, AuthClient::authenticate).await {
+        Err(failure) if failure.kind == Kind::Negative => Ok(()),
+        Err(failure) if failure.kind != Kind::Usage => Err(failure),
+        _ => Err(Failure::usage(
+            "the source requires a login, but an import cannot copy users, so the copy would be \
+             open to anyone; restore a file from `etcdctl snapshot save` instead, or pass \
+             --drop-access-control",
+        )),
+    }
 }
 
 /// Adds advice to the error for a request that the source did not permit.
@@ -126,10 +139,13 @@ pub(crate) async fn import(
         RangeRequest { key: everything.clone(), range_end: everything, ..RangeRequest::default() };
     let count = RangeRequest { count_only: true, ..request.clone() };
     let counted = range(&etcd, count).await.map_err(explain_login)?;
+    if !import.drop_access_control {
+        check_is_open(&etcd).await?;
+    }
     let revision = counted.header.unwrap_or_default().revision;
     let progress = spinner("{wide_bar} {pos} of {len} keys, {eta} left");
     progress.set_length(counted.count as u64);
-    let backup = BackupBuilder::new(&import.file, revision)?;
+    let mut backup = BackupBuilder::new(&import.file, revision)?;
 
     let listing = etcd.call(Repeat::Yes, Empty {}, LeaseClient::new, LeaseClient::lease_leases);
     let listed = listing.await?.leases.iter().map(|lease| lease.id).collect();
@@ -151,9 +167,11 @@ pub(crate) async fn import(
         // A key may refer to a lease that expired between our revision and the listing above.
         let attached = page.kvs.iter().map(|kv| kv.lease).collect();
         copy_leases(&etcd, &backup, &mut leases, attached).await?;
-        page.kvs.iter().try_for_each(|kv| make_writable(&mut limits, kv))?;
-        progress.inc(page.kvs.len() as u64);
-        backup.add_keys(page.kvs).await?;
+        for kv in page.kvs {
+            make_writable(&mut limits, &kv)?;
+            backup.add_key(kv).await?;
+            progress.inc(1);
+        }
         if !page.more {
             break;
         }

@@ -163,7 +163,7 @@ enum Command {
             --token and KV_TOKEN belong to your kv cluster, so they are never sent to the source. \
             If the source requires a login, use --user, or --from-token for another kv cluster.")]
     Import(import::Import),
-    /// Verify a backup, or the data directory of a stopped node, and say what it holds
+    /// Verify a backup, a snapshot or the data directory of a stopped node, and say what it holds
     Inspect(serve::Inspect),
     /// Make a backup from a stopped node's data directory, after losing the quorum for good
     #[command(after_help = "\
@@ -248,7 +248,7 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Transfer(arguments) => cluster::transfer(&client()?, output, arguments).await,
         Command::Backup(arguments) => cluster::backup(&client()?, output, arguments).await,
         Command::Import(arguments) => import::import(timeout, &tls, output, arguments).await,
-        Command::Inspect(arguments) => serve::inspect(output, &arguments),
+        Command::Inspect(arguments) => serve::inspect(output, &arguments).await,
         Command::Recover(arguments) => serve::recover(output, &arguments),
         Command::Guard(arguments) => return guard::guard(arguments),
         Command::Exec(arguments) => Err(guard::exec(arguments)),

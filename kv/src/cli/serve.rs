@@ -164,14 +164,22 @@ fn load(path: &Path) -> Result<Config, Failure> {
 
 #[derive(Args)]
 pub(crate) struct Inspect {
-    /// A backup file, or the data directory of one node, such as data/node1
+    /// A backup, a snapshot in etcd's format, or the data directory of one node, such as data/node1
     path: PathBuf,
 }
 
-pub(crate) fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> {
+pub(crate) async fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> {
     let path = inspect.path.display();
-    let inspection = kv::backup::inspect(&inspect.path)
-        .map_err(|error| Failure::other(format!("{path} is not usable: {error}")))?;
+    let unusable = |error| Failure::other(format!("{path} is not usable: {error}"));
+    let file = std::fs::File::open(&inspect.path).map_err(unusable)?;
+    if kv::snapshot::is_snapshot(&file) {
+        let scratch = tempfile::TempDir::with_prefix("kv-inspect-")?;
+        let backup = scratch.path().join("backup");
+        let revision = kv::snapshot::convert(file, &backup).await.map_err(unusable)?;
+        let text = || format!("an intact snapshot in etcd's format, as of revision {revision}");
+        return Ok(output.print(&json!({ "revision": revision }), text)?);
+    }
+    let inspection = kv::backup::inspect(&inspect.path).map_err(unusable)?;
     let report = match &inspection {
         Inspection::DataDir(summary) => summary_json(summary),
         Inspection::Backup { time, term, .. } => json!({ "time": time, "term": term }),

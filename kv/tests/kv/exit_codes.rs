@@ -9,7 +9,8 @@ use kv::proto::etcdserverpb::lease_server::{Lease, LeaseServer};
 use kv::proto::etcdserverpb::{
     Done, Empty, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse,
     LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, MemberAddRequest,
-    MemberAddResponse, MemberChange, MemberListRequest, MembersResponse, StatusResponse,
+    MemberAddResponse, MemberChange, MemberListRequest, MembersResponse, SnapshotResponse,
+    StatusResponse,
 };
 use kv::proto::health::health_server::{Health, HealthServer};
 use kv::proto::health::{CheckRequest, CheckResponse};
@@ -70,6 +71,12 @@ impl Cluster for ScriptedNode {
 
 #[tonic::async_trait]
 impl Operator for ScriptedNode {
+    type BackupStream = Streaming<SnapshotResponse>;
+
+    async fn backup(&self, _: Request<Empty>) -> RpcResult<Self::BackupStream> {
+        Err(self.failure.clone())
+    }
+
     async fn bootstrap(&self, _: Request<Streaming<BackupPiece>>) -> RpcResult<Empty> {
         Err(self.failure.clone())
     }

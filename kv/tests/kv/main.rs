@@ -16,6 +16,7 @@ mod processes;
 mod readme;
 mod recovery;
 mod security;
+mod snapshots;
 mod store;
 mod upgrade;
 mod watches;

@@ -46,20 +46,22 @@ async fn an_import_keeps_leases_and_the_revisions_of_keys() {
 }
 
 #[tokio::test]
-async fn an_import_only_sends_the_token_that_is_meant_for_its_source() {
+async fn an_import_of_a_protected_store_needs_a_token_of_its_own_and_consent() {
     const TOKEN: &str = "secret";
     let hash = Some(kv::api::sha256(TOKEN));
     let source = Cluster::start_with(1, |config| config.root_token_sha256 = hash).await;
-    let import_with_token_in = async |variable: &str| {
+    let import_with_token_in = async |variable: &str, flags: &[&str]| {
         let mut command = program("");
         command.env(variable, TOKEN).args(["import", "--from", source.address(0)]);
-        command.arg(source.dir.path().join("backup"));
+        command.arg(source.dir.path().join("backup")).args(flags);
         // The source runs on this thread, so we must not block it.
         tokio::task::spawn_blocking(move || finish(&mut command, b"")).await.unwrap()
     };
     // The source would accept the token, so its refusal proves that it never got it.
-    import_with_token_in("KV_TOKEN").await.fails(2, "--from-token");
-    let imported = import_with_token_in("KV_IMPORT_TOKEN").await;
+    import_with_token_in("KV_TOKEN", &[]).await.fails(2, "--from-token");
+    import_with_token_in("KV_IMPORT_TOKEN", &[]).await.fails(2, "--drop-access-control");
+    assert!(!source.dir.path().join("backup").exists());
+    let imported = import_with_token_in("KV_IMPORT_TOKEN", &["--drop-access-control"]).await;
     assert_eq!(imported.code, 0, "{imported:?}");
     source.end().await;
 }
@@ -74,15 +76,12 @@ async fn a_failed_bootstrap_says_why_and_changes_nothing() {
     bytes[60] ^= 1;
     std::fs::write(file("corrupt"), bytes).unwrap();
     std::fs::write(file("empty"), "").unwrap();
-    let of_etcd = [&[0; 16][..], &[0xed, 0xda, 0x0c, 0xed], &[0; 4076]].concat();
-    std::fs::write(file("etcd"), of_etcd).unwrap();
 
     let mut cluster = Processes::prepare(2, "");
     cluster.spawn_all();
     cluster.kill(1);
     let first = cluster.http[0].clone();
     let restore = |name| run(&first, &["bootstrap", "--from", &file(name)]);
-    restore("etcd").fails(5, "kv import");
     restore("corrupt").fails(1, "corrupt");
     restore("empty").fails(1, "not a backup");
     restore("missing").fails(2, "missing");
