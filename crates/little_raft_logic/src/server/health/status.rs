@@ -306,13 +306,7 @@ impl Server {
                 self.config.node,
                 self.config.address()
             )),
-            _ if self.upgrade.has_failed_first_migration() => Some(
-                "serves no calls, because the cluster was created from data that this program \
-                 could not migrate. Restart all nodes with a corrected program and run `migrate`, \
-                 or with a program that needs no migration"
-                    .into(),
-            ),
-            _ => None,
+            _ => self.upgrade.notice(),
         };
         let stalled_wal =
             self.wal.is_stalled(now).then(|| CallSite::thread("WAL", raft.log.durable + 1));
@@ -322,8 +316,7 @@ impl Server {
         // Clients never go back from a successor, so we only name ours once it is sure to last.
         let mut lineage = Lineage::default();
         if !self.has_predecessors_state() {
-            lineage.cluster = self.metadata.identity().cluster;
-            lineage.predecessors.clone_from(&self.metadata.identity().predecessors);
+            lineage = self.metadata.identity().lineage();
         }
         NodeStatus {
             id: self.config.node,
