@@ -39,17 +39,13 @@
 use crate::database::Database;
 use crate::proto::kv::SpaceReport;
 use crate::proto::kv::command::Action;
-use crate::store::{Store, bytes_on_disk};
+use crate::store::{EXPANSION, Store, bytes_on_disk};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How many bytes of file one byte of quota can take in the worst case. redb rounds a large value
-/// up to a power of two, and only merges pages of small values when they are less than a third
-/// full.
-pub(crate) const EXPANSION: i64 = 3;
 /// What the store must leave free: 240 MB for the node's log at its longest, and 64 MB for the
 /// [`OVERDRAFT`] and for what is written between two measurements.
 const RESERVE: i64 = (240 + 64) << 20;

@@ -45,7 +45,6 @@
 //! rewritten its page, because redb gives the new page a valid checksum.
 
 use crate::proto::kv::Summary;
-use crate::space::EXPANSION;
 use crate::store::Entry;
 use crate::store::digest::Digest;
 use crate::store::history::{Change, Sequence};
@@ -72,6 +71,11 @@ const LEASES: TableDefinition<i64, &[u8]> = TableDefinition::new("leases");
 const SUMMARY: TableDefinition<(), &[u8]> = TableDefinition::new("summary");
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 const RECORDS_DIGEST: TableDefinition<(), u64> = TableDefinition::new("records digest");
+
+/// How many bytes of file one byte of quota can take in the worst case. redb rounds a large value
+/// up to a power of two, and only merges pages of small values when they are less than a third
+/// full.
+pub(crate) const EXPANSION: i64 = 3;
 
 /// The size of redb's own cache. It can be small, because the operating system's page cache holds
 /// the rest.
@@ -279,7 +283,6 @@ impl Disk {
             let on_disk = bytes_on_disk(&self.path.metadata()?);
             // Counting the pages means reading all of them, which would take most of a restart. So we
             // only do that if the file is larger than its contents can explain, or if space is short.
-            // `EXPANSION` is the most file that one byte of contents can need.
             let is_oversized = on_disk / EXPANSION as u64 > summary.held_bytes;
             let is_tight = summary.space.iter().any(|report| report.is_tight);
             if on_disk <= WORTH_SHRINKING || !(is_oversized || is_tight) {

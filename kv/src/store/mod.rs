@@ -34,7 +34,7 @@ mod transaction;
 pub use access::Access;
 pub(crate) use access::{ROOT, WRONG_PASSWORD};
 pub use disk::DiskError;
-pub(crate) use disk::bytes_on_disk;
+pub(crate) use disk::{EXPANSION, bytes_on_disk};
 pub use durable::{DurableStore, DurableStoreClient};
 pub use history::Change;
 pub(crate) use history::{ChangedKeys, History, Sequence};

@@ -118,22 +118,36 @@ fn the_services_of_kv_know_nothing_of_its_ports() {
     }
 }
 
-#[test]
-fn no_files_import_each_other_in_a_cycle() {
-    for (package, _) in PACKAGES {
-        let imports = imports(package);
-        for file in imports.keys() {
-            let mut seen = BTreeSet::new();
-            let mut chains = vec![vec![file]];
-            while let Some(chain) = chains.pop() {
-                for import in &imports[*chain.last().unwrap()] {
-                    assert!(import != file, "a cycle of imports: {chain:?}");
-                    if seen.insert(import) {
-                        chains.push([&chain[..], &[import]].concat());
-                    }
+fn assert_no_cycle(imports: &BTreeMap<String, BTreeSet<String>>) {
+    for file in imports.keys() {
+        let mut seen = BTreeSet::new();
+        let mut chains = vec![vec![file]];
+        while let Some(chain) = chains.pop() {
+            for import in &imports[*chain.last().unwrap()] {
+                assert!(import != file, "a cycle of imports: {chain:?}");
+                if seen.insert(import) {
+                    chains.push([&chain[..], &[import]].concat());
                 }
             }
         }
+    }
+}
+
+#[test]
+fn no_modules_of_kv_import_each_other_in_a_cycle() {
+    let mut modules = BTreeMap::<String, BTreeSet<String>>::new();
+    for (file, imports) in imports("kv") {
+        let own = module_of(&file);
+        let others = imports.iter().map(|import| module_of(import)).filter(|it| *it != own);
+        modules.entry(own.into()).or_default().extend(others.map(String::from));
+    }
+    assert_no_cycle(&modules);
+}
+
+#[test]
+fn no_files_import_each_other_in_a_cycle() {
+    for (package, _) in PACKAGES {
+        assert_no_cycle(&imports(package));
     }
 }
 
