@@ -1,4 +1,7 @@
-"""Plays scenarios against a server that speaks etcd's v3 API, and compares its answers with those of etcd 3.5.30.
+"""Plays scenarios against a server that speaks etcd's v3 API, and compares its answers with those of etcd 3.7.
+
+The answers were recorded from etcd 3.5.30, except for those marked "As in 3.7". We wrote these by hand, from the known
+differences between the two versions, so 3.5 fails exactly these steps. Only record again with 3.7.
 
     conform.py check --endpoint 127.0.0.1:2379     any server; exits 1 if an answer differs
     conform.py check                               a fresh etcd, started for this (`etcd` in the PATH)
@@ -29,7 +32,7 @@ PROTOCOLS = ["etcdserverpb.proto", "v3lockpb.proto", "v3electionpb.proto", "heal
 QUIET = 0.6        # seconds without an answer after which a recording goes on
 TIMEOUT = 6       # seconds that a comparison waits for an answer
 REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision", "min_mod_revision", "max_mod_revision",
-             "min_create_revision", "max_create_revision", "start_revision", "rev"}
+             "min_create_revision", "max_create_revision", "start_revision", "hash_revision", "rev"}
 MEASURED = {"raft_term", "cluster_id", "member_id", "memberID", "dbSize", "dbSizeInUse", "leader", "raftIndex",
             "raftTerm", "raftAppliedIndex", "hash", "remaining_bytes", "authRevision"}
 TEXTS = {"version", "peerURLs", "clientURLs", "token", "etcdserver", "etcdcluster"}
@@ -177,7 +180,9 @@ class Run:
 
     def __init__(self, address, protocol):
         self.address, self.protocol = address, protocol
-        self.channel = grpc.insecure_channel(address, options=[("grpc.max_receive_message_length", -1)])
+        # This is the authority that the library sends when it has several addresses. It is not a valid host name.
+        options = [("grpc.default_authority", f"{address},{address}"), ("grpc.max_receive_message_length", -1)]
+        self.channel = grpc.insecure_channel(address, options=options)
         self.tokens, self.sends, self.ends = {}, {}, []
         self.reply_timeout = TIMEOUT
         self.answers = queue.Queue()
@@ -388,7 +393,7 @@ def play(address, parts, chosen, recording, report):
 
 
 def main():
-    options = argparse.ArgumentParser(description="Compares a server with etcd 3.5.30.")
+    options = argparse.ArgumentParser(description="Compares a server with etcd 3.7.")
     options.add_argument("command", choices=["check", "record"])
     options.add_argument("--endpoint", metavar="HOST:PORT", help="a server that runs; without it, a fresh etcd is started")
     options.add_argument("scenarios", nargs="*", help="names of files or scenarios; all if none is given")

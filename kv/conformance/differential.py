@@ -71,6 +71,15 @@ def from_kv(response):
 def from_etcd(response): return walk(response, lambda _, number: number)
 
 
+def as_in_3_7(request, response):
+    """Takes the leases out of what etcd 3.5 answers to `keys_only`."""
+    if request.get("keys_only") and request.get("sort_target") != "VALUE":
+        for kv in response.get("kvs", []):
+            kv.pop("lease", None)
+    for step, answer in zip(request.get("success" if response.get("succeeded") else "failure", []), response.get("responses", [])):
+        as_in_3_7(*step.values(), *answer.values())
+
+
 def both(path, request, at=None, tidy=lambda response: response):
     """Returns the response of etcd."""
     global revision
@@ -82,6 +91,7 @@ def both(path, request, at=None, tidy=lambda response: response):
         ours = from_kv(call(at, path, to_kv(request), timeout=30))
     require("timed out" not in ours.get("error", ""), "a request to kv has timed out, so its outcome is unknown")
     theirs = from_etcd(call(E, path, request, timeout=30))
+    as_in_3_7(request, theirs)
     require("timed out" not in theirs.get("error", ""), "a request to etcd has timed out")
     revision = max(revision, theirs.get("header", {}).get("revision", 0))
     counts["refused by both"] += "error" in ours and "error" in theirs

@@ -12,8 +12,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The etcd release whose responses are recorded in `conformance`, and so the one we claim to be.
-pub const ETCD_VERSION: &str = "3.5.30";
+/// The etcd release whose answers `conformance` expects, and so the one we claim to be.
+pub const ETCD_VERSION: &str = "3.7.1";
 /// Our part of a data directory that we share with etcd.
 pub(crate) const SUBDIRECTORY: &str = "kv";
 /// A sanity limit. Every voter adds work to each write, and few clusters need more than five.

@@ -103,6 +103,8 @@ struct Role {
     /// `None` if this node does not know of a leader.
     leader: Option<NodeID>,
     term: u64,
+    /// The ID of the cluster, or 0 while the node is empty.
+    cluster: u64,
     /// When `leader` last changed.
     since: Instant,
     /// The node is empty, was removed, has a new address, or belongs to a cluster that was restored elsewhere. We turn
@@ -132,7 +134,9 @@ impl RolePublisher {
             let is_news = has_new_leader || role.is_outsider != is_outsider;
             let since = if has_new_leader { Instant::now() } else { role.since };
             let term = status.term as u64;
-            *role = Role { leader: status.leader, term, since, is_store_invalid, is_outsider };
+            let cluster = status.lineage.cluster.unwrap_or_default();
+            *role =
+                Role { leader: status.leader, term, cluster, since, is_store_invalid, is_outsider };
             is_news
         });
         if has_new_leader && status.leader.is_some() {
@@ -217,6 +221,7 @@ impl Database {
         let unknown = Role {
             leader: None,
             term: 0,
+            cluster: 0,
             since: Instant::now(),
             is_store_invalid: false,
             is_outsider: false,
@@ -464,6 +469,13 @@ impl Database {
     /// The latest term that this node knows of.
     pub(crate) fn term(&self) -> u64 {
         self.role.borrow().term
+    }
+
+    /// The cluster's ID and its latest term. Every bootstrap draws a new ID. If a cluster that was
+    /// created anew kept the old one, Patroni would take its lower term for that of a stale node.
+    pub(crate) fn cluster_and_term(&self) -> (u64, u64) {
+        let role = self.role.borrow();
+        (role.cluster, role.term)
     }
 
     /// Whether this node has stopped applying the log. See [`crate::stall`].

@@ -157,7 +157,8 @@ impl Auth for Arc<Server> {
 
     async fn auth_status(&self, request: Request<Empty>) -> RpcResult<AuthStatusResponse> {
         let caller = &client_of(&request)?.caller;
-        let store = self.store_for_root(caller).await?;
+        // Anyone may ask, because this is how a client finds out whether it has to log in.
+        let store = self.database.read().await?;
         Ok(Response::new(AuthStatusResponse {
             header: self.header(store.revision()),
             enabled: store.access().is_enabled || caller.requires_user,

@@ -207,15 +207,6 @@ pub(super) fn change_error(error: CallError) -> Status {
     }
 }
 
-/// Detects `etcdctl` before 3.5.1 by the version of its gRPC library. It uses a member's whole URL
-/// as the host name, and HTTP/2 does not allow `http://` there, so we give it URLs without a
-/// scheme.
-fn mistakes_urls_for_hosts<T>(request: &Request<T>) -> bool {
-    let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
-    let version = agent.and_then(|agent| agent.strip_prefix("grpc-go/1.")?.split('.').next());
-    version.and_then(|minor| minor.parse::<u32>().ok()).is_some_and(|minor| minor <= 38)
-}
-
 /// Extracts `host:port` from the first of `urls`.
 fn address(urls: &[String]) -> Result<String, Status> {
     let url = urls.first().map(String::as_str).unwrap_or_default();
@@ -235,13 +226,7 @@ impl Cluster for Arc<Server> {
         }
         let may_ask = |store: &Store| store.access().check_user(&caller);
         may_ask(&*self.own_store_for(&caller, may_ask).await?)?;
-        let mut response = self.members_response();
-        if mistakes_urls_for_hosts(&request) {
-            for url in response.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
-                *url = url.trim_start_matches("http://").to_string();
-            }
-        }
-        Ok(Response::new(response))
+        Ok(Response::new(self.members_response()))
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {

@@ -88,6 +88,7 @@ impl Server {
         if request.key.is_empty() {
             return Err(Status::invalid_argument("etcdserver: key is not provided"));
         }
+        request.check_sorting()?;
         if request.serializable {
             self.own_store_for(caller, |store| check_range(store, caller, request)).await?;
         } else {

@@ -113,7 +113,7 @@ impl Server {
         // A node that is not current cannot check permissions. It tells anyone why it cannot serve,
         // but reveals nothing about the data.
         if self.database.store().is_ok() {
-            let may_ask = |store: &Store| store.access().check_root(&caller);
+            let may_ask = |store: &Store| store.access().check_user(&caller);
             let store = self.own_store_for(&caller, may_ask).await?;
             may_ask(&store)?;
             alarms = self.alarms(&store);
@@ -154,7 +154,7 @@ impl Server {
         let header = self.header(store.revision());
         let compact_revision = store.compacted();
         let hash = run_blocking(&self.reading, move || hash(&store, wanted)).await??;
-        Ok(Response::new(HashResponse { header, hash, compact_revision }))
+        Ok(Response::new(HashResponse { header, hash, compact_revision, hash_revision: wanted }))
     }
 }
 
@@ -364,13 +364,7 @@ impl Maintenance for Arc<Server> {
     }
 
     async fn defragment(&self, request: Request<Empty>) -> RpcResult<Done> {
-        match self.store_for_root(&client_of(&request)?.caller).await {
-            // etcd uses a different error here than for its other requests.
-            Err(status) if status.code() == Code::PermissionDenied => {
-                return Err(Status::unknown("auth: permission denied"));
-            }
-            checked => drop(checked?),
-        }
+        self.store_for_root(&client_of(&request)?.caller).await?;
         // There is nothing to defragment, because the file reuses its free space.
         Ok(Response::new(Done::default()))
     }
@@ -379,6 +373,7 @@ impl Maintenance for Arc<Server> {
         let store = self.store_for_root(&client_of(&request)?.caller).await?;
         let mut response = self.hash_at(store, 0).await?;
         response.get_mut().compact_revision = 0;
+        response.get_mut().hash_revision = 0;
         Ok(response)
     }
 

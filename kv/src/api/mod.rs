@@ -257,18 +257,8 @@ impl Server {
 
     /// A response header for data as of `revision`.
     fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        let config = self.database.config();
-        // Any nonzero number will do, as long as all nodes agree on it, so we hash the name.
-        let cluster_id = config
-            .cluster
-            .bytes()
-            .fold(1, |id: u64, byte| id.wrapping_mul(31).wrapping_add(byte.into()));
-        Some(ResponseHeader {
-            cluster_id,
-            member_id: self.database.own().id,
-            revision,
-            raft_term: self.database.term(),
-        })
+        let (cluster_id, raft_term) = self.database.cluster_and_term();
+        Some(ResponseHeader { cluster_id, member_id: self.database.own().id, revision, raft_term })
     }
 
     /// Fills in a header that came from the store, which only sets the revision.

@@ -5,6 +5,7 @@
 //! the client. We ignore its flushes, and instead send what has piled up whenever the connection's
 //! future has run out of work. That adds no delay, and works like `TCP_CORK`.
 
+use crate::http::authority::AuthorityFilter;
 use crate::lock;
 use bytes::{Buf, BytesMut};
 use futures_util::future::maybe_done;
@@ -26,12 +27,14 @@ pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// A socket whose output only leaves while [`drive`](Self::drive) is running.
+/// A socket whose output only leaves while [`drive`](Self::drive) is running. Its input goes
+/// through an [`AuthorityFilter`].
 #[derive(Clone)]
 pub(super) struct Corked(Arc<Mutex<Buffered>>);
 
 struct Buffered {
     socket: Box<dyn Socket>,
+    filter: AuthorityFilter,
     unsent: BytesMut,
     /// Whether we have told the server to wait, because the socket was full.
     is_server_waiting: bool,
@@ -59,7 +62,9 @@ impl Buffered {
 
 impl Corked {
     pub(super) fn new(socket: Box<dyn Socket>) -> Corked {
-        let buffered = Buffered { socket, unsent: BytesMut::new(), is_server_waiting: false };
+        let filter = AuthorityFilter::default();
+        let buffered =
+            Buffered { socket, filter, unsent: BytesMut::new(), is_server_waiting: false };
         Corked(Arc::new(Mutex::new(buffered)))
     }
 
@@ -91,7 +96,8 @@ impl AsyncRead for Corked {
     fn poll_read(
         self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut lock(&self.0).socket).poll_read(context, to)
+        let Buffered { socket, filter, .. } = &mut *lock(&self.0);
+        filter.poll_read(socket, context, to)
     }
 }
 

@@ -1,10 +1,30 @@
 //! Health checks, at the same paths as in etcd.
 
 use crate::api::Server;
-use crate::http::{Response, json_response};
-use little_raft_node::NodeID;
+use crate::http::{Response, json_response, response};
+use crate::status::is_learner;
+use hyper::Uri;
 use serde_json::json;
 use tonic::Status;
+
+/// `/livez`, `/readyz`, and the single checks that etcd has below them.
+pub(super) async fn probe(server: &Server, uri: &Uri) -> Result<Response, Status> {
+    let database = &server.database;
+    liveness(server)?;
+    match uri.path() {
+        "/readyz" => readiness(server)?,
+        "/readyz/serializable_read" => drop(database.store()?),
+        "/readyz/linearizable_read" => drop(database.read().await?),
+        "/readyz/non_learner" if is_learner(&database.node_status().unwrap_or_default()) => {
+            return Err(Status::unavailable("this node is a learner"));
+        }
+        // A node that finds corruption stops, so being alive is enough.
+        "/readyz/data_corruption" => {}
+        "/readyz/non_learner" | "/livez" | "/livez/serializable_read" => {}
+        path => return Err(Status::not_found(format!("there is no check at {path}"))),
+    }
+    Ok(response("text/plain; charset=utf-8", "ok\n"))
+}
 
 /// `/livez` and `/healthz`: whether the process is working. If not, it should be restarted.
 pub(super) fn liveness(server: &Server) -> Result<Response, Status> {
@@ -35,23 +55,21 @@ pub(super) async fn health(server: &Server, query: &str) -> Result<Response, Sta
 
 /// `/readyz`: whether clients should be sent here. When all nodes are ready, it is safe to take one
 /// down.
-pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
-    liveness(server)?;
+fn readiness(server: &Server) -> Result<(), Status> {
     if *server.is_stopping.borrow() {
         return Err(Status::unavailable("this node is shutting down"));
     }
     if let Some(notice) = server.database.notice() {
         return Err(Status::unavailable(notice));
     }
-    let Some(leader) = server.database.leader() else {
+    if server.database.leader().is_none() {
         let message = "there is no leader; if the other nodes are running, check this node's log";
         return Err(Status::unavailable(message));
-    };
+    }
     if let Some(Err(reason)) = server.database.node_status().map(|status| status.health()) {
         return Err(Status::unavailable(format!("this node {reason}")));
     }
-    let leader = server.database.describe(NodeID(leader)).name;
-    Ok(json_response(&json!({ "ready": true, "leader": leader })))
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! Except for streams, we read a request's whole body here first, because that is where we can make
 //! it wait for the memory budget.
 
+mod authority;
 mod body;
 mod connections;
 mod cork;
@@ -102,7 +103,7 @@ impl Port {
         }
         let path = request.uri().path();
         let Some(method) = self.methods.get(path) else {
-            let message = format!("there is no method at {path}; kv implements the etcd 3.5 API");
+            let message = format!("there is no method at {path}; kv implements the etcd 3.7 API");
             return (Status::unimplemented(message).into_http(), None);
         };
         let mut call = method.begin_call();
@@ -155,6 +156,9 @@ impl Port {
         let started = Instant::now();
         let (parts, body) = request.into_parts();
         let path = parts.uri.path();
+        // A probe has a path below its own for each of its checks.
+        let probe = ["/livez/", "/readyz/"].into_iter().find(|probe| path.starts_with(probe));
+        let path = probe.map_or(path, |probe| probe.trim_end_matches('/'));
         let (route, response) = match MONITORING_PATHS.into_iter().find(|known| *known == path) {
             Some(route) => (route, self.handle_monitoring(route, &parts).await),
             None if audience == Audience::Monitoring => {
@@ -181,7 +185,9 @@ impl Port {
             "/metrics" => Ok(metrics::handle(server)),
             "/version" => {
                 let cluster = config.etcd_cluster_version();
-                let versions = json!({ "etcdserver": config.etcd_version, "etcdcluster": cluster });
+                let own = &config.etcd_version;
+                let versions =
+                    json!({ "etcdserver": own, "etcdcluster": cluster, "storage": cluster });
                 Ok(json_response(&versions))
             }
             "/health" => {
@@ -189,7 +195,7 @@ impl Port {
                 metrics::count_health_check(server.database.metrics(), health.is_ok());
                 health
             }
-            "/readyz" => health::readiness(server),
+            "/livez" | "/readyz" => health::probe(server, &parts.uri).await,
             _ => health::liveness(server),
         }
     }

@@ -17,11 +17,11 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
 /// What every HTTP/2 client sends first (RFC 9113, section 3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// An HTTP/2 frame header has three bytes of length, one of type, and five that we do not need.
-const FRAME_HEADER: usize = 9;
+pub(super) const FRAME_HEADER: usize = 9;
 /// The type of the frame that begins a request.
-const HEADERS: u8 = 1;
+pub(super) const HEADERS: u8 = 1;
 /// How long we wait for a request. It is sent right behind the preface, so this is generous.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 /// How much we read while looking for a request. Only a few short frames of settings come first.

@@ -391,8 +391,13 @@ impl Access {
     }
 
     /// Lists a role's permissions. Fails if there is no such role.
-    pub(crate) fn permissions(&self, role: &str) -> Result<Vec<Permission>, Refusal> {
-        let Some(role) = self.roles.get(role) else { return missing_role() };
+    pub(crate) fn permissions(&self, name: &str) -> Result<Vec<Permission>, Refusal> {
+        let Some(role) = self.roles.get(name) else { return missing_role() };
+        // This role may do everything, whatever it has been granted.
+        if name == ROOT {
+            let perm_type = Type::Readwrite as i32;
+            return Ok(vec![Permission { perm_type, key: Bytes::new(), range_end: "\0".into() }]);
+        }
         let mut permissions = Vec::new();
         for ((key, end), kind) in role {
             let key = key.clone();

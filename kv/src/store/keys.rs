@@ -7,6 +7,7 @@
 
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse};
+use crate::proto::kv::Refusal;
 use crate::store::digest::{Digest, hash};
 use crate::store::disk::corrupt;
 use crate::store::history::{Change, Sequence};
@@ -204,6 +205,14 @@ fn visits(request: &RangeRequest, count: usize, limit: usize) -> usize {
 }
 
 impl RangeRequest {
+    /// Refuses a sort order or target that we do not know.
+    pub(crate) fn check_sorting(&self) -> Result<(), Refusal> {
+        if !SortOrder::is_valid(self.sort_order) || !SortTarget::is_valid(self.sort_target) {
+            return refuse(Code::InvalidArgument, "etcdserver: invalid sort option");
+        }
+        Ok(())
+    }
+
     /// Whether the request filters keys by their revisions.
     pub(crate) fn has_filter(&self) -> bool {
         let modified = [self.min_mod_revision, self.max_mod_revision];
@@ -280,10 +289,9 @@ impl Store {
             keys.iter().map(|(key, entry)| entry.response_bytes(key, with_values)).sum(),
         )?;
         if !with_values {
-            return Ok(keys
-                .iter()
-                .map(|(key, entry)| entry.with_value(key, Bytes::new()))
-                .collect());
+            // etcd answers from its index here, which does not know the leases.
+            let kvs = keys.iter().map(|(key, entry)| entry.with_value(key, Bytes::new()));
+            return Ok(kvs.map(|kv| KeyValue { lease: 0, ..kv }).collect());
         }
         let read = |keys: &[(&[u8], &Entry)]| -> Result<Vec<KeyValue>, DiskError> {
             keys.iter().map(|(key, entry)| self.key_value(key, entry)).collect()

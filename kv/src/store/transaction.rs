@@ -372,7 +372,10 @@ fn check_operations(operations: &[RequestOp], max_steps: usize) -> Result<Writte
     for RequestOp { request } in operations {
         let mut one = Written::default();
         let key = match request {
-            Some(Op::RequestRange(range)) => &range.key,
+            Some(Op::RequestRange(range)) => {
+                range.check_sorting()?;
+                &range.key
+            }
             Some(Op::RequestPut(put)) => {
                 if put.ignore_value && !put.value.is_empty() {
                     return refuse(Code::InvalidArgument, "etcdserver: value is provided");

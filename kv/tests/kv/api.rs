@@ -3,15 +3,14 @@
 
 use crate::common::{Cluster, TIMEOUT, eventually};
 use futures_util::{StreamExt, stream};
-use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::watch_client::WatchClient;
 use kv::proto::etcdserverpb::watch_request::RequestUnion;
 use kv::proto::etcdserverpb::{
-    Empty, LeaseGrantRequest, LeaseId, LeaseTimeToLiveRequest, MemberListRequest, PutRequest,
-    RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    Empty, LeaseGrantRequest, LeaseId, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use kv::proto::v3electionpb::election_client::ElectionClient;
 use kv::proto::v3electionpb::{CampaignRequest, LeaderChange, LeaderRequest};
@@ -136,25 +135,6 @@ async fn progress_comes_after_everything_that_it_promises() {
             }
         }
         assert_eq!(seen, 2001);
-    }
-    cluster.end().await;
-}
-
-#[tokio::test]
-async fn only_an_old_etcdctl_gets_addresses_without_http() {
-    let cluster = Cluster::start(1).await;
-    let address = format!("http://{}", cluster.address(0));
-    for (agent, expected) in [
-        ("grpc-go/1.38.0", cluster.address(0)),
-        ("grpc-go/1.71.1", address.as_str()),
-        ("grpc-node-js/1.14.0", address.as_str()),
-    ] {
-        let endpoint = Endpoint::from_shared(address.clone()).unwrap().user_agent(agent).unwrap();
-        let mut client = ClusterClient::new(endpoint.connect().await.unwrap());
-        let members =
-            client.member_list(MemberListRequest::default()).await.unwrap().into_inner().members;
-        assert_eq!(members.len(), 1);
-        assert_eq!(members[0].client_ur_ls, [expected]);
     }
     cluster.end().await;
 }

@@ -103,8 +103,8 @@ async fn keys_locks_and_elections() {
 async fn without_a_majority_commands_say_that_nothing_was_done() {
     let mut cluster = Processes::start(3, "").await;
     // Stop the leader last, or node 1 could be elected before it is alone.
-    let status = send(&cluster.http[0], "GET", "/readyz", &[], "").await.json();
-    let last = if status["leader"] == "node2" { 1 } else { 2 };
+    let status = send(&cluster.http[0], "POST", "/v3/maintenance/status", &[], "{}").await.json();
+    let last = if status["leader"] == "2" { 1 } else { 2 };
     cluster.kill(3 - last);
     cluster.kill(last);
     eventually("no leader", async || {
@@ -128,8 +128,8 @@ async fn writes_survive_a_leader_that_is_paused() {
     // node takes over within a second or two.
     let settings = "request_timeout_milliseconds: 60000\n";
     let cluster = Processes::start(3, settings).await;
-    let ready = send(&cluster.http[0], "GET", "/readyz", &[], "").await.json();
-    let leader = ready["leader"].as_str().unwrap().strip_prefix("node").unwrap();
+    let status = send(&cluster.http[0], "POST", "/v3/maintenance/status", &[], "{}").await.json();
+    let leader = status["leader"].as_str().unwrap();
     let leader = leader.parse::<usize>().unwrap() - 1;
     let follower = (leader + 1) % 3;
     cluster.signal(leader, "-STOP");

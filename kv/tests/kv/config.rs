@@ -129,7 +129,7 @@ fn invalid_values_name_the_line() {
     refused(&more("request_timeout_milliseconds: 1000"), 5, "more than 1000");
     refused(&more("limits: { transaction_steps: 0 }"), 5, "a limit of 0");
     refused(&more("limits: { memory_bytes: 1000000 }"), 5, "memory_bytes must be at least");
-    refused(&more("etcd_version: '3.6'"), 5, "such as 3.5.30");
+    refused(&more("etcd_version: '3.6'"), 5, "such as 3.7.1");
     refused(&more("watch_progress_milliseconds: 0"), 5, "for example 5000");
     let tls = "tls: { authority: a, certificate: b, key: c, require_client_certificates: true }";
     refused(&more(tls), 5, "needs `clients: true`");

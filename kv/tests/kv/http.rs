@@ -131,6 +131,8 @@ async fn without_a_majority_clients_soon_learn_that_nothing_was_done() {
     cluster.get(0, "/kv/a?consistency=linearizable").await.is(503, "no leader");
     // A restart would not bring the leader back, so the node still counts as alive.
     cluster.get(0, "/livez").await.ok();
+    cluster.get(0, "/readyz/serializable_read").await.ok();
+    assert_eq!(cluster.get(0, "/readyz/linearizable_read").await.status, 503);
     cluster.end().await;
 }
 

@@ -23,6 +23,25 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 #[tokio::test]
+async fn a_cluster_keeps_its_id_until_it_is_created_anew() {
+    let id_at = async |cluster: &Cluster, index| {
+        eventually("a read", async || cluster.database(index).read().await.is_ok()).await;
+        let status = cluster.post(index, "/v3/maintenance/status", "{}").await.ok().json();
+        status["header"]["cluster_id"].as_str().unwrap().to_string()
+    };
+    let mut old = Cluster::start(2).await;
+    let id = id_at(&old, 0).await;
+    old.stop(1).await;
+    old.run(1).await;
+    assert_eq!(id_at(&old, 1).await, id);
+    let nodes = old.config.nodes.clone();
+    old.end().await;
+    let new = Cluster::start_with(2, |config| config.nodes = nodes).await;
+    assert_ne!(id_at(&new, 0).await, id);
+    new.end().await;
+}
+
+#[tokio::test]
 async fn the_monitoring_port_serves_etcd_metrics_but_no_keys() {
     let address = free_address();
     let cluster = Cluster::start_with(2, |config| {
@@ -31,11 +50,18 @@ async fn the_monitoring_port_serves_etcd_metrics_but_no_keys() {
     });
     let cluster = cluster.await;
     let get = async |path: &str| send(&address, "GET", path, &[], "").await;
-    for path in ["/livez", "/readyz", "/health", "/health?serializable=true"] {
+    for path in ["/livez", "/readyz", "/readyz/linearizable_read", "/readyz/non_learner"] {
+        assert_eq!(get(path).await.text(), "ok\n");
+    }
+    assert_eq!(get("/readyz/other").await.status, 404);
+    for path in ["/health", "/health?serializable=true"] {
         get(path).await.ok();
     }
     let versions = get("/version").await.json();
-    assert_eq!(versions, json!({ "etcdserver": "3.6.5", "etcdcluster": "3.6.0" }));
+    assert_eq!(
+        versions,
+        json!({ "etcdserver": "3.6.5", "etcdcluster": "3.6.0", "storage": "3.6.0" })
+    );
     get("/kv/a").await.is(404, "this port serves only");
 
     let mut keys = KvClient::new(connect(&cluster, 0).await);

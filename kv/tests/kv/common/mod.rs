@@ -127,12 +127,11 @@ impl Cluster {
         let mut leader = None;
         let index = self.nodes.iter().position(Option::is_some).expect("a node runs");
         eventually("a leader", async || {
-            let name = self.get(index, "/readyz").await.json()["leader"].clone();
-            leader = name.as_str().and_then(|name| name.strip_prefix("node")?.parse().ok());
-            leader.is_some()
+            leader = self.database(index).leader();
+            leader.is_some() && self.get(index, "/readyz").await.status == 200
         })
         .await;
-        leader.unwrap_or(0_usize) - 1
+        leader.unwrap() as usize - 1
     }
 
     pub(crate) async fn get(&self, index: usize, path: &str) -> HttpResponse {
