@@ -13,6 +13,7 @@
 use crate::batches::{Batches, MAX_EXPECTED, MAX_WAIT, MIN_EXPECTED};
 use crate::budget::{Budget, Charge};
 use crate::config::{Config, NodeConfig};
+use crate::locks::expiry::{Expiry, Reading, Step};
 use crate::metrics::Metrics;
 use crate::proto::kv::caller::Credential;
 use crate::proto::kv::command::Action;
@@ -44,13 +45,6 @@ use tokio::time::{Instant, timeout};
 const MAX_BATCH: usize = 1 << 20;
 /// How often the background tasks check for work. This is also the precision of lease expiry.
 const TICK: Duration = Duration::from_millis(100);
-/// The longest that the leader sleeps between checks of the leases. It is below the shortest TTL,
-/// so a lease granted in the meantime cannot be overdue when we wake up.
-const LEASE_CHECK: Duration = Duration::from_secs(1);
-/// If the cluster time gains more than this on our monotonic clock between two readings, we
-/// conclude that the clocks were set forward. It is twice the 100 ms that the library puts down to
-/// network jitter, and a tenth of the shortest lease.
-const MAX_CLOCK_GAIN: Duration = Duration::from_millis(200);
 /// How long the leader waits for a member that has not started, before it tries the next one. The
 /// number is arbitrary.
 const ADD_ATTEMPT: Duration = Duration::from_secs(2);
@@ -764,39 +758,6 @@ async fn announce(database: Arc<Database>) {
     }
 }
 
-/// A reading of the cluster time by the leader of `term`, taken no earlier than `asked_at`.
-#[derive(Clone, Copy)]
-struct ClockReading {
-    term: u64,
-    /// In milliseconds since 1970.
-    time: u64,
-    asked_at: Instant,
-}
-
-impl ClockReading {
-    /// How much cluster time has passed since `earlier`.
-    fn since(&self, earlier: &ClockReading) -> Duration {
-        Duration::from_millis(self.time.saturating_sub(earlier.time))
-    }
-
-    /// Whether this reading is from the same term as `earlier`, and the cluster time has not run
-    /// ahead of our monotonic clock in between.
-    fn follows(&self, earlier: &ClockReading) -> bool {
-        self.term == earlier.term
-            && self.since(earlier) <= earlier.asked_at.elapsed() + MAX_CLOCK_GAIN
-    }
-
-    /// Chooses the reading that the next one has to follow. If this one took long to arrive, its delay
-    /// may have hidden a step of the clocks, which the next one can only reveal against `earlier`.
-    ///
-    /// But we don't keep `earlier` if the cluster time has fallen behind it. What it has lost would
-    /// add up, and hide a later step.
-    fn or_if_doubtful(self, earlier: ClockReading) -> ClockReading {
-        let has_gained = self.since(&earlier) > self.asked_at - earlier.asked_at;
-        if has_gained && self.asked_at.elapsed() > MAX_CLOCK_GAIN { earlier } else { self }
-    }
-}
-
 /// Keeps [`Database::has_stalled`] up to date.
 async fn detect_stalls(database: Arc<Database>) {
     let mut detector = StallDetector::default();
@@ -818,42 +779,30 @@ async fn detect_stalls(database: Arc<Database>) {
 }
 
 /// Expires leases while this node is the leader.
-///
-/// The obvious way would be for the store to expire them by the timestamp of each log entry. But a
-/// leader that has lost its quorum keeps appending entries for a while. No renewal can succeed
-/// during that time, yet those entries may be committed later, and would expire leases whose
-/// holders never had a chance. So we use the time of a linearizable read, which proves that there
-/// was a quorum at that moment.
-///
-/// The cluster time follows the wall clocks, though. If NTP set them a minute ahead, every lease
-/// would expire while its holder was still relying on it. So unless we have seen the time pass on
-/// our own monotonic clock, we renew all leases instead. That also covers the start of a term.
 async fn expire_leases(database: Arc<Database>) {
     let mut pause = TICK;
-    let mut trusted: Option<ClockReading> = None;
+    let mut expiry = Expiry::default();
+    let started = Instant::now();
     while database.is_running() {
         tokio::time::sleep(replace(&mut pause, TICK)).await;
         let next_expiry = || database.store().ok()?.next_expiry();
         if database.leader() != Some(database.own.id) || next_expiry().is_none() {
-            trusted = None;
+            expiry = Expiry::default();
             continue;
         }
         let term = database.term();
-        let asked_at = Instant::now();
-        let Ok(now) = database.cluster_time().await else { continue };
-        let reading = ClockReading { term, time: now, asked_at };
-        if !trusted.is_some_and(|earlier| reading.follows(&earlier)) {
-            if database.make_own_call(Action::RenewLeases(true)).await {
-                trusted = Some(reading);
-            }
-            continue;
-        }
-        trusted = trusted.map(|earlier| reading.or_if_doubtful(earlier));
+        let asked_at = started.elapsed();
+        let Ok(time) = database.cluster_time().await else { continue };
+        let reading = Reading { term, time, asked_at, answered_at: started.elapsed() };
         let Some(next) = next_expiry() else { continue };
-        if next <= now {
-            database.make_own_call(Action::ExpireLeases(now)).await;
-        } else {
-            pause = Duration::from_millis(next - now).clamp(TICK, LEASE_CHECK);
+        match expiry.on_reading(reading, next) {
+            Step::RenewAll => {
+                if database.make_own_call(Action::RenewLeases(true)).await {
+                    expiry.on_renewed(reading);
+                }
+            }
+            Step::Expire(time) => _ = database.make_own_call(Action::ExpireLeases(time)).await,
+            Step::Sleep(duration) => pause = duration.max(TICK),
         }
     }
 }
@@ -954,38 +903,5 @@ mod tests {
         assert!(database.store().is_err());
         let stopped = timeout(Duration::from_secs(60), database.node.stopped()).await.unwrap();
         assert_eq!(stopped.unwrap_err().kind(), ErrorKind::MachineFailed);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_step_of_the_clocks_or_a_new_term_breaks_the_trust_in_the_time() {
-        let earlier = ClockReading { term: 1, time: 5000, asked_at: Instant::now() };
-        tokio::time::advance(Duration::from_secs(1)).await;
-        let later = |term, time| ClockReading { term, time, asked_at: Instant::now() };
-        assert!(later(1, 6100).follows(&earlier));
-        assert!(!later(1, 66_000).follows(&earlier));
-        assert!(!later(2, 6000).follows(&earlier));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_slow_reading_does_not_hide_a_step_of_the_clocks() {
-        let reading = |time| ClockReading { term: 1, time, asked_at: Instant::now() };
-        let before_step = reading(5000);
-        let after_step = reading(6000);
-        tokio::time::advance(Duration::from_secs(2)).await;
-        assert!(after_step.follows(&before_step));
-        assert!(!reading(8000).follows(&after_step.or_if_doubtful(before_step)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn time_that_was_lost_during_slow_readings_does_not_hide_a_step() {
-        let reading = |time| ClockReading { term: 1, time, asked_at: Instant::now() };
-        let mut trusted = reading(0);
-        for second in 0..200 {
-            let next = reading(990 * second);
-            tokio::time::advance(Duration::from_secs(1)).await;
-            trusted = next.or_if_doubtful(trusted);
-        }
-        assert!(reading(198_000).follows(&trusted));
-        assert!(!reading(200_000).follows(&trusted));
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! 1. [`store`] is the replicated state machine.
 //! 2. [`database`] runs a node with that store, and batches requests for it.
-//! 3. [`api`] implements etcd's gRPC services.
+//! 3. [`api`] implements etcd's gRPC services, and [`locks`] has the logic of locks and leases.
 //! 4. [`http`] serves them on the client port, along with JSON, metrics and the status page.
 //! 5. `budget`, `space` and `dispatcher` put bounds on memory, disk space and the cost of watches.
 //! 6. [`config`], [`etcd`], [`backup`], [`snapshot`] and `cli` can each be read on their own.
@@ -23,6 +23,7 @@ pub mod database;
 mod dispatcher;
 pub mod etcd;
 pub mod http;
+pub mod locks;
 mod metrics;
 pub mod proto;
 pub mod snapshot;

@@ -1,14 +1,14 @@
 //! etcd's `Lease` service.
 //!
 //! Grants, renewals and revocations all go through the log, so any node can handle them and every
-//! node knows each lease's deadline. Expiry is up to the leader: see `expire_leases` in
-//! `database.rs`.
+//! node knows each lease's deadline. Expiry is up to the leader: see `locks/expiry.rs`.
 
 use crate::api::{
     Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
 };
 use crate::budget::REQUEST_OVERHEAD;
 use crate::database::Failure;
+use crate::locks::renewal::{Patience, patience};
 use crate::proto::etcdserverpb::lease_server::Lease;
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{
@@ -64,25 +64,16 @@ impl Server {
     }
 
     /// How long a renewal may take. We give up early if the client requires a leader.
-    ///
-    /// A leader that is cut off takes three election timeouts to step down. By then the others have
-    /// elected a new one, and a five-second lease would run out while its client was waiting here.
-    /// The error sends the client to another node, and renewing twice does no harm. We wait for one
-    /// election timeout, or for a fifth of the TTL if that is longer. Otherwise, disks that are merely
-    /// slow would make every renewal fail, however much time the lease has.
     async fn renewal_timeout(&self, client: &Client, lease: LeaseId) -> Duration {
         if !client.requires_leader {
             return Duration::MAX;
         }
-        let (_, max_election_timeout) = self.database.config().election_timeout;
-        let ttl = self.database.store().ok().and_then(|store| Some(store.lease(lease.id)?.ttl));
-        if let Some(ttl) = ttl {
-            return max_election_timeout.max(Duration::from_secs(ttl as u64) / 5);
-        }
-        // Either the lease is gone, or we are cut off and have missed its grant. A linearizable read
-        // tells us which. If it is gone there is no hurry, and giving up would end the stream for the
-        // client's other leases.
-        match timeout(max_election_timeout, self.database.cluster_time()).await {
+        let (_, election) = self.database.config().election_timeout;
+        let limit = match patience(self.database.store().ok().as_deref(), lease.id, election) {
+            Patience::For(limit) => return limit,
+            Patience::IfReadWithin(limit) => limit,
+        };
+        match timeout(limit, self.database.cluster_time()).await {
             Ok(Ok(_)) => Duration::MAX,
             _ => Duration::ZERO,
         }

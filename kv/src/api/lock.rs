@@ -1,32 +1,17 @@
 //! etcd's `Lock` and `Election` services.
 //!
-//! Both are a queue made of ordinary keys. A contender creates the key `NAME/LEASE_ID`, attached to
-//! its lease, and whoever has the key with the lowest create revision holds the lock, or is the
-//! leader. Everyone else waits for the keys ahead of theirs to be deleted, either by an unlock or
-//! because a lease expired. This is the layout that etcd's client libraries use, so their locks and
-//! ours exclude each other.
-//!
-//! The hard part is a caller that gives up while it waits. Its key has to leave the queue, or it
-//! would get the lock later without anyone knowing. [`Place`] takes care of that. The exception is
-//! a key that has already reached the front, which a retry may have claimed. That key stays until
-//! it is unlocked or its lease ends, just as if the response had been lost.
-//!
-//! A retry with the same lease shares its key with the call that the client gave up on, so that
-//! call may delete the key while the retry is waiting. The retry then joins the queue again.
+//! `locks/queue.rs` explains how they work, and decides whose turn it is. This file makes the calls.
 
-use crate::api::{
-    Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
-};
+use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, until};
 use crate::budget::SMALL;
 use crate::database::{Failure, own_command};
 use crate::dispatcher::Subscription;
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::locks::queue::{Contender, Turn, delete_if_created, if_created, range};
+use crate::locks::renewal::{Keeper, Upkeep};
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
-use crate::proto::etcdserverpb::response_op::Response as OpResponse;
 use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, Done, LeaseGrantRequest, LeaseId, PutRequest, RangeRequest,
-    RequestOp, TxnRequest,
+    DeleteRangeRequest, Done, LeaseGrantRequest, LeaseId, PutRequest,
 };
 use crate::proto::kv::Caller;
 use crate::proto::kv::command::Action;
@@ -39,95 +24,29 @@ use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use crate::store::{Change, DiskError, Entry, Key, NO_LEASE, Sequence, Span, Store};
 use bytes::Bytes;
 use futures_util::stream;
-use std::mem::replace;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
-/// The TTL, in seconds, of the lease that we create when the caller does not bring one. It is the
-/// same as in etcd.
-const OWN_TTL: i64 = 60;
 const NOT_LEADER: &str = "election: not leader";
 
 /// A caller's place in the queue. Dropping it leaves the queue, unless it has reached the front.
 struct Place {
     server: Arc<Server>,
     client: Arc<Client>,
-    name: Bytes,
-    key: Bytes,
-    lease: i64,
-    created: i64,
-    /// The store's revision when the caller asked. This is later than `created` if the key already
-    /// existed.
-    asked: i64,
-    is_kept: bool,
-}
-
-/// How the wait in a queue ends, unless it fails.
-#[derive(PartialEq, Eq)]
-enum Turn {
-    /// The caller is at the front.
-    Reached,
-    /// The caller's key was deleted before it got to the front, but its lease still exists.
-    Displaced,
+    contender: Contender,
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        if self.is_kept {
-            return;
-        }
-        // We only delete the key if it is still waiting behind another. Once it is at the front,
-        // the client may have retried with the same lease, here or at another node, and been told
-        // that it holds the lock.
-        let deletion = delete_if_created(self.key.clone(), self.created);
-        let txn = TxnRequest {
-            // This holds if we are at the front, so the deletion goes into the `failure` branch.
-            compare: none_is_older(&self.name, self.created),
-            success: Vec::new(),
-            failure: operation(Op::RequestTxn(deletion)),
-        };
+        let Some(txn) = self.contender.leave() else { return };
         let server = self.server.clone();
         let client = self.client.clone();
         tokio::spawn(async move { server.transact(&client, txn).await });
     }
-}
-
-fn operation(request: Op) -> Vec<RequestOp> {
-    vec![RequestOp { request: Some(request) }]
-}
-
-/// A condition that holds if `key` was created at `revision`. With 0, the key must not exist.
-fn created_at(key: &Bytes, revision: i64) -> Vec<Compare> {
-    let mut compare = Compare { key: key.clone(), ..Compare::default() };
-    compare.set_target(CompareTarget::Create);
-    compare.target_union = Some(TargetUnion::CreateRevision(revision));
-    vec![compare]
-}
-
-/// A condition that holds if no key in the queue `name` was created before `revision`.
-fn none_is_older(name: &[u8], revision: i64) -> Vec<Compare> {
-    let (start, end) = range(name);
-    let mut compare = Compare { key: start.into(), range_end: end.into(), ..Compare::default() };
-    compare.set_target(CompareTarget::Create);
-    compare.set_result(CompareResult::Greater);
-    compare.target_union = Some(TargetUnion::CreateRevision(revision - 1));
-    vec![compare]
-}
-
-fn delete_if_created(key: Bytes, revision: i64) -> TxnRequest {
-    let compare = created_at(&key, revision);
-    let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-    TxnRequest { compare, success: operation(Op::RequestDeleteRange(delete)), failure: Vec::new() }
-}
-
-/// The range of all keys that start with `NAME/`. In ASCII, `0` comes right after `/`.
-fn range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
-    ([name, b"/"].concat(), [name, b"0"].concat())
 }
 
 /// The key at the front of the queue.
@@ -159,96 +78,56 @@ impl Server {
         let LockRequest { name, mut lease } = request.into_inner();
         let (acquired_sender, acquired) = oneshot::channel();
         if lease == 0 {
-            let grant = LeaseGrantRequest { ttl: OWN_TTL, id: 0 };
+            let grant = LeaseGrantRequest { ttl: Keeper::TTL, id: 0 };
             lease = self.grant(&client, grant).await?.id;
             tokio::spawn(self.clone().maintain_lease(client.clone(), lease, acquired));
         }
-        let mut place = loop {
+        loop {
+            let contender = Contender::new(name.clone(), lease, value.clone());
             // If the call were cancelled in the middle of this write, the key could be created with
             // no `Place` to remove it. A separate task always finishes, and then drops the place.
-            let entering =
-                self.clone().enter_queue(client.clone(), name.clone(), lease, value.clone());
-            let place = tokio::spawn(entering).await.map_err(|_| Failure::Stopped)??;
-            if self.wait_for_turn(&place).await? == Turn::Reached {
-                break place;
+            let entering = self.clone().enter_queue(client.clone(), contender);
+            let mut place = tokio::spawn(entering).await.map_err(|_| Failure::Stopped)??;
+            let contender = &mut place.contender;
+            let is_acquired = match self.wait_for_turn(&client, contender).await? {
+                Turn::Reached => contender.confirm(&*self.database.read().await?),
+                Turn::Displaced => continue,
+                Turn::Lost => false,
+            };
+            if !is_acquired {
+                return Err(Status::unknown(NO_LEASE));
             }
-        };
-        place.is_kept = true;
-        let _ = acquired_sender.send(());
-        let leader = LeaderKey { name, key: place.key.clone(), rev: place.created, lease };
-        Ok((leader, place.asked))
-    }
-
-    /// Creates the key for `lease`, or finds the one that it already has.
-    async fn enter_queue(
-        self: Arc<Self>, client: Arc<Client>, name: Bytes, lease: i64, value: Option<Bytes>,
-    ) -> Result<Place, Status> {
-        let key = Bytes::from([&name, format!("/{lease:x}").as_bytes()].concat());
-        let put = PutRequest {
-            key: key.clone(),
-            value: value.clone().unwrap_or_default(),
-            lease,
-            ..PutRequest::default()
-        };
-        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let txn = TxnRequest {
-            compare: created_at(&key, 0),
-            success: operation(Op::RequestPut(put.clone())),
-            failure: operation(Op::RequestRange(get)),
-        };
-        let response = self.transact(&client, txn).await.map_err(as_unknown)?;
-        let asked = response.header.map_or(0, |header| header.revision);
-        let mut created = asked;
-        if let Some(OpResponse::ResponseRange(range)) =
-            response.responses.into_iter().next().and_then(|response| response.response)
-        {
-            // This lease is already in the queue. It keeps its place, but may have a new value.
-            let known = range.kvs.into_iter().next().ok_or_else(mismatched_response)?;
-            created = known.create_revision;
-            if value.is_some_and(|value| value != known.value) {
-                let compare = created_at(&key, created);
-                let success = operation(Op::RequestPut(put));
-                let txn = TxnRequest { compare, success, failure: Vec::new() };
-                self.transact(&client, txn).await.map_err(as_unknown)?;
-            }
+            let _ = acquired_sender.send(());
+            let key = contender.key.clone();
+            return Ok((LeaderKey { name, key, rev: contender.created, lease }, contender.asked));
         }
-        Ok(Place { server: self, client, name, key, lease, created, asked, is_kept: false })
     }
 
-    /// Waits until no key in the queue is older than the caller's.
-    async fn wait_for_turn(self: &Arc<Self>, place: &Place) -> Result<Turn, Status> {
-        let Place { client, name, key, .. } = place;
-        let created = place.created;
-        let is_own = |entry: &&Entry| entry.created == created;
-        let (start, end) = range(name);
+    async fn enter_queue(
+        self: Arc<Self>, client: Arc<Client>, mut contender: Contender,
+    ) -> Result<Place, Status> {
+        let response = self.transact(&client, contender.join()).await.map_err(as_unknown)?;
+        if let Some(update) = contender.on_joined(&response) {
+            self.transact(&client, update).await.map_err(as_unknown)?;
+        }
+        Ok(Place { server: self, client, contender })
+    }
+
+    async fn wait_for_turn(
+        self: &Arc<Self>, client: &Client, contender: &mut Contender,
+    ) -> Result<Turn, Status> {
+        let (start, end) = range(&contender.name);
         let changes = self.dispatcher.follow(Span::new(&start, &end), &*self.database.store()?);
         let mut stopped = pin!(self.interrupted(client));
-        // The key right ahead of ours. While it exists, we need not scan the queue again.
-        let mut before: Option<(Key, i64)> = None;
         loop {
             let (store, _) = changes.take()?;
-            if store.revision() >= created {
-                store.access().check_keys(&client.caller, Span::new(key, &[]), Type::Write)?;
-                let is_there = |(key, created): &(Key, i64)| {
-                    store.get(key).is_some_and(|entry| entry.created == *created)
-                };
-                if !before.as_ref().is_some_and(is_there) {
-                    let keys = store.span(Span::new(&start, &end));
-                    let older = keys.filter(|(_, entry)| entry.created < created);
-                    let next = older.max_by_key(|(_, entry)| entry.created);
-                    before = next.map(|(key, entry)| (Key::from(key), entry.created));
-                }
-                if store.get(key).filter(is_own).is_none() {
-                    // If no older key is left, ours may have been at the front, and been unlocked.
-                    // Joining again could then take the lock for a client that is done with it.
-                    if before.is_none() || store.lease(place.lease).is_none() {
-                        return Err(Status::unknown(NO_LEASE));
-                    }
-                    return Ok(Turn::Displaced);
-                }
-                if before.is_none() {
-                    break;
-                }
+            // An older store may not have the caller's permission yet.
+            if store.revision() >= contender.created {
+                let key = Span::new(&contender.key, &[]);
+                store.access().check_keys(&client.caller, key, Type::Write)?;
+            }
+            if let Some(turn) = contender.on_change(&store) {
+                return Ok(turn);
             }
             // Holding a clone of the store while we wait would pin its memory and its disk pages.
             drop(store);
@@ -256,12 +135,6 @@ impl Server {
                 () = changes.changed() => {}
                 status = &mut stopped => return Err(status),
             }
-        }
-        // This node may be behind, so confirm with a linearizable read that the lease has not
-        // expired in the meantime.
-        match self.database.read().await?.get(key).filter(is_own) {
-            Some(_) => Ok(Turn::Reached),
-            None => Err(Status::unknown(NO_LEASE)),
         }
     }
 
@@ -282,30 +155,24 @@ impl Server {
     /// Renews a lease while it has a key. Returns once the lease is gone, the caller's connection
     /// has closed, or the node has stopped.
     async fn renew_while_connected(&self, client: &Client, id: i64) {
-        let period = Duration::from_secs(OWN_TTL as u64 / 4);
-        let mut pause = period;
+        let mut keeper = Keeper::new(id);
         loop {
-            sleep(replace(&mut pause, period)).await;
+            sleep(keeper.pause).await;
             let is_connected = (client.keep_open)();
             if !is_connected || !self.database.is_running() {
                 return;
             }
-            let is_needed = match timeout(period / 4, self.database.read()).await {
-                Ok(Ok(store)) => {
-                    let Some(lease) = store.lease(id) else { return };
-                    !lease.keys.is_empty()
-                }
-                // A follower whose disk hangs cannot read, but it can still forward a renewal.
-                Ok(Err(_)) | Err(_) => true,
-            };
-            if is_needed {
-                // We renew in our own name, because the caller's token may stop being valid, and we
-                // would have no way to tell it that it has lost the lock.
-                let renewal = own_command(Action::KeepAlive(LeaseId { id }));
-                if self.propose(client, &renewal).await.is_err() {
-                    // The lease is running out, so don't wait for the next regular renewal.
-                    pause = Duration::from_secs(1);
-                }
+            let store = timeout(Keeper::READ_TIMEOUT, self.database.read()).await;
+            match keeper.on_read(store.ok().and_then(Result::ok).as_deref()) {
+                Upkeep::Renew => {}
+                Upkeep::Skip => continue,
+                Upkeep::Stop => return,
+            }
+            // We renew in our own name, because the caller's token may stop being valid, and we
+            // would have no way to tell it that it has lost the lock.
+            let renewal = own_command(Action::KeepAlive(LeaseId { id }));
+            if self.propose(client, &renewal).await.is_err() {
+                keeper.on_renewal_failed();
             }
         }
     }
@@ -333,8 +200,7 @@ impl Server {
     async fn change_leader(
         &self, client: &Client, leader: &LeaderKey, change: Op,
     ) -> RpcResult<Done> {
-        let compare = created_at(&leader.key, leader.rev);
-        let txn = TxnRequest { compare, success: operation(change), failure: Vec::new() };
+        let txn = if_created(&leader.key, leader.rev, change);
         let response = self.transact(client, txn).await.map_err(as_unknown)?;
         if !response.succeeded {
             return Err(Status::unknown(NOT_LEADER));
@@ -370,7 +236,7 @@ impl Election for Arc<Server> {
         let client = client_of(&request)?;
         let leader = request.into_inner().leader;
         let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
-        let txn = delete_if_created(leader.key, leader.rev);
+        let txn = delete_if_created(&leader.key, leader.rev);
         let header = self.transact(&client, txn).await.map_err(as_unknown)?.header;
         Ok(Response::new(Done { header }))
     }
@@ -532,6 +398,7 @@ mod tests {
     use crate::proto::grpc_frame;
     use futures_util::FutureExt;
     use http_body_util::{BodyExt, Full};
+    use std::time::Duration;
     use test_support::free_address;
     use tonic::codegen::Service;
 

@@ -1,15 +1,7 @@
 //! `kv lock` and `kv elect`, which run a program while holding a lock.
 //!
-//! We take a lease, campaign with it, and keep renewing it while the program runs. The cluster may
-//! give the lock to someone else one TTL after the last renewal, so the program has to be gone by
-//! then. We count from the moment we *sent* that renewal, which errs on the safe side:
-//!
-//! ```text
-//! 0            1/4               3/4           19/20       1 TTL
-//! renewal ──── next renewal ──── SIGTERM ───── SIGKILL ─── the lease may expire
-//! ```
-//!
-//! Each successful renewal restarts this timeline. The signals come from a separate process, in
+//! We take a lease, campaign with it, and keep renewing it while the program runs. [`Holder`] decides
+//! when to renew, and when the program has to stop. The signals come from a separate process, in
 //! case this one is killed or frozen (see `guard.rs`). We also watch our key, because someone may
 //! delete it or revoke the lease.
 
@@ -19,6 +11,7 @@ use crate::cli::guard::{Guarded, machine_time};
 use crate::cli::serve::stop_signal;
 use clap::Args;
 use futures_util::{StreamExt, stream};
+use kv::locks::renewal::{Holder, RETRY};
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
 use kv::proto::etcdserverpb::watch_client::WatchClient;
@@ -37,10 +30,6 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-/// Caps the time between SIGTERM and SIGKILL for long leases. It is Kubernetes' default too.
-const MAX_GRACE: Duration = Duration::from_secs(30);
-/// The pause before a retry. It is short, so that even a three-second lease gets several attempts.
-const RETRY: Duration = Duration::from_millis(100);
 /// How long a single `Campaign` call may wait. We then call again, but lose our place in the queue,
 /// so this is a year.
 const MAX_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -77,9 +66,8 @@ struct HoldOptions {
 /// A lock that we hold.
 struct Held {
     key: String,
-    ttl: Duration,
-    /// The [`machine_time`] at which the program gets SIGTERM, unless we renew the lease first.
-    deadline: Receiver<Duration>,
+    /// Changes with each renewal. Its clock is [`machine_time`].
+    holder: Receiver<Holder>,
     /// The key's create revision. It is higher for each new holder, so it works as a fencing token.
     revision: i64,
 }
@@ -103,11 +91,6 @@ impl From<Loss> for Failure {
     }
 }
 
-/// When the program gets SIGTERM. That leaves it the last quarter of the lease to shut down.
-fn deadline_after(renewed_at: Duration, ttl: Duration) -> Duration {
-    renewed_at + ttl * 3 / 4
-}
-
 pub(crate) async fn lock(client: &Client, lock: Lock) -> Result<ExitCode, Failure> {
     hold(client, lock.name, String::new(), lock.options).await
 }
@@ -124,14 +107,14 @@ async fn hold(
     tokio::pin!(stop);
     let grant = LeaseGrantRequest { ttl: options.ttl as i64, id: 0 };
     let ttl = Duration::from_secs(options.ttl);
-    let deadline = Sender::new(Duration::ZERO);
+    let holder = Sender::new(Holder::new(ttl, machine_time()));
     // The lease starts with the attempt that succeeds, so each attempt resets the deadline.
     let attempt = async |leases: &mut LeaseClient<Channel>, request: Request<LeaseGrantRequest>| {
-        deadline.send_replace(deadline_after(machine_time(), ttl));
+        holder.send_replace(Holder::new(ttl, machine_time()));
         leases.lease_grant(request).await
     };
     let lease = client.call(Repeat::Yes, grant, LeaseClient::new, attempt).await?.id;
-    let lost = renew_until_lost(client, lease, ttl, &deadline);
+    let lost = renew_until_lost(client, lease, &holder);
     tokio::pin!(lost);
     let taken = tokio::select! {
         taken = take(client, name, value, lease) => taken,
@@ -146,7 +129,7 @@ async fn hold(
                     () = deletion(client, &key, revision) => Loss::Ended("it was deleted"),
                 }
             };
-            let held = Held { key: key.clone(), ttl, deadline: deadline.subscribe(), revision };
+            let held = Held { key: key.clone(), holder: holder.subscribe(), revision };
             held.run(&options.command, lost, stop).await
         }
         Err(failure) => Err(failure),
@@ -181,7 +164,7 @@ async fn take(
                 log::debug!("{failure}");
             }
             // When a call is cut short, for example by a shutdown, the node takes our key out of
-            // the queue (see `Place` in `api/lock.rs`). If our retry has found that key first, and
+            // the queue (see `locks/queue.rs`). If our retry has found that key first, and
             // sees it vanish just before its turn, it reports that the lease is gone. So we just
             // try again; if the lease is really gone, the next renewal will tell us. The API has no
             // code for this error, so we have to match its text.
@@ -251,8 +234,7 @@ impl Held {
             };
         };
         let environment = [("KV_KEY", self.key), ("KV_REVISION", self.revision.to_string())];
-        // A fifth of the TTL takes us from SIGTERM at 3/4 to SIGKILL at 19/20.
-        let grace = MAX_GRACE.min(self.ttl / 5);
+        let grace = self.holder.borrow().grace();
         let mut guarded = Guarded::start(command, environment, grace)
             .await
             .map_err(|error| Failure::other(format!("cannot start {program}: {error}")))?;
@@ -262,7 +244,7 @@ impl Held {
         // expire, or we are asked to stop, we move the deadline up to now, so that the program gets
         // SIGTERM and its grace period.
         let failure = loop {
-            let deadline = *self.deadline.borrow_and_update();
+            let deadline = self.holder.borrow_and_update().deadline();
             guarded.set_deadline(deadline);
             tokio::select! {
                 biased;
@@ -285,7 +267,7 @@ impl Held {
                     break Failure::new(Kind::Other, "stopped", format!("{program} was stopped"));
                 }
                 code = guarded.wait() => return Ok(code?),
-                Ok(()) = self.deadline.changed() => {}
+                Ok(()) = self.holder.changed() => {}
             }
         };
         guarded.wait().await?;
@@ -293,34 +275,24 @@ impl Held {
     }
 }
 
-/// Renews the lease four times per TTL, moving `deadline` each time. Only returns once the lock is
-/// lost.
-async fn renew_until_lost(
-    client: &Client, lease: i64, ttl: Duration, deadline: &Sender<Duration>,
-) -> Loss {
+/// Renews the lease and publishes each success. Only returns once the lock is lost.
+async fn renew_until_lost(client: &Client, lease: i64, published: &Sender<Holder>) -> Loss {
     let mut client = client.clone();
-    // The pause follows from the deadline, so a slow answer to the grant or to a renewal shortens it.
-    let until_renewal = || deadline.borrow().saturating_sub(machine_time() + ttl / 2);
-    let mut pause = until_renewal();
+    let mut holder = *published.borrow();
     loop {
-        tokio::time::sleep(pause).await;
-        let started = machine_time();
-        let left = deadline.borrow().saturating_sub(started);
-        if left.is_zero() {
+        tokio::time::sleep(holder.pause(machine_time())).await;
+        let Some(left) = holder.begin_renewal(machine_time()) else {
             return Loss::Expiring("its lease was not renewed in time".into());
-        }
+        };
         client.timeout = left;
         match tokio::time::timeout(left, renew(&client, lease)).await {
             Err(_) => return Loss::Expiring("no node could be reached in time".into()),
             Ok(Ok(true)) => {
-                deadline.send_replace(deadline_after(started, ttl));
-                pause = until_renewal();
+                holder.on_renewed();
+                published.send_replace(holder);
             }
             Ok(Ok(false)) => return Loss::Ended("its lease is gone"),
-            Ok(Err(failure)) if failure.kind == Kind::Unavailable => {
-                log::debug!("{failure}");
-                pause = RETRY;
-            }
+            Ok(Err(failure)) if failure.kind == Kind::Unavailable => log::debug!("{failure}"),
             Ok(Err(failure)) => return Loss::Expiring(failure.to_string()),
         }
     }

@@ -1,6 +1,6 @@
 //! Leases. A lease expires unless it is renewed in time, and its keys are deleted along with it.
 //!
-//! This file only does the bookkeeping. The leader decides when time is up, in `database.rs`.
+//! This file only does the bookkeeping. The leader decides when time is up, in `locks/expiry.rs`.
 
 use crate::proto::kv;
 use crate::store::Key;

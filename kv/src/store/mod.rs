@@ -332,6 +332,15 @@ impl Store {
         }
     }
 
+    /// Applies a call with one command, without ever writing to the file.
+    #[cfg(test)]
+    pub(crate) fn simulate(&mut self, action: Action, time: u64, term: u64) -> CommandResult {
+        self.begin_call(time, term).unwrap();
+        let command = Command { action: Some(action), response_limit: 1000, ..Command::default() };
+        let result = self.apply_command(command, u64::MAX);
+        result.unwrap_or_else(|error| CommandResult::Refusal(error.into_refusal().unwrap()))
+    }
+
     /// Applies an action that only root may request.
     fn administer(&mut self, action: Action) -> Result<(), Error> {
         match action {
