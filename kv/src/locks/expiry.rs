@@ -115,6 +115,13 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_first_reading_does_not_hide_a_later_step() {
+        let mut expiry = Expiry::default();
+        expiry.on_renewed(reading(2000, 0, 2000));
+        assert_eq!(expiry.on_reading(reading(4500, 3000, 0), 0), Step::RenewAll);
+    }
+
+    #[test]
     fn drift_is_not_a_step_and_does_not_hide_one() {
         for (rate, delay) in [(990, 1000), (1010, 10)] {
             let mut expiry = started();

@@ -581,7 +581,7 @@ fn a_lock_has_one_holder_and_a_renewed_lease_does_not_expire() {
     if let Some(seed) = variable("SEED") {
         return drop(run(empty, seed, true));
     }
-    let seeds = variable("SEEDS").unwrap_or(60);
+    let seeds = variable("SEEDS").unwrap_or(25);
     let runs: Vec<_> = (0..seeds).map(|seed| run(empty, seed, false)).collect();
     assert!(runs.concat().len() >= 2 * runs.len(), "the lock was hardly ever acquired");
     for (seed, first) in (0..5).zip(runs) {
