@@ -48,7 +48,7 @@ pub(crate) trait AnyState {
     fn capture(&self) -> Capture;
     /// The state as text, if it has such a format.
     fn text(&self) -> Vec<u8>;
-    /// See [`State::digest`](little_raft_node::service::State::digest).
+    /// See [`InMemory::digest`](little_raft_node::service::InMemory::digest).
     fn digest(&self) -> Option<u64>;
     fn checkpoint(&self, changed: &Records, removed: &[Vec<u8>]) -> Result<()>;
     /// See [`Held::reopen`].

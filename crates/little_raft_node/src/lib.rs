@@ -91,7 +91,7 @@ pub mod status {
     };
 }
 
-/// For writing by hand what you normally get for free: a [`State`](service::State) with a snapshot
+/// For writing by hand what you normally get for free: an [`InMemory`](service::InMemory) state with a snapshot
 /// format of your own instead of serde's, or a [`Service`] without `#[replicated]`.
 pub mod service {
     // kv uses this to notice that the clocks were set forward.
@@ -101,7 +101,7 @@ pub mod service {
     #[doc(hidden)]
     pub use little_raft_logic::fsm::context::migration_target;
     pub use little_raft_logic::fsm::service::{Methods, Migrate, NoResult, answer, decode};
-    pub use little_raft_logic::fsm::state::{Capture, State, Storable};
+    pub use little_raft_logic::fsm::state::{Capture, InMemory, Storable};
 }
 
 /// For programs that do networking of their own, either to connect the nodes through something

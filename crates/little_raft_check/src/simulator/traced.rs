@@ -8,7 +8,7 @@ use little_raft::Term;
 use little_raft_logic::simulation::{Program, at_leader_time, system_time};
 use little_raft_logic::time::microseconds;
 use little_raft_node::macros::Kind;
-use little_raft_node::service::{Capture, Migrate, NoResult, State, Storable, answer};
+use little_raft_node::service::{Capture, InMemory, Migrate, NoResult, Storable, answer};
 use little_raft_node::testing::{at, at_term};
 use little_raft_node::{Client, Durable, Export, OrStop, Records, Service, StoreResult, now};
 use std::any::Any;
@@ -94,7 +94,7 @@ pub(super) struct Checkpoint {
 /// The directory in which a durable state finds its [`CHECKPOINT`]. All others are empty.
 pub(super) const CURRENT: &str = "current";
 
-/// To its node it is a [`State`] in memory, or a [`Durable`] one with a model of a disk.
+/// To its node it is an [`InMemory`] state, or a [`Durable`] one with a model of a disk.
 struct Traced<S, const IS_DURABLE: bool> {
     state: Held<S>,
     position: u64,
@@ -169,7 +169,7 @@ fn read_position(from: &mut dyn Read) -> io::Result<u64> {
     Ok(u64::from_le_bytes(position))
 }
 
-impl<S: Service> State for Traced<S, false> {
+impl<S: Service> InMemory for Traced<S, false> {
     fn create() -> Self {
         Traced::new()
     }

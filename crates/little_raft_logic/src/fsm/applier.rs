@@ -441,7 +441,7 @@ impl Applier {
     /// If the checkpoint of a durable state fails.
     pub fn capture(&mut self) -> Result<Captured, Error> {
         self.checkpoint()?;
-        self.shared.activity.begin("State::capture", self.last().index, None);
+        self.shared.activity.begin("InMemory::capture", self.last().index, None);
         Ok(self.machine.capture())
     }
 

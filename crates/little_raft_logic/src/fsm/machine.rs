@@ -444,7 +444,7 @@ impl Machine {
     /// checkpoint.
     pub(super) fn view(&self, now: u64) -> io::Result<View> {
         let index = self.last().index;
-        self.activity.begin("State::view", index, None);
+        self.activity.begin("InMemory::view", index, None);
         Ok(View { state: self.state.view()?, index, context: self.query_context(now) })
     }
 

@@ -62,7 +62,7 @@ impl Program {
     }
 }
 
-/// The methods of [`Service`], [`State`](super::state::State) and
+/// The methods of [`Service`], [`InMemory`](super::state::InMemory) and
 /// [`Durable`](super::state::Durable), for a state of any type.
 pub(crate) trait AnyState: Any + Send {
     fn apply(

@@ -6,7 +6,7 @@
 //! "little_raft snapshot 1\n"   the magic number, and the format version in decimal
 //! length: u64                  of the next field
 //! System, in postcard          the `StateHeader`, the digests, the sessions, the idempotency keys
-//! the user's state             whatever `State::capture` or `Durable::export` writes
+//! the user's state             whatever `InMemory::capture` or `Durable::export` writes
 //! checksum: u32                the CRC-32 of everything before it
 //! ```
 //!

@@ -18,7 +18,7 @@ use std::path::Path;
 /// see [`Durable`].
 ///
 /// ```
-/// use little_raft_node::service::{Capture, State};
+/// use little_raft_node::service::{Capture, InMemory};
 /// use std::io::{self, Read};
 ///
 /// /// A text whose snapshots are plain UTF-8.
@@ -26,7 +26,7 @@ use std::path::Path;
 ///     text: String,
 /// }
 ///
-/// impl State for Document {
+/// impl InMemory for Document {
 ///     fn create() -> Document {
 ///         Document { text: String::new() }
 ///     }
@@ -45,7 +45,7 @@ use std::path::Path;
 /// assert_eq!(copy.text, "Hello");
 /// # Ok::<(), io::Error>(())
 /// ```
-pub trait State: Send + 'static {
+pub trait InMemory: Send + 'static {
     /// Creates the initial state of a new cluster.
     fn create() -> Self
     where
@@ -111,7 +111,7 @@ pub trait State: Send + 'static {
 /// A function that writes out a captured state.
 pub type Capture = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
-impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State for S {
+impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> InMemory for S {
     fn create() -> S {
         S::default()
     }
@@ -218,7 +218,7 @@ pub trait Durable: Sized + Send + 'static {
         Err("the state does not implement `Durable::view`".into())
     }
 
-    /// See [`State::restored`].
+    /// See [`InMemory::restored`].
     fn restored(&mut self) {}
 
     /// A hash that is the same for equal states, and almost always different otherwise. If there is
@@ -274,7 +274,7 @@ pub struct Kind<S> {
     pub adopt: fn(&mut S, &Path) -> StoreResult<u32>,
 }
 
-/// Anything that a node can store: a [`State`], or a [`Durable`] state with
+/// Anything that a node can store: an [`InMemory`] state, or a [`Durable`] state with
 /// `#[replicated(durable)]`.
 #[diagnostic::on_unimplemented(
     note = "derive `Clone`, `Default`, `Serialize` and `Deserialize`, or implement `Durable` and \
@@ -285,7 +285,7 @@ pub trait Storable: Sized + Send + 'static {
     const KIND: Kind<Self>;
 }
 
-impl<S: State> Storable for S {
+impl<S: InMemory> Storable for S {
     const KIND: Kind<S> = Kind {
         is_durable: false,
         open: |_| Ok(S::create()),

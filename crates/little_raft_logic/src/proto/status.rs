@@ -110,7 +110,7 @@ impl Lineage {
 #[non_exhaustive]
 pub struct CallSite {
     /// The name of the method. If the node was running some other part of your code, this is
-    /// `Node::read_with`, `Node::watch`, `State::capture`, `State::view`, `Durable::checkpoint` or
+    /// `Node::read_with`, `Node::watch`, `InMemory::capture`, `InMemory::view`, `Durable::checkpoint` or
     /// `Service::MIGRATE`. Otherwise, it names a thread: `event loop`, `apply thread` or `WAL`.
     pub method: String,
     /// The log index of the call or, for a read, of the state that it ran on.

@@ -126,9 +126,9 @@ struct ApplyThread {
 fn without_panic<R>(run: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
         // `or_stop` unwinds like a panic, and its error is the more useful one to report. We don't
-        // know the method or the log index here, so "State" and 0 stand in for them.
-        check_host_failure("State", 0)?;
-        let text = "a method of `State` or `Durable` panicked";
+        // know the method or the log index here, so "the state" and 0 stand in for them.
+        check_host_failure("the state", 0)?;
+        let text = "a method of `InMemory` or `Durable` panicked";
         Err(Error::new(ErrorKind::Panicked, text))
     })
 }

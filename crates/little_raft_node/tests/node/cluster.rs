@@ -348,9 +348,9 @@ fn a_state_can_get_new_fields() {
     let mut old = Tickets::default();
     old.draw("a");
     let mut bytes = Vec::new();
-    little_raft_node::service::State::capture(&old)(&mut bytes).unwrap();
+    little_raft_node::service::InMemory::capture(&old)(&mut bytes).unwrap();
     let mut new: upgraded::Tickets =
-        little_raft_node::service::State::load(&mut bytes.as_slice()).unwrap();
+        little_raft_node::service::InMemory::load(&mut bytes.as_slice()).unwrap();
     assert_eq!(new.give_back(1), Some("a".into()));
     assert_eq!(new.draw("b"), 2);
 }

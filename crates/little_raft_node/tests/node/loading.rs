@@ -2,7 +2,7 @@
 
 use crate::support::restore;
 use crate::support::wait_for;
-use little_raft_node::service::{Capture, State};
+use little_raft_node::service::{Capture, InMemory};
 use little_raft_node::status::{ClusterStatus, MemberState};
 use little_raft_node::testing::NodeExt;
 use little_raft_node::{Client, Connect, Error, ErrorKind, Node, NodeBuilder, NodeID, replicated};
@@ -29,7 +29,7 @@ struct Counter {
     count: u8,
 }
 
-impl State for Counter {
+impl InMemory for Counter {
     fn create() -> Counter {
         Counter { cluster: 0, count: 0 }
     }

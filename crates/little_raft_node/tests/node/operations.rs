@@ -9,7 +9,7 @@ use little_raft_logic::simulation::{
     Code, Command, HEADER, IdempotencyKey, SessionCall, arguments,
 };
 use little_raft_node::offline::inspect;
-use little_raft_node::service::{Capture, State};
+use little_raft_node::service::{Capture, InMemory};
 use little_raft_node::status::MemberState;
 use little_raft_node::testing::NodeExt;
 use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
@@ -271,7 +271,7 @@ struct Gated;
 
 static GATE: RwLock<()> = RwLock::new(());
 
-impl State for Gated {
+impl InMemory for Gated {
     fn create() -> Gated {
         Gated
     }
@@ -567,7 +567,7 @@ fn adding_a_node_that_does_not_answer_ends_with_the_reason() {
 /// A state that cannot be written.
 struct Unwritable;
 
-impl State for Unwritable {
+impl InMemory for Unwritable {
     fn create() -> Unwritable {
         Unwritable
     }
@@ -604,7 +604,7 @@ fn a_state_that_cannot_be_written_does_not_stop_the_node() {
 /// A state that only its second format can hold.
 struct OnlyText;
 
-impl State for OnlyText {
+impl InMemory for OnlyText {
     fn create() -> OnlyText {
         OnlyText
     }
@@ -645,7 +645,7 @@ fn a_backup_that_needs_the_second_format_can_be_restored() {
 /// Remembers how many microseconds after 1970 it was restored.
 struct RestoredAt(u64);
 
-impl State for RestoredAt {
+impl InMemory for RestoredAt {
     fn create() -> RestoredAt {
         RestoredAt(0)
     }
@@ -1048,7 +1048,7 @@ struct SlowWriter {
 static WRITER_HAS_BEGUN: AtomicBool = AtomicBool::new(false);
 static WRITER_HAS_ENDED: AtomicBool = AtomicBool::new(false);
 
-impl State for SlowWriter {
+impl InMemory for SlowWriter {
     fn create() -> SlowWriter {
         SlowWriter { address: String::new() }
     }

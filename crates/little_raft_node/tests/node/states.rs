@@ -2,14 +2,14 @@
 
 use little_raft_logic::simulation::arguments;
 use little_raft_node::macros::{read_back, try_argument};
-use little_raft_node::service::{State, decode};
+use little_raft_node::service::{InMemory, decode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::thread;
 
 /// Serializes a state and loads it again.
-fn reload<S: State>(state: &S, as_ron: bool) -> S {
+fn reload<S: InMemory>(state: &S, as_ron: bool) -> S {
     let mut serialized = Vec::new();
     let capture = if as_ron { state.capture_as_ron() } else { state.capture() };
     capture(&mut serialized).unwrap();
@@ -46,7 +46,7 @@ fn options_in_options_stay_apart() {
 }
 
 /// Whether a value comes back the same: in a state, and as an argument.
-fn round_trips<V: State + Serialize + DeserializeOwned>(value: V) -> [bool; 2] {
+fn round_trips<V: InMemory + Serialize + DeserializeOwned>(value: V) -> [bool; 2] {
     let mut serialized = Vec::new();
     value.capture()(&mut serialized).unwrap();
     let argument = try_argument(&value, |bytes| read_back::<V>(bytes));
