@@ -56,6 +56,9 @@ pub struct Config {
     /// always `kv`.
     #[serde(skip)]
     pub replaces_etcd: bool,
+    /// Turns off the JSON API, REST and the status page. Health checks and metrics stay.
+    #[serde(default)]
+    pub grpc_only: bool,
     /// The host to bind to, such as `0.0.0.0`. By default, a node binds to its own addresses.
     pub listen: Option<String>,
     /// The interval between the leader's heartbeats.
@@ -356,6 +359,7 @@ impl Config {
             bootstraps: false,
             data_directory: data_directory.to_path_buf(),
             replaces_etcd: false,
+            grpc_only: false,
             listen: None,
             heartbeat: Duration::from_millis(100),
             election_timeout: (Duration::from_millis(500), Duration::from_millis(1000)),

@@ -3,11 +3,12 @@
 
 use crate::api::maintenance::Format;
 use crate::api::{ResponseStream, RpcResult, Server, client_of};
+use crate::config::NodeConfig;
 use crate::proto::etcdserverpb::{Empty, SnapshotResponse, StatusResponse};
 use crate::proto::kv::operator_server::Operator;
-use crate::proto::kv::{BackupPiece, FoundersResponse};
-use crate::snapshot;
+use crate::proto::kv::{BackupPiece, FoundersResponse, InPlaceRequest};
 use crate::store::Access;
+use crate::{etcd, snapshot};
 use little_raft_node::{Bootstrap, CallError};
 use std::io;
 use std::sync::Arc;
@@ -53,10 +54,12 @@ impl Server {
             return Ok(Some(backup.into_temp_path()));
         }
         log::info!("converting the snapshot, with the help of a temporary one-node cluster");
+        let data_dir = self.database.config().data_directory.clone();
         // Once the snapshot has been read, the backup takes its place.
         let converting = tokio::task::spawn_blocking(move || {
             let (file, path) = backup.into_parts();
-            Handle::current().block_on(snapshot::convert(file, &path))?;
+            let revision = Handle::current().block_on(snapshot::convert(file, &path))?;
+            etcd::check_is_latest(&data_dir, revision)?;
             Ok(Some(path))
         });
         converting.await.map_err(|error| unusable(error.into()))?.map_err(unusable)
@@ -101,13 +104,18 @@ impl Operator for Arc<Server> {
         Access::default().check_root(&client_of(&request)?.caller)?;
         let founders = self.database.config().nodes.iter().filter(|node| !node.joining);
         let founders = founders.map(|node| node.id).collect();
-        Ok(Response::new(FoundersResponse { id: self.database.own().id, founders }))
+        let NodeConfig { id, raft, .. } = self.database.own().clone();
+        let may_be_partial = self.database.config().replaces_etcd;
+        Ok(Response::new(FoundersResponse { id, founders, raft, may_be_partial }))
     }
 
-    async fn bootstrap_in_place(&self, request: Request<Empty>) -> RpcResult<Empty> {
+    async fn bootstrap_in_place(&self, request: Request<InPlaceRequest>) -> RpcResult<Empty> {
         // Without a leader, nobody can log in, and our store may not have the latest users.
         Access::default().check_root(&client_of(&request)?.caller)?;
-        let nodes = self.database.config().nodes.iter().map(|node| (node.id, &node.raft));
+        let nodes = self.database.config().nodes.iter().map(|node| {
+            let answer = request.get_ref().nodes.iter().find(|it| it.raft == node.raft);
+            (answer.map_or(node.id, |answer| answer.id), &node.raft)
+        });
         self.run_bootstrap(Bootstrap::new().nodes(nodes).in_place()).await
     }
 }

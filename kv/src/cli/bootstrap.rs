@@ -11,8 +11,8 @@ use futures_util::stream::{self, Stream, StreamExt};
 use kv::proto::etcdserverpb::Empty;
 use kv::proto::health::CheckRequest;
 use kv::proto::health::health_client::HealthClient;
-use kv::proto::kv::BackupPiece;
 use kv::proto::kv::operator_client::OperatorClient;
+use kv::proto::kv::{BackupPiece, FoundersResponse, InPlaceRequest};
 use serde_json::json;
 use std::fs::File;
 use std::io::Read;
@@ -50,9 +50,9 @@ fn pieces(file: Arc<File>) -> impl Stream<Item = BackupPiece> {
     stream::iter(std::iter::once(BackupPiece::default()).chain(rest))
 }
 
-/// Finds the node whose list of founders covers most of the nodes that the operator has named.
-/// The lists need not agree: kubeadm only tells each node about those that joined before it.
-async fn choose_founder(client: &Client) -> Option<Client> {
+/// Asks the nodes that the operator has named for their lists of founders. The list that covers most of
+/// them comes first. They need not agree: kubeadm only tells each node about those that joined before it.
+async fn ask_for_founders(client: &Client) -> Vec<(Client, FoundersResponse)> {
     let ask = client.each().map(async |node| {
         let mut quick = node.clone();
         quick.timeout = quick.timeout.min(STATUS_TIMEOUT);
@@ -63,7 +63,8 @@ async fn choose_founder(client: &Client) -> Option<Client> {
     answers.retain(|(_, list)| list.founders.contains(&list.id));
     let named: Vec<u64> = answers.iter().map(|(_, list)| list.id).collect();
     let missing = |ids: &[u64]| named.iter().filter(|id| !ids.contains(id)).count();
-    answers.into_iter().min_by_key(|(_, list)| missing(&list.founders)).map(|(node, _)| node)
+    answers.sort_by_key(|(_, list)| missing(&list.founders));
+    answers
 }
 
 pub(crate) async fn bootstrap(
@@ -78,13 +79,19 @@ pub(crate) async fn bootstrap(
     client
         .call(Repeat::Yes, CheckRequest::default(), HealthClient::new, HealthClient::check)
         .await?;
-    let founder = choose_founder(client).await;
-    let client = founder.as_ref().unwrap_or(client);
+    let answers = ask_for_founders(client).await;
+    let is_short = |list: &FoundersResponse| list.founders.len() < client.each().count();
+    if answers.first().is_some_and(|(_, list)| list.may_be_partial && is_short(list)) {
+        let advice = "start all of these nodes, and list them all in one node's --initial-cluster";
+        return Err(Failure::usage(format!("the cluster would lack a member: {advice}")));
+    }
+    let client = answers.first().map_or(client, |(founder, _)| founder);
     let progress = spinner("{spinner} bootstrapping");
     let in_place = bootstrap.in_place;
     let send = async |node: &mut OperatorClient<_>, request: Request<Option<Arc<File>>>| {
         if in_place {
-            return node.bootstrap_in_place(request.map(|_| Empty {})).await;
+            let nodes = answers.iter().map(|(_, list)| list.clone()).collect();
+            return node.bootstrap_in_place(request.map(|_| InPlaceRequest { nodes })).await;
         }
         node.bootstrap(request.map(|backup| stream::iter(backup).flat_map(pieces))).await
     };

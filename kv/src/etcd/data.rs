@@ -6,11 +6,12 @@
 //! etcd's data, and once we have data of our own, we only start if that has not changed.
 
 use crate::config::{Config, NodeConfig, SUBDIRECTORY};
+use crate::snapshot::latest_revision;
+use little_raft_disk::{create_dir, write_atomically};
 use little_raft_node::offline::has_data;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 const IDENTITY: &str = "etcd-identity";
@@ -61,16 +62,8 @@ impl Identity {
 }
 
 fn write_durably(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    file.write_all(content)?;
-    file.as_file().sync_all()?;
-    file.persist(dir.join(name))?;
-    // We may have created the parents too. Those that we cannot open are not ours.
-    for parent in dir.canonicalize()?.ancestors().skip(1).flat_map(File::open) {
-        let _ = parent.sync_all();
-    }
-    File::open(dir)?.sync_all()
+    create_dir(dir)?;
+    write_atomically(&dir.join(name), |file, _| file.write_all(content))
 }
 
 /// Looks for etcd's data before a node starts. If the node has to wait for a snapshot of that data,
@@ -110,4 +103,16 @@ pub(crate) fn check_data(config: &Config, own: &NodeConfig) -> io::Result<Option
         )));
     }
     Ok(None)
+}
+
+/// Fails if etcd has gone on writing in `data_dir` after it saved the snapshot at `revision`. Data that
+/// we cannot read is no obstacle, because it may be the very reason for the restore.
+pub(crate) fn check_is_latest(data_dir: &Path, revision: i64) -> io::Result<()> {
+    match File::open(data_dir.join("member/snap/db")).and_then(|db| latest_revision(&db)) {
+        Ok(latest) if latest > revision => Err(io::Error::other(format!(
+            "it ends at revision {revision}, but etcd's data goes on to {latest}. Take a new \
+             snapshot, or move `member` out of the data directories to give up those writes"
+        ))),
+        _ => Ok(()),
+    }
 }

@@ -12,7 +12,7 @@ mod data;
 mod flags;
 
 pub use data::Identity;
-pub(crate) use data::check_data;
+pub(crate) use data::{check_data, check_is_latest};
 pub use flags::Flags;
 
 use crate::config::{ClientTls, Config, Listen, MAX_TRANSACTION, NodeConfig, Tls, Url, id_at};
@@ -44,6 +44,7 @@ pub fn translate(flags: &Flags, known: Option<&Identity>) -> Result<Translation,
     let mut warnings = flags.check()?;
     let mut config = Config::new("etcd", Vec::new(), &flags.data_dir());
     config.replaces_etcd = true;
+    config.grpc_only = flags.get("enable-grpc-gateway") == Some("false");
     config.bootstraps = match flags.get("initial-cluster-state") {
         None | Some("new") => known.is_none(),
         Some("existing") => false,

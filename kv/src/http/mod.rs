@@ -161,7 +161,7 @@ impl Port {
         let path = probe.map_or(path, |probe| probe.trim_end_matches('/'));
         let (route, response) = match MONITORING_PATHS.into_iter().find(|known| *known == path) {
             Some(route) => (route, self.handle_monitoring(route, &parts).await),
-            None if audience == Audience::Monitoring => {
+            None if audience == Audience::Monitoring || self.server.database.config().grpc_only => {
                 let paths = MONITORING_PATHS.join(", ");
                 (UNKNOWN, Err(Status::not_found(format!("this port serves only {paths}"))))
             }

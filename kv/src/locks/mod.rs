@@ -10,10 +10,11 @@
 //! | `expiry` | when the leader may end a lease | `database.rs` |
 //!
 //! The drivers make the calls and read the clocks. A point in time is a `Duration` on the driver's
-//! monotonic clock. `simulator.rs` has drivers of its own, and runs all three against the real store.
+//! monotonic clock. The simulator in `tests.rs` has drivers of its own, and runs all three against
+//! the real store.
 
 pub(crate) mod expiry;
 pub(crate) mod queue;
 pub mod renewal;
 #[cfg(test)]
-mod simulator;
+mod tests;

@@ -19,5 +19,5 @@ mod read;
 mod write;
 
 pub use bbolt::is_snapshot;
-pub use read::convert;
+pub use read::{convert, latest_revision};
 pub(crate) use write::write;

@@ -30,17 +30,11 @@ const MAX_REVISION: i64 = 1 << 62;
 /// `backup` has no room for a store and a backup.
 pub async fn convert(file: File, backup: &Path) -> io::Result<i64> {
     verify(&file)?;
-    let changes = || Cursor::open(&file, "key")?.ok_or_else(|| damaged("it has no bucket of keys"));
-    // A compaction may have removed the last row, if that was a deletion.
-    let mut revision = 1;
-    for row in rows(&file, "meta")?.iter().filter(|row| row.key.ends_with(b"CompactRev")) {
-        revision = revision.max(decode_revision(&row.value)?);
-    }
+    let revision = latest_revision(&file)?;
     // The first pass finds the row with the current value of each key, and the second copies it.
     let mut current = BTreeMap::new();
-    let mut cursor = changes()?;
+    let mut cursor = changes(&file)?;
     while let Some(row) = cursor.next()? {
-        revision = revision.max(decode_revision(&row.key)?);
         let KeyValue { key, .. } = decode(&row)?;
         // `etcdutl snapshot restore --bump-revision` leaves a row without a key.
         match <[u8; REVISION_BYTES]>::try_from(&row.key[..]) {
@@ -57,7 +51,7 @@ pub async fn convert(file: File, backup: &Path) -> io::Result<i64> {
         leases.insert(id, LeaseGrantRequest { id, ttl });
     }
     builder.add_leases(leases.values().copied().collect()).await?;
-    let mut cursor = changes()?;
+    let mut cursor = changes(&file)?;
     while let Some(row) = cursor.next()? {
         let mut kv: KeyValue = decode(&row)?;
         if kv.mod_revision > revision || kv.version > MAX_REVISION {
@@ -72,6 +66,27 @@ pub async fn convert(file: File, backup: &Path) -> io::Result<i64> {
     }
     builder.finish().await?;
     Ok(revision)
+}
+
+/// The revision of a snapshot, or of etcd's `member/snap/db`.
+///
+/// # Errors
+/// Fails if the file is damaged.
+pub fn latest_revision(file: &File) -> io::Result<i64> {
+    // A compaction may have removed the last row, if that was a deletion.
+    let mut revision = 1;
+    for row in rows(file, "meta")?.iter().filter(|row| row.key.ends_with(b"CompactRev")) {
+        revision = revision.max(decode_revision(&row.value)?);
+    }
+    let mut cursor = changes(file)?;
+    while let Some(row) = cursor.next()? {
+        revision = revision.max(decode_revision(&row.key)?);
+    }
+    Ok(revision)
+}
+
+fn changes(file: &File) -> io::Result<Cursor<'_>> {
+    Cursor::open(file, "key")?.ok_or_else(|| damaged("it has no bucket of keys"))
 }
 
 fn verify(mut file: &File) -> io::Result<()> {

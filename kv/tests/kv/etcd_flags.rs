@@ -8,6 +8,7 @@ use kv::config::{ClientTls, Config, Url, id_at};
 use kv::etcd::{Flags, Identity, Translation, translate};
 use kv::proto::etcdserverpb::auth_client::AuthClient;
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
+use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::{
     Empty, MemberAddRequest, MemberChange, MemberListRequest, User, UserRole,
 };
@@ -205,7 +206,7 @@ fn run_with_tls(nodes: &Processes, line: &str) -> Ran {
     finish(program(&nodes.addresses()).args(line.split(' ')).current_dir(nodes.dir.path()), b"")
 }
 
-fn write_etcd_data(nodes: &Processes, index: usize, content: &str) {
+fn write_etcd_data(nodes: &Processes, index: usize, content: impl AsRef<[u8]>) {
     let dir = nodes.dir.path().join(format!("data{index}/member/snap"));
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("db"), content).unwrap();
@@ -273,12 +274,62 @@ async fn the_life_of_a_cluster_under_kubeadm() {
         write_etcd_data(nodes, own, "old");
     }
     for own in all {
+        if own == 2 {
+            run_with_tls(nodes, "bootstrap --from saved").fails(2, "would lack a member");
+        }
         spawn(nodes, own, &lines[own]);
         run_with_tls(nodes, &format!("bootstrap --nodes {}", nodes.http[own])).fails(1, "--from");
     }
     let restored = run_with_tls(nodes, "bootstrap --from saved");
     assert_eq!(restored.code, 0, "{restored:?}");
     wait_for_three_voters(nodes, &ca).await;
+
+    // All get new peer addresses, from which their IDs no longer follow.
+    for own in all {
+        nodes.kill(own);
+        nodes.raft[own] = free_address();
+    }
+    for own in all {
+        spawn(nodes, own, &kubeadm(nodes, own, &all));
+    }
+    eventually("a bootstrap in place", async || {
+        run_with_tls(nodes, "bootstrap --in-place").code == 0
+    })
+    .await;
+    wait_for_three_voters(nodes, &ca).await;
+}
+
+#[tokio::test]
+async fn an_outdated_snapshot_is_refused_and_the_gateway_can_be_turned_off() {
+    let source = Processes::start(1, "").await;
+    let nodes = &mut Processes::prepare(1, "");
+    let dir = nodes.dir.path().to_path_buf();
+    let mut maintenance = MaintenanceClient::new(
+        Channel::from_shared(format!("http://{}", source.http[0])).unwrap().connect_lazy(),
+    );
+    for fruit in ["apple", "pear"] {
+        send(&source.http[0], "PUT", "/kv/fruit", &[], fruit).await.ok();
+        let mut pieces = maintenance.snapshot(Empty {}).await.unwrap().into_inner();
+        let mut snapshot = Vec::new();
+        while let Some(piece) = pieces.message().await.unwrap() {
+            snapshot.extend(piece.blob);
+        }
+        fs::write(dir.join(fruit), &snapshot).unwrap();
+        write_etcd_data(nodes, 0, &snapshot[..snapshot.len() - 32]);
+    }
+    let http = nodes.http[0].clone();
+    let line = format!(
+        "--data-dir data0 --listen-client-urls http://{http} --enable-grpc-gateway=false
+         --listen-peer-urls http://{0} --initial-advertise-peer-urls http://{0}",
+        nodes.raft[0]
+    );
+    spawn(nodes, 0, &line);
+    wait_for_advice(&http).await;
+    let restore = |name| run(&http, &["bootstrap", "--from", dir.join(name).to_str().unwrap()]);
+    assert_ne!(restore("apple").code, 0);
+    assert_eq!(restore("pear").code, 0);
+    run(&http, &["get", "fruit"]).prints("pear");
+    assert_eq!(send(&http, "GET", "/kv/fruit", &[], "").await.status, 404);
 }
 
 async fn wait_for_advice(http: &str) {

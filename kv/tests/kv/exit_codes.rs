@@ -85,7 +85,9 @@ impl Operator for ScriptedNode {
         Err(self.failure.clone())
     }
 
-    async fn bootstrap_in_place(&self, _: Request<Empty>) -> RpcResult<Empty> {
+    async fn bootstrap_in_place(
+        &self, _: Request<kv::proto::kv::InPlaceRequest>,
+    ) -> RpcResult<Empty> {
         Err(self.failure.clone())
     }
 
