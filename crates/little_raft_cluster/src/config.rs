@@ -36,7 +36,7 @@ pub struct Config {
     /// How long a call may take, including any wait for an election. Default: 10 s.
     pub call_timeout: Duration,
     /// While this many bytes of calls are waiting for their outcome, further ones fail with
-    /// [`Error::Busy`](crate::Error::Busy). Default: 64 MiB.
+    /// [`Error::Busy`](crate::Error::Busy). Reads and writes each get this much. Default: 64 MiB.
     pub max_pending_bytes: usize,
 }
 

@@ -142,7 +142,7 @@ impl SnapshotData {
         }
     }
 
-    /// All the bytes, which are in memory until [`take_state`](Self::take_state) is called.
+    /// All the bytes of a snapshot that has no file yet.
     pub(crate) fn in_memory(&self) -> Bytes {
         self.copies.lock().memory.clone().unwrap_or_default()
     }

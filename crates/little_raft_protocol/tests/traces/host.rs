@@ -32,10 +32,12 @@ pub(crate) type Core = little_raft::__private::Raft<Push, Values>;
 pub(crate) enum Output {
     Send(Message),
     BeginWrite,
-    EndWrite,
+    EndWrite { stored: Update },
     Applied { index: Index, values: Values },
     ReadReady { read: usize, applied: Index },
-    NeverApplied { value: usize },
+    ReportedCommitted { value: usize },
+    Refused { value: usize },
+    Lost { value: usize },
 }
 
 #[derive(Default)]
@@ -54,7 +56,7 @@ pub(crate) struct Host {
 impl Host {
     pub(crate) fn end_write(&mut self, update: Update) {
         little_raft_protocol::append(&mut self.stored, update);
-        self.outputs.push(Output::EndWrite);
+        self.outputs.extend(self.stored.clone().map(|stored| Output::EndWrite { stored }));
     }
 }
 
@@ -85,9 +87,14 @@ impl Cluster<Push, Values> for Host {
 
 impl StateMachine<Push, Values> for Host {
     fn register_transition_state(&mut self, value: usize, state: TransitionState) {
-        if let TransitionState::Abandoned(NotLeader | ConflictWithLeader) = state {
-            self.outputs.push(Output::NeverApplied { value });
-        }
+        self.outputs.push(match state {
+            TransitionState::Committed | TransitionState::Applied => {
+                Output::ReportedCommitted { value }
+            }
+            TransitionState::Abandoned(NotLeader) => Output::Refused { value },
+            TransitionState::Abandoned(ConflictWithLeader) => Output::Lost { value },
+            _ => return,
+        });
     }
 
     fn apply_transition(&mut self, push: Push) {

@@ -133,7 +133,9 @@ impl Process {
                     Input::Hint(hint) => protocol.hint(self.now, hint),
                     Input::Request(request) => _ = protocol.request(request),
                     Input::Propose { value } => {
-                        _ = protocol.propose(Arc::new(vec![Push { value }]))
+                        if protocol.propose(Arc::new(vec![Push { value }])).is_none() {
+                            host.outputs.push(Output::Refused { value });
+                        }
                     }
                     Input::Read => event_loop.reads.push((self.reads, protocol.read_index())),
                     Input::Work => event_loop.work(self.now, is_busy, &mut host),

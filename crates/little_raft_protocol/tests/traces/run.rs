@@ -65,13 +65,11 @@ impl<'a> Run<'a> {
                 self.cut_off =
                     if self.random.random() { [leader].into() } else { self.some_replicas(0.2) };
                 self.slow = self.some_replicas(0.3);
-                Ok(())
+                // If the leader is cut off, the next one will replace these.
+                (0..3).try_for_each(|_| self.propose(leader))
             }
             2 => self.restart(victim),
-            3..8 => {
-                self.proposals += 1;
-                self.wake(leader, Input::Propose { value: self.proposals })
-            }
+            3..8 => self.propose(leader),
             8..12 => self.wake(leader, Input::Read),
             12..15 => {
                 let voters = self.some_replicas(0.7);
@@ -95,6 +93,11 @@ impl<'a> Run<'a> {
                 None => self.pass_time(),
             },
         }
+    }
+
+    fn propose(&mut self, id: ReplicaID) -> Verdict {
+        self.proposals += 1;
+        self.wake(id, Input::Propose { value: self.proposals })
     }
 
     fn some_replicas(&mut self, probability: f64) -> BTreeSet<ReplicaID> {
@@ -173,7 +176,7 @@ impl<'a> Run<'a> {
                     "snapshots sent"
                 }
                 Output::ReadReady { .. } => "reads answered",
-                Output::NeverApplied { .. } => "proposals reported as never applied",
+                Output::Lost { .. } => "proposals reported as lost",
                 _ => "other outputs",
             };
             *self.counts.entry(kind).or_default() += 1;

@@ -6,7 +6,7 @@
 //! You need not trust the way in which we pick the steps. The specification's state only changes in
 //! `try_step`, which asks the specification first, so a wrong guess can only cause a false alarm.
 
-use crate::host::{Core, Message, Output, Push, Values};
+use crate::host::{Core, Message, Output, Push, Update, Values};
 use crate::process::Input;
 use little_raft::{Body, Entry, Index, LogId, Membership, ReplicaID, Role, Term};
 use spec::raft::{self as model, Invariant, Messages, NOOP, Raft, State, Step};
@@ -24,6 +24,8 @@ pub(crate) struct Validator {
     heard: BTreeMap<ReplicaID, Messages>,
     /// How many reads the leader of a term had begun when it first used a `sent_at`.
     stamps: BTreeMap<(Term, Duration), usize>,
+    /// The value that the present input proposes, until a leader accepts it. No other may be appended.
+    offered: Option<usize>,
     /// The entry of each value that a leader has accepted.
     proposals: BTreeMap<usize, model::LogId>,
     /// The steps so far, which make up a behaviour of the specification.
@@ -37,6 +39,7 @@ impl Validator {
             state: State::new(replicas),
             heard: (1..=replicas).map(|id| (id, Messages::new())).collect(),
             stamps: BTreeMap::new(),
+            offered: None,
             proposals: BTreeMap::new(),
             steps: Vec::new(),
         }
@@ -68,10 +71,13 @@ impl Validator {
         let has_campaigned = core.term > self.state.node(id).term && core.voted_for == Some(id);
         self.try_step(id, Step::EnterTerm { term: core.term - usize::from(has_campaigned) });
         let mut received = None;
+        self.offered = None;
         match input {
+            // The specification would allow some uses of a misdelivered message, but the code has none.
             Input::Message(message) if message.to_id == id => {
                 received = self.receive(message, core)?
             }
+            Input::Propose { value } => self.offered = Some(*value),
             Input::Read => self.step(id, Step::BeginRead)?,
             _ => {}
         }
@@ -119,7 +125,10 @@ impl Validator {
             let index = self.state.node(id).log.last().index + 1;
             let Some(next) = core.log.entry(index).map(entry) else { return };
             let step = match next.membership {
-                None => Step::Propose { value: next.value },
+                None => {
+                    let Some(value) = self.offered.take() else { return };
+                    Step::Propose { value }
+                }
                 Some(members) if members.outgoing.is_empty() => Step::EndChange,
                 Some(members) => Step::BeginChange { voters: members.voters },
             };
@@ -135,10 +144,10 @@ impl Validator {
         match output {
             Output::Send(message) => self.send(message, None),
             Output::BeginWrite => self.step(id, Step::BeginWrite),
-            Output::EndWrite => {
+            Output::EndWrite { stored } => {
                 self.step(id, Step::EndWrite)?;
                 self.lead(core);
-                Ok(())
+                compare_disk(stored, &self.state.node(id).disk)
             }
             Output::Applied { index, values } => {
                 allowed(self.raft.may_apply(self.state.node(id), *index), output)?;
@@ -148,10 +157,15 @@ impl Validator {
                 self.raft.may_answer(&self.state, id, *read, *applied, &self.heard[&id]),
                 output,
             ),
-            Output::NeverApplied { value } => {
-                let entry = self.proposals.get(value);
-                allowed(entry.is_none_or(|entry| self.state.is_lost(*entry)), output)
-            }
+            Output::ReportedCommitted { value } => allowed(
+                self.state.committed.entries.iter().any(|entry| entry.value == *value),
+                output,
+            ),
+            Output::Refused { value } => allowed(self.offered.take() == Some(*value), output),
+            Output::Lost { value } => allowed(
+                self.proposals.get(value).is_some_and(|entry| self.state.is_lost(*entry)),
+                output,
+            ),
         }
     }
 
@@ -242,12 +256,20 @@ impl Validator {
         Ok(())
     }
 
-    /// This tests the specification rather than the code, far beyond the bounds of a search.
+    /// A spot check of the specification rather than the code, in a state that no search reaches.
     pub(crate) fn check_invariants(&self) {
         for invariant in Invariant::ALL {
             assert!(invariant.holds(&self.raft, &self.state), "{invariant:?}: {:?}", self.steps);
         }
     }
+}
+
+fn compare_disk(stored: &Update, disk: &model::Stored) -> Verdict {
+    same("the term on disk", stored.term, disk.term)?;
+    same("the vote on disk", stored.voted_for, disk.vote)?;
+    let entries = Vec::from_iter(stored.entries.iter().map(entry));
+    same("the log on disk", Some(&entries[..]), disk.log.entries.get(stored.base.index..))?;
+    same("the base on disk", log_id(stored.base), disk.log.id(stored.base.index))
 }
 
 fn allowed(is_allowed: bool, what: &impl Debug) -> Verdict {

@@ -1,9 +1,9 @@
 ------------------------------ MODULE Bounded ------------------------------
 (*
-The part of Raft.tla that we search. Besides the bounds, three shortcuts keep it small. They rest on
-the fact that a message in `net` never prevents a step:
+The part of Raft.tla that we search. Besides the bounds, three shortcuts keep it small:
 
-  * A leader sends its entries as soon as it can, each in a message of its own.
+  * A leader sends its entries as soon as it can, each in a message of its own. So there are no
+    batches or empty heartbeats, and each entry that arrives uses up one of MaxResponses.
   * A replica that counts votes or responses has heard everything that was sent.
   * Nobody steps down without a reason, since a leader can just as well do nothing.
 *)
@@ -11,7 +11,7 @@ EXTENDS Raft
 
 CONSTANTS
     Term1, Term2, Term3, Term4,  \* Who may campaign in each term.
-    MaxLog,                      \* A leader appends no entry beyond this index.
+    MaxLog,                      \* A leader appends no entry beyond this index, so a full log cannot win.
     MaxResponses,                \* Once this many different responses are sent, Appends get lost.
     Proposers,                   \* Who may propose.
     Readers,                     \* Who may begin one read after each start.

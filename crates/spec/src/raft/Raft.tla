@@ -167,7 +167,9 @@ Extended(n, value, membership) ==
 \* replica. The code sums it up in `votes` and in `Progress`.
 Win(i, heard) ==
     LET n == node[i]
-        votes == {m \in heard : m.type = "vote" /\ m.to = i /\ Rule("VotesOfThisTerm", m.term = n.term)}
+        votes == {m \in heard : /\ m.type = "vote"
+                                /\ Rule("VotesForUs", m.to = i)
+                                /\ Rule("VotesOfThisTerm", m.term = n.term)}
         own == IF Rule("OwnVoteDurable", disk[i].term = n.term /\ disk[i].vote = i) THEN {i} ELSE {}
     IN /\ n.role = "candidate"
        /\ IsQuorum(own \cup Senders(votes), n.log)

@@ -11,6 +11,7 @@ use std::mem::take;
 pub enum Rule {
     OneVote,
     UpToDate,
+    VotesForUs,
     VotesOfThisTerm,
     IgnoreOldLeaders,
     PrevMatches,
@@ -140,7 +141,8 @@ impl Raft {
 
     fn is_elected(&self, id: Replica, node: &Node, heard: &Messages) -> bool {
         let is_vote = |message: &&Message| {
-            message.body == Body::Vote { to: id }
+            let Body::Vote { to } = message.body else { return false };
+            self.rule(Rule::VotesForUs, to == id)
                 && self.rule(Rule::VotesOfThisTerm, message.term == node.term)
         };
         let mut votes: Replicas = heard.iter().filter(is_vote).map(|vote| vote.from).collect();

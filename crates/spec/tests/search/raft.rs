@@ -18,6 +18,7 @@ fn competing_candidates_elect_one_leader() {
     let needed = [
         (Rule::OneVote, Invariant::ElectionSafety),
         (Rule::UpToDate, Invariant::StateMachineSafety),
+        (Rule::VotesForUs, Invariant::ElectionSafety),
         (Rule::VotesOfThisTerm, Invariant::ElectionSafety),
         (Rule::IgnoreOldLeaders, Invariant::StateMachineSafety),
     ];
