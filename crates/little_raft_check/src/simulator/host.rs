@@ -79,6 +79,12 @@ impl Disk {
         self.stored.log.as_ref()?.snapshot.as_ref()?.data.file.as_ref()
     }
 
+    /// Whether the WAL's snapshot exists, but is corrupt.
+    pub(super) fn is_rotten(&self) -> bool {
+        self.snapshot()
+            .is_some_and(|file| self.files.contains_key(&file.name) && self.read(file).is_none())
+    }
+
     /// Corrupts a byte of the WAL's snapshot. Returns false if there is no snapshot.
     pub(super) fn rot(&mut self, random: &mut Random) -> bool {
         let Some(file) = self.snapshot() else { return false };

@@ -729,6 +729,8 @@ impl<'w> Cluster<'w> {
             && counts
         {
             self.history.leads(replica, term)?;
+        }
+        if counts {
             self.check_new_entries(number)?;
         }
         if leadership.is_some() {

@@ -409,6 +409,10 @@ impl Cluster<'_> {
                 self.coverage.count("unsound nodes stopped");
                 self.operator.change = Some(self.wipe(host));
             }
+            // It was copied after the snapshot of its original had rotted.
+            (Err(ErrorKind::Corrupt), Role::Clone) if self.hosts[host].disk.is_rotten() => {
+                self.operator.roles[host] = Role::Retired;
+            }
             (Err(ErrorKind::StaleData), Role::Clone) => {
                 self.coverage.count("clones stopped");
                 self.operator.roles[host] = Role::Retired;

@@ -11,7 +11,7 @@ use super::network::{Place, Socket};
 use super::operator::Role;
 use super::violation::{Violation, violation};
 use super::{Binary, Cluster, Due};
-use little_raft::{Index, ReplicaID, Role as RaftRole, Term};
+use little_raft::{Index, LogId, ReplicaID, Role as RaftRole};
 use little_raft_logic::simulation::{AdminRequest, Batch, Command, NodeRaft};
 use little_raft_node::status::MemberState;
 use little_raft_node::transport::ConnectionID;
@@ -47,7 +47,7 @@ pub(super) struct Knowledge {
     /// The program that it has last seen a follower run, and since when.
     followers: BTreeMap<ReplicaID, (Binary, Duration)>,
     /// The term in which it last led, and the last entry that we have checked.
-    checked: (Term, Index),
+    checked: LogId,
     /// It has aborted a migration in that term, and begun no other since.
     has_aborted: bool,
 }
@@ -300,8 +300,22 @@ impl Cluster<'_> {
         let Some(process) = &mut host.process else { return Ok(()) };
         let raft = process.server.raft();
         let status = process.server.status();
-        let RaftRole::Leader { since, .. } = raft.role else { return Ok(()) };
         let knowledge = &mut process.knowledge;
+        if let RaftRole::Leader { since, .. } = raft.role
+            && knowledge.checked.term != raft.term
+        {
+            knowledge.checked = LogId { term: raft.term, index: since };
+            knowledge.has_aborted = false;
+        }
+        // A leader may log an entry and step down in the same run, so we go by the entries' term.
+        let LogId { term, index: checked } = knowledge.checked;
+        let own = (checked + 1..).take_while(|&index| raft.log.contains(LogId { term, index }));
+        let leads = raft.leader == Some(raft.id);
+        let last = if leads { raft.log.last().index } else { own.last().unwrap_or(checked) };
+        if !leads && last == checked {
+            return Ok(());
+        }
+        knowledge.checked.index = last;
         for dial in knowledge.dials.values().filter(|dial| dial.open_at == now) {
             let mut members = status.members.values();
             let follows =
@@ -314,15 +328,9 @@ impl Cluster<'_> {
                     .or_insert_with(|| (dial.binary.clone(), now));
             }
         }
-        if knowledge.checked.0 != raft.term {
-            knowledge.checked = (raft.term, since);
-            knowledge.has_aborted = false;
-        }
         let leader = Leader { now, raft, binary: &host.binary, applied: status.applied };
-        let (_, checked) = knowledge.checked;
-        knowledge.checked = (raft.term, raft.log.last().index);
         let mut is_trying = false;
-        for index in checked + 1..=raft.log.last().index {
+        for index in checked + 1..=last {
             let batches = raft.log.entry(index).into_iter().flat_map(|it| it.transitions.iter());
             for bytes in batches.flat_map(Batch::commands) {
                 let Ok((command, _)) = Command::read(bytes) else { continue };
