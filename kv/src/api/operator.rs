@@ -7,8 +7,8 @@ use crate::config::NodeConfig;
 use crate::proto::etcdserverpb::{Empty, SnapshotResponse, StatusResponse};
 use crate::proto::kv::operator_server::Operator;
 use crate::proto::kv::{BackupPiece, FoundersResponse, InPlaceRequest};
+use crate::snapshot;
 use crate::store::Access;
-use crate::{etcd, snapshot};
 use little_raft_node::{Bootstrap, CallError};
 use std::io;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ impl Server {
         let converting = tokio::task::spawn_blocking(move || {
             let (file, path) = backup.into_parts();
             let revision = Handle::current().block_on(snapshot::convert(file, &path))?;
-            etcd::check_is_latest(&data_dir, revision)?;
+            snapshot::check_is_latest(&data_dir, revision)?;
             Ok(Some(path))
         });
         converting.await.map_err(|error| unusable(error.into()))?.map_err(unusable)

@@ -6,7 +6,6 @@
 //! etcd's data, and once we have data of our own, we only start if that has not changed.
 
 use crate::config::{Config, NodeConfig, SUBDIRECTORY};
-use crate::snapshot::latest_revision;
 use little_raft_disk::{create_dir, write_atomically};
 use little_raft_node::offline::has_data;
 use serde::{Deserialize, Serialize};
@@ -103,16 +102,4 @@ pub(crate) fn check_data(config: &Config, own: &NodeConfig) -> io::Result<Option
         )));
     }
     Ok(None)
-}
-
-/// Fails if etcd has gone on writing in `data_dir` after it saved the snapshot at `revision`. Data that
-/// we cannot read is no obstacle, because it may be the very reason for the restore.
-pub(crate) fn check_is_latest(data_dir: &Path, revision: i64) -> io::Result<()> {
-    match File::open(data_dir.join("member/snap/db")).and_then(|db| latest_revision(&db)) {
-        Ok(latest) if latest > revision => Err(io::Error::other(format!(
-            "it ends at revision {revision}, but etcd's data goes on to {latest}. Take a new \
-             snapshot, or move `member` out of the data directories to give up those writes"
-        ))),
-        _ => Ok(()),
-    }
 }

@@ -12,7 +12,7 @@ mod data;
 mod flags;
 
 pub use data::Identity;
-pub(crate) use data::{check_data, check_is_latest};
+pub(crate) use data::check_data;
 pub use flags::Flags;
 
 use crate::config::{ClientTls, Config, Listen, MAX_TRANSACTION, NodeConfig, Tls, Url, id_at};

@@ -19,5 +19,6 @@ mod read;
 mod write;
 
 pub use bbolt::is_snapshot;
-pub use read::{convert, latest_revision};
+pub(crate) use read::check_is_latest;
+pub use read::convert;
 pub(crate) use write::write;

@@ -68,11 +68,20 @@ pub async fn convert(file: File, backup: &Path) -> io::Result<i64> {
     Ok(revision)
 }
 
+/// Fails if etcd has gone on writing in `data_dir` after it saved the snapshot at `revision`. Data that
+/// we cannot read is no obstacle, because it may be the very reason for the restore.
+pub(crate) fn check_is_latest(data_dir: &Path, revision: i64) -> io::Result<()> {
+    match File::open(data_dir.join("member/snap/db")).and_then(|db| latest_revision(&db)) {
+        Ok(latest) if latest > revision => Err(io::Error::other(format!(
+            "it ends at revision {revision}, but etcd's data goes on to {latest}. Take a new \
+             snapshot, or move `member` out of the data directories to give up those writes"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// The revision of a snapshot, or of etcd's `member/snap/db`.
-///
-/// # Errors
-/// Fails if the file is damaged.
-pub fn latest_revision(file: &File) -> io::Result<i64> {
+fn latest_revision(file: &File) -> io::Result<i64> {
     // A compaction may have removed the last row, if that was a deletion.
     let mut revision = 1;
     for row in rows(file, "meta")?.iter().filter(|row| row.key.ends_with(b"CompactRev")) {
