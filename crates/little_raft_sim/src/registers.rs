@@ -254,7 +254,7 @@ impl Registers {
         Simulation::new(Registers::default(), seed).run()
     }
 
-    /// Like [`simulate`], but with [`Simulation::of_replicas`].
+    /// Like [`Self::simulate`], but with [`Simulation::of_replicas`].
     ///
     /// # Errors
     /// The first invariant that is violated.
