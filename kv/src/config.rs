@@ -487,7 +487,9 @@ impl Config {
             let address = self.listen_address(&node.http);
             listen.http.push(Url { has_tls: self.has_client_tls(), address });
         }
-        if let Some(metrics) = node.metrics.as_ref().filter(|_| listen.metrics.is_empty()) {
+        if listen.metrics.is_empty()
+            && let Some(metrics) = &node.metrics
+        {
             listen.metrics.push(Url { has_tls: false, address: self.monitoring_address(metrics) });
         }
         listen

@@ -465,8 +465,8 @@ impl Database {
         self.role.borrow().term
     }
 
-    /// The cluster's ID and its latest term. Every bootstrap draws a new ID. If a cluster that was
-    /// created anew kept the old one, Patroni would take its lower term for that of a stale node.
+    /// The cluster's ID and its latest term. Every bootstrap draws a new ID. If a new cluster reused
+    /// its predecessor's ID, Patroni would mistake its lower term for that of a stale node.
     pub(crate) fn cluster_and_term(&self) -> (u64, u64) {
         let role = self.role.borrow();
         (role.cluster, role.term)

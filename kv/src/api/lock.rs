@@ -7,7 +7,7 @@ use crate::budget::SMALL;
 use crate::database::{Failure, own_command};
 use crate::dispatcher::Subscription;
 use crate::locks::queue::{Contender, Turn, delete_if_created, if_created, range};
-use crate::locks::renewal::{Keeper, Upkeep};
+use crate::locks::renewal::{Decision, Keeper};
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::{
@@ -164,9 +164,9 @@ impl Server {
             }
             let store = timeout(Keeper::READ_TIMEOUT, self.database.read()).await;
             match keeper.on_read(store.ok().and_then(Result::ok).as_deref()) {
-                Upkeep::Renew => {}
-                Upkeep::Skip => continue,
-                Upkeep::Stop => return,
+                Decision::Renew => {}
+                Decision::Skip => continue,
+                Decision::Stop => return,
             }
             // We renew in our own name, because the caller's token may stop being valid, and we
             // would have no way to tell it that it has lost the lock.

@@ -225,14 +225,16 @@ struct Accepted {
 impl Accepted {
     async fn serve(&self, stream: TcpStream) -> io::Result<()> {
         let database = &self.port.server.database;
-        let Some(current) = database.client_tls.as_ref().filter(|_| self.has_tls) else {
+        let client_tls = if self.has_tls { database.client_tls.as_ref() } else { None };
+        let Some(current) = client_tls else {
             return self.serve_requests(stream, None).await;
         };
         let (stream, subject) = tls::accept(current(), stream).await?;
         let Some(subject) = subject else { return self.serve_requests(stream, None).await };
         let validity = subject.expires_at.duration_since(SystemTime::now()).unwrap_or_default();
         let files = database.config().client_tls.as_ref();
-        let user = subject.common_name.filter(|_| files.is_none_or(|it| !it.ignore_common_names));
+        let ignores_name = files.is_some_and(|it| it.ignore_common_names);
+        let user = if ignores_name { None } else { subject.common_name };
         let serving = self.serve_requests(stream, user.as_deref());
         timeout(validity, serving)
             .await

@@ -67,7 +67,7 @@ pub(crate) struct Keeper {
     pub(crate) pause: Duration,
 }
 
-pub(crate) enum Upkeep {
+pub(crate) enum Decision {
     Renew,
     /// The lease has no key at the moment.
     Skip,
@@ -87,12 +87,12 @@ impl Keeper {
     }
 
     /// `store` is `None` if the read failed or timed out.
-    pub(crate) fn on_read(&mut self, store: Option<&Store>) -> Upkeep {
+    pub(crate) fn on_read(&mut self, store: Option<&Store>) -> Decision {
         self.pause = Self::PERIOD;
         // A follower whose disk hangs cannot read, but it can still forward a renewal.
-        let Some(store) = store else { return Upkeep::Renew };
-        let Some(lease) = store.lease(self.lease) else { return Upkeep::Stop };
-        if lease.keys.is_empty() { Upkeep::Skip } else { Upkeep::Renew }
+        let Some(store) = store else { return Decision::Renew };
+        let Some(lease) = store.lease(self.lease) else { return Decision::Stop };
+        if lease.keys.is_empty() { Decision::Skip } else { Decision::Renew }
     }
 
     /// The lease is running out, so we don't wait for the next regular renewal.

@@ -14,7 +14,7 @@
 
 use crate::locks::expiry::{Expiry, Reading, Step};
 use crate::locks::queue::{Contender, Turn, delete_if_created, exists};
-use crate::locks::renewal::{Holder, Keeper, Patience, RETRY, Upkeep, patience};
+use crate::locks::renewal::{Decision, Holder, Keeper, Patience, RETRY, patience};
 use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseId};
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Outcome;
@@ -388,13 +388,13 @@ impl World {
             let store = timeout(Keeper::READ_TIMEOUT, self.read(node)).await.ok().flatten();
             let sent_at = self.now();
             match keeper.on_read(store.as_deref()) {
-                Upkeep::Renew => match self.renew(node, id).await {
+                Decision::Renew => match self.renew(node, id).await {
                     Some(true) => self.rely_on(id, sent_at + ttl),
                     Some(false) => return,
                     None => keeper.on_renewal_failed(),
                 },
-                Upkeep::Skip if self.store().lease(id).is_some() => {}
-                Upkeep::Skip | Upkeep::Stop => return,
+                Decision::Skip if self.store().lease(id).is_some() => {}
+                Decision::Skip | Decision::Stop => return,
             }
         }
     }
