@@ -68,7 +68,7 @@ impl Database {
     }
 }
 
-/// The library's advice refers to the commands of `little_raft_cli`, so we substitute kv's own.
+/// The node's advice refers to the commands of its `cli` module, so we substitute kv's own.
 fn with_our_commands(advice: &str, own: &NodeConfig) -> String {
     let NodeConfig { name, id, raft, .. } = own;
     let add = format!("kv members add {name} --id {id} --raft {raft}");

@@ -117,7 +117,7 @@
 //! You rarely need to write all of that yourself. The package `little_raft_cluster` has a network
 //! over channels and one over TCP, a handle that returns the outcome of a command, and a cluster for
 //! tests. `little_raft_disk` has a write-ahead log. If you have an event loop of your own and want
-//! the protocol without threads, clocks or files, use `little_raft_protocol`.
+//! the protocol without threads, clocks or files, use `little_raft_sans_io`.
 //!
 //! The library reports problems through the [`log`](https://docs.rs/log) crate, so install a logger
 //! such as `env_logger`.
@@ -193,7 +193,7 @@ pub mod state_machine;
 #[doc(inline)]
 pub use crate::{cluster::*, log::Storage, message::*, replica::*, state_machine::*};
 
-/// **Not part of the public API.** `little_raft_protocol` and the simulators are built on these
+/// **Not part of the public API.** `little_raft_sans_io` and the simulators are built on these
 /// types, which may change in any release.
 #[doc(hidden)]
 pub mod __private {

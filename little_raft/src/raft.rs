@@ -5,7 +5,7 @@
 //! hand out the results. The rules of Raft are in `election`, `replication` and `members`.
 //!
 //! **This module is not part of the public API,** and may change in any release. If you want to
-//! drive the protocol from an event loop of your own, use the package `little_raft_protocol`. It
+//! drive the protocol from an event loop of your own, use the package `little_raft_sans_io`. It
 //! keeps these fields out of reach, and adds what it takes to persist in the background.
 
 use crate::{Body, Entry, Index, LogId, LogUpdate, Membership, Message};

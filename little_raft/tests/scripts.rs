@@ -3,7 +3,7 @@
 //!
 //! A script consists of blocks that are separated by empty lines. A block has comments (`#`),
 //! commands and, after a `---` line, their output. `runner/commands.rs` lists the commands. Every
-//! event is also checked against `little_raft_sim::invariants`.
+//! event is also checked against `little_raft_simulator::invariants`.
 //!
 //! ```text
 //! cargo test -p little_raft --test scripts               compares
@@ -18,7 +18,7 @@
 mod runner;
 
 use little_raft::{Body, Message, ReadState, Role, Snapshot};
-use little_raft_protocol::Protocol;
+use little_raft_sans_io::Protocol;
 use runner::Cluster;
 use std::{collections::BTreeSet, env, fs, panic::*, path::Path, sync::Arc, time::Duration};
 

@@ -1,15 +1,15 @@
-//! Runs the core in simulated clusters. The simulator and its invariants are in `little_raft_sim`.
+//! Runs the core in simulated clusters. The simulator and its invariants are in `little_raft_simulator`.
 //!
 //! ```text
 //! cargo test -p little_raft --test simulated
-//! cargo run --release -p little_raft_sim -- --seeds 0..10000          many more seeds
-//! cargo run --release -p little_raft_sim -- --seed 38 --trace         what happens with one seed
-//! cargo run --release -p little_raft_sim -- --replica                 the same with `Replica`
+//! cargo run --release -p little_raft_simulator -- --seeds 0..10000          many more seeds
+//! cargo run --release -p little_raft_simulator -- --seed 38 --trace         what happens with one seed
+//! cargo run --release -p little_raft_simulator -- --replica                 the same with `Replica`
 //! ```
 
-use little_raft_sim::Registers;
+use little_raft_simulator::Registers;
 
-/// We start this high because the tests of `little_raft_sim` already cover the lowest seeds.
+/// We start this high because the tests of `little_raft_simulator` already cover the lowest seeds.
 const FIRST: u64 = 1_000_000;
 
 #[test]

@@ -1,11 +1,11 @@
 //! Three nodes as processes, with the default limits. See `../README.md`.
 
-#[path = "../../../crates/little_raft_node/docs/on-disk/with_redb.rs"]
+#[path = "../../../node/docs/on-disk/with_redb.rs"]
 mod with_redb;
 
-use little_raft_cli::serve_with;
-use little_raft_logic::simulation::{Command, HEADER, SessionCall, arguments, fill_checksums};
+use little_raft_node::cli::serve_with;
 use little_raft_node::{Client, Connect, Consistency, replicated};
+use little_raft_node_logic::simulation::{Command, HEADER, SessionCall, arguments, fill_checksums};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::io::{Read, Write};

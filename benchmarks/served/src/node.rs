@@ -3,9 +3,9 @@
 use crate::load::{Load, Result, Run, TIMEOUT, VALUE, retry};
 use crate::process::Process;
 use crate::{Fault, System};
-use little_raft_cli::serve_with;
+use little_raft_node::cli::serve_with;
 use little_raft_node::{Call, CallError, Client, Connect, Tls, replicated};
-use little_raft_sqlite::Database;
+use little_raft_node_sqlite::Database;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::VecDeque;
@@ -67,16 +67,16 @@ struct Events {
 
 #[replicated(sqlite = MIGRATIONS)]
 impl Events {
-    pub fn insert(&mut self, account: u64, value: &[u8]) -> little_raft_sqlite::Result<usize> {
+    pub fn insert(&mut self, account: u64, value: &[u8]) -> little_raft_node_sqlite::Result<usize> {
         self.db.execute("INSERT INTO events (account, value) VALUES (?, ?)", (account, value))
     }
 
-    pub fn get(&self, id: u64) -> little_raft_sqlite::Result<Vec<u8>> {
+    pub fn get(&self, id: u64) -> little_raft_node_sqlite::Result<Vec<u8>> {
         self.db.query_row("SELECT value FROM events WHERE id = ?", [id], |row| row.get(0))
     }
 }
 
-fn insert(events: &EventsClient) -> Call<little_raft_sqlite::Result<usize>> {
+fn insert(events: &EventsClient) -> Call<little_raft_node_sqlite::Result<usize>> {
     static INSERTS: AtomicU64 = AtomicU64::new(0);
     events.insert(INSERTS.fetch_add(1, Ordering::Relaxed) % ACCOUNTS, &VALUE)
 }

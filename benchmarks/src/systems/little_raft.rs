@@ -12,7 +12,7 @@ use std::time::Duration;
 use little_raft::{
     Cluster, Message, Replica, Snapshot, StateMachine, StateMachineTransition, TransitionState,
 };
-use little_raft_protocol::Protocol;
+use little_raft_sans_io::Protocol;
 
 use super::{RETAINED, System, with_command};
 use crate::blocking::{self, Machine, Network, Parts, Transition};

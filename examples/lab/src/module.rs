@@ -16,7 +16,7 @@ const TARGET: &str = "wasm32-unknown-unknown";
 const EXPORTS: [&str; 3] = ["prepare", "call", "answer"];
 /// The directories that contain the module's sources.
 const SOURCES: [&str; 3] =
-    ["little_raft/src", "crates/little_raft_protocol/src", "examples/lab/simulation/src"];
+    ["little_raft/src", "library/sans_io/src", "examples/lab/simulation/src"];
 const MODULE: &str = "examples/lab/page/lab.wasm";
 const LIST: &str = "examples/lab/page/lab.wasm.sources";
 

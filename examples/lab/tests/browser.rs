@@ -3,7 +3,7 @@
 
 use lab::page::PageFile;
 use lab::server;
-use little_raft_sim::{Registers, Simulation};
+use little_raft_simulator::{Registers, Simulation};
 use serde_json::Value;
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -58,7 +58,7 @@ impl Drop for Browser {
     }
 }
 
-/// A run of the simulator, as `little_raft_sim --trace FILE` writes it.
+/// A run of the simulator, as `little_raft_simulator --trace FILE` writes it.
 fn simulator_trace() -> Vec<u8> {
     let simulation = Simulation::new(Registers::default(), 8);
     let mut simulation =

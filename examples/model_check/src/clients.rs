@@ -4,7 +4,7 @@ use crate::replica::{Entry, Raft, Transition};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use little_raft::TransitionState::{Abandoned, Applied, Committed, Queued};
 use little_raft::{Index, LogId, ReadState, ReplicaID, TransitionState};
-use little_raft_sim::invariants::{Monitor, PROPOSAL_OUTCOMES, Violation};
+use little_raft_simulator::invariants::{Monitor, PROPOSAL_OUTCOMES, Violation};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use crate::fingerprint::{all_orders, fingerprint};
 use crate::properties::properties;
 use crate::replica::{CrashPoint, Input, Packet, Replica};
 use little_raft::{LogId, ReplicaID, Role};
-use little_raft_sim::invariants::{Invariants, Monitor, Violation};
+use little_raft_simulator::invariants::{Invariants, Monitor, Violation};
 use stateright::{Model, Property};
 use std::hash::{Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,6 +1,6 @@
 //! What must be true in every state, and what must happen in some.
 //!
-//! The invariants come from [`little_raft_sim::invariants`]. The other properties show that the
+//! The invariants come from [`little_raft_simulator::invariants`]. The other properties show that the
 //! bounds are wide enough for the check to mean something. A cluster that never elects a leader
 //! would satisfy every invariant.
 

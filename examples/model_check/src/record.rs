@@ -2,7 +2,7 @@
 
 use crate::model::{Action, State};
 use crate::replica::{Replica, Transition};
-use little_raft_sim::trace::{Packet, Recorder, ReplicaView};
+use little_raft_simulator::trace::{Packet, Recorder, ReplicaView};
 use stateright::Path;
 use std::time::Duration;
 

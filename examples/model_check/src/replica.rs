@@ -1,13 +1,13 @@
 //! One replica: the real code, its disk and its state machine. The code is either a
-//! [`little_raft_protocol::Protocol`], which we drive step by step, or a [`little_raft::Replica`].
+//! [`little_raft_sans_io::Protocol`], which we drive step by step, or a [`little_raft::Replica`].
 
 use crate::bounds::Bounds;
 use crate::clients::Clients;
 use crate::fingerprint::{Edge, describe_packet, describe_replica};
 use crate::hosted::{Call, Hosted};
 use little_raft::{Index, LogId, ReplicaID, Request, Role, Snapshot};
-use little_raft_protocol::{ReadIndex, append_to};
-use little_raft_sim::invariants::Monitor;
+use little_raft_sans_io::{ReadIndex, append_to};
+use little_raft_simulator::invariants::Monitor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub type Entry = little_raft::Entry<Transition>;
 /// Our state machine is simply the list of all entries that it has applied.
 pub(crate) type Applied = Vec<Entry>;
 pub(crate) type Raft = little_raft::__private::Raft<Transition, Applied>;
-type Protocol = little_raft_protocol::Protocol<Transition, Applied>;
+type Protocol = little_raft_sans_io::Protocol<Transition, Applied>;
 pub(crate) type Log = little_raft::__private::Log<Transition, Applied>;
 pub(crate) type LogUpdate = little_raft::LogUpdate<Transition, Applied>;
 pub(crate) type Message = little_raft::Message<Transition, Applied>;

@@ -1,6 +1,6 @@
 //! The steps that the model checker finds can be recorded and read again.
 
-use little_raft_sim::trace::{RoleView, Trace};
+use little_raft_simulator::trace::{RoleView, Trace};
 use model_check::{Bounds, Budget, ClusterModel, Network, record_path};
 use stateright::{Checker, Model};
 

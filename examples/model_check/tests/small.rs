@@ -3,7 +3,7 @@
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use little_raft::TransitionState::{self, Abandoned};
 use little_raft::{Body, LogUpdate, Message, ReadState, ReplicaID, Role};
-use little_raft_sim::invariants::{DURABILITY, LEADER_COMPLETENESS, LOG_MATCHING};
+use little_raft_simulator::invariants::{DURABILITY, LEADER_COMPLETENESS, LOG_MATCHING};
 use model_check::{
     Action, Bounds, Budget, ClusterModel, Entry, Input, Network, Packet, State, Transition,
     print_path,

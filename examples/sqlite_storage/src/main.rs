@@ -161,11 +161,11 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// `little_raft_sim` has a test suite for storages.
+/// `little_raft_simulator` has a test suite for storages.
 #[cfg(test)]
 mod tests {
     use super::*;
-    use little_raft_sim::conformance::{Fixture, check};
+    use little_raft_simulator::conformance::{Fixture, check};
     use tempfile::TempDir;
 
     struct Dir(TempDir);

@@ -189,7 +189,7 @@ pub(crate) fn run() -> ExitCode {
         Command::Serve(_) => "info",
         _ => "error",
     };
-    let logger = little_raft_cli::init_logger(level);
+    let logger = little_raft_node::cli::init_logger(level);
     let output = arguments.shared.output;
     let threads = match &arguments.command {
         Command::Serve(serve) => serve.threads.client_threads(),

@@ -76,7 +76,7 @@ pub(crate) async fn run_node(config: Config, name: &str) -> Result<(), Failure> 
     let listener = listen(&resolve(&listeners.http[0].address)?.to_string()).await?;
     let stop = stop_signal()?;
     limit_shutdown(&config)?;
-    little_raft_cli::raise_file_limit();
+    little_raft_node::cli::raise_file_limit();
     if config.root_token_sha256.is_some() && config.tls.is_none() {
         log::warn!(
             "the root token only protects the client port: without `tls`, anyone who can \
@@ -102,7 +102,7 @@ pub(crate) async fn run_node(config: Config, name: &str) -> Result<(), Failure> 
 pub(crate) fn limit_shutdown(config: &Config) -> io::Result<()> {
     /// After the last request has timed out, this is ample for a handover and a checkpoint.
     const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-    little_raft_cli::limit_shutdown(config.request_timeout + STOP_TIMEOUT)
+    little_raft_node::cli::limit_shutdown(config.request_timeout + STOP_TIMEOUT)
 }
 
 /// Tells systemd that the service has started, if it is of `Type=notify`. We do not wait for a leader,
@@ -124,7 +124,7 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
     let ordinal = match (&config.replicas, name) {
         (None, Some(name)) => return Ok(name),
         (None, None) => return Err(Failure::usage("use --name to say which node to run")),
-        (Some(_), None) => little_raft_cli::ordinal()
+        (Some(_), None) => little_raft_node::cli::ordinal()
             .map_err(|error| Failure::usage(format!("{error}; name the node with --name")))?,
         (Some(_), Some(name)) => {
             let number = name.strip_prefix(&format!("{}-", config.cluster));
@@ -139,7 +139,7 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
 
 /// Resolves on Ctrl-C, SIGTERM or SIGHUP, unless SIGHUP is being ignored.
 pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
-    let shutdown = little_raft_cli::shutdown_signal();
+    let shutdown = little_raft_node::cli::shutdown_signal();
     let mut hangup = match ignores_hangup() {
         true => None,
         false => Some(signal(SignalKind::hangup())?),

@@ -4,7 +4,7 @@
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
 use crate::common::{HttpResponse, TIMEOUT, eventually, send, try_send};
-use little_raft_sim::linearizability::{Call, Model, Verdict, check};
+use little_raft_simulator::linearizability::{Call, Model, Verdict, check};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;

@@ -18,9 +18,9 @@ use kv::proto::kv::{
     Caller, Command, NodeRecord, Outcome, SpaceReport, Token, UnstartedMember, UserRecord,
 };
 use kv::store::{Change, DurableStore, Entry, Retention, Store, check_transaction};
-use little_raft_check::Check;
 use little_raft_node::testing::{at, at_term, run_timers};
 use little_raft_node::{Durable, Records, StoreResult};
+use little_raft_node_simulator::Check;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::ops::Deref;

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use little_raft::{LogId, LogUpdate, Snapshot, StateMachine, Storage};
-use little_raft_protocol::founding_membership;
+use little_raft_sans_io::founding_membership;
 use std::sync::{Arc, Mutex};
 
 /// Runs a single-voter cluster until it has written a number, and returns its whole state.

@@ -3,7 +3,7 @@
 use crate::support::*;
 use crossbeam_channel::never;
 use little_raft::{Body, Entry, LogId, LogUpdate, Replica, Snapshot, Storage};
-use little_raft_protocol::founding_membership;
+use little_raft_sans_io::founding_membership;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex};
 use std::thread;

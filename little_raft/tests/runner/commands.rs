@@ -48,7 +48,7 @@
 
 use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, require, text::*};
 use little_raft::{Hint, LogId, Membership, ReplicaID, Request, Role, Snapshot};
-use little_raft_protocol::founding_membership;
+use little_raft_sans_io::founding_membership;
 use std::{collections::*, mem::take, sync::Arc, time::Duration};
 
 impl Cluster {

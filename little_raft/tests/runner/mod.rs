@@ -9,9 +9,9 @@ mod text;
 use disk::Disk;
 use little_raft::__private::Raft;
 use little_raft::{Index, LogId, ReadState, ReplicaID, Role};
-use little_raft_protocol::{Protocol, ReadIndex, founding_membership};
-use little_raft_sim::invariants::{Invariants, Violation};
-use little_raft_sim::trace::Recorder;
+use little_raft_sans_io::{Protocol, ReadIndex, founding_membership};
+use little_raft_simulator::invariants::{Invariants, Violation};
+use little_raft_simulator::trace::Recorder;
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
 use text::*;
 
@@ -21,7 +21,7 @@ type Message = little_raft::Message<String, State>;
 type Body = little_raft::Body<String, State>;
 type Entry = little_raft::Entry<String>;
 type LogUpdate = little_raft::LogUpdate<String, State>;
-type Ready = little_raft_protocol::Ready<String, State>;
+type Ready = little_raft_sans_io::Ready<String, State>;
 
 /// Scripts name the replicas n1 to n9.
 const MAX_ID: ReplicaID = 9;

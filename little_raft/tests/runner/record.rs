@@ -1,7 +1,7 @@
 //! Records what a script does, for the lab (`examples/lab`).
 
 use super::Cluster;
-use little_raft_sim::trace::{Packet, Recorder, ReplicaView};
+use little_raft_simulator::trace::{Packet, Recorder, ReplicaView};
 use std::time::Duration;
 
 impl Cluster {

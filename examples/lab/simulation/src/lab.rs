@@ -9,7 +9,7 @@ use crate::run::Run;
 use crate::why::{RefusedVote, WaitingRead, answers, why_entry};
 use crate::world::{LinkState, Packet, Time, World};
 use little_raft::{Body, Index, Message, ReplicaID};
-use little_raft_sim::trace::{ReplicaView, RoleView, Step, Trace};
+use little_raft_simulator::trace::{ReplicaView, RoleView, Step, Trace};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

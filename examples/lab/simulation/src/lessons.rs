@@ -4,7 +4,7 @@
 use crate::action::Action;
 use crate::world::{CrashPoint, LinkState, World};
 use little_raft::{Body, Membership, ReplicaID, Role};
-use little_raft_protocol::Protocol;
+use little_raft_sans_io::Protocol;
 use std::collections::BTreeSet;
 
 /// One step of a lesson.

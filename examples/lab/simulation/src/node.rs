@@ -8,9 +8,9 @@ use little_raft::{
     Body, Index, LogId, LogUpdate, Message, ReadState, RejectionReason, ReplicaID, Request, Role,
     Snapshot, Term,
 };
-use little_raft_protocol::append;
-use little_raft_protocol::{Protocol, ReadIndex, Ready};
-use little_raft_sim::invariants::Monitor;
+use little_raft_sans_io::append;
+use little_raft_sans_io::{Protocol, ReadIndex, Ready};
+use little_raft_simulator::invariants::Monitor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;

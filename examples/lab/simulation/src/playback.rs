@@ -5,7 +5,7 @@
 //! follow.
 
 use crate::world::Time;
-use little_raft_sim::trace::{Numbered, Step, Trace};
+use little_raft_simulator::trace::{Numbered, Step, Trace};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

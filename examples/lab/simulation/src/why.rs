@@ -3,7 +3,7 @@
 
 use crate::explain::Explanation;
 use little_raft::{Index, Membership, ReplicaID};
-use little_raft_sim::trace::{ReplicaView, RoleView};
+use little_raft_simulator::trace::{ReplicaView, RoleView};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A vote that was refused.

@@ -8,8 +8,8 @@ use crate::lessons::{self, Lesson};
 use crate::node::{Effects, Input, Letter, Node, Text};
 use crate::{warnings, why};
 use little_raft::{LogId, Membership, Message, ReplicaID, Request, Role};
-use little_raft_protocol::founding_membership;
-use little_raft_sim::invariants::{Invariants, Monitor};
+use little_raft_sans_io::founding_membership;
+use little_raft_simulator::invariants::{Invariants, Monitor};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

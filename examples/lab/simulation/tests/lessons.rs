@@ -5,7 +5,7 @@ use lab_simulation::lessons::{LESSONS, find};
 use lab_simulation::run::Run;
 use lab_simulation::world::{Time, World};
 use little_raft::Role;
-use little_raft_protocol::Protocol;
+use little_raft_sans_io::Protocol;
 use std::collections::BTreeSet;
 
 /// The longest simulated time that a lesson may take.

@@ -1,7 +1,7 @@
 //! The requests of the page.
 
 use lab_simulation::lab::Lab;
-use little_raft_sim::trace::{Recorder, ReplicaView};
+use little_raft_simulator::trace::{Recorder, ReplicaView};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -156,7 +156,7 @@ fn record() -> String {
         }
         let mut packets = Vec::new();
         for packet in &run.world.packets {
-            packets.push(little_raft_sim::trace::Packet::of(&packet.message, String::clone));
+            packets.push(little_raft_simulator::trace::Packet::of(&packet.message, String::clone));
         }
         let note = format!("step at {}", run.world.now);
         recorder.add(Duration::from_micros(run.world.now), vec![note], replicas, packets);

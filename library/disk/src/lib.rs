@@ -1,0 +1,82 @@
+//! A write-ahead log for [`little_raft`]: each `persist` appends one record to a file, with one
+//! fsync.
+//!
+//! A directory is created once, for one replica of one cluster, and opened at every start after
+//! that. These are separate calls on purpose. A replica that finds its volume unmounted must not
+//! take that for a first start, because it would forget votes and entries that it has acknowledged.
+//!
+//! ```
+//! use little_raft_disk::{ClusterID, DiskStorage, Identity};
+//! # let parent = tempfile::tempdir()?;
+//! # let dir = parent.path().join("data");
+//!
+//! // When you set up the replica:
+//! let cluster = ClusterID::random();
+//! little_raft_disk::create(&dir, cluster, 1)?;
+//!
+//! // At every start. Pass the result to `Replica::with_storage`.
+//! let identity = Identity { cluster, replica: 1 };
+//! let storage: DiskStorage<String> = DiskStorage::open(&dir, identity)?;
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! # Files
+//!
+//! The file `identity` records the format version, the cluster and the replica. The log is a
+//! sequence of numbered records, split into segments, where `N.segment` starts with record N. When
+//! a segment is full, we start the next one. If an old segment's entries have all been compacted,
+//! we reuse its file, because overwriting a file is faster than extending it. `N.snapshot` is the
+//! snapshot that came with record N, and we only keep the latest.
+//!
+//! A torn write at the end of the log is discarded with a warning. That is safe because the write
+//! was interrupted by a crash, and so was never acknowledged. A corrupt record is an error. We
+//! cannot detect that a log has lost its latest records, since it just looks like a shorter log.
+//! The README has the details, and `docs/formats.md` in the repository describes every byte.
+
+mod files;
+mod identity;
+mod paced;
+mod record;
+mod segment;
+mod storage;
+mod wal;
+
+pub use identity::read_identity;
+pub use little_raft_sans_io::{ClusterID, Identity};
+pub use storage::DiskStorage;
+
+// These are for the other packages of Little Raft, and may change in any release.
+#[doc(hidden)]
+pub use files::{
+    Lock, create_dir, explain, lock_dir, open_patiently, private_file, sync_dir, write_atomically,
+};
+#[doc(hidden)]
+pub use identity::{check_owner, create_empty, read_identity_file};
+#[doc(hidden)]
+pub use paced::{BeforeStep, Paced, STEP};
+#[doc(hidden)]
+pub use wal::{Wal, encode_sized};
+
+use identity::write_identity;
+use little_raft::ReplicaID;
+use segment::Segment;
+use std::io;
+use std::path::Path;
+
+/// Creates the data directory of a new replica, along with any missing parents.
+///
+/// Call this once in the life of a replica. If its data is ever lost, do not create it again under
+/// the same ID: add a replica with a new one to the cluster instead.
+///
+/// # Errors
+/// [`io::ErrorKind::AlreadyExists`] if the directory is not empty, or any error of the disk.
+pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> io::Result<()> {
+    let dir = dir.as_ref();
+    let _lock = create_empty(dir, identity::NAME)?;
+    // A directory has a segment from the very start, so one without any has lost its log.
+    let first = Segment::path(dir, 1);
+    let file = private_file().write(true).create(true).truncate(false).open(&first);
+    file.and_then(|file| file.sync_all()).map_err(|error| explain(error, "create", &first))?;
+    sync_dir(dir)?;
+    write_identity(dir, Identity { cluster, replica })
+}

@@ -1,0 +1,266 @@
+#![doc = include_str!("../README.md")]
+
+mod identity;
+mod split;
+mod updates;
+
+pub use identity::{ClusterID, Identity};
+pub use little_raft::__private::ReadIndex;
+pub use split::split_message;
+pub use updates::{append, append_to};
+
+use little_raft::__private::Raft;
+use little_raft::{Body, Entry, Hint, Index, LogId, LogUpdate, Membership, Message, ReadState};
+use little_raft::{RejectionReason, ReplicaID, Request, Role, Snapshot, Status};
+use std::collections::BTreeSet;
+use std::io;
+use std::mem::take;
+use std::ops::{Deref, RangeInclusive};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Returns the membership of a new cluster with these voters and no learners.
+pub fn founding_membership(voters: impl IntoIterator<Item = ReplicaID>) -> Membership {
+    let mut membership = Membership::default();
+    membership.voters.extend(voters);
+    membership
+}
+
+/// The work to do at the end of an iteration. Handle the fields in the order in which they appear.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Ready<T, D = Vec<u8>> {
+    /// Messages that promise nothing about the disk, and so may be sent before the fsync.
+    pub before_persist: Vec<Message<T, D>>,
+    /// What to persist. Call [`Protocol::persisted`] once it is durable.
+    pub update: Option<LogUpdate<T, D>>,
+    /// Messages to send only once the update is durable, or right away if there is none.
+    pub after_persist: Vec<Message<T, D>>,
+}
+
+/// One replica, as a state machine that does no I/O.
+///
+/// An iteration of your loop consists of any number of calls to [`step`](Self::step),
+/// [`hint`](Self::hint), [`propose`](Self::propose), [`read_index`](Self::read_index) and
+/// [`request`](Self::request), followed by one call to [`ready`](Self::ready). After that, load the
+/// snapshot of [`take_restore`](Self::take_restore) into your state machine if there is one, and
+/// apply the entries of [`next_to_apply`](Self::next_to_apply). Wherever a method takes `now`, pass
+/// the time on a monotonic clock since this replica started.
+///
+/// Only the methods can change the state of the protocol, so this does not compile:
+///
+/// ```compile_fail,E0594
+/// fn break_the_protocol(raft: &mut little_raft_sans_io::Protocol<String>) {
+///     raft.term = 0;
+/// }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Protocol<T, D = Vec<u8>> {
+    raft: Raft<T, D>,
+    /// While an update is being persisted, the last entry that it will make durable. `None`
+    /// otherwise.
+    persisting: Option<LogId>,
+}
+
+impl<T: Clone, D: Clone> Protocol<T, D> {
+    /// Creates a replica of a new cluster with these voters. For a replica that is going to join an
+    /// existing cluster, pass no voters. [`Replica::new`](little_raft::Replica::new) explains the
+    /// no-op and the timeouts. `seed` must differ between replicas, and from one start to the next.
+    ///
+    /// # Panics
+    /// Later calls panic if `election_timeout` is an empty range.
+    pub fn new(
+        id: ReplicaID, voters: BTreeSet<ReplicaID>, noop: T, heartbeat_timeout: Duration,
+        election_timeout: RangeInclusive<Duration>, seed: u64,
+    ) -> Self {
+        let raft = Raft::new(id, voters, noop, heartbeat_timeout, election_timeout, seed);
+        Protocol { raft, persisting: None }
+    }
+
+    /// Resumes from what [`Storage::load`](little_raft::Storage::load) returned. `applied` is the
+    /// index of the last entry that your state machine already reflects. Call this before anything
+    /// else.
+    ///
+    /// # Errors
+    /// If what was stored contradicts itself, or if the log ends before `applied`.
+    pub fn load(&mut self, stored: Option<LogUpdate<T, D>>, applied: Index) -> io::Result<()> {
+        self.raft.load(stored, applied)
+    }
+
+    /// Limits replication. A message is full once its entries hold `max_batch` transitions, and a
+    /// peer gets no more entries while `max_inflight` of them are unacknowledged. Both default to
+    /// 4,096. `max_inflight` must be at least 1. A `max_batch` of 0 keeps all entries out of the
+    /// messages, which is only useful if you send them yourself.
+    pub fn set_limits(&mut self, max_batch: usize, max_inflight: usize) {
+        self.raft.max_batch = max_batch;
+        self.raft.max_inflight = max_inflight;
+    }
+
+    /// Changes the range from which election timeouts are drawn, for example to allow for a slow
+    /// disk. It must not be empty.
+    pub fn set_election_timeout(&mut self, range: RangeInclusive<Duration>) {
+        self.raft.election_timeout = range;
+    }
+
+    /// Sets when this replica campaigns, unless it hears from a leader first.
+    pub fn campaign_at(&mut self, time: Duration) {
+        self.raft.election_at = time;
+    }
+
+    /// Handles a message from another replica.
+    pub fn step(&mut self, now: Duration, message: Message<T, D>) {
+        let is_heartbeat = match &message.body {
+            Body::Append { entries, .. } => entries.is_empty(),
+            body => matches!(body, Body::InstallSnapshot { .. }),
+        };
+        let waiting = self.raft.after_persist.len();
+        self.advance_clock(now);
+        self.raft.step(message);
+        if is_heartbeat && self.raft.after_persist.len() > waiting {
+            self.respond_before_fsync();
+        }
+    }
+
+    /// Lets the response to a heartbeat overtake the write in flight. Otherwise a follower with a
+    /// busy disk would fall silent, and its leader would step down for lack of a quorum.
+    ///
+    /// The response may then only acknowledge what is durable already. If that part of the log ends
+    /// with an entry of the current term, the entry came from this very leader, so both logs match
+    /// up to there (§5.3). If it does not, we cannot tell, and the response has to wait.
+    fn respond_before_fsync(&mut self) {
+        let raft = &mut self.raft;
+        let durable = LogId { term: raft.term, index: raft.log.durable };
+        if raft.log.contains(durable)
+            && let Some(response) = raft.after_persist.last_mut()
+            && let Body::AppendResponse { success: true, last, commit, .. } = &mut response.body
+        {
+            *last = durable;
+            *commit = durable.index.min(*commit);
+            raft.before_persist.extend(raft.after_persist.pop());
+        }
+    }
+
+    /// Handles a hint from the transport about another replica.
+    pub fn hint(&mut self, now: Duration, hint: Hint) {
+        self.advance_clock(now);
+        self.raft.hint(hint);
+    }
+
+    /// The protocol subtracts earlier times from the present one, so its clock must not go back,
+    /// even if the caller's does.
+    fn advance_clock(&mut self, now: Duration) {
+        self.raft.now = now.max(self.raft.now);
+    }
+
+    /// Appends the transitions to the log as one entry, and returns its ID. They will be applied if
+    /// and only if the entry with that ID is committed. Returns `None` if this replica is not the
+    /// leader, or is about to step down.
+    pub fn propose(&mut self, transitions: Arc<Vec<T>>) -> Option<LogId> {
+        self.raft.propose(transitions)
+    }
+
+    /// Begins a linearizable read (thesis §6.4). Only messages that are sent later can confirm it,
+    /// so read the clock again before you call [`ready`](Self::ready).
+    pub fn read_index(&mut self) -> ReadIndex {
+        self.raft.read_index()
+    }
+
+    /// Whether a read can be answered from the state machine now. `None` if it has to wait.
+    pub fn read_state(&self, read: ReadIndex) -> Option<ReadState> {
+        self.raft.read_state(read)
+    }
+
+    /// Begins a membership change or a leadership transfer.
+    ///
+    /// # Errors
+    /// Returns the reason if the request is rejected, in which case nothing has changed.
+    pub fn request(&mut self, request: Request) -> Result<(), RejectionReason> {
+        self.raft.request(request)
+    }
+
+    /// When [`ready`](Self::ready) must be called next, even if nothing arrives.
+    pub fn deadline(&self) -> Duration {
+        let leads = matches!(self.raft.role, Role::Leader { .. });
+        // An election has to wait for the disk, because our own vote could not become durable.
+        if self.persisting.is_some() && !leads { Duration::MAX } else { self.raft.deadline() }
+    }
+
+    /// Ends an iteration. Fires any timers that are due, and returns what you have to send and
+    /// persist.
+    ///
+    /// If you persist in the background, keep calling this meanwhile, because heartbeats and a
+    /// leader's entries need not wait for the disk (thesis §10.2.1). You get no further update until
+    /// you have called [`persisted`](Self::persisted). If the disk hangs, stop calling it, so that
+    /// another replica can take over.
+    pub fn ready(&mut self, now: Duration) -> Ready<T, D> {
+        self.advance_clock(now);
+        let raft = &mut self.raft;
+        if self.persisting.is_some() {
+            raft.lead();
+            let before_persist = take(&mut raft.before_persist);
+            return Ready { before_persist, update: None, after_persist: Vec::new() };
+        }
+        raft.tick();
+        let update = raft.take_update();
+        if update.is_some() {
+            self.persisting = Some(raft.log.last());
+        }
+        let before_persist = take(&mut raft.before_persist);
+        Ready { before_persist, update, after_persist: take(&mut raft.after_persist) }
+    }
+
+    /// Reports that [`Ready::update`] is durable.
+    pub fn persisted(&mut self) {
+        let log = &self.raft.log;
+        // A new leader may have replaced those entries while they were being written.
+        let written = self.persisting.take().filter(|last| log.contains(*last));
+        let durable = written.map_or(log.durable, |last| last.index);
+        if self.raft.prev_hard_state == (self.raft.term, self.raft.voted_for) {
+            self.raft.persisted(durable);
+        } else {
+            // The term or the vote changed during the write. If we have just voted for ourselves,
+            // that vote is not durable yet, and must not count until the next update is.
+            self.raft.log.durable = durable;
+        }
+    }
+
+    /// Returns the snapshot if it is newer than your state machine. That happens when the leader
+    /// sends one, and after a restart. Load it before you apply anything else.
+    pub fn take_restore(&mut self) -> Option<Snapshot<D>> {
+        self.raft.take_restore()
+    }
+
+    /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
+    pub fn next_to_apply(&self) -> Option<&Entry<T>> {
+        // The others may commit an entry while we are still writing it. It has to wait for that,
+        // or a state machine that keeps its state on disk could be newer than the log after a crash.
+        self.raft.next_to_apply()
+    }
+
+    /// Reports that the next entry has been applied, and returns its term and index. Call this
+    /// before the next [`step`](Self::step).
+    pub fn entry_applied(&mut self) -> LogId {
+        self.raft.entry_applied()
+    }
+
+    /// Stores a snapshot of your state machine, and compacts the log up to the previous snapshot
+    /// (§7). A snapshot that does not end at an applied entry is ignored with a warning.
+    pub fn compact(&mut self, snapshot: Snapshot<D>) {
+        self.raft.compact(snapshot);
+    }
+
+    /// What this replica knows about itself and its cluster.
+    pub fn status(&self) -> Status {
+        self.raft.status()
+    }
+}
+
+// The other packages of Little Raft read the internals. Those may change in any release.
+#[doc(hidden)]
+impl<T, D> Deref for Protocol<T, D> {
+    type Target = Raft<T, D>;
+
+    fn deref(&self) -> &Raft<T, D> {
+        &self.raft
+    }
+}

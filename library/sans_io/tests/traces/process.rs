@@ -1,0 +1,208 @@
+//! The real code of one replica, from its start until it crashes.
+
+use crate::host::{Core, Disk, Host, Message, Output, Push, Update, Values};
+use crossbeam_channel::{Receiver, bounded, never};
+use little_raft::{Hint, Replica, ReplicaID, Request, StateMachine};
+use little_raft_sans_io::{Protocol, ReadIndex};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng, seq::IndexedRandom};
+use spec::raft::NOOP;
+use std::collections::BTreeSet;
+use std::mem::take;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+pub(crate) type Random = Xoshiro256PlusPlus;
+
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(10);
+
+/// Something that the world does to a replica.
+#[derive(Clone, Debug)]
+pub(crate) enum Input {
+    Message(Message),
+    Hint(Hint),
+    Request(Request),
+    Propose {
+        value: usize,
+    },
+    Read,
+    /// The replica gets to fire its timers, send, start a write and apply.
+    Work,
+    /// The write in flight completes, if there is one.
+    Fsync,
+}
+
+enum Driver {
+    /// Writes within an iteration.
+    Replica(Box<Replica<Host, Push, Host, Values>>),
+    /// Writes in the background.
+    Protocol(Box<EventLoop>),
+}
+
+pub(crate) struct Process {
+    driver: Driver,
+    pub(crate) host: Arc<Mutex<Host>>,
+    pub(crate) now: Duration,
+    reads: usize,
+}
+
+impl Process {
+    /// Starts either a `Replica` or a `Protocol`, with random limits.
+    pub(crate) fn start(
+        id: ReplicaID, founders: &BTreeSet<ReplicaID>, host: Host, random: &mut Random,
+    ) -> Process {
+        let is_founder = founders.contains(&id);
+        let voters = if is_founder { founders.clone() } else { BTreeSet::new() };
+        let noop = Push { value: NOOP };
+        let min = 2 * HEARTBEAT;
+        let max = 5 * HEARTBEAT;
+        let max_batch = *[1, 1, 9].choose(random).unwrap();
+        let max_inflight = *[2, 99].choose(random).unwrap();
+        let snapshot_delta = *[1, 3, 99].choose(random).unwrap();
+        let host = Arc::new(Mutex::new(host));
+        let driver = if random.random_bool(0.4) {
+            let peers = voters.into_iter().collect();
+            let mut replica =
+                Replica::new(id, peers, host.clone(), host.clone(), noop, HEARTBEAT, (min, max))
+                    .with_storage(Disk { host: host.clone() })
+                    .with_snapshots(snapshot_delta);
+            if !is_founder {
+                replica = replica.joining();
+            }
+            replica.raft.random = Random::seed_from_u64(random.random());
+            replica.raft.election_at = random.random_range(Duration::ZERO..max);
+            replica.raft.max_batch = max_batch;
+            replica.raft.max_inflight = max_inflight;
+            replica.start(never(), never()).unwrap();
+            Driver::Replica(Box::new(replica))
+        } else {
+            let host = host.lock().unwrap();
+            let mut protocol =
+                Protocol::new(id, voters, noop, HEARTBEAT, min..=max, random.random());
+            protocol.set_limits(max_batch, max_inflight);
+            protocol.load(host.stored.clone(), host.applied).unwrap();
+            Driver::Protocol(Box::new(EventLoop {
+                protocol,
+                snapshot_delta,
+                writing: None,
+                reads: Vec::new(),
+            }))
+        };
+        Process { driver, host, now: Duration::ZERO, reads: 0 }
+    }
+
+    pub(crate) fn core(&self) -> &Core {
+        match &self.driver {
+            Driver::Replica(replica) => &replica.raft,
+            Driver::Protocol(event_loop) => &event_loop.protocol,
+        }
+    }
+
+    pub(crate) fn is_writing(&self) -> bool {
+        matches!(&self.driver, Driver::Protocol(event_loop) if event_loop.writing.is_some())
+    }
+
+    /// If `is_busy` is set, the state machine gets no time to apply transitions.
+    pub(crate) fn handle(&mut self, input: Input, is_busy: bool) -> Vec<Output> {
+        if let Input::Read = input {
+            self.reads += 1;
+        }
+        match &mut self.driver {
+            Driver::Replica(replica) => {
+                let mut host = self.host.lock().unwrap();
+                match input {
+                    Input::Message(message) => host.messages.push(message),
+                    Input::Hint(hint) => host.hints.push(hint),
+                    Input::Request(request) => host.requests.push(request),
+                    Input::Propose { value } => host.transitions.push(Push { value }),
+                    Input::Read => host.reads.push(self.reads),
+                    Input::Work | Input::Fsync => {}
+                }
+                drop(host);
+                replica.raft.now = replica.raft.now.max(self.now);
+                replica
+                    .iterate(&mut notified(), &mut notified(), &AtomicBool::new(is_busy))
+                    .unwrap();
+            }
+            Driver::Protocol(event_loop) => {
+                let mut host = self.host.lock().unwrap();
+                let protocol = &mut event_loop.protocol;
+                match input {
+                    Input::Message(message) => protocol.step(self.now, message),
+                    Input::Hint(hint) => protocol.hint(self.now, hint),
+                    Input::Request(request) => _ = protocol.request(request),
+                    Input::Propose { value } => {
+                        if protocol.propose(Arc::new(vec![Push { value }])).is_none() {
+                            host.outputs.push(Output::Refused { value });
+                        }
+                    }
+                    Input::Read => event_loop.reads.push((self.reads, protocol.read_index())),
+                    Input::Work => event_loop.work(self.now, is_busy, &mut host),
+                    Input::Fsync => event_loop.end_write(&mut host),
+                }
+            }
+        }
+        take(&mut self.host.lock().unwrap().outputs)
+    }
+}
+
+fn notified() -> Receiver<()> {
+    let (sender, receiver) = bounded(1);
+    sender.send(()).unwrap();
+    receiver
+}
+
+struct EventLoop {
+    protocol: Protocol<Push, Values>,
+    snapshot_delta: usize,
+    /// The write in flight, and the messages that wait for it.
+    writing: Option<(Update, Vec<Message>)>,
+    /// The open reads, each with its number.
+    reads: Vec<(usize, ReadIndex)>,
+}
+
+impl EventLoop {
+    fn work(&mut self, now: Duration, is_busy: bool, host: &mut Host) {
+        let ready = self.protocol.ready(now);
+        host.outputs.extend(ready.before_persist.into_iter().map(Output::Send));
+        if let Some(update) = ready.update {
+            host.outputs.push(Output::BeginWrite);
+            self.writing = Some((update, ready.after_persist));
+        } else {
+            host.outputs.extend(ready.after_persist.into_iter().map(Output::Send));
+        }
+        if !is_busy {
+            self.apply(host);
+        }
+        for (number, read) in take(&mut self.reads) {
+            match self.protocol.read_state(read) {
+                Some(state) => host.register_read_state(number, state),
+                None => self.reads.push((number, read)),
+            }
+        }
+    }
+
+    fn apply(&mut self, host: &mut Host) {
+        if let Some(snapshot) = self.protocol.take_restore() {
+            host.set_snapshot(snapshot);
+        }
+        while let Some(entry) = self.protocol.next_to_apply() {
+            for push in entry.transitions.iter() {
+                host.apply_borrowed(push);
+            }
+            let last = self.protocol.entry_applied();
+            host.register_applied_index(last.index, last.term);
+            if last.index.is_multiple_of(self.snapshot_delta) {
+                self.protocol.compact(host.create_snapshot(last.index, last.term));
+            }
+        }
+    }
+
+    fn end_write(&mut self, host: &mut Host) {
+        let Some((update, messages)) = self.writing.take() else { return };
+        host.end_write(update);
+        host.outputs.extend(messages.into_iter().map(Output::Send));
+        self.protocol.persisted();
+    }
+}
