@@ -16,8 +16,7 @@ use little_raft_node::StoreResult;
 use prost::Message;
 use std::io::{self, Read, Write};
 
-/// The format version of both the stream and the file. `docs/formats.md` in the repository describes
-/// them, and says how they may change.
+/// The format version of both the stream and the file. `kv/docs/formats.md` describes them.
 const FORMAT_VERSION: u32 = 1;
 /// A sanity limit, so that a corrupt length cannot make us allocate gigabytes. The largest real
 /// message in the stream is the summary, with up to 16 MB of users and roles.

@@ -1,5 +1,5 @@
 //! The small files in the data directory: `node`, `commit` and `call`. Each holds a line with its
-//! format version, a postcard value, and a CRC-32 of both. `docs/formats.md` describes them.
+//! format version, a postcard value, and a CRC-32 of both. See `docs/internals/formats.md`.
 
 use crate::storage::files::{explained, invalid, read_file, size_of_dir, write_file};
 use little_raft::LogId;

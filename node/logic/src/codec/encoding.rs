@@ -1,4 +1,4 @@
-//! Encodes the library's own types, for messages and for files. `docs/formats.md` in the repository
+//! Encodes the library's own types, for messages and for files. `node/docs/internals/formats.md`
 //! describes the formats, and says how they may change.
 //!
 //! Nearly everything is postcard, which is compact and fast, but knows fields only by their

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Numbers are little-endian, and `length` counts the bytes that follow it. The tag is the ID of a
-//! request, and the reply echoes it. `docs/formats.md` in the repository describes the bodies.
+//! request, and the reply echoes it. `node/docs/internals/formats.md` describes the bodies.
 //!
 //! TCP's own checksum is weak, and a faulty network card or proxy can corrupt bytes where it does
 //! not look. A follower would then store a value that nobody wrote, so we verify every frame. The

@@ -3,7 +3,7 @@
 //! Postcard knows fields and variants only by their position, so it is easy to change a format by
 //! accident, and no other test would notice as long as all its nodes run the same code. The samples
 //! below give every field a different value, and must encode to what `messages.txt` has stored.
-//! `docs/formats.md` says what to do if that fails.
+//! `node/docs/internals/formats.md` says what to do if that fails.
 
 use super::rig::Counter;
 use crate::codec::encoding::{encoded, encoded_with_names};

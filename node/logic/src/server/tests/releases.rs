@@ -1,7 +1,7 @@
 //! Clusters in which this release runs beside another one.
 //!
 //! The next release does not exist yet, so we play its part by rewriting the frames that a machine
-//! sends, in all the ways that `docs/formats.md` allows.
+//! sends, in all the ways that `node/docs/internals/formats.md` allows.
 
 use super::rig::{Rig, SECOND};
 use crate::codec::encoding::{decode_with_names, encode, encoded_with_names};
