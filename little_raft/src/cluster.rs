@@ -12,8 +12,7 @@ use crate::{Message, RejectionReason, ReplicaID, Request, Status};
 ///
 /// If you write your own transport between processes, there are three things to know:
 ///
-/// * The `serde` feature makes a [`Message`] serializable, and `little_raft_codec` can turn it into
-///   bytes and back.
+/// * The `serde` feature makes a [`Message`] serializable.
 /// * A message does not say which cluster it belongs to. If a replica of another cluster could ever
 ///   reach yours, such as an old one after a restore, send a cluster ID along and check it.
 /// * A snapshot always travels as one message, however large it is. A transport that limits the
@@ -21,10 +20,10 @@ use crate::{Message, RejectionReason, ReplicaID, Request, Status};
 pub trait Cluster<T, D = Vec<u8>> {
     /// Sends a message to another replica. It is fine if the message gets lost, or arrives late,
     /// twice, out of order or at the wrong replica of the cluster. The leader resends a lost
-    /// snapshot after 100 heartbeat timeouts, or right away if you report a [`Hint`].
+    /// snapshot after 100 heartbeat timeouts, or sooner if you report [`Hint::Reconnected`].
     ///
     /// A follower that has fallen behind gets about 4,096 transitions per message. If that could be
-    /// too many bytes for your transport, use `little_raft_sans_io::split_message`.
+    /// too many bytes for your transport, use `little_raft_cluster::split_message`.
     ///
     /// A replica also responds to senders that are not members, so you may not have an address for
     /// `to_id`. In that case, drop the message. Don't keep the addresses in the state machine,

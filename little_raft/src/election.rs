@@ -8,10 +8,20 @@
 //! Each time a follower hears from its leader, it grants the leader a *lease* that lasts for the
 //! minimum election timeout. While the lease runs, it won't help anybody replace that leader
 //! (thesis §4.2.3). The lease only keeps a healthy leader in office; neither safety nor reads
-//! depend on it. There are two cases in which an election may be held *early*, before the lease
-//! expires: when the leader itself asks for it, and when a quorum suspects that the leader is down.
+//! depend on it.
+//!
+//! The transport may tell a follower that its leader is down. The follower then forgets the leader,
+//! and *suspects* it for the rest of the lease. That makes three states:
+//!
+//! | state      | leader | lease   | campaigns                 | gives its pre-vote to        |
+//! | ---------- | ------ | ------- | ------------------------- | ---------------------------- |
+//! | led        | known  | running | after an election timeout | nobody                       |
+//! | suspecting | none   | running | *early*, almost at once   | candidates that are early    |
+//! | lease over | either | over    | after an election timeout | candidates that have waited  |
+//!
+//! So an early election needs a quorum that suspects the leader, and one wrong hint does no harm.
 
-use crate::{Body, Hint, LogId, ReplicaID, Role, Term, raft::Raft};
+use crate::{Body, Hint, LogId, Message, ReplicaID, Role, Term, raft::Raft};
 use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};
 
 /// A follower that suspects its leader divides its election timeout by this. A timeout of 500 to
@@ -19,44 +29,34 @@ use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};
 const SUSPICION_SPEEDUP: u32 = 32;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// Handles a hint from the transport about another replica.
-    pub fn hint(&mut self, hint: Hint) {
-        match (hint, &mut self.role) {
-            // The peer's responses are held up by a long message, so don't count it as silent.
-            (Hint::Streaming(id), Role::Leader { peers, .. }) => {
-                peers.entry(id).and_modify(|peer| peer.active_at = self.now);
-            }
-            // A snapshot on its way to the peer may be lost, so stop waiting for it to arrive.
-            (Hint::Down(id) | Hint::Reconnected(id), Role::Leader { peers, .. }) => {
-                peers.entry(id).and_modify(|peer| peer.snapshot_sent_at = None);
-            }
-            // A long message from our leader is as good as a heartbeat.
-            (Hint::Streaming(id), _) if self.leader == Some(id) => self.follow(Some(id)),
-            // We give up on our leader, which shortens the election timer; see `suspects` below.
-            (Hint::Down(id), Role::Follower) if self.leader == Some(id) => self.follow(None),
-            _ => {}
-        }
-    }
-
-    /// Whether this replica suspects that its leader is down, which is the case if it has given up
-    /// on the leader before the lease expired. [`Hint::Down`] makes it do that, whereas an ordinary
-    /// election timeout never fires before the lease is over. The suspicion ends when we hear from
-    /// a leader, enter a new term, or the lease expires.
+    /// Whether this replica suspects that its leader is down.
     pub fn suspects(&self) -> bool {
         self.leader.is_none() && self.now < self.lease_until
     }
 
+    /// Whether this is a vote request that could depose a healthy leader (thesis §4.2.3). We ignore
+    /// such a request, and don't even adopt its term.
+    pub(crate) fn is_disruptive(&self, message: &Message<T, D>) -> bool {
+        let Body::RequestVote { pre_vote, early, .. } = message.body else { return false };
+        let has_lease = self.leader == Some(self.id) || self.now < self.lease_until;
+        // An early candidate needs us to share its suspicion, but only in the first round. By the
+        // second, a quorum has agreed, or the leader itself has handed over.
+        let is_unwelcome = if early { pre_vote && !self.suspects() } else { has_lease };
+        // A request from an older term is harmless, and its sender needs to hear of ours.
+        is_unwelcome && message.term >= self.term
+    }
+
     /// Becomes a follower, and restarts the election timer. `leader` is the leader that we have just
-    /// heard from, or `None` if we are going to wait for one.
+    /// heard from, or `None` if we are going to wait for one. `None` leaves the lease alone, so if
+    /// that is still running, we now suspect the leader.
     pub(crate) fn follow(&mut self, leader: Option<ReplicaID>) {
         self.role = Role::Follower;
         self.leader = leader;
         if leader.is_some() {
             self.lease_until = self.now.saturating_add(*self.election_timeout.start());
         }
-        // The timeout is random so that two replicas rarely campaign at the same time. If we have
-        // given up on the leader while its lease is still running, we suspect that it is down. Then
-        // avoiding a tie is the only reason left to wait, and a few milliseconds are enough.
+        // The timeout is random so that two replicas rarely campaign at the same time. If we
+        // suspect the leader, that is the only reason to wait, and a few milliseconds are enough.
         let timeout = self.random.random_range(self.election_timeout.clone());
         let timeout = if self.suspects() { timeout / SUSPICION_SPEEDUP } else { timeout };
         self.election_at = self.now.saturating_add(timeout);
@@ -83,8 +83,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // Ask for pre-votes. The request is early if we suspect that the leader is down.
             self.request_votes(true, self.suspects());
             // A pre-vote promises nothing, so our own counts without waiting for the disk.
-            self.on_vote(self.id, true);
+            self.dispatch(self.id, Body::Vote { pre_vote: true });
         }
+        // This does nothing unless we are the leader.
         self.lead();
     }
 
@@ -97,9 +98,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.request_votes(false, early);
     }
 
+    /// Begins one round of an election.
     fn request_votes(&mut self, pre_vote: bool, early: bool) {
-        // Even a learner takes this role, which tells the driver that we have given up waiting for
-        // a leader. It cannot win, because only the votes of voters count.
         self.role = Role::Candidate { pre_vote, votes: BTreeSet::new() };
         // Learners never ask for votes. A voter that is being removed still does until it knows
         // that its removal is committed, because the cluster may need it to lead (thesis §4.2.2).
@@ -135,6 +135,25 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             self.start_election(self.suspects());
         } else if is_won {
             self.become_leader();
+        }
+    }
+
+    /// Handles a hint from the transport about another replica.
+    pub fn hint(&mut self, hint: Hint) {
+        match (hint, &mut self.role) {
+            // The peer's responses are held up by a long message, so don't count it as silent.
+            (Hint::Streaming(id), Role::Leader { peers, .. }) => {
+                peers.entry(id).and_modify(|peer| peer.active_at = self.now);
+            }
+            // A snapshot on its way to the peer may be lost, so stop waiting for it to arrive.
+            (Hint::Down(id) | Hint::Reconnected(id), Role::Leader { peers, .. }) => {
+                peers.entry(id).and_modify(|peer| peer.snapshot_sent_at = None);
+            }
+            // A long message from our leader is as good as a heartbeat.
+            (Hint::Streaming(id), _) if self.leader == Some(id) => self.follow(Some(id)),
+            // We forget our leader, and so begin to suspect it.
+            (Hint::Down(id), Role::Follower) if self.leader == Some(id) => self.follow(None),
+            _ => {}
         }
     }
 }

@@ -115,9 +115,8 @@
 //! ```
 //!
 //! You rarely need to write all of that yourself. The package `little_raft_cluster` has a network
-//! over channels and one over TCP, a handle that returns the outcome of a command, and a cluster for
-//! tests. `little_raft_disk` has a write-ahead log. If you have an event loop of your own and want
-//! the protocol without threads, clocks or files, use `little_raft_sans_io`.
+//! over channels and one over TCP, a log on disk, a handle that returns the outcome of a command, and
+//! a cluster for tests.
 //!
 //! The library reports problems through the [`log`](https://docs.rs/log) crate, so install a logger
 //! such as `env_logger`.
@@ -144,7 +143,7 @@
 //! This package has no backup command, and a copy of a replica's storage is not a backup: a replica
 //! that starts from it has forgotten its later votes and acknowledgements. Save a copy of your
 //! state instead. To restore it, found a new cluster with empty storages, and return that copy from
-//! [`StateMachine::get_snapshot`] on every founder.
+//! [`StateMachine::get_snapshot`] on each of its replicas.
 //!
 //! # How to read the code
 //!
@@ -182,20 +181,14 @@
 mod election;
 mod log;
 mod members;
-mod raft;
 mod replication;
 
 pub mod cluster;
 pub mod message;
+#[doc(hidden)]
+pub mod raft;
 pub mod replica;
 pub mod state_machine;
 
 #[doc(inline)]
 pub use crate::{cluster::*, log::Storage, message::*, replica::*, state_machine::*};
-
-/// **Not part of the public API.** `little_raft_sans_io` and the simulators are built on these
-/// types, which may change in any release.
-#[doc(hidden)]
-pub mod __private {
-    pub use crate::{log::Log, raft::Raft, raft::ReadIndex};
-}

@@ -29,8 +29,7 @@ pub struct Log<T, D> {
     memberships: BTreeMap<Index, Arc<Membership>>,
     /// The latest snapshot. It ends at the base or at a later entry.
     pub snapshot: Option<Snapshot<D>>,
-    /// The log is durable up to this index. When a snapshot from the leader replaces the log, none
-    /// of the new log is on disk, not even its base, so this is 0 until the snapshot is persisted.
+    /// The log is durable up to this index, or 0 if no part of it has been persisted yet.
     pub durable: Index,
 }
 
@@ -74,7 +73,7 @@ impl<T: Clone, D> Log<T, D> {
     pub fn append(&mut self, entry: Entry<T>) {
         if let Some(membership) = &entry.membership {
             // We make a copy of our own. Replicas in one process share their entries, and each
-            // status clones this `Arc`, so their cores would fight over its reference count.
+            // status clones this `Arc`, so their threads would contend for its reference count.
             self.memberships.insert(self.last().index + 1, Arc::new(Membership::clone(membership)));
         }
         self.entries.push_back(entry);
@@ -137,8 +136,8 @@ impl<T: Clone, D> Log<T, D> {
     }
 }
 
-/// Stores what a replica must remember across a crash. `little_raft_disk` implements this as a
-/// write-ahead log.
+/// Stores what a replica must remember across a crash. `little_raft_cluster::DiskStorage` implements
+/// this as a write-ahead log.
 ///
 /// Both methods are called on the thread that runs [`Replica::start`](crate::Replica::start), with
 /// no mutex held. If one of them fails, the replica stops, returns the error, and never uses the

@@ -146,13 +146,10 @@ impl<T, D> Message<T, D> {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Body<T, D = Vec<u8>> {
-    /// A candidate whose log ends with `last` asks for a vote (§5.2). If `pre_vote` is set, it has
-    /// not incremented its term yet, and only wants to know whether it would get the vote
-    /// (thesis §9.6).
-    ///
-    /// A voter that has recently heard from its leader normally ignores the request. `early` asks
-    /// it not to, because the candidate has a reason for not waiting: either the leader handed over
-    /// to it (thesis §3.10), or it was told that the leader is [down](crate::Hint::Down).
+    /// A candidate whose log ends with `last` asks for a vote (§5.2). An election has two rounds. In
+    /// the first, `pre_vote` is set, and the candidate only asks whether it would get the vote
+    /// (thesis §9.6). `early` says that it did not wait for its election timeout, because the leader
+    /// has handed over to it (thesis §3.10) or seems to be [down](crate::Hint::Down).
     RequestVote { last: LogId, pre_vote: bool, early: bool },
     /// Grants a vote, or a pre-vote if `pre_vote` is set. A voter refuses by not responding.
     Vote { pre_vote: bool },
@@ -162,13 +159,10 @@ pub enum Body<T, D = Vec<u8>> {
     /// A snapshot for a follower that needs entries the leader has already compacted (§7), along
     /// with the membership as of the snapshot's last entry.
     InstallSnapshot { snapshot: Snapshot<D>, membership: Arc<Membership>, sent_at: Duration },
-    /// The response to `Append` and `InstallSnapshot`. `last` is an entry that the follower has
-    /// made durable, so if the leader has that entry too, their logs match up to there (§5.3).
-    ///
-    /// On success, `last` is the last entry that the leader's message covered (`prev`, for a
-    /// heartbeat). If the follower does not have `prev`, `success` is false and `last` is the end
-    /// of its own log. `commit` is the follower's commit index, which tells the leader how far back
-    /// it may have to go after a rejection.
+    /// The response to `Append` and `InstallSnapshot`, with the follower's `commit` index. If the
+    /// follower has `prev`, it reports `success`, and `last` is where the leader's message ended.
+    /// Otherwise, `last` is where its own log ends. Either way that entry is durable on the
+    /// follower, so if the leader has it too, their logs match up to there (§5.3).
     AppendResponse { success: bool, last: LogId, commit: Index, sent_at: Duration },
     /// The leader tells the receiver to start an election right away (thesis §3.10).
     TimeoutNow,
@@ -214,8 +208,8 @@ pub enum RejectionReason {
 pub enum Role {
     /// Follows a leader, or is waiting to hear from one.
     Follower,
-    /// The election timer expired. A voter is now collecting votes, or pre-votes if `pre_vote` is
-    /// set (thesis §9.6). A learner also ends up in this role, but just keeps waiting.
+    /// Has given up waiting for a leader. If the replica may be elected, it is collecting `votes`,
+    /// or pre-votes if `pre_vote` is set (thesis §9.6).
     #[non_exhaustive]
     Candidate { pre_vote: bool, votes: BTreeSet<ReplicaID> },
     /// Leads the current term. `since` is the index of the term's first entry, and `peers` tracks

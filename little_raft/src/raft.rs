@@ -4,14 +4,14 @@
 //! This file holds the state of one replica, the entry point for messages, and the methods that
 //! hand out the results. The rules of Raft are in `election`, `replication` and `members`.
 //!
-//! **This module is not part of the public API,** and may change in any release. If you want to
-//! drive the protocol from an event loop of your own, use the package `little_raft_sans_io`. It
-//! keeps these fields out of reach, and adds what it takes to persist in the background.
+//! **This module is not part of the public API,** and may change in any release. Only our other
+//! packages and the simulators use it.
 
+pub use crate::log::Log;
 use crate::{Body, Entry, Index, LogId, LogUpdate, Membership, Message};
-use crate::{ReplicaID, Role, Snapshot, Status, Term, log::Log};
+use crate::{ReplicaID, Role, Snapshot, Status, Term};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
-use std::{collections::BTreeSet, io, ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, mem::take, ops::RangeInclusive, sync::Arc, time::Duration};
 
 /// The default for both [`Raft::max_batch`] and [`Raft::max_inflight`]. The value is arbitrary. It
 /// is large enough that neither limit slows down a follower that is keeping up.
@@ -74,7 +74,7 @@ pub struct Raft<T, D = Vec<u8>> {
     pub role: Role,
     /// When this replica will campaign, unless it is the leader or hears from one first.
     pub election_at: Duration,
-    /// We ignore vote requests until this time, because we have recently heard from a leader.
+    /// Each message from the leader renews its *lease*. Until that ends, we stay loyal to it.
     pub lease_until: Duration,
     /// When a leader sends the next heartbeats.
     pub heartbeat_at: Duration,
@@ -85,8 +85,8 @@ pub struct Raft<T, D = Vec<u8>> {
     pub transfer_until: Duration,
     /// The log.
     pub log: Log<T, D>,
-    /// A snapshot that still has to be persisted. It goes into the next update.
-    pub new_snapshot: Option<Snapshot<D>>,
+    /// Whether the log's snapshot has changed since the previous update.
+    pub has_new_snapshot: bool,
     /// The commit index, as far as this replica knows.
     pub commit: Index,
     /// The index up to which the log has been applied.
@@ -132,7 +132,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             announce_commit_at: Duration::MAX,
             transfer_until: Duration::ZERO,
             log: Log::new(LogId::default(), membership, None),
-            new_snapshot: None,
+            has_new_snapshot: false,
             commit: 0,
             applied: 0,
             before_persist: Vec::new(),
@@ -149,7 +149,6 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // The stored entries must start right after the base.
         let has_gap = stored.as_ref().is_some_and(|stored| stored.first != stored.base.index + 1);
         if let Some(stored) = stored {
-            // We leave `prev_hard_state` alone, so the first update harmlessly repeats these two.
             self.term = stored.term;
             self.voted_for = stored.voted_for;
             self.log = Log::new(stored.base, stored.membership, stored.snapshot);
@@ -177,29 +176,20 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // limit could never elect again. A quarter is arbitrary: no real replica is that far
         // behind.
         let is_corrupt = message.term.saturating_sub(self.term) > Term::MAX / 4;
-        // A follower that hears from its leader grants it a *lease*: for the minimum election
-        // timeout, it won't help anybody replace that leader (thesis §4.2.3).
-        let is_led = self.leader == Some(self.id) || self.now < self.lease_until;
-        // The order matters: each arm may assume that none of those above it applied.
-        match message.body {
-            _ if message.to_id != self.id || is_corrupt => return,
-            _ if message.term < self.term => return self.send(message.from_id, Body::NewerTerm),
-            // While we lead or the lease runs, a vote request does not even advance our term. Only
-            // an `early` request gets past this arm.
-            Body::RequestVote { early: false, .. } if is_led => return,
-            // An early pre-vote means that the sender's transport reported the leader as down. It
-            // could be wrong, so we drop the request unless ours has just reported the same, which
-            // is what `suspects` checks. An early request for a real vote needs no such check:
-            // either a quorum has already agreed, or the leader has handed over.
-            Body::RequestVote { pre_vote: true, early: true, .. } if !self.suspects() => return,
-            _ if message.term > self.term => self.enter_term(message.term),
-            _ => {}
+        if message.to_id != self.id || is_corrupt || self.is_disruptive(&message) {
+            return;
+        }
+        // Whoever has the older term adopts the newer one (§5.1).
+        if message.term < self.term {
+            return self.send(message.from_id, Body::NewerTerm);
+        } else if message.term > self.term {
+            self.enter_term(message.term);
         }
         self.dispatch(message.from_id, message.body);
     }
 
     /// Handles a message that belongs to the current term.
-    fn dispatch(&mut self, from: ReplicaID, body: Body<T, D>) {
+    pub(crate) fn dispatch(&mut self, from: ReplicaID, body: Body<T, D>) {
         let has_other_leader = self.leader.is_some_and(|leader| leader != from);
         match body {
             Body::Append { .. } | Body::InstallSnapshot { .. } if has_other_leader => {
@@ -218,7 +208,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // We cannot have sent a message in the future, so this response must be corrupt.
             Body::AppendResponse { sent_at, .. } if sent_at > self.now => {}
             Body::AppendResponse { .. } => self.on_append_response(from, body),
-            // A delayed handover may arrive after we have lost our vote. We could not win then, and
+            // A delayed handover may arrive when we are no longer a voter. We could not win then, and
             // our new term would only depose a healthy leader.
             Body::TimeoutNow if !self.log.membership().voters.contains(&self.id) => {}
             // Our leader is handing over, so we skip the pre-vote and mark the election as early.
@@ -238,26 +228,30 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Returns everything that has to be persisted since the previous update, or `None` if nothing
     /// has changed.
     pub fn take_update(&mut self) -> Option<LogUpdate<T, D>> {
-        let Raft { term, voted_for, log: Log { base, durable, .. }, .. } = *self;
-        let snapshot = self.new_snapshot.take();
-        let has_entries = durable < self.log.last().index;
-        if (term, voted_for) == self.prev_hard_state && !has_entries && snapshot.is_none() {
+        let Raft { term, voted_for, ref log, .. } = *self;
+        let has_entries = log.durable < log.last().index;
+        if (term, voted_for) == self.prev_hard_state && !has_entries && !self.has_new_snapshot {
             return None;
         }
         self.prev_hard_state = (term, voted_for);
-        let membership = self.log.membership_at(base.index).clone();
-        let first = durable.max(base.index) + 1;
-        let entries = self.log.entries_from(first, usize::MAX);
-        Some(LogUpdate { term, voted_for, base, membership, first, entries, snapshot })
+        let membership = log.membership_at(log.base.index).clone();
+        let snapshot = if take(&mut self.has_new_snapshot) { log.snapshot.clone() } else { None };
+        // If a snapshot has replaced the log, nothing is durable, and we begin after its base.
+        let first = log.durable.max(log.base.index) + 1;
+        let entries = log.entries_from(first, usize::MAX);
+        Some(LogUpdate { term, voted_for, base: log.base, membership, first, entries, snapshot })
     }
 
     /// Call this once the current term and vote are durable, along with the log up to `durable`.
+    ///
+    /// A replica only counts towards a quorum with what is on its disk. The others tell us that in
+    /// their responses, and this is our own response: a candidate gets its own vote, and a leader
+    /// its own acknowledgement. If the vote counted sooner, a lone voter could lead a term, crash,
+    /// forget it, and lead the same term again.
     pub fn persisted(&mut self, durable: Index) {
         self.log.durable = durable;
-        // If we are a candidate past the pre-vote, our vote for ourselves is now durable, so we
-        // count it. In any other role this does nothing. If we counted it sooner, a lone voter
-        // could lead a term, crash, forget it, and lead the same term again.
-        self.on_vote(self.id, false);
+        // Like any vote, this is ignored unless we are collecting votes.
+        self.dispatch(self.id, Body::Vote { pre_vote: false });
         self.advance_commit();
     }
 
@@ -284,8 +278,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Reports that the next entry has been applied, and returns its term and index. Call this
-    /// before the next [`step`](Self::step), which might replace the log with a snapshot. The entry
-    /// would then be gone, and you would get term 0 and index 0 instead.
+    /// before the next [`step`](Self::step), which might replace the entry with a snapshot.
     pub fn entry_applied(&mut self) -> LogId {
         self.applied += 1;
         self.log.id(self.applied).unwrap_or_default()

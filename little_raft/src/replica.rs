@@ -8,7 +8,7 @@
 //! in short time slices, and go around the loop between them.
 
 use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition as Transition, Storage};
-use crate::{TransitionAbandonedReason::*, TransitionState, TransitionState::*, log::Log, raft::*};
+use crate::{TransitionAbandonedReason::*, TransitionState, TransitionState::*, raft::*};
 use crossbeam_channel::{Receiver, Select, TryRecvError, never};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, atomic::AtomicBool, atomic::Ordering::Relaxed};
 use std::{collections::BTreeMap, io::Error, io::Result, ops::RangeBounds, time::Duration};
@@ -52,7 +52,7 @@ static TIMER: LazyLock<timer::Timer> = LazyLock::new(timer::Timer::new);
 /// # }
 /// ```
 pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
-    /// Not part of the public API. The simulator seeds it, sets its clock and inspects it.
+    /// Not part of the public API. Only our other packages and the simulators use it.
     #[doc(hidden)]
     pub raft: Raft<T, D>,
     cluster: Arc<Mutex<C>>,
@@ -63,9 +63,11 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     proposals: BTreeMap<LogId, Arc<Vec<T>>>,
     /// The reads that were started here and are still waiting for an answer.
     reads: BTreeMap<ReadIndex, Vec<T::TransitionID>>,
-    /// How many transitions have been applied since the last snapshot.
+    /// How many transitions have been applied since we last called `create_snapshot`.
     since_snapshot: usize,
-    /// How many transitions of the next entry have been applied already.
+    /// The entry that we began to apply most recently. A time slice can end in the middle of it.
+    applying: LogId,
+    /// If it did, how many transitions of that entry have been applied. Otherwise 0.
     applied_in_entry: usize,
 }
 
@@ -96,15 +98,9 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             since_snapshot: 0,
+            applying: LogId::default(),
             applied_in_entry: 0,
         }
-    }
-
-    /// Sets the name with which every log line of this replica begins. The default is
-    /// `replica {id}`, which is ambiguous if a process takes part in several clusters.
-    pub fn with_name(mut self, name: impl Into<String>) -> Self {
-        self.raft.name = name.into();
-        self
     }
 
     /// Persists everything that this replica must remember after a crash. Without a storage, a
@@ -175,11 +171,11 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// The main loop. It sleeps unless there is work to do, reads the clock, starts a time slice if
     /// necessary, and runs an iteration.
     ///
-    /// The timer sets the flag `alarm` when a slice is over. `apply` checks it before every
-    /// transition, which is far cheaper than reading the clock. We only start a slice if the log has
-    /// entries that are not applied yet, so an idle replica never wakes the timer. And we go by our
-    /// own clock to decide when, because the `timer` crate follows the wall clock: an alarm rings
-    /// late if that clock is set back, and we must not wait for it.
+    /// The flag `alarm` is set whenever no slice is running. `apply` checks it before every
+    /// transition, which is far cheaper than reading the clock. If that leaves entries unapplied, we
+    /// come round without sleeping, start a slice with a new flag, and have the timer set that flag
+    /// when the slice is over. We don't wait for the timer before we start the next one, because it
+    /// follows the wall clock, and rings late if that is set back.
     ///
     /// `Select` spins for a few microseconds before it sleeps, so we call `yield_now` first, in
     /// case the thread that picks up our messages is waiting for this core. Its response has often
@@ -215,7 +211,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     }
 
     /// Runs one iteration at the time `raft.now`, and returns when the next one is due if no
-    /// notification comes first. Not part of the public API: only the simulator calls this.
+    /// notification comes first. This is only public for the simulator.
     #[doc(hidden)]
     pub fn iterate(
         &mut self, messages: &mut Receiver<()>, transitions: &mut Receiver<()>, alarm: &AtomicBool,
@@ -234,7 +230,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
             }
         }
         // A leader applies first, so that its clients don't wait for the fsync of the next entry.
-        // A follower would rather respond first, but a slow disk must not use up all of its slices.
+        // So does a follower with a backlog, because on a slow disk the slice is over by the time
+        // that the fsync returns.
         if self.raft.leader == Some(self.raft.id) || self.raft.applied < earlier_commit {
             self.update_state_machine(&mut *lock(&self.state_machine.clone())?, alarm);
         }
@@ -289,9 +286,6 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
             }
             self.proposals.extend(id.map(|id| (id, batch)));
         }
-        // Only a message that we send after a read has started may confirm the read. We don't need
-        // a fresh clock reading to ensure that: the read is stamped with `raft.now`, confirming it
-        // takes a strictly later `sent_at`, and no message so far is later than `raft.now`.
         for id in state_machine.get_pending_reads() {
             self.reads.entry(self.raft.read_index()).or_default().push(id);
         }
@@ -299,15 +293,15 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
 
     /// Sends the messages that need not wait for the disk, persists the update, and sends the rest.
     fn send_and_persist(&mut self) -> Result<()> {
-        // Only a message that is newer than a read confirms it, so the clock has to advance.
+        // Only a message that is newer than a read confirms it. This iteration's reads have all
+        // started by now, so we give its messages the next possible timestamp.
         self.raft.now += Duration::from_nanos(1);
         self.raft.tick();
         for message in self.raft.before_persist.drain(..) {
             lock(&self.cluster)?.send_message(message.to_id, message);
         }
-        match &mut self.storage {
-            Some(storage) => self.raft.take_update().map_or(Ok(()), |new| storage.persist(new))?,
-            None => self.raft.new_snapshot = None,
+        if let Some(storage) = &mut self.storage {
+            self.raft.take_update().map_or(Ok(()), |update| storage.persist(update))?;
         }
         for message in self.raft.after_persist.drain(..) {
             lock(&self.cluster)?.send_message(message.to_id, message);
@@ -319,8 +313,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// Brings the state machine up to date, answers its reads, and takes its snapshots.
     fn update_state_machine(&mut self, state_machine: &mut S, alarm: &AtomicBool) {
         if let Some(snapshot) = self.raft.take_restore() {
-            self.applied_in_entry = 0;
             self.abandon(..=snapshot.last(), Abandoned(OutcomeUnknown), state_machine);
+            self.applied_in_entry = 0;
             state_machine.set_snapshot(snapshot);
         }
         self.apply(state_machine, alarm);
@@ -345,6 +339,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// entry, so that heartbeats leave on time.
     fn apply(&mut self, state_machine: &mut S, alarm: &AtomicBool) {
         while let Some(entry) = self.raft.next_to_apply() {
+            self.applying = LogId { term: entry.term, index: self.raft.applied + 1 };
             for transition in &entry.transitions[self.applied_in_entry..] {
                 if alarm.load(Relaxed) {
                     return;
@@ -369,10 +364,12 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         }
     }
 
-    /// Gives up on all proposals in `range`, and reports them as `state`.
+    /// Gives up on all proposals in `range`, and reports them as `state`. If a snapshot has
+    /// overtaken a half-applied entry, we skip the transitions that were reported as applied.
     fn abandon(&mut self, range: impl RangeBounds<LogId>, state: TransitionState, machine: &mut S) {
-        for (_, transitions) in self.proposals.extract_if(range, |_, _| true) {
-            for transition in transitions.iter() {
+        for (id, transitions) in self.proposals.extract_if(range, |_, _| true) {
+            let already_applied = if id == self.applying { self.applied_in_entry } else { 0 };
+            for transition in &transitions[already_applied..] {
                 machine.register_transition_state(transition.get_id(), state.clone());
             }
         }

@@ -7,6 +7,10 @@
 //! gets lost, the peer rejects the following one, and we rewind `next` to a point that both logs
 //! share. If that point has already been compacted, we send a snapshot instead (§7).
 //!
+//! A peer is *paused*, and only gets heartbeats, while it waits for a snapshot, or while too many of
+//! the entries before `next` are unacknowledged, as they all are after an election. Its responses to
+//! the heartbeats end the pause.
+//!
 //! Every response also echoes the time at which we sent the message. Once a quorum has responded to
 //! messages sent after some moment, we know that nobody had replaced us by that moment, which is
 //! what a linearizable read needs (thesis §6.4).
@@ -30,14 +34,15 @@ const CHECK_QUORUM_TIMEOUTS: u32 = 3;
 const SNAPSHOT_HEARTBEATS: u32 = 100;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// Takes over as leader, and appends the first entry of the new term.
+    /// Takes over as leader, and appends the first entry of the new term. That entry also fills
+    /// `peers`, and the next tick sends it.
     pub(crate) fn become_leader(&mut self) {
         log::info!("{} is the leader for term {}", self.name, self.term);
         self.leader = Some(self.id);
         let since = self.log.last().index + 1;
         self.role = Role::Leader { since, peers: BTreeMap::new(), transferee: None };
         // A leader can only commit what earlier leaders left behind by committing an entry of its
-        // own term (§5.4.2). That entry repeats the membership, because the founding membership is
+        // own term (§5.4.2). That entry repeats the membership, because the initial membership is
         // not in the log, and replicas that join later would have no way to learn it.
         self.append_membership(Membership::clone(self.log.membership()), self.noop.clone());
     }
@@ -60,7 +65,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Starts a linearizable read, which writes nothing to the log (ReadIndex, thesis §6.4). Only
-    /// messages with a later timestamp can confirm the read, so read the clock again before you
+    /// messages with a later timestamp can confirm the read, so advance `now` before you
     /// call [`tick`](Self::tick).
     pub fn read_index(&mut self) -> ReadIndex {
         // Only responses to future messages can confirm the read, so send heartbeats right away.
@@ -87,10 +92,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.log.membership().reached_by_quorum(|id| peers.get(&id).map_or(own, &value))
     }
 
-    /// Does the leader's work at the end of an iteration: sends new entries and, when a heartbeat
-    /// is due, checks that we should still be leading. Does nothing on other replicas.
+    /// Does the leader's work at the end of an iteration. It always sends new entries. When a
+    /// heartbeat is due, it also does its periodic tasks: it checks that it still has a quorum, and
+    /// takes the next step of a membership change, if one is under way.
     pub fn lead(&mut self) {
         let Role::Leader { transferee, .. } = &mut self.role else { return };
+        // Give up on a leadership transfer that takes too long.
         transferee.take_if(|_| self.now >= self.transfer_until);
         if self.now < self.deadline() {
             return self.send_appends(false);
@@ -129,11 +136,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // If `prev` has been compacted, fall back to the base. A peer that doesn't have the
             // base will reject the message, and then we send it a snapshot.
             let prev = self.log.id(peer.next - 1).unwrap_or(self.log.base);
-            // Until we learn where a peer is, `matched` is 0, so all our entries up to `prev` count
-            // as in flight. If there are `max_inflight` or more, the peer only gets heartbeats
-            // until its response tells us where to continue.
-            let in_flight = prev.index - peer.matched;
-            let is_paused = in_flight >= self.max_inflight || peer.snapshot_sent_at.is_some();
+            let is_throttled = prev.index - peer.matched >= self.max_inflight;
+            let is_paused = is_throttled || peer.snapshot_sent_at.is_some();
             let max_batch = if is_paused { 0 } else { self.max_batch };
             let entries = self.log.entries_from(prev.index + 1, max_batch);
             if is_heartbeat || !entries.is_empty() {
@@ -178,47 +182,38 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.send(from, Body::AppendResponse { success: true, last, commit: self.commit, sent_at });
     }
 
-    /// Updates a peer's progress from its response. There are three cases:
+    /// Learns from a peer's response how much of our log it has, and decides what to send it next.
     ///
-    /// * The peer accepted our message, so `matched` advances to `last`.
-    /// * It rejected the message, and we have its `last` entry. Its log is merely shorter than
-    ///   ours, so `matched` advances to `last` here too, and we resend from there.
-    /// * It rejected the message, and we don't have `last`. Rather than back up one entry at a time
-    ///   (§5.3), we resend from `matched` or the peer's `commit`, whichever is greater. The logs
-    ///   agree up to both, because a leader has every committed entry (§5.4). If we have compacted
-    ///   the entries that follow, we send a snapshot instead (§7).
-    ///
-    /// One lost message makes the peer reject all that follow it. We only want to rewind once, so
-    /// we ignore the rejection of any message that was sent before `updated_at`.
+    /// After a rejection, the paper backs up one entry at a time (§5.3). We go straight back to where
+    /// the logs are known to agree. That is at least the peer's commit index, because a leader has
+    /// every committed entry (§5.4).
     pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::AppendResponse { success, last, commit, sent_at } = body else { return };
         let Role::Leader { peers, transferee, .. } = &mut self.role else { return };
         let Some(peer) = peers.get_mut(&from) else { return };
         peer.acked_at = peer.acked_at.max(sent_at);
         peer.active_at = self.now;
-        if !success {
-            // A peer keeps rejecting heartbeats until its snapshot arrives. Sending the snapshot
-            // again would only make that take longer.
-            let timeout = self.heartbeat_timeout.saturating_mul(SNAPSHOT_HEARTBEATS);
-            let is_in_flight = peer.snapshot_sent_at.is_some_and(|at| self.now - at < timeout);
-            if is_in_flight || sent_at <= peer.updated_at {
-                return;
-            }
-            if last.index < peer.matched {
-                log::warn!("{} sees that replica {from} lost its data: use a new id", self.name);
-                peer.matched = 0;
-            }
-            // Assume the third case for now. The `min` only matters for a corrupt response.
-            peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
+        // One gap makes the peer reject every message until our repair arrives, be that entries or
+        // a snapshot. Such rejections are stale, and must not make us go back again.
+        let timeout = self.heartbeat_timeout.saturating_mul(SNAPSHOT_HEARTBEATS);
+        let awaits_snapshot = peer.snapshot_sent_at.is_some_and(|at| self.now - at < timeout);
+        if !success && (awaits_snapshot || sent_at <= peer.updated_at) {
+            return;
         }
         peer.updated_at = self.now;
-        // The first two cases: the logs match up to `last` (§5.3). The peer can continue from our
-        // log, so we also stop waiting for it to install a snapshot.
+        if !success && last.index < peer.matched {
+            log::warn!("{} sees that replica {from} lost its data: use a new id", self.name);
+            peer.matched = 0;
+        }
+        // If we have `last` too, the logs match up to there (§5.3), and the peer needs no snapshot.
+        // That also holds for a rejection, whose sender is then simply behind.
         if self.log.contains(last) {
             peer.snapshot_sent_at = None;
             peer.matched = peer.matched.max(last.index);
-            peer.next = peer.next.max(peer.matched + 1);
         }
+        // We carry on after a success, and go back after a rejection, but never behind `matched`.
+        let prev = if success { peer.next - 1 } else { commit.min(self.log.last().index) };
+        peer.next = prev.max(peer.matched) + 1;
         let needs_snapshot = !success && peer.next <= self.log.base.index;
         if needs_snapshot && let Some(snapshot) = self.log.snapshot.clone() {
             peer.snapshot_sent_at = Some(self.now);
@@ -238,8 +233,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let is_possible = last.term <= self.term && last.index < Index::MAX / 2;
         if is_possible && last.index > self.commit && !self.log.contains(last) {
             self.commit = last.index;
-            self.log = Log::new(last, membership, Some(snapshot.clone()));
-            self.new_snapshot = Some(snapshot);
+            self.log = Log::new(last, membership, Some(snapshot));
+            self.has_new_snapshot = true;
         }
     }
 
@@ -250,7 +245,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         if !is_applied || last <= self.log.snapshot_last() {
             return log::warn!("{} ignored an outdated or foreign snapshot at {last:?}", self.name);
         }
-        self.new_snapshot = Some(snapshot.clone());
+        self.has_new_snapshot = true;
         self.log.compact(snapshot);
     }
 }

@@ -32,11 +32,6 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 /// * `Queued`, `Abandoned`: the leader changed before the transition was applied.
 /// * `Abandoned`: this replica is not the leader.
 ///
-/// In one rare case, `Abandoned(OutcomeUnknown)` follows `Applied`. Transitions that are proposed
-/// together share a log entry, and the replica may take a break from applying them to handle its
-/// messages. If a snapshot replaces the entry during that break, the replica abandons all of its
-/// transitions, including those it has already applied. Trust the first report.
-///
 /// A replica that has stopped reports nothing further, so the outcome of any transitions that were
 /// still queued is unknown.
 ///
@@ -66,9 +61,8 @@ pub enum TransitionAbandonedReason {
     NotLeader,
     /// Another leader replaced the entry. The transition was not applied and never will be.
     ConflictWithLeader,
-    /// This replica cannot tell whether the transition was or will be applied. Either it has not
-    /// heard from a leader for an election timeout, or it received a snapshot that may already
-    /// contain the transition.
+    /// This replica cannot tell whether the transition was or will be applied. Either it has given up
+    /// waiting for a leader, or it received a snapshot that may already contain the transition.
     OutcomeUnknown,
 }
 
@@ -147,15 +141,15 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     fn register_applied_index(&mut self, _last_index: usize, _last_term: usize) {}
 
     /// Returns the initial state of a new cluster, if it should not start out empty. This is only
-    /// called on the very first start, and all replicas must return the same snapshot. The replica
+    /// called while the log is empty, and all replicas must return the same snapshot. The replica
     /// hands it back through [`set_snapshot`](Self::set_snapshot).
     ///
     /// You can leave its term and index at 0. The replica always uses term 0, because no leader
     /// created this state. It raises the index to at least 1, because index 0 means an empty log,
     /// and a replica that joins later would seem to have the state already.
     ///
-    /// The replicas do not compare their initial states. If you give one to only some of the
-    /// founders, they can end up with different data, and none of them stops with an error.
+    /// The replicas do not compare their initial states. If you give one to only some of them,
+    /// they can end up with different data, and none of them stops with an error.
     fn get_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }

@@ -3,7 +3,7 @@
 mod common;
 
 use common::{NOOP, Write};
-use little_raft::__private::Log;
+use little_raft::raft::Log;
 use little_raft::{Body, Entry, Index, LogId, LogUpdate, Membership, Message, Snapshot};
 use little_raft_sans_io::Protocol;
 use little_raft_sans_io::append;

@@ -277,7 +277,7 @@ impl Edges {
 /// Hashes everything that a crash destroys. We name every field, so that adding one breaks the
 /// build instead of being forgotten.
 fn describe_running(running: &Running, clients: &Clients, edges: &mut Edges) -> u64 {
-    let little_raft::__private::Raft {
+    let little_raft::raft::Raft {
         // These never change.
         id: _,
         name: _,
@@ -305,7 +305,7 @@ fn describe_running(running: &Running, clients: &Clients, edges: &mut Edges) -> 
         transfer_until,
         heartbeat_at,
         log,
-        new_snapshot,
+        has_new_snapshot,
         commit,
         applied,
     } = running.raft();
@@ -333,7 +333,7 @@ fn describe_running(running: &Running, clients: &Clients, edges: &mut Edges) -> 
     };
     let deadlines = [election_at, lease_until, heartbeat_at, transfer_until];
     let timers = deadlines.map(|deadline| heartbeats_until(*deadline, *now));
-    let snapshot = describe_snapshot(new_snapshot.as_ref());
+    let snapshot = describe_snapshot(if *has_new_snapshot { log.snapshot.as_ref() } else { None });
     let indices = (commit, applied, term_start);
     hash((role, term, timers, describe_log(log), snapshot, indices, running.applied()))
 }

@@ -5,11 +5,11 @@ mod split;
 mod updates;
 
 pub use identity::{ClusterID, Identity};
-pub use little_raft::__private::ReadIndex;
+pub use little_raft::raft::ReadIndex;
 pub use split::split_message;
 pub use updates::{append, append_to};
 
-use little_raft::__private::Raft;
+use little_raft::raft::Raft;
 use little_raft::{Body, Entry, Hint, Index, LogId, LogUpdate, Membership, Message, ReadState};
 use little_raft::{RejectionReason, ReplicaID, Request, Role, Snapshot, Status};
 use std::collections::BTreeSet;

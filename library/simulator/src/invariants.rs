@@ -7,7 +7,7 @@
 //! the Raft paper.
 
 use crate::durable::{Digest, Durable, Map, Summary, digest_of};
-use little_raft::__private::{Log, Raft};
+use little_raft::raft::{Log, Raft};
 use little_raft::{
     Body, Entry, Index, LogId, LogUpdate, Membership, Message, ReplicaID, Request, Role, Term,
 };

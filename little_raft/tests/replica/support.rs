@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::mem::take;
 use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
@@ -72,6 +73,8 @@ pub(crate) struct Answer {
 /// Something that happens while the replica calls its user.
 pub(crate) enum Event {
     Halt,
+    /// This alarm rings, which ends the time slice.
+    Ring(Arc<AtomicBool>),
     /// Each call of the method takes this long.
     Sleep(Duration),
     /// Transitions and messages arrive, with a notification.
@@ -92,6 +95,7 @@ impl User {
         }
         match event {
             Event::Halt => self.halt = true,
+            Event::Ring(alarm) => alarm.store(true, Ordering::Relaxed),
             Event::Sleep(time) => {
                 thread::sleep(time);
                 self.event = Some((name, event));

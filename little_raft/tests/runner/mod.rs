@@ -7,7 +7,7 @@ mod record;
 mod text;
 
 use disk::Disk;
-use little_raft::__private::Raft;
+use little_raft::raft::Raft;
 use little_raft::{Index, LogId, ReadState, ReplicaID, Role};
 use little_raft_sans_io::{Protocol, ReadIndex, founding_membership};
 use little_raft_simulator::invariants::{Invariants, Violation};

@@ -89,7 +89,7 @@ fn run<S: State>(
 
     // The core never locks both of its mutexes at once, so they can be the same.
     let driver = Arc::new(std::sync::Mutex::new(driver));
-    let replica = Replica::new(
+    let mut replica = Replica::new(
         id,
         config.founders.iter().copied().filter(|founder| *founder != id).collect(),
         driver.clone(),
@@ -98,11 +98,8 @@ fn run<S: State>(
         config.heartbeat_timeout,
         config.election_timeout_range,
     );
-    let replica = replica.with_name(shared.remote.name()).with_storage(Loaded {
-        storage,
-        stored,
-        shared: shared.clone(),
-    });
+    replica.raft.name = shared.remote.name().to_string();
+    let replica = replica.with_storage(Loaded { storage, stored, shared: shared.clone() });
     let mut replica = if is_founder { replica } else { replica.joining() };
     replica.start(recv_msg, recv_transition)
 }

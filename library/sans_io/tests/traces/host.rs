@@ -25,7 +25,7 @@ impl StateMachineTransition for Push {
 pub(crate) type Values = Vec<usize>;
 pub(crate) type Message = little_raft::Message<Push, Values>;
 pub(crate) type Update = LogUpdate<Push, Values>;
-pub(crate) type Core = little_raft::__private::Raft<Push, Values>;
+pub(crate) type Core = little_raft::raft::Raft<Push, Values>;
 
 /// Something that a replica does to the world.
 #[derive(Debug)]

@@ -25,7 +25,7 @@ use crate::simulation::{CrashPoint, Driver, Persisting, Running, Simulation, Upd
 use crate::subject::Subject;
 use crossbeam_channel::{Receiver, bounded, never};
 use host::{Call, Disk, Host, Lazy, convert_message, convert_update, lock, unwrap, wrap};
-use little_raft::__private::Raft;
+use little_raft::raft::Raft;
 use little_raft::{Index, Replica, ReplicaID, Request, StateMachine, StateMachineTransition};
 use rand::{RngExt, SeedableRng};
 use replay::broken;
@@ -47,8 +47,6 @@ pub(crate) struct Hosted<S: Subject> {
     taken: VecDeque<S::Transition>,
     /// The proposals that it has reported as queued.
     queued: Vec<S::Transition>,
-    /// The applied proposals whose entry is still only partly applied.
-    applied: Vec<S::Transition>,
     requests: VecDeque<Request>,
     reads: VecDeque<OpenRead<S>>,
     /// The leader that it has reported.
@@ -130,7 +128,6 @@ impl<S: Subject> Simulation<S> {
             host,
             taken: VecDeque::new(),
             queued: Vec::new(),
-            applied: Vec::new(),
             requests: VecDeque::new(),
             reads: VecDeque::new(),
             leader: None,

@@ -8,7 +8,7 @@ use crate::durable::digest_of;
 use crate::invariants::{PROPOSAL_OUTCOMES, Violation, violation};
 use crate::simulation::{Running, Simulation, UpdateOf, note};
 use crate::subject::Subject;
-use little_raft::TransitionAbandonedReason::{self, NotLeader, OutcomeUnknown};
+use little_raft::TransitionAbandonedReason::{self, NotLeader};
 use little_raft::TransitionState::{Abandoned, Applied, Committed, Queued};
 use little_raft::{
     Body, LogId, Message, ReadState, RejectionReason, ReplicaID, Role, StateMachine,
@@ -48,7 +48,6 @@ impl<S: Subject> Simulation<S> {
             Call::CreateSnapshot(last, data) => self.replay_snapshot(id, replica, last, &data)?,
             Call::SetSnapshot(snapshot) => {
                 hosted.iteration.owes_progress = false;
-                hosted.applied.clear();
                 self.restore(id, replica, unwrap(snapshot))?;
             }
             Call::GetFinishedSnapshot => hosted.iteration.has_asked_for_snapshot = true,
@@ -120,7 +119,7 @@ impl<S: Subject> Simulation<S> {
             return broken(id, "keeps applying after its time slice is over");
         }
         hosted.iteration.owes_progress = false;
-        hosted.applied.extend(remove(&mut hosted.queued, &applied));
+        remove(&mut hosted.queued, &applied);
         self.invariants.applies_part(id, replica.applied_in_entry, Some(digest_of(&transition)))?;
         self.apply_transition(id, replica, &transition);
         replica.applied_in_entry += 1;
@@ -139,14 +138,6 @@ impl<S: Subject> Simulation<S> {
         if let Some(proposal) = remove(&mut hosted.queued, &transition) {
             return self.abandon(id, replica, &[proposal], reason);
         }
-        // The one case in which a proposal ends twice: a snapshot replaces a half-applied entry.
-        let restores =
-            hosted.iteration.calls.iter().any(|call| matches!(call, Call::SetSnapshot(_)));
-        let was_applied = remove(&mut hosted.applied, &transition).is_some();
-        if reason == OutcomeUnknown && restores && was_applied {
-            replica.machine.register_transition_state(transition, Abandoned(reason));
-            return Ok(());
-        }
         violation(PROPOSAL_OUTCOMES, format!("{id} abandons what is not queued: {reason:?}"))
     }
 
@@ -157,7 +148,6 @@ impl<S: Subject> Simulation<S> {
             return broken(id, "reports the wrong index or term as applied");
         }
         replica.hosted().iteration.owes_progress = false;
-        replica.hosted().applied.clear();
         self.finish_entry(id, replica, last)?;
         if !self.faults.snapshot_time.is_zero() && self.is_snapshot_due(replica) {
             let snapshot = self.create_snapshot(id, replica, last);

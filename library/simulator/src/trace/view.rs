@@ -1,6 +1,6 @@
 //! The state of a replica, as data.
 
-use little_raft::__private::Raft;
+use little_raft::raft::Raft;
 use little_raft::{Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Role, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

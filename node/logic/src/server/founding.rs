@@ -167,7 +167,8 @@ impl Server {
     pub(super) fn continue_in_place(&mut self, identity: Identity, entry: Option<&NodeEntry>) {
         let log = in_place::log_from(&self.raft, 0, entry);
         let mut update = in_place::log_from(&self.raft, self.raft.log.durable + 1, entry);
-        update.snapshot.clone_from(&self.raft.new_snapshot);
+        update.snapshot =
+            if self.raft.has_new_snapshot { self.raft.log.snapshot.clone() } else { None };
         self.begin_founding(identity, log, update);
     }
 
