@@ -1,27 +1,17 @@
-//! Reads request bodies and writes response bodies, keeping both within the memory budget.
+//! Reads request bodies, keeping them within the memory budget.
 
-use crate::api::Client;
 use crate::budget::{Charge, RequestMemory, SMALL};
-use crate::http::connections::Busy;
-use crate::http::metrics::GrpcCall;
 use crate::proto::grpc_frame_length;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
-use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use hyper::body::{Body, Incoming};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
-use tonic::body::Body;
 
 /// How long a request's body may take to arrive. This is generous, and only there so that a silent
 /// client cannot hold on to a partial request indefinitely.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// We hand a response to the connection in pieces of this size. HTTP/1 copies what it is given, and
-/// that copy is outside the budget. It also lets us see whether the client is still reading.
-pub(super) const PIECE: usize = 64 << 10;
 
 /// How we learn the length of a body before it has arrived.
 #[derive(Clone, Copy)]
@@ -100,61 +90,4 @@ async fn discard(mut body: Incoming, limit: usize) {
 
 fn too_large(limit: usize) -> Status {
     Status::resource_exhausted(format!("the request body is larger than {limit} bytes"))
-}
-
-/// A response body whose bytes stay charged to the budget until they have been sent.
-pub(super) struct Outgoing {
-    body: Body,
-    /// The part of the current frame that the connection has not taken yet.
-    rest: Bytes,
-    client: Arc<Client>,
-    call: Option<GrpcCall>,
-    _busy: Busy,
-}
-
-impl Outgoing {
-    pub(super) fn new(
-        body: Body, client: Arc<Client>, call: Option<GrpcCall>, busy: Busy,
-    ) -> Outgoing {
-        Outgoing { body, rest: Bytes::new(), client, call, _busy: busy }
-    }
-}
-
-impl HttpBody for Outgoing {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>, context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.rest.is_empty() {
-            let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)?) else {
-                return Poll::Ready(None);
-            };
-            if let Some(call) = &mut self.call {
-                call.observe(&frame);
-            }
-            match frame.into_data() {
-                Ok(data) => self.rest = self.client.memory.charge_frame(data),
-                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
-            }
-        }
-        self.client.memory.note_progress();
-        let piece = match self.rest.len() > PIECE {
-            true => self.rest.split_to(PIECE),
-            false => std::mem::take(&mut self.rest),
-        };
-        Poll::Ready(Some(Ok(Frame::data(piece))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self.body.size_hint().exact() {
-            Some(length) => SizeHint::with_exact(length + self.rest.len() as u64),
-            None => SizeHint::new(),
-        }
-    }
 }

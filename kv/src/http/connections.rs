@@ -11,15 +11,17 @@ use crate::budget::{Account, CONNECTION_WINDOW, REQUEST_WINDOW};
 use crate::compaction::{self, compact_by_revisions};
 use crate::config::{Listen, Url};
 use crate::database::Database;
-use crate::http::body::{Outgoing, PIECE};
 use crate::http::cork::{Corked, Socket};
+use crate::http::metrics::GrpcCall;
 use crate::http::silence::wait_for_request;
 use crate::http::{Audience, Port};
 use crate::space::report_space;
 use crate::status::probe_members;
 use crate::tls;
+use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::Version;
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -28,14 +30,17 @@ use socket2::{SockRef, TcpKeepalive};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
+use tonic::Status;
+use tonic::body::Body;
 
 /// File descriptors that we leave to the node: 48 for its connections, and 64 for its files. Both
 /// are rough allowances.
@@ -54,6 +59,9 @@ const LAST_REQUESTS: Duration = Duration::from_secs(2);
 /// The polling interval for the waits in this file, short enough that clients hardly notice it.
 /// [`check_regularly`] runs every ten ticks, because the budget expects two checks a second.
 const TICK: Duration = Duration::from_millis(50);
+/// We hand a response to the connection in pieces of this size. HTTP/1 copies what it is given, and
+/// that copy is outside the budget. It also lets us see whether the client is still reading.
+const PIECE: usize = 64 << 10;
 
 /// All open client connections.
 struct Connections {
@@ -86,7 +94,7 @@ fn keep_open(activity: &Weak<Activity>) -> bool {
 }
 
 /// Marks a connection as busy with a request for as long as it exists.
-pub(super) struct Busy {
+struct Busy {
     activity: Arc<Activity>,
 }
 
@@ -313,6 +321,61 @@ impl Accepted {
             served.map_err(io::Error::other)
         };
         socket.drive(until_closed).await
+    }
+}
+
+/// A response body whose bytes stay charged to the budget until they have been sent.
+struct Outgoing {
+    body: Body,
+    /// The part of the current frame that the connection has not taken yet.
+    rest: Bytes,
+    client: Arc<Client>,
+    call: Option<GrpcCall>,
+    _busy: Busy,
+}
+
+impl Outgoing {
+    fn new(body: Body, client: Arc<Client>, call: Option<GrpcCall>, busy: Busy) -> Outgoing {
+        Outgoing { body, rest: Bytes::new(), client, call, _busy: busy }
+    }
+}
+
+impl HttpBody for Outgoing {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>, context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.rest.is_empty() {
+            let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)?) else {
+                return Poll::Ready(None);
+            };
+            if let Some(call) = &mut self.call {
+                call.observe(&frame);
+            }
+            match frame.into_data() {
+                Ok(data) => self.rest = self.client.memory.charge_frame(data),
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            }
+        }
+        self.client.memory.note_progress();
+        let piece = match self.rest.len() > PIECE {
+            true => self.rest.split_to(PIECE),
+            false => std::mem::take(&mut self.rest),
+        };
+        Poll::Ready(Some(Ok(Frame::data(piece))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.body.size_hint().exact() {
+            Some(length) => SizeHint::with_exact(length + self.rest.len() as u64),
+            None => SizeHint::new(),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::{Permission, RequestOp, TxnRequest, UserRole};
 use crate::proto::kv::caller::Credential;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Caller, Refusal, UserRecord};
-use crate::store::keys::Span;
+use crate::store::index::Span;
 use crate::store::{Key, refuse};
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};

@@ -15,8 +15,9 @@
 //! have replayed the history up to the gap, the index holds exactly the keys that it held then.
 
 use crate::proto::kv::UnwrittenDeletion;
+use crate::store::Sequence;
+use crate::store::change::{Change, size_of_changes};
 use crate::store::disk::{DiskError, corrupt};
-use crate::store::history::{Change, Sequence, size_of_changes};
 use crate::store::index::{Keys, Totals};
 use std::ops::Range;
 

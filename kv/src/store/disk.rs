@@ -45,9 +45,9 @@
 //! rewritten its page, because redb gives the new page a valid checksum.
 
 use crate::proto::kv::Summary;
-use crate::store::Entry;
+use crate::store::change::Change;
 use crate::store::digest::Digest;
-use crate::store::history::{Change, Sequence};
+use crate::store::{Entry, Sequence};
 use bytes::Bytes;
 use little_raft_node::Records;
 use prost::Message;
@@ -146,6 +146,14 @@ impl error::Error for DiskError {}
 impl<E: Into<redb::Error>> From<E> for DiskError {
     fn from(error: E) -> DiskError {
         DiskError(error.into().to_string())
+    }
+}
+
+/// Fails unless `value` is still the one that was put.
+fn verify(entry: &Entry, value: &[u8]) -> Result<(), DiskError> {
+    match crc32fast::hash(value) == entry.value_checksum {
+        true => Ok(()),
+        false => Err(corrupt("a value does not match its checksum")),
     }
 }
 
@@ -438,7 +446,7 @@ impl Writer {
             let mut chunk_offset = None;
             for (sequence, (change, value)) in (first..).zip(changes) {
                 if let Some((value, entry)) = value.zip(change.new.as_ref()) {
-                    entry.verify(value)?;
+                    verify(entry, value)?;
                     row.resize(lz4_flex::block::get_maximum_output_size(value.len()), 0);
                     let length = lz4_flex::compress_into(value, &mut row).map_err(corrupt)?;
                     row.truncate(length);
@@ -553,7 +561,7 @@ impl Reader {
             let row = self.values.get(entry.value_id)?;
             let row = row.ok_or_else(|| corrupt("a value is missing"))?;
             let value = lz4_flex::decompress(row.value(), entry.value_bytes).map_err(corrupt)?;
-            entry.verify(&value)?;
+            verify(entry, &value)?;
             Ok(value.into())
         })
     }

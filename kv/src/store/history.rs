@@ -25,20 +25,17 @@
 //! leaves a *gap* in the history on the disk.
 
 use crate::proto::kv::Summary;
-use crate::store::Key;
+use crate::store::change::Change;
 use crate::store::deletion::Deletion;
 use crate::store::disk::{CHUNK_SPAN, Disk, DiskError, Reader, Writer, corrupt};
-use crate::store::index::{Keys, Totals};
-use crate::store::keys::{Entry, Span};
+use crate::store::index::{Entry, Keys, Span, Totals};
+use crate::store::{Key, Sequence};
 use bytes::Bytes;
 use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What each change counts towards the quota, in addition to its key and its old value.
-const CHANGE_OVERHEAD: u64 = 200;
 /// A running watch that lags a little may still need changes that were just compacted. So we only
 /// collect a change once it was written at least this many milliseconds ago, and is also at least
 /// [`GRACE_BYTES`] before `first`. Both numbers are meant to cover a brief hiccup, and are
@@ -69,29 +66,6 @@ const MIN_COLLECTION: u64 = 100 << 10;
 /// When a disk is short of space, each checkpoint does at least this much collecting. Calls wait in
 /// the meantime, so this trades their latency for getting 2 GB back in about a minute.
 const URGENT_COLLECTION: u64 = 32 << 20;
-
-/// The position of a change in the history, counting from 0. It is the same on all nodes.
-pub(crate) type Sequence = u64;
-
-/// A change to one key.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Change {
-    /// The revision of the write that made this change. It is 0 if the change only loaded a key
-    /// that is older than the history, from a snapshot, a backup or `kv import`.
-    pub revision: i64,
-    /// The cluster time of that write, in milliseconds since 1970.
-    pub time: u64,
-    /// The key.
-    #[serde(with = "key_as_bytes")]
-    pub key: Key,
-    /// The key's entry after the change, or `None` if it was deleted.
-    pub new: Option<Entry>,
-    /// The key's entry before the change, or `None` if it was created.
-    pub old: Option<Entry>,
-    /// The total size of all earlier changes, so that the size of any stretch of history is one
-    /// subtraction. Nodes only agree on the differences between offsets.
-    pub(super) offset: u64,
-}
 
 /// A change that has not been written to disk yet.
 struct Unflushed {
@@ -159,56 +133,9 @@ pub(crate) enum ChangedKeys<'a> {
     Many(&'a Keys),
 }
 
-/// The total [size](Change::size) of the changes that delete these keys.
-pub(super) fn size_of_changes(keys: Totals) -> u64 {
-    CHANGE_OVERHEAD * keys.keys as u64 + keys.key_bytes + keys.value_bytes
-}
-
 /// Estimates the work of writing or collecting a change. See [`CHANGE_WORK`].
 fn work(key: &[u8], value_bytes: usize) -> u64 {
     CHANGE_WORK + (key.len() + value_bytes) as u64
-}
-
-/// By default, serde treats a key as a list of numbers, and handles it one byte at a time. The
-/// encoding is the same either way.
-mod key_as_bytes {
-    use crate::store::Key;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(key: &Key, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(key)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Key, D::Error> {
-        <&[u8]>::deserialize(from).map(Key::from)
-    }
-}
-
-impl Change {
-    /// The deletion of a key that had this entry. The caller has to set the offset.
-    pub(super) fn deletion(revision: i64, time: u64, key: &[u8], old: &Entry) -> Change {
-        Change { revision, time, key: Key::from(key), new: None, old: Some(*old), offset: 0 }
-    }
-
-    /// The old entry, if this change made its value obsolete. A put with `ignore_value` does not.
-    pub(super) fn freed(&self) -> Option<Entry> {
-        self.old.filter(|old| self.new.is_none_or(|new| new.value_id != old.value_id))
-    }
-
-    /// What this change counts towards the quota. The new value is left out, because it is already
-    /// counted either as a current value or as the old value of a later change.
-    pub(super) fn size(&self) -> u64 {
-        let old_value = self.old.map_or(0, |entry| entry.value_bytes);
-        CHANGE_OVERHEAD + (self.key.len() + old_value) as u64
-    }
-
-    /// Applies this change to `keys`.
-    pub(super) fn redo(self, keys: &mut Keys) {
-        match self.new {
-            Some(entry) => _ = keys.insert(&self.key, entry),
-            None => keys.remove(&self.key),
-        }
-    }
 }
 
 impl History {

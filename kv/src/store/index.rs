@@ -9,8 +9,9 @@
 //! of a range, and the size of everything that a range deletion removes, all in logarithmic time.
 //! The persistent maps on crates.io cannot do that, which is why we have our own.
 
-use crate::store::Entry;
-use crate::store::digest::Digest;
+use crate::store::Sequence;
+use crate::store::digest::{Digest, hash};
+use serde::{Deserialize, Serialize};
 use std::iter::Sum;
 use std::ops::{AddAssign, Range, SubAssign};
 use std::slice;
@@ -21,6 +22,73 @@ const MAX_LEAF: usize = 32;
 /// The same for a branch and its children. It is smaller, because copying a branch has to touch the
 /// reference count of each child.
 const MAX_BRANCH: usize = 16;
+
+/// What the index knows about a key. [`Store::value`](super::Store::value) reads the value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The revision that created the key.
+    pub created: i64,
+    /// The revision of the last put.
+    pub modified: i64,
+    /// The number of puts since the key was created, including the first.
+    pub version: i64,
+    /// The ID of the lease that the key is attached to, or 0 for none.
+    pub lease: i64,
+    /// The length of the value, in bytes.
+    pub value_bytes: usize,
+    /// The CRC-32 of the value, as it was in the command that put it.
+    pub(super) value_checksum: u32,
+    /// The sequence number under which the value is stored. Loading a snapshot renumbers old
+    /// values, so this can differ between nodes.
+    pub(super) value_id: Sequence,
+}
+
+impl Entry {
+    /// Hashes this entry and its key for the digest. All nodes get the same result.
+    pub(super) fn hash(&self, key: &[u8]) -> Digest {
+        let Entry { created, modified, version, lease, value_bytes, value_checksum, .. } = *self;
+        hash(key, [created, modified, version, lease, value_bytes as i64, value_checksum.into()])
+    }
+}
+
+/// A single key, or the keys from `start` up to but not including `end`, in etcd's encoding.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Span<'a> {
+    pub(crate) start: &'a [u8],
+    /// Empty for a single key. A single zero byte means that there is no upper bound.
+    pub(crate) end: &'a [u8],
+}
+
+impl<'a> Span<'a> {
+    pub(crate) const ALL: Span<'static> = Span { start: &[], end: &[0] };
+
+    pub(crate) fn new(start: &'a [u8], end: &'a [u8]) -> Span<'a> {
+        Span { start, end }
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        match self.end {
+            [] => key == self.start,
+            [0] => key >= self.start,
+            end => key >= self.start && key < end,
+        }
+    }
+
+    /// The ranks of the keys in this range.
+    pub(crate) fn ranks(self, keys: &Keys) -> Range<usize> {
+        let start = keys.rank(self.start);
+        match self.end {
+            [] => start..start + usize::from(keys.get(self.start).is_some()),
+            [0] => start..keys.len(),
+            end => start..keys.rank(end).max(start),
+        }
+    }
+
+    /// The keys in this range, in order.
+    pub(crate) fn of(self, keys: &Keys) -> Iter<'_> {
+        if self.end.is_empty() { keys.find(self.start) } else { keys.iter(self.ranks(keys)) }
+    }
+}
 
 /// An ordered map from keys to their entries. The rank of a key is the number of smaller keys.
 #[derive(Clone, Debug, Default)]

@@ -8,14 +8,11 @@
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse};
 use crate::proto::kv::Refusal;
-use crate::store::digest::{Digest, hash};
-use crate::store::disk::corrupt;
-use crate::store::history::{Change, Sequence};
-use crate::store::index::{Iter, Keys};
+use crate::store::change::Change;
+use crate::store::index::{Entry, Iter, Keys, Span};
 use crate::store::{COMPACTED, DiskError, Error, FUTURE, Store, refuse};
 use bytes::Bytes;
 use prost::encoding::encoded_len_varint;
-use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::thread;
 use tonic::Code;
@@ -36,34 +33,6 @@ const MAX_READ_THREADS: usize = 4;
 /// Reading this many values takes several times as long as starting a thread.
 const MIN_VALUES_PER_THREAD: usize = 100;
 
-/// What the index knows about a key. The value itself is read with [`Store::value`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// The revision that created the key.
-    pub created: i64,
-    /// The revision of the last put.
-    pub modified: i64,
-    /// The number of puts since the key was created, including the first.
-    pub version: i64,
-    /// The ID of the lease that the key is attached to, or 0 for none.
-    pub lease: i64,
-    /// The length of the value, in bytes.
-    pub value_bytes: usize,
-    /// The CRC-32 of the value, as it was in the command that put it.
-    pub(super) value_checksum: u32,
-    /// The sequence number under which the value is stored. Loading a snapshot renumbers old
-    /// values, so this can differ between nodes.
-    pub(super) value_id: Sequence,
-}
-
-/// A single key, or the keys from `start` up to but not including `end`, in etcd's encoding.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Span<'a> {
-    pub(crate) start: &'a [u8],
-    /// Empty for a single key. A single zero byte means that there is no upper bound.
-    pub(crate) end: &'a [u8],
-}
-
 /// Limits the size of a request's response, and how much else it may read.
 #[derive(Debug)]
 pub(crate) struct Allowance {
@@ -77,20 +46,6 @@ pub(crate) struct Allowance {
 }
 
 impl Entry {
-    /// Hashes this entry and its key for the digest. All nodes get the same result.
-    pub(super) fn hash(&self, key: &[u8]) -> Digest {
-        let Entry { created, modified, version, lease, value_bytes, value_checksum, .. } = *self;
-        hash(key, [created, modified, version, lease, value_bytes as i64, value_checksum.into()])
-    }
-
-    /// Fails unless `value` is still the one that was put.
-    pub(super) fn verify(&self, value: &[u8]) -> Result<(), DiskError> {
-        match crc32fast::hash(value) == self.value_checksum {
-            true => Ok(()),
-            false => Err(corrupt("a value does not match its checksum")),
-        }
-    }
-
     /// An upper bound on the size of this entry and its key in a response.
     pub(crate) fn response_bytes(&self, key: &[u8], with_value: bool) -> usize {
         let value_bytes = if with_value { self.value_bytes } else { 0 };
@@ -112,37 +67,6 @@ impl Entry {
             value,
             lease: self.lease,
         }
-    }
-}
-
-impl<'a> Span<'a> {
-    pub(crate) const ALL: Span<'static> = Span { start: &[], end: &[0] };
-
-    pub(crate) fn new(start: &'a [u8], end: &'a [u8]) -> Span<'a> {
-        Span { start, end }
-    }
-
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        match self.end {
-            [] => key == self.start,
-            [0] => key >= self.start,
-            end => key >= self.start && key < end,
-        }
-    }
-
-    /// The ranks of the keys in this range.
-    pub(crate) fn ranks(self, keys: &Keys) -> Range<usize> {
-        let start = keys.rank(self.start);
-        match self.end {
-            [] => start..start + usize::from(keys.get(self.start).is_some()),
-            [0] => start..keys.len(),
-            end => start..keys.rank(end).max(start),
-        }
-    }
-
-    /// The keys in this range, in order.
-    pub(crate) fn of(self, keys: &Keys) -> Iter<'_> {
-        if self.end.is_empty() { keys.find(self.start) } else { keys.iter(self.ranks(keys)) }
     }
 }
 

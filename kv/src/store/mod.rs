@@ -19,6 +19,7 @@
 //! * `durable` and `export` connect all this to the node, for checkpoints and snapshots.
 
 mod access;
+mod change;
 mod deletion;
 mod digest;
 mod disk;
@@ -33,13 +34,14 @@ mod transaction;
 
 pub use access::Access;
 pub(crate) use access::{ROOT, WRONG_PASSWORD};
+pub use change::Change;
 pub use disk::DiskError;
 pub(crate) use disk::{EXPANSION, bytes_on_disk};
 pub use durable::{DurableStore, DurableStoreClient};
-pub use history::Change;
-pub(crate) use history::{ChangedKeys, History, Sequence};
-pub use keys::Entry;
-pub(crate) use keys::{Allowance, Span};
+pub(crate) use history::{ChangedKeys, History};
+pub use index::Entry;
+pub(crate) use index::Span;
+pub(crate) use keys::Allowance;
 pub use leases::Lease;
 pub use transaction::check_transaction;
 pub(crate) use transaction::{only_reads, puts};
@@ -110,6 +112,8 @@ const TOO_SLOW: &str = "this transaction would read too many values, keys or cha
 
 /// A key that is cheap to clone.
 pub type Key = Arc<[u8]>;
+/// The position of a change in the history, counting from 0. It is the same on all nodes.
+pub(crate) type Sequence = u64;
 
 /// How much history to keep if no client compacts it. We pass this with every call, so that all
 /// nodes compact in the same way even while their configurations differ.

@@ -5,8 +5,7 @@
 //! the one before.
 
 use crate::lock;
-use crate::store::index::Keys;
-use crate::store::keys::Span;
+use crate::store::index::{Keys, Span};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
