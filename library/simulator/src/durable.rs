@@ -1,7 +1,7 @@
 //! What the disk of one replica must hold. The invariants keep their own record of it, so they do
 //! not depend on the storage under test.
 
-use crate::invariants::{INDEX_ORDER, LOG_MATCHING, ONE_VOTE_PER_TERM, Violation, violation};
+use crate::violation::{INDEX_ORDER, LOG_MATCHING, ONE_VOTE_PER_TERM, Violation, violation};
 use little_raft::{Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Term};
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher};

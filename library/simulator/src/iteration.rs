@@ -4,11 +4,11 @@
 
 use crate::clock::{Time, nanos};
 use crate::durable::{Durable, digest_of};
-use crate::invariants::{Observed, PROPOSAL_OUTCOMES, Violation, WRITE_AHEAD, violation};
-use crate::simulation::{
-    CrashPoint, Event, MessageOf, OpenReads, Persisting, Running, Simulation, UpdateOf, note,
-};
+use crate::invariants::Observed;
+use crate::node::{CrashPoint, MessageOf, OpenReads, Persisting, Running, UpdateOf};
+use crate::simulation::{Event, Simulation, note};
 use crate::subject::{ProposalOutcome, Subject};
+use crate::violation::{PROPOSAL_OUTCOMES, Violation, WRITE_AHEAD, violation};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use little_raft::{
     Body, Index, LogId, ReadState, ReplicaID, Role, Snapshot, StateMachine, StateMachineTransition,

@@ -52,12 +52,15 @@ pub mod conformance;
 mod counters;
 mod durable;
 mod faults;
+mod host;
+mod hosted;
 pub mod invariants;
 mod iteration;
 pub mod linearizability;
 mod liveness;
 mod nemesis;
 mod network;
+mod node;
 mod record;
 mod registers;
 mod replica;
@@ -65,15 +68,16 @@ mod shrink;
 mod simulation;
 mod subject;
 pub mod trace;
+mod violation;
 
 pub use counters::Counters;
 pub use faults::{Faults, PerMillion};
-pub use invariants::Violation;
 pub use little_raft_cluster::MemoryStorage;
 pub use registers::{Access, Bank, REGISTERS, Register, Registers, Value, Values, Write};
 pub use shrink::shrink;
 pub use simulation::Simulation;
 pub use subject::{ProposalOutcome, Subject};
+pub use violation::Violation;
 
 /// The source of random numbers.
 pub type Random = rand::rngs::Xoshiro256PlusPlus;

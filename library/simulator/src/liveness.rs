@@ -2,9 +2,10 @@
 //! again, whatever happened before.
 
 use crate::clock::{Time, nanos};
-use crate::invariants::{Violation, has_quorum, violation};
+use crate::invariants::has_quorum;
 use crate::simulation::{Event, Simulation, note};
 use crate::subject::{ProposalOutcome, Subject};
+use crate::violation::{Violation, violation};
 use little_raft::{Body, Membership, Message, ReadState, ReplicaID, Request, Role};
 use rand::RngExt;
 use rand::seq::SliceRandom;

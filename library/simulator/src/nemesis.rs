@@ -1,9 +1,10 @@
 //! The nemesis: it injects faults, and makes the requests of clients and operators.
 
 use crate::clock::{Time, nanos};
-use crate::invariants::Violation;
-use crate::simulation::{CrashPoint, Event, Proposal, Simulation, note};
+use crate::node::{CrashPoint, Proposal};
+use crate::simulation::{Event, Simulation, note};
 use crate::subject::Subject;
+use crate::violation::Violation;
 use little_raft::{Hint, ReplicaID, Request, Role};
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};

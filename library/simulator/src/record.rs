@@ -1,14 +1,17 @@
 //! Records a run for the lab (`examples/lab`), which shows it in the browser.
 
 use crate::durable::Durable;
-use crate::simulation::{Driver, Node, Simulation};
+use crate::invariants::Invariants;
+use crate::network::Network;
+use crate::node::{Driver, Node};
 use crate::subject::Subject;
 use crate::trace::{Packet, Recorder, ReplicaView, RoleView};
 use little_raft::ReplicaID;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 pub(crate) struct Recording<S: Subject> {
-    recorder: Recorder,
+    pub(crate) recorder: Recorder,
     text: fn(&S::Transition) -> String,
     /// How many lines of the trace are already recorded.
     lines: usize,
@@ -16,45 +19,34 @@ pub(crate) struct Recording<S: Subject> {
     seen: BTreeMap<ReplicaID, ReplicaView>,
 }
 
-impl<S: Subject> Simulation<S> {
-    /// Records the state after each event, for the lab (`examples/lab`). `text` writes a transition
-    /// in a few letters. See [`recording`](Self::recording).
-    pub fn recorded(self, title: &str, text: fn(&S::Transition) -> String) -> Self {
-        let recorder = Recorder::new(title);
-        let recording = Recording { recorder, text, lines: 0, seen: BTreeMap::new() };
-        Simulation { recording: Some(recording), ..self.traced() }
+impl<S: Subject> Recording<S> {
+    pub(crate) fn new(title: &str, text: fn(&S::Transition) -> String) -> Self {
+        Recording { recorder: Recorder::new(title), text, lines: 0, seen: BTreeMap::new() }
     }
 
-    /// The recording so far, if this run is [`recorded`](Self::recorded).
-    pub fn recording(&mut self) -> Option<&mut Recorder> {
-        self.record();
-        self.recording.as_mut().map(|recording| &mut recording.recorder)
-    }
-
-    pub(crate) fn record(&mut self) {
-        let now = self.now();
-        let Some(recording) = &mut self.recording else { return };
-        let lines = self.trace.as_deref().unwrap_or_default();
+    /// Adds a step with the current state. `lines` is the whole trace so far.
+    pub(crate) fn add(
+        &mut self, now: Duration, lines: &[String], nodes: &[Node<S>],
+        network: &Network<S::Transition, S::Data>, invariants: &Invariants,
+    ) {
         let mut notes = Vec::new();
-        for line in &lines[recording.lines..] {
+        for line in &lines[self.lines..] {
             // Strip the line's timestamp, because the step has its own.
             let event = line.trim_start().split_once(' ').map_or("", |(_, event)| event);
             notes.push(event.to_string());
         }
-        recording.lines = lines.len();
+        self.lines = lines.len();
         let mut replicas = Vec::new();
-        for (id, node) in self.nodes.iter().enumerate() {
-            replicas.push(recording.view(id, node, self.invariants.disk(id)));
+        for (id, node) in nodes.iter().enumerate() {
+            replicas.push(self.view(id, node, invariants.disk(id)));
         }
         let mut packets = Vec::new();
-        for packet in self.network.packets() {
-            packets.push(Packet::of(&packet.message, recording.text));
+        for packet in network.packets() {
+            packets.push(Packet::of(&packet.message, self.text));
         }
-        recording.recorder.add(now, notes, replicas, packets);
+        self.recorder.add(now, notes, replicas, packets);
     }
-}
 
-impl<S: Subject> Recording<S> {
     fn view(&mut self, id: ReplicaID, node: &Node<S>, disk: &Durable) -> ReplicaView {
         if let Some(replica) = &node.replica {
             let view = match &replica.driver {

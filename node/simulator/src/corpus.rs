@@ -1,14 +1,14 @@
 //! The corpus: values that methods were given or have returned. They are tried as arguments of
 //! other methods: a call can only pay for a ticket if it names one that was sold.
 
-use crate::generator::Refusal;
 use crate::simulator::Random;
 use rand::RngExt;
 use rand::seq::IndexedMutRandom;
 use serde::Serialize;
+use serde::de::value::Error;
 use serde::ser::{
-    Error, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
-    SerializeTupleStruct, SerializeTupleVariant, Serializer,
+    Error as _, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant,
+    SerializeTuple, SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 use std::collections::BTreeMap;
 
@@ -142,12 +142,12 @@ struct Parts<'s> {
 }
 
 impl<'s> Look<'s> {
-    fn keep(self, value: Value) -> Result<Value, Refusal> {
+    fn keep(self, value: Value) -> Result<Value, Error> {
         self.corpus.keep(&value);
         Ok(value)
     }
 
-    fn number(self, number: i128) -> Result<Value, Refusal> {
+    fn number(self, number: i128) -> Result<Value, Error> {
         if self.is_whole {
             return Ok(Value::Number(number));
         }
@@ -157,20 +157,20 @@ impl<'s> Look<'s> {
         self.keep(Value::Number(number))
     }
 
-    fn parts(self, form: Form, variant: u32) -> Result<Parts<'s>, Refusal> {
+    fn parts(self, form: Form, variant: u32) -> Result<Parts<'s>, Error> {
         Ok(Parts { look: self, form, variant, parts: Vec::new() })
     }
 }
 
 impl Parts<'_> {
-    fn add(&mut self, part: &(impl Serialize + ?Sized)) -> Result<(), Refusal> {
+    fn add(&mut self, part: &(impl Serialize + ?Sized)) -> Result<(), Error> {
         let Look { corpus, left, is_whole } = &mut self.look;
-        **left = left.checked_sub(1).ok_or_else(|| Refusal::custom("it has too many parts"))?;
+        **left = left.checked_sub(1).ok_or_else(|| Error::custom("it has too many parts"))?;
         self.parts.push(part.serialize(Look { corpus, left, is_whole: *is_whole })?);
         Ok(())
     }
 
-    fn finish(self) -> Result<Value, Refusal> {
+    fn finish(self) -> Result<Value, Error> {
         let Parts { look, form, variant, parts } = self;
         look.keep(Value::Parts { form, variant, parts })
     }
@@ -178,7 +178,7 @@ impl Parts<'_> {
 
 macro_rules! numbers {
     ($($serialize:ident $number:ty,)*) => {
-        $(fn $serialize(self, number: $number) -> Result<Value, Refusal> {
+        $(fn $serialize(self, number: $number) -> Result<Value, Error> {
             self.number(number.into())
         })*
     };
@@ -186,7 +186,7 @@ macro_rules! numbers {
 
 impl<'s> Serializer for Look<'s> {
     type Ok = Value;
-    type Error = Refusal;
+    type Error = Error;
     type SerializeSeq = Parts<'s>;
     type SerializeTuple = Parts<'s>;
     type SerializeTupleStruct = Parts<'s>;
@@ -207,71 +207,71 @@ impl<'s> Serializer for Look<'s> {
         serialize_u64 u64,
     }
 
-    fn serialize_u128(self, number: u128) -> Result<Value, Refusal> {
+    fn serialize_u128(self, number: u128) -> Result<Value, Error> {
         self.number(number.try_into().unwrap_or(i128::MAX))
     }
 
-    fn serialize_bool(self, value: bool) -> Result<Value, Refusal> {
+    fn serialize_bool(self, value: bool) -> Result<Value, Error> {
         Ok(Value::Bool(value))
     }
 
-    fn serialize_char(self, letter: char) -> Result<Value, Refusal> {
+    fn serialize_char(self, letter: char) -> Result<Value, Error> {
         Ok(Value::Letter(letter))
     }
 
-    fn serialize_f32(self, number: f32) -> Result<Value, Refusal> {
+    fn serialize_f32(self, number: f32) -> Result<Value, Error> {
         Ok(Value::Float(number.into()))
     }
 
-    fn serialize_f64(self, number: f64) -> Result<Value, Refusal> {
+    fn serialize_f64(self, number: f64) -> Result<Value, Error> {
         Ok(Value::Float(number))
     }
 
-    fn serialize_str(self, text: &str) -> Result<Value, Refusal> {
+    fn serialize_str(self, text: &str) -> Result<Value, Error> {
         if text.len() > MAX_TEXT && !self.is_whole {
             return Ok(Value::Other);
         }
         self.keep(Value::Text(text.to_string()))
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> Result<Value, Refusal> {
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<Value, Error> {
         if bytes.len() > MAX_TEXT && !self.is_whole {
             return Ok(Value::Other);
         }
         self.keep(Value::Bytes(bytes.to_vec()))
     }
 
-    fn serialize_none(self) -> Result<Value, Refusal> {
+    fn serialize_none(self) -> Result<Value, Error> {
         Ok(Value::None)
     }
 
-    fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<Value, Refusal> {
+    fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<Value, Error> {
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Result<Value, Refusal> {
+    fn serialize_unit(self) -> Result<Value, Error> {
         Ok(Value::Other)
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Result<Value, Refusal> {
+    fn serialize_unit_struct(self, _: &'static str) -> Result<Value, Error> {
         Ok(Value::Other)
     }
 
     fn serialize_unit_variant(
         self, name: &'static str, variant: u32, _: &'static str,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, Error> {
         self.parts(Form::Named(name), variant)?.finish()
     }
 
     fn serialize_newtype_struct<V: Serialize + ?Sized>(
         self, _: &'static str, value: &V,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, Error> {
         value.serialize(self)
     }
 
     fn serialize_newtype_variant<V: Serialize + ?Sized>(
         self, name: &'static str, variant: u32, _: &'static str, value: &V,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, Error> {
         if (name, variant) == ("Result", 1) && !self.is_whole {
             // Errors are meant for people, so we do not reuse them.
             return Ok(Value::Other);
@@ -281,36 +281,36 @@ impl<'s> Serializer for Look<'s> {
         parts.finish()
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'s>, Refusal> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'s>, Error> {
         self.parts(Form::List, 0)
     }
 
-    fn serialize_tuple(self, length: usize) -> Result<Parts<'s>, Refusal> {
+    fn serialize_tuple(self, length: usize) -> Result<Parts<'s>, Error> {
         self.parts(Form::Tuple(length), 0)
     }
 
-    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'s>, Refusal> {
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'s>, Error> {
         self.parts(Form::Named(name), 0)
     }
 
     fn serialize_tuple_variant(
         self, name: &'static str, variant: u32, _: &'static str, _: usize,
-    ) -> Result<Parts<'s>, Refusal> {
+    ) -> Result<Parts<'s>, Error> {
         self.parts(Form::Named(name), variant)
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Parts<'s>, Refusal> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Parts<'s>, Error> {
         self.parts(Form::Map, 0)
     }
 
-    fn serialize_struct(mut self, name: &'static str, _: usize) -> Result<Parts<'s>, Refusal> {
+    fn serialize_struct(mut self, name: &'static str, _: usize) -> Result<Parts<'s>, Error> {
         self.is_whole |= name == "SystemTime";
         self.parts(Form::Named(name), 0)
     }
 
     fn serialize_struct_variant(
         self, name: &'static str, variant: u32, _: &'static str, _: usize,
-    ) -> Result<Parts<'s>, Refusal> {
+    ) -> Result<Parts<'s>, Error> {
         self.parts(Form::Named(name), variant)
     }
 
@@ -325,22 +325,22 @@ macro_rules! parts {
     ($($trait:ident $add:ident($($name:ident)?) $($skip:ident)?,)*) => {
         $(impl $trait for Parts<'_> {
             type Ok = Value;
-            type Error = Refusal;
+            type Error = Error;
 
             fn $add<V: Serialize + ?Sized>(
                 &mut self, $($name: &'static str,)? part: &V,
-            ) -> Result<(), Refusal> {
+            ) -> Result<(), Error> {
                 $(let _ = $name;)?
                 self.add(part)
             }
 
-            $(fn $skip(&mut self, _: &'static str) -> Result<(), Refusal> {
+            $(fn $skip(&mut self, _: &'static str) -> Result<(), Error> {
                 // The fields after it keep their positions.
                 self.parts.push(Value::None);
                 Ok(())
             })?
 
-            fn end(self) -> Result<Value, Refusal> {
+            fn end(self) -> Result<Value, Error> {
                 self.finish()
             }
         })*
@@ -358,17 +358,17 @@ parts! {
 
 impl SerializeMap for Parts<'_> {
     type Ok = Value;
-    type Error = Refusal;
+    type Error = Error;
 
-    fn serialize_key<K: Serialize + ?Sized>(&mut self, key: &K) -> Result<(), Refusal> {
+    fn serialize_key<K: Serialize + ?Sized>(&mut self, key: &K) -> Result<(), Error> {
         self.add(key)
     }
 
-    fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Refusal> {
+    fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
         self.add(value)
     }
 
-    fn end(self) -> Result<Value, Refusal> {
+    fn end(self) -> Result<Value, Error> {
         self.finish()
     }
 }

@@ -118,12 +118,6 @@ impl serde::de::Error for Refusal {
     }
 }
 
-impl serde::ser::Error for Refusal {
-    fn custom<T: Display>(message: T) -> Refusal {
-        serde::de::Error::custom(message)
-    }
-}
-
 /// The name of a type without the modules.
 pub(crate) fn short_name(name: &str) -> String {
     let is_in_path = |letter: char| letter.is_alphanumeric() || "_:".contains(letter);

@@ -14,19 +14,20 @@
 //! A crash ends the replay at a random call, so the later ones never happened. The replay is also
 //! where we check the promises of the traits; see `replay.rs`.
 
-mod host;
 mod replay;
 
 use crate::Random;
 use crate::durable::digest_of;
-use crate::invariants::{Observed, Violation, violation};
+use crate::host::{Call, Disk, Host, Lazy, convert_message, convert_update, lock, unwrap, wrap};
+use crate::hosted::{HostOf, Hosted, Iteration, OpenRead};
+use crate::invariants::Observed;
 use crate::iteration::Fate::{self, Crashes, Survives};
-use crate::simulation::{CrashPoint, Driver, Persisting, Running, Simulation, UpdateOf, note};
+use crate::node::{CrashPoint, Driver, Persisting, Running, UpdateOf};
+use crate::simulation::{Simulation, note};
 use crate::subject::Subject;
+use crate::violation::{Violation, violation};
 use crossbeam_channel::{Receiver, bounded, never};
-use host::{Call, Disk, Host, Lazy, convert_message, convert_update, lock, unwrap, wrap};
-use little_raft::__private::Raft;
-use little_raft::{Index, Replica, ReplicaID, Request, StateMachine, StateMachineTransition};
+use little_raft::{Index, Replica, ReplicaID, StateMachine, StateMachineTransition};
 use rand::{RngExt, SeedableRng};
 use replay::broken;
 use std::collections::VecDeque;
@@ -34,74 +35,6 @@ use std::mem::take;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-
-type HostOf<S> = Host<<S as Subject>::Transition, <S as Subject>::Data>;
-type CallOf<S> = Call<<S as Subject>::Transition, <S as Subject>::Data>;
-type IdOf<S> = <<S as Subject>::Transition as StateMachineTransition>::TransitionID;
-
-/// A replica, and what its user is waiting for.
-pub(crate) struct Hosted<S: Subject> {
-    replica: Replica<HostOf<S>, S::Transition, HostOf<S>, Lazy<S::Data>>,
-    host: Arc<Mutex<HostOf<S>>>,
-    /// The proposals that the replica has taken, but has not reported on yet.
-    taken: VecDeque<S::Transition>,
-    /// The proposals that it has reported as queued.
-    queued: Vec<S::Transition>,
-    /// The applied proposals whose entry is still only partly applied.
-    applied: Vec<S::Transition>,
-    requests: VecDeque<Request>,
-    reads: VecDeque<OpenRead<S>>,
-    /// The leader that it has reported.
-    leader: Option<ReplicaID>,
-    iteration: Iteration<S>,
-}
-
-struct OpenRead<S: Subject> {
-    id: IdOf<S>,
-    number: u64,
-    /// What was committed when the replica took the read.
-    committed: Index,
-}
-
-/// The iteration that is being replayed.
-struct Iteration<S: Subject> {
-    /// The calls that are not replayed yet.
-    calls: VecDeque<CallOf<S>>,
-    /// When the replica wants to run the next iteration, on its own clock.
-    next_at: Duration,
-    /// Whether it began with entries to apply, and has not applied anything yet.
-    owes_progress: bool,
-    is_slice_over: bool,
-    has_asked_for_snapshot: bool,
-    has_reported_status: bool,
-    /// The end of the background snapshot that it was given, or 0.
-    finished_snapshot: Index,
-}
-
-impl<S: Subject> Iteration<S> {
-    fn new() -> Self {
-        Iteration {
-            calls: VecDeque::new(),
-            next_at: Duration::ZERO,
-            owes_progress: false,
-            is_slice_over: false,
-            has_asked_for_snapshot: false,
-            has_reported_status: false,
-            finished_snapshot: 0,
-        }
-    }
-}
-
-impl<S: Subject> Hosted<S> {
-    /// The protocol's state. During a replay, it is already that of the end of the iteration.
-    pub(crate) fn raft(&self) -> &Raft<S::Transition, Lazy<S::Data>> {
-        &self.replica.raft
-    }
-
-    pub(crate) fn has_open_reads(&self) -> bool {
-        !self.reads.is_empty()
-    }
-}
 
 impl<S: Subject> Simulation<S> {
     /// Starts a replica with what its storage has loaded.

@@ -1,13 +1,14 @@
 //! Replays the calls that a replica has made, and checks what the documentation of the traits
 //! promises about them.
 
-use super::host::{Call, Lazy, convert_message, lock, unwrap};
-use super::{Hosted, IdOf};
 use crate::clock::nanos;
 use crate::durable::digest_of;
-use crate::invariants::{PROPOSAL_OUTCOMES, Violation, violation};
-use crate::simulation::{Running, Simulation, UpdateOf, note};
+use crate::host::{Call, Lazy, convert_message, lock, unwrap};
+use crate::hosted::{Hosted, IdOf};
+use crate::node::{Running, UpdateOf};
+use crate::simulation::{Simulation, note};
 use crate::subject::Subject;
+use crate::violation::{PROPOSAL_OUTCOMES, Violation, violation};
 use little_raft::TransitionAbandonedReason::{self, NotLeader, OutcomeUnknown};
 use little_raft::TransitionState::{Abandoned, Applied, Committed, Queued};
 use little_raft::{

@@ -3,7 +3,8 @@
 //! The faults do not wait for that, so the command is often interrupted. The operator then runs it
 //! again, at any node, until it succeeds or says that the cluster exists.
 
-use super::operator::{Change, Role};
+use super::change::Change;
+use super::operator::Role;
 use super::scenario::pick;
 use super::{Client, Cluster, NAME, Names, address};
 use little_raft_node::NodeID;

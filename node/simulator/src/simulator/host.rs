@@ -2,7 +2,7 @@
 //! `Server` and `Applier`, and executes their actions on a model of the disk.
 
 use super::Random;
-use super::releases::Knowledge;
+use super::knowledge::Knowledge;
 use super::traced::{
     Binary, CHECKPOINT, CURRENT, Checkpoint, DIVERGES, Execution, FAILS, IS_BROKEN, WAS_CALLED,
     take_executions,

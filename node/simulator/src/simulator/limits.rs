@@ -3,7 +3,7 @@
 
 use super::Cluster;
 use super::host::size_of;
-use super::operator::MAX_MEMBERS;
+use super::scenario::MAX_MEMBERS;
 use super::violation::{Violation, violation};
 use std::time::Duration;
 

@@ -4,51 +4,28 @@
 //!
 //! A careless operator also begins a second change before the first is complete.
 
+use super::change::{Change, Mistake, MistakeKind};
 use super::errands::Errand;
-use super::host::Disk;
-use super::operator::{Change, MAX_MEMBERS, Role};
-use super::scenario::pick;
+use super::operator::Role;
+use super::scenario::{MAX_MEMBERS, pick};
 use super::violation::{Violation, violation};
 use super::{Cluster, Fault, address};
 use little_raft_node::NodeID;
-use little_raft_node_logic::simulation::{AdminRequest, Config};
+use little_raft_node_logic::simulation::AdminRequest;
 use rand::RngExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const NOTICED: &str = "mistakes are noticed";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    /// The list has wrong addresses for the other nodes. A member has no need for those.
-    WrongList,
-    /// The list has a wrong address for the node itself, which makes it another replica.
-    WrongAddress,
-    // With any of the rest, the node must not start.
-    WrongID,
-    MissingLog,
-    MissingMetadata,
-    MissingStore,
-    ForeignLog,
-    ForeignStore,
-}
-
-#[derive(Debug)]
-pub(super) struct Mistake {
-    kind: Kind,
-    /// The affected machines, with their original configs and disks.
-    originals: BTreeMap<usize, (Config, Disk)>,
-    until: Duration,
-}
-
 impl Cluster<'_> {
     /// Returns whether the mistake is possible now.
     pub(super) fn make_mistake(&mut self, fault: Fault, host: usize, until: Duration) -> bool {
-        use Kind::*;
+        use MistakeKind::*;
         if !self.operator.is_idle() || self.operator.roles[host] != Role::Member {
             return false;
         }
-        let kinds: &[Kind] = match fault {
+        let kinds: &[MistakeKind] = match fault {
             Fault::WrongArguments => &[WrongList, WrongAddress, WrongAddress, WrongID],
             _ if self.stranger().is_some() && self.random.random_ratio(2, 3) => {
                 &[ForeignLog, ForeignStore]
@@ -76,35 +53,37 @@ impl Cluster<'_> {
     }
 
     /// Returns `None` if this mistake would make no difference to the machine.
-    fn spoil(&mut self, kind: Kind, number: usize) -> Option<()> {
+    fn spoil(&mut self, kind: MistakeKind, number: usize) -> Option<()> {
         let foreign = self.stranger().map(|stranger| self.hosts[stranger].disk.clone());
         let machines = self.hosts.len();
         let host = &mut self.hosts[number];
         let node = host.config.node;
         match kind {
-            Kind::WrongList => {
+            MistakeKind::WrongList => {
                 for (_, seed) in host.config.nodes.iter_mut().filter(|(id, _)| **id != node) {
                     *seed = address(self.random.random_range(0..=machines));
                 }
             }
-            Kind::WrongAddress => drop(host.config.nodes.insert(node, format!("typo{number}"))),
-            Kind::WrongID => {
+            MistakeKind::WrongAddress => {
+                drop(host.config.nodes.insert(node, format!("typo{number}")))
+            }
+            MistakeKind::WrongID => {
                 host.config.node = NodeID(0);
                 host.config.nodes.insert(NodeID(0), address(number));
             }
-            Kind::MissingLog => host.disk.stored.log = None,
-            Kind::MissingMetadata => host.disk.stored.metadata = None,
-            Kind::MissingStore => {
+            MistakeKind::MissingLog => host.disk.stored.log = None,
+            MistakeKind::MissingMetadata => host.disk.stored.metadata = None,
+            MistakeKind::MissingStore => {
                 // Otherwise the node can rebuild its state.
                 let snapshot = host.disk.stored.log.as_ref()?.snapshot.as_ref()?;
                 snapshot.data.file.is_none().then(|| host.disk.checkpoint = None)?;
             }
-            Kind::ForeignLog => {
+            MistakeKind::ForeignLog => {
                 let mut foreign = foreign?;
                 foreign.stored.metadata = host.disk.stored.metadata.take();
                 host.disk = foreign;
             }
-            Kind::ForeignStore => host.disk.checkpoint = Some(foreign?.checkpoint?),
+            MistakeKind::ForeignStore => host.disk.checkpoint = Some(foreign?.checkpoint?),
         }
         Some(())
     }
@@ -112,7 +91,7 @@ impl Cluster<'_> {
     /// Whether a machine has a reason not to start.
     pub(super) fn is_mistaken(&self, host: usize) -> bool {
         self.operator.mistake.as_ref().is_some_and(|mistake| {
-            let starts = matches!(mistake.kind, Kind::WrongList | Kind::WrongAddress);
+            let starts = matches!(mistake.kind, MistakeKind::WrongList | MistakeKind::WrongAddress);
             mistake.originals.contains_key(&host) && !starts
         })
     }
@@ -142,11 +121,13 @@ impl Cluster<'_> {
             let host = &mut self.hosts[number];
             host.config = config;
             match kind {
-                Kind::WrongList | Kind::WrongID => {}
-                Kind::WrongAddress if is_silent || host.disk.last_index() != disk.last_index() => {
+                MistakeKind::WrongList | MistakeKind::WrongID => {}
+                MistakeKind::WrongAddress
+                    if is_silent || host.disk.last_index() != disk.last_index() =>
+                {
                     return violation(NOTICED, format!("host{number} works at a wrong address"));
                 }
-                Kind::WrongAddress => {}
+                MistakeKind::WrongAddress => {}
                 _ => host.disk = disk,
             }
         }

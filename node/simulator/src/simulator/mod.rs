@@ -42,11 +42,13 @@
 
 mod backup;
 mod bootstrap;
+mod change;
 mod epilogue;
 mod errands;
 pub(crate) mod held;
 mod history;
 mod host;
+mod knowledge;
 mod limits;
 mod mistakes;
 mod moves;

@@ -4,22 +4,14 @@
 //! needs. Whenever there is a leader, it runs `add` for the nodes that are listed at their old
 //! addresses, and whenever a node suggests `bootstrap --in-place`, it runs that.
 
+use super::change::{Change, Move};
 use super::network::Place;
-use super::operator::{Change, Role};
+use super::operator::Role;
 use super::{Cluster, Due, address};
 use little_raft_node::status::NodeStatus;
 use little_raft_node_logic::simulation::AdminRequest;
 use rand::RngExt;
 use std::time::Duration;
-
-/// A move that is not complete yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Move {
-    /// Until then, the operator leaves it to auto-join.
-    adds_at: Duration,
-    /// The change that the move has interrupted.
-    then: Box<Change>,
-}
 
 impl Cluster<'_> {
     /// Moves one node while the others keep running with their old lists.

@@ -5,10 +5,9 @@
 //! time, and a directory is only harmed while `wait` passes and there are three voters or more. If
 //! `wait` passes too early, the cluster loses its quorum, and the run fails.
 
+use super::change::{Change, Mistake};
 use super::host::Disk;
-use super::mistakes::Mistake;
-use super::moves::Move;
-use super::scenario::pick;
+use super::scenario::{MAX_MEMBERS, pick};
 use super::violation::{Violation, violation};
 use super::{Cluster, Due, Fault, RECOVERY, address};
 use little_raft::Term;
@@ -18,11 +17,7 @@ use little_raft_node_logic::simulation::{AdminRequest, Outcome, Request};
 use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-
 use std::time::Duration;
-
-/// The maximum size of the cluster.
-pub(super) const MAX_MEMBERS: usize = 6;
 
 /// What a machine is to the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,38 +36,6 @@ pub(super) enum Role {
     Stranger,
     /// It is switched off.
     Retired,
-}
-
-/// The change that the operator works on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Change {
-    /// Run `bootstrap` until the cluster exists.
-    Bootstrap,
-    /// Wait until this machine has stopped serving, then wipe it and add it again.
-    Replace(usize),
-    /// Wait until the snapshot of this machine is sound again. If the clients are idle meanwhile, no
-    /// snapshot is due anyway.
-    Heal { host: usize, is_idle: bool },
-    /// Wait until this machine says that it is stuck, and another one leads. Then restart it.
-    Unstick(usize),
-    /// Get the nodes that have new addresses back into the cluster.
-    Move(Move),
-    /// Run `wait` until it passes. If this machine asks to be added meanwhile, add it.
-    Wait(Option<usize>),
-    /// Ask for this until it is done, or until `status` shows that it will finish by itself.
-    Request(AdminRequest),
-}
-
-impl Change {
-    /// The node that is being added, demoted or removed.
-    pub(super) fn node(&self) -> Option<NodeID> {
-        match self {
-            Change::Request(AdminRequest::Add { node, .. } | AdminRequest::Remove { node }) => {
-                Some(*node)
-            }
-            _ => None,
-        }
-    }
 }
 
 pub(super) struct Operator {

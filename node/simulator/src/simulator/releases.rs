@@ -7,21 +7,19 @@
 
 use super::epilogue::Stage;
 use super::errands::Errand;
+use super::knowledge::{Dial, GRACE, Knowledge};
 use super::network::{Place, Socket};
 use super::operator::Role;
 use super::violation::{Violation, violation};
 use super::{Binary, Cluster, Due};
 use little_raft::{Index, LogId, ReplicaID, Role as RaftRole};
 use little_raft_node::status::MemberState;
-use little_raft_node::transport::ConnectionID;
 use little_raft_node_logic::simulation::{AdminRequest, Batch, Command, NodeRaft};
 use rand::RngExt;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const INVARIANT: &str = "programs can follow the log";
-/// How long a leader's decision may wait before it is in the log: one tick and one slow fsync.
-const GRACE: Duration = Duration::from_millis(200);
 /// This long after the last fault, the operator replaces the programs that hold the cluster up.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -37,28 +35,6 @@ pub(super) struct Releases {
     first_enabled_at: Option<Index>,
     /// The capabilities for which this cluster's leaders tried a migration.
     prepared: BTreeSet<String>,
-}
-
-/// What one process can know about the programs of its peers, and what it has logged as a leader.
-#[derive(Default)]
-pub(super) struct Knowledge {
-    /// The process that each of its dials has reached.
-    dials: BTreeMap<ConnectionID, Dial>,
-    /// The program that it has last seen a follower run, and since when.
-    followers: BTreeMap<ReplicaID, (Binary, Duration)>,
-    /// The term in which it last led, and the last entry that we have checked.
-    checked: LogId,
-    /// It has aborted a migration in that term, and begun no other since.
-    has_aborted: bool,
-}
-
-struct Dial {
-    host: usize,
-    replica: ReplicaID,
-    binary: Binary,
-    /// The last moment at which the connection was open, as far as the dialer could tell.
-    open_at: Duration,
-    opened_at: Duration,
 }
 
 impl Releases {
@@ -168,26 +144,6 @@ impl Leader<'_> {
 
     fn other_voters(&self) -> impl Iterator<Item = ReplicaID> {
         self.raft.log.membership().voters.iter().copied().filter(|id| *id != self.raft.id)
-    }
-}
-
-impl Knowledge {
-    /// Call this before the process runs, with the connections that it still takes for open.
-    pub(super) fn refresh(&mut self, now: Duration, is_open: impl Fn(ConnectionID) -> bool) {
-        self.dials.retain(|connection, dial| is_open(*connection) || now - dial.open_at <= GRACE);
-        for (_, dial) in self.dials.iter_mut().filter(|(connection, _)| is_open(**connection)) {
-            dial.open_at = now;
-        }
-    }
-
-    fn sees_with(&self, replica: ReplicaID, capability: &str, now: Duration) -> bool {
-        let is_recent = |dial: &&Dial| dial.replica == replica && now - dial.open_at <= GRACE;
-        self.dials.values().filter(is_recent).any(|dial| dial.binary.has(capability))
-    }
-
-    fn knows_to_lack(&self, replica: ReplicaID, capability: &str, now: Duration) -> bool {
-        let follower = self.followers.get(&replica);
-        follower.is_some_and(|(binary, since)| !binary.has(capability) && now - *since > GRACE)
     }
 }
 

@@ -2,10 +2,12 @@
 //! explored more deeply.
 
 use super::Random;
-use super::operator::MAX_MEMBERS;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
+
+/// The maximum size of the cluster.
+pub(super) const MAX_MEMBERS: usize = 6;
 
 /// The longest that the applier of an ordinary machine takes for a task.
 const FAST_APPLIER: Duration = Duration::from_micros(100);

@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 /// The data of a snapshot. When the replica asks for one, the real state machine has not seen the
 /// iteration yet, so the data is filled in when we replay that call.
-pub(super) type Lazy<D> = Arc<OnceLock<D>>;
+pub(crate) type Lazy<D> = Arc<OnceLock<D>>;
 
 /// A call that the replica has made.
-pub(super) enum Call<T: StateMachineTransition, D> {
+pub(crate) enum Call<T: StateMachineTransition, D> {
     Send(ReplicaID, Message<T, Lazy<D>>),
     RequestResult(Result<(), RejectionReason>),
     Leader(Option<ReplicaID>),
@@ -33,26 +33,26 @@ pub(super) enum Call<T: StateMachineTransition, D> {
     SliceEnds,
 }
 
-pub(super) struct Host<T: StateMachineTransition, D> {
-    pub(super) messages: Vec<Message<T, Lazy<D>>>,
-    pub(super) hints: Vec<Hint>,
-    pub(super) requests: Vec<Request>,
-    pub(super) transitions: Vec<T>,
-    pub(super) reads: Vec<T::TransitionID>,
-    pub(super) finished_snapshot: Option<Snapshot<Lazy<D>>>,
-    pub(super) stored: Option<LogUpdate<T, Lazy<D>>>,
-    pub(super) initial_state: Option<Snapshot<Lazy<D>>>,
-    pub(super) applied_index: usize,
-    pub(super) alarm: Arc<AtomicBool>,
+pub(crate) struct Host<T: StateMachineTransition, D> {
+    pub(crate) messages: Vec<Message<T, Lazy<D>>>,
+    pub(crate) hints: Vec<Hint>,
+    pub(crate) requests: Vec<Request>,
+    pub(crate) transitions: Vec<T>,
+    pub(crate) reads: Vec<T::TransitionID>,
+    pub(crate) finished_snapshot: Option<Snapshot<Lazy<D>>>,
+    pub(crate) stored: Option<LogUpdate<T, Lazy<D>>>,
+    pub(crate) initial_state: Option<Snapshot<Lazy<D>>>,
+    pub(crate) applied_index: usize,
+    pub(crate) alarm: Arc<AtomicBool>,
     /// The time slice ends after this many more transitions.
-    pub(super) left_in_slice: usize,
+    pub(crate) left_in_slice: usize,
     /// Whether persisting takes the rest of the time slice.
-    pub(super) is_disk_slow: bool,
-    pub(super) calls: VecDeque<Call<T, D>>,
+    pub(crate) is_disk_slow: bool,
+    pub(crate) calls: VecDeque<Call<T, D>>,
 }
 
 impl<T: StateMachineTransition, D> Host<T, D> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Host {
             messages: Vec::new(),
             hints: Vec::new(),
@@ -70,15 +70,15 @@ impl<T: StateMachineTransition, D> Host<T, D> {
         }
     }
 
-    pub(super) fn has_cluster_inputs(&self) -> bool {
+    pub(crate) fn has_cluster_inputs(&self) -> bool {
         !self.messages.is_empty() || !self.hints.is_empty() || !self.requests.is_empty()
     }
 
-    pub(super) fn has_client_inputs(&self) -> bool {
+    pub(crate) fn has_client_inputs(&self) -> bool {
         !self.transitions.is_empty() || !self.reads.is_empty()
     }
 
-    pub(super) fn end_slice(&mut self) {
+    pub(crate) fn end_slice(&mut self) {
         self.alarm.store(true, Relaxed);
         self.calls.push_back(Call::SliceEnds);
     }
@@ -176,7 +176,7 @@ impl<T: StateMachineTransition, D> StateMachine<T, Lazy<D>> for Host<T, D> {
 }
 
 /// The host as a storage.
-pub(super) struct Disk<T: StateMachineTransition, D>(pub(super) Arc<Mutex<Host<T, D>>>);
+pub(crate) struct Disk<T: StateMachineTransition, D>(pub(crate) Arc<Mutex<Host<T, D>>>);
 
 impl<T, D> Storage<T, Lazy<D>> for Disk<T, D>
 where
@@ -199,23 +199,23 @@ where
     }
 }
 
-pub(super) fn lock<H>(host: &Mutex<H>) -> MutexGuard<'_, H> {
+pub(crate) fn lock<H>(host: &Mutex<H>) -> MutexGuard<'_, H> {
     host.try_lock().expect("a replica holds no mutex while it uses its storage")
 }
 
-pub(super) fn wrap<D>(snapshot: Snapshot<D>) -> Snapshot<Lazy<D>> {
+pub(crate) fn wrap<D>(snapshot: Snapshot<D>) -> Snapshot<Lazy<D>> {
     let Snapshot { last_included_index, last_included_term, data } = snapshot;
     Snapshot { last_included_index, last_included_term, data: Arc::new(OnceLock::from(data)) }
 }
 
-pub(super) fn unwrap<D: Clone>(snapshot: Snapshot<Lazy<D>>) -> Snapshot<D> {
+pub(crate) fn unwrap<D: Clone>(snapshot: Snapshot<Lazy<D>>) -> Snapshot<D> {
     let Snapshot { last_included_index, last_included_term, data } = snapshot;
     let data = data.get().expect("a snapshot is created before it is used").clone();
     Snapshot { last_included_index, last_included_term, data }
 }
 
 /// Converts an update with [`wrap`] or [`unwrap`].
-pub(super) fn convert_update<T, A, B>(
+pub(crate) fn convert_update<T, A, B>(
     update: LogUpdate<T, A>, convert: fn(Snapshot<A>) -> Snapshot<B>,
 ) -> LogUpdate<T, B> {
     let LogUpdate { term, voted_for, base, membership, first, entries, snapshot } = update;
@@ -223,7 +223,7 @@ pub(super) fn convert_update<T, A, B>(
 }
 
 /// Converts a message with [`wrap`] or [`unwrap`].
-pub(super) fn convert_message<T, A, B>(
+pub(crate) fn convert_message<T, A, B>(
     message: Message<T, A>, convert: fn(Snapshot<A>) -> Snapshot<B>,
 ) -> Message<T, B> {
     let body = match message.body {
