@@ -8,6 +8,7 @@ mod machine;
 mod node;
 mod one_thread;
 mod options;
+mod placement;
 mod report;
 mod scenario;
 mod studies;

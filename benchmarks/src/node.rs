@@ -2,11 +2,7 @@
 //! threads, channels or clocks. All systems that implement [`Node`] are measured by the same code,
 //! in several threads and in one.
 
-use crate::client::Measurement;
 use crate::command::{Command, State};
-use crate::one_thread;
-use crate::scenario::{Placement, Setup};
-use crate::threads::{self, Waiting};
 
 pub const REPLICAS: usize = 3;
 
@@ -30,14 +26,4 @@ pub trait Node: Send + 'static {
     /// Called after one or more inputs. Adds the messages to send, each with the id of its
     /// receiver, and applies the commands that are committed.
     fn poll(&mut self, state: &mut State, outgoing: &mut Vec<(usize, Self::Message)>);
-}
-
-/// Measures three nodes, with one thread or several as the scenario says.
-pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
-    match setup.scenario.placement {
-        Placement::AllInOne => one_thread::measure(setup, nodes),
-        Placement::WithLeader | Placement::OnItsOwn => {
-            threads::measure(setup, nodes, Waiting::YieldFirst)
-        }
-    }
 }

@@ -19,6 +19,7 @@ use crate::blocking::{self, Machine, Network, Parts, Transition};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::{self, Node};
+use crate::placement;
 use crate::scenario::{Placement, Setup};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(50);
@@ -60,7 +61,7 @@ fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
 }
 
 fn measure_pure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
-    node::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id)))
+    placement::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id)))
 }
 
 fn start<C: Command>(parts: Parts<C, Message<Transition<C>, State>>) {

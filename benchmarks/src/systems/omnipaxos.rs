@@ -18,7 +18,8 @@ use omnipaxos::{ClusterConfig, OmniPaxos, OmniPaxosConfig, ServerConfig};
 use super::{RETAINED, System, with_command};
 use crate::client::Measurement;
 use crate::command::{Command, State};
-use crate::node::{Node, measure};
+use crate::node::Node;
+use crate::placement::measure;
 use crate::scenario::Setup;
 
 pub fn batched() -> System {

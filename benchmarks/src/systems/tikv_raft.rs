@@ -22,7 +22,8 @@ use raft::{
 use super::{RETAINED, System};
 use crate::client::Measurement;
 use crate::command::{Command, Counted, Fixed, State};
-use crate::node::{Node, REPLICAS, measure};
+use crate::node::{Node, REPLICAS};
+use crate::placement::measure;
 use crate::scenario::{Payload, Placement, Setup};
 use crate::threads::{self, Waiting};
 

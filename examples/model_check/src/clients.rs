@@ -1,6 +1,6 @@
 //! What the clients of one replica are waiting for, and what they have been told.
 
-use crate::replica::{Entry, Raft, Transition};
+use crate::setup::{Entry, Raft, Transition};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use little_raft::TransitionState::{Abandoned, Applied, Committed, Queued};
 use little_raft::{Index, LogId, ReadState, ReplicaID, TransitionState};

@@ -45,22 +45,16 @@
 
 use crate::bounds::{Bounds, Network};
 use crate::clients::Clients;
-use crate::model::State;
-use crate::replica::{Applied, HEARTBEAT, Log, Message, Packet, Replica, Running};
+use crate::input::Packet;
+use crate::replica::{Edge, Iteration, Replica, Running};
+use crate::setup::{Applied, HEARTBEAT, Log, Message};
+use crate::state::State;
 use foldhash::quality::FixedState;
 use little_raft::{Body, LogId, Progress, ReplicaID, Role, Snapshot, TransitionState};
 use std::hash::{BuildHasher, Hash};
 use std::mem::discriminant;
+use std::sync::Arc;
 use std::time::Duration;
-
-/// Something that one replica knows about another, or is sending to it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Edge {
-    from: ReplicaID,
-    to: ReplicaID,
-    /// A hash of everything else.
-    detail: u64,
-}
 
 /// A hash that is the same in every run.
 fn hash(value: impl Hash) -> u64 {
@@ -199,8 +193,19 @@ impl Packet {
     }
 }
 
+/// Hashes the replica and the messages that an iteration produced, once for all the states that
+/// will share them.
+pub(crate) fn describe_iteration(
+    iteration: Iteration, bounds: &Bounds,
+) -> (Arc<Replica>, Vec<Arc<Packet>>) {
+    let Iteration { mut replica, sent } = iteration;
+    describe_replica(&mut replica, bounds);
+    let packet = |message| Arc::new(Packet { hash: describe_packet(&message), message });
+    (Arc::new(replica), sent.into_iter().map(packet).collect())
+}
+
 /// A hash of a message without its time, sender and receiver.
-pub(crate) fn describe_packet(message: &Message) -> u64 {
+fn describe_packet(message: &Message) -> u64 {
     let body = match &message.body {
         Body::RequestVote { last, pre_vote, early } => {
             hash(("request vote", last, pre_vote, early))
@@ -225,7 +230,7 @@ fn describe_snapshot(snapshot: Option<&Snapshot<Applied>>) -> Option<(LogId, &Ap
 }
 
 /// Computes a replica's label and edges.
-pub(crate) fn describe_replica(replica: &mut Replica, bounds: &Bounds) {
+fn describe_replica(replica: &mut Replica, bounds: &Bounds) {
     let Replica { disk, running, clients, .. } = &*replica;
     let mut edges = Edges { from: replica.id, edges: Vec::new() };
     edges.add("persisted vote", disk.voted_for);

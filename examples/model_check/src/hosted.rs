@@ -7,8 +7,10 @@
 //! (It also has two counters, for time slices and `with_snapshots`, but we use neither.)
 
 use crate::bounds::Bounds;
-use crate::replica::{Applied, ELECTION, Entry, HEARTBEAT, Input, LogUpdate, Message, Raft};
-use crate::replica::{TICK, Transition, due_snapshot};
+use crate::input::Input;
+use crate::setup::{
+    Applied, ELECTION, Entry, HEARTBEAT, LogUpdate, Message, Raft, TICK, Transition, due_snapshot,
+};
 use crossbeam_channel::bounded;
 use little_raft::{
     Cluster, Index, ReadState, RejectionReason, Replica, ReplicaID, Request, Snapshot,

@@ -1,36 +1,16 @@
 //! The model: which actions are possible in a state, and which state each of them leads to.
 
-use crate::bounds::{Bounds, Budget, Network};
-use crate::fingerprint::{all_orders, fingerprint};
-use crate::properties::properties;
-use crate::replica::{CrashPoint, Input, Packet, Replica};
+use crate::bounds::{Bounds, Network};
+use crate::fingerprint::{all_orders, describe_iteration, fingerprint};
+use crate::input::{Input, Packet};
+use crate::properties::{Bounded, properties};
+use crate::replica::{CrashPoint, Replica};
+use crate::state::State;
 use little_raft::{LogId, ReplicaID, Role};
 use little_raft_simulator::invariants::{Invariants, Monitor, Violation};
 use stateright::{Model, Property};
-use std::hash::{Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-
-/// The cluster at one moment. Successive states share the parts that have not changed.
-#[derive(Clone)]
-pub struct State {
-    /// The replicas, by id.
-    pub replicas: Vec<Arc<Replica>>,
-    /// The messages in flight, in the order in which they were sent.
-    pub network: Vec<Arc<Packet>>,
-    /// What happened on the path to this state, and the first violation of an invariant.
-    pub history: Arc<Monitor>,
-    /// How often each kind of event may still happen.
-    pub left: Budget,
-    /// The same for all equivalent states.
-    pub fingerprint: u64,
-}
-
-impl Hash for State {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        hasher.write_u64(self.fingerprint);
-    }
-}
 
 /// One step.
 #[derive(Clone)]
@@ -55,6 +35,12 @@ pub struct ClusterModel {
     start: Option<State>,
     /// What to check besides the properties that follow from the bounds.
     extra_properties: Vec<Property<ClusterModel>>,
+}
+
+impl Bounded for ClusterModel {
+    fn bounds(&self) -> &Bounds {
+        &self.bounds
+    }
 }
 
 impl Model for ClusterModel {
@@ -112,7 +98,8 @@ impl Model for ClusterModel {
             }
             Action::Crash(id) => {
                 state.left.crashes -= 1;
-                state.replicas[id] = state.replicas[id].crash(&self.bounds).replica;
+                let crashed = state.replicas[id].crash();
+                (state.replicas[id], _) = describe_iteration(crashed, &self.bounds);
             }
             Action::Drop(packet) => {
                 if self.bounds.network != Network::Instant {
@@ -234,15 +221,18 @@ impl ClusterModel {
     ) -> Option<()> {
         let before = state.replicas[id].clone();
         let history = Arc::make_mut(&mut state.history);
-        let iteration = AssertUnwindSafe(|| before.iterate(input, crash, &self.bounds, history));
+        let iteration = AssertUnwindSafe(|| {
+            let iteration = before.iterate(input, crash, &self.bounds, history)?;
+            Some(describe_iteration(iteration, &self.bounds))
+        });
         let Ok(iteration) = catch_unwind(iteration) else {
             let detail = format!("replica {id} panics");
             history.check(|_| Err(Violation { invariant: "panic", detail }));
             return Some(());
         };
-        let iteration = iteration?;
-        state.replicas[id] = iteration.replica;
-        state.network.extend(iteration.sent);
+        let (replica, sent) = iteration?;
+        state.replicas[id] = replica;
+        state.network.extend(sent);
         Some(())
     }
 }
@@ -255,33 +245,4 @@ fn add_iterations(state: &State, id: ReplicaID, input: Input, actions: &mut Vec<
         actions.push(Action::Iteration(id, input.clone(), Some(CrashPoint::AfterFsync)));
     }
     actions.push(Action::Iteration(id, input, None));
-}
-
-impl State {
-    /// Charges an iteration to the budget, and removes the message that it consumes.
-    fn pay(&mut self, id: ReplicaID, input: &Input, crash: Option<CrashPoint>) {
-        if crash.is_some() {
-            self.left.crashes -= 1;
-        }
-        match input {
-            Input::Message(packet) => {
-                self.left.misdeliveries -= u8::from(id != packet.message.to_id);
-                self.remove(packet);
-            }
-            Input::Timeout if self.left.heartbeats > 0 && self.replicas[id].leader().is_some() => {
-                self.left.heartbeats -= 1;
-            }
-            Input::Timeout => self.left.timeouts -= 1,
-            Input::Propose(_) => self.left.proposals -= 1,
-            Input::Read(_) => self.left.reads -= 1,
-            Input::ChangeMembers => self.left.changes -= 1,
-            Input::TransferLeadership(_) => self.left.transfers -= 1,
-            Input::Start | Input::Tick => {}
-        }
-    }
-
-    fn remove(&mut self, packet: &Arc<Packet>) {
-        let index = self.network.iter().position(|other| Arc::ptr_eq(other, packet));
-        self.network.remove(index.expect("only a message in flight arrives or is lost"));
-    }
 }

@@ -1,7 +1,10 @@
 //! Describes steps and states in words.
 
-use crate::model::{Action, State};
-use crate::replica::{CrashPoint, Entry, Input, Packet, Replica, Transition};
+use crate::input::{Input, Packet};
+use crate::model::Action;
+use crate::replica::{CrashPoint, Replica};
+use crate::setup::{Entry, Transition};
+use crate::state::State;
 use little_raft::{Body, LogId, Membership, ReplicaID, Role};
 use stateright::Path;
 use std::fmt::{self, Debug, Formatter};

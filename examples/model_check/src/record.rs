@@ -1,7 +1,9 @@
 //! Records the path to a state, so that the lab (`examples/lab`) can show it in the browser.
 
-use crate::model::{Action, State};
-use crate::replica::{Replica, Transition};
+use crate::model::Action;
+use crate::replica::Replica;
+use crate::setup::Transition;
+use crate::state::State;
 use little_raft_simulator::trace::{Packet, Recorder, ReplicaView};
 use stateright::Path;
 use std::time::Duration;

@@ -3,78 +3,18 @@
 
 use crate::bounds::Bounds;
 use crate::clients::Clients;
-use crate::fingerprint::{Edge, describe_packet, describe_replica};
 use crate::hosted::{Call, Hosted};
-use little_raft::{Index, LogId, ReplicaID, Request, Role, Snapshot};
+use crate::input::Input;
+use crate::setup::{
+    Applied, ELECTION, Entry, HEARTBEAT, LogUpdate, Message, Protocol, Raft, TICK, Transition,
+    due_snapshot,
+};
+use little_raft::{LogId, ReplicaID, Role};
 use little_raft_sans_io::{ReadIndex, append_to};
 use little_raft_simulator::invariants::Monitor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The time between two heartbeats, and how far a timeout moves the clock.
-pub(crate) const HEARTBEAT: Duration = Duration::from_secs(5);
-/// The election timeout. It does not have to be random, because the checker decides when a timer
-/// expires. In a real cluster it is longer than the heartbeat interval. We make it shorter, so that
-/// a leader that gets no responses steps down at its second heartbeat rather than later, which
-/// leaves fewer states.
-pub(crate) const ELECTION: Duration = Duration::from_secs(3);
-/// Every input takes a little time.
-pub(crate) const TICK: Duration = Duration::from_micros(1);
-
-/// The transitions that we replicate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Transition {
-    /// The no-op that each new leader appends.
-    Noop,
-    /// A user's proposal. Proposals are numbered from 1.
-    Proposal(u8),
-}
-
-/// An entry of the log.
-pub type Entry = little_raft::Entry<Transition>;
-/// Our state machine is simply the list of all entries that it has applied.
-pub(crate) type Applied = Vec<Entry>;
-pub(crate) type Raft = little_raft::__private::Raft<Transition, Applied>;
-type Protocol = little_raft_sans_io::Protocol<Transition, Applied>;
-pub(crate) type Log = little_raft::__private::Log<Transition, Applied>;
-pub(crate) type LogUpdate = little_raft::LogUpdate<Transition, Applied>;
-pub(crate) type Message = little_raft::Message<Transition, Applied>;
-
-/// One input for a replica.
-#[derive(Clone)]
-pub enum Input {
-    /// The replica starts, with what it has persisted.
-    Start,
-    /// A message arrives.
-    Message(Arc<Packet>),
-    /// The clock advances, so a leader sends heartbeats and any other replica starts an election.
-    Timeout,
-    /// The replica does something that is already due.
-    Tick,
-    /// A user proposes the transition with this number.
-    Propose(u8),
-    /// A user starts the read with this number.
-    Read(u8),
-    /// A user asks for the membership change.
-    ChangeMembers,
-    /// A user asks for a leadership transfer.
-    TransferLeadership(ReplicaID),
-}
-
-impl Input {
-    /// The request that this input stands for, if any.
-    pub(crate) fn request(&self, bounds: &Bounds) -> Option<Request> {
-        match self {
-            Input::ChangeMembers => {
-                let voters = BTreeSet::from_iter(bounds.change_to.iter().copied());
-                Some(Request::ChangeMembers { voters, learners: BTreeSet::new() })
-            }
-            Input::TransferLeadership(to) => Some(Request::TransferLeadership(*to)),
-            _ => None,
-        }
-    }
-}
 
 /// Where in an iteration a replica crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,14 +23,6 @@ pub enum CrashPoint {
     BeforeFsync,
     /// The update is durable, but the messages that were waiting for it have not been sent.
     AfterFsync,
-}
-
-/// A message in flight.
-pub struct Packet {
-    /// The message, which names its sender and its receiver.
-    pub message: Message,
-    /// A hash of the message, without its time.
-    pub(crate) hash: u64,
 }
 
 /// One replica, up or down.
@@ -110,6 +42,15 @@ pub struct Replica {
     pub(crate) label: u64,
     /// Everything in this replica's state that does mention a replica.
     pub(crate) edges: Vec<Edge>,
+}
+
+/// Something that one replica knows about another, or is sending to it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Edge {
+    pub(crate) from: ReplicaID,
+    pub(crate) to: ReplicaID,
+    /// A hash of everything else.
+    pub(crate) detail: u64,
 }
 
 /// What a crash destroys.
@@ -153,8 +94,8 @@ impl Running {
 
 /// The result of handling one input.
 pub(crate) struct Iteration {
-    pub(crate) replica: Arc<Replica>,
-    pub(crate) sent: Vec<Arc<Packet>>,
+    pub(crate) replica: Replica,
+    pub(crate) sent: Vec<Message>,
 }
 
 impl Replica {
@@ -210,7 +151,7 @@ impl Replica {
             assert_eq!(running.applied().len(), raft.commit, "a committed entry is not applied");
             next.running = Some(running);
         }
-        Some(next.end_iteration(sent, bounds))
+        Some(next.end_iteration(sent))
     }
 
     /// Takes a `Protocol` through an iteration, up to the crash. Returns the messages that it sends.
@@ -311,10 +252,10 @@ impl Replica {
     }
 
     /// What is left after a crash between two iterations.
-    pub(crate) fn crash(&self, bounds: &Bounds) -> Iteration {
+    pub(crate) fn crash(&self) -> Iteration {
         let mut next = self.clone();
         next.running = None;
-        next.end_iteration(Vec::new(), bounds)
+        next.end_iteration(Vec::new())
     }
 
     fn start(&self, bounds: &Bounds, history: &mut Monitor) -> Running {
@@ -334,18 +275,12 @@ impl Replica {
         Running { driver: Driver::Protocol(Box::new(driven)) }
     }
 
-    fn end_iteration(mut self, sent: Vec<Message>, bounds: &Bounds) -> Iteration {
-        let mut packets = Vec::new();
-        for message in sent {
-            let hash = describe_packet(&message);
-            packets.push(Arc::new(Packet { message, hash }));
-        }
+    fn end_iteration(mut self, sent: Vec<Message>) -> Iteration {
         if self.running.is_none() {
             self.has_crashed = true;
             self.clients.disconnect();
         }
-        describe_replica(&mut self, bounds);
-        Iteration { replica: Arc::new(self), sent: packets }
+        Iteration { replica: self, sent }
     }
 }
 
@@ -394,18 +329,4 @@ impl Driven {
             self.raft.compact(snapshot);
         }
     }
-}
-
-/// A snapshot of `applied`, if that has grown by `delta` entries since the snapshot at `previous`.
-pub(crate) fn due_snapshot(
-    applied: &[Entry], previous: Index, delta: usize,
-) -> Option<Snapshot<Applied>> {
-    if delta == 0 || applied.len() < previous + delta {
-        return None;
-    }
-    Some(Snapshot {
-        last_included_index: applied.len(),
-        last_included_term: applied.last()?.term,
-        data: applied.to_vec(),
-    })
 }

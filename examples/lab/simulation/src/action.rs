@@ -1,10 +1,34 @@
 //! What a visitor can do to the cluster, and how we encode that in a link.
 
-use crate::world::{CrashPoint, LinkState, Time};
 use little_raft::ReplicaID;
 use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 use std::str::FromStr;
+
+/// Microseconds since the start of the run.
+pub type Time = u64;
+
+/// When a replica crashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CrashPoint {
+    /// Immediately.
+    Now,
+    /// During its next fsync, so that the write is lost.
+    BeforeFsync,
+    /// After its next fsync, but before it sends the messages that were waiting for it.
+    AfterFsync,
+}
+
+/// What happens to messages from one replica to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkState {
+    /// They arrive.
+    Works,
+    /// They arrive late.
+    Slow,
+    /// They are lost.
+    Cut,
+}
 
 /// One thing that a visitor, or a lesson, does.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,13 +1,13 @@
 //! The page's requests, and our responses to them.
 
-use crate::action::{Moment, Setup};
+use crate::action::{LinkState, Moment, Setup, Time};
 use crate::explain::{Explanation, explain, kind};
 use crate::lessons::{self, LESSONS};
 use crate::node::{ELECTION, Letter, Node};
 use crate::playback::{Flight, Playback};
 use crate::run::Run;
 use crate::why::{RefusedVote, WaitingRead, answers, why_entry};
-use crate::world::{LinkState, Packet, Time, World};
+use crate::world::{Lesson, Packet, World};
 use little_raft::{Body, Index, Message, ReplicaID};
 use little_raft_simulator::trace::{ReplicaView, RoleView, Step, Trace};
 use serde::{Deserialize, Serialize};
@@ -443,7 +443,7 @@ fn message<D>(number: u64, message: &Message<Letter, D>, flight: Flight) -> Mess
     }
 }
 
-fn lesson(lesson: &lessons::Lesson, step: usize) -> LessonView {
+fn lesson(lesson: &Lesson, step: usize) -> LessonView {
     LessonView {
         name: lesson.name,
         title: lesson.title,

@@ -1,41 +1,11 @@
 //! Lessons of about a minute each. A lesson sets up a situation, explains it step by step, and then
 //! leaves the cluster for the visitor to play with.
 
-use crate::action::Action;
-use crate::world::{CrashPoint, LinkState, World};
+use crate::action::{Action, CrashPoint, LinkState};
+use crate::world::{Lesson, Step, World};
 use little_raft::{Body, Membership, ReplicaID, Role};
 use little_raft_sans_io::Protocol;
 use std::collections::BTreeSet;
-
-/// One step of a lesson.
-#[derive(Debug)]
-pub struct Step {
-    /// The text that the visitor reads when the step begins.
-    pub text: &'static str,
-    /// What we do to the cluster when the step begins.
-    pub actions: fn(&World) -> Vec<Action>,
-    /// The condition for moving on to the next step. The last step never ends.
-    pub until: fn(&World) -> bool,
-}
-
-/// A lesson.
-#[derive(Debug)]
-pub struct Lesson {
-    /// Its name in links.
-    pub name: &'static str,
-    /// Its title.
-    pub title: &'static str,
-    /// The sections of the paper or the thesis that it shows.
-    pub section: &'static str,
-    /// The number of replicas at the beginning.
-    pub replicas: usize,
-    /// The replicas whose timers expire first.
-    pub first_candidates: &'static [ReplicaID],
-    /// See [`Protocol::set_limits`].
-    pub limit: usize,
-    /// Its steps.
-    pub steps: &'static [Step],
-}
 
 /// The lesson with this name.
 pub fn find(name: &str) -> Option<&'static Lesson> {

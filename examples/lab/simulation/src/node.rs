@@ -2,7 +2,7 @@
 //! [`little_raft::Replica`] does in each iteration, but an fsync takes simulated time, and a
 //! visitor may crash it in the middle of one.
 
-use crate::world::{CrashPoint, Time};
+use crate::action::{CrashPoint, Time};
 use crate::{warnings, why};
 use little_raft::{
     Body, Index, LogId, LogUpdate, Message, ReadState, RejectionReason, ReplicaID, Request, Role,

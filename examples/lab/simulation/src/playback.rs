@@ -4,7 +4,7 @@
 //! Traces use very different time scales, so we rescale each one to a speed that a person can
 //! follow.
 
-use crate::world::Time;
+use crate::action::Time;
 use little_raft_simulator::trace::{Numbered, Step, Trace};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! A run is a world together with everything that was done to it, which is what lets it go back in
 //! time.
 
-use crate::action::{Action, Moment, Setup, TimedAction};
-use crate::world::{Time, World};
+use crate::action::{Action, Moment, Setup, Time, TimedAction};
+use crate::lessons;
+use crate::world::World;
 
 /// How often we save a copy of the world. To go back in time, we replay from the nearest earlier
 /// copy.
@@ -25,7 +26,7 @@ pub struct Run {
 impl Run {
     /// Starts a new run.
     pub fn new(setup: Setup) -> Run {
-        let world = World::new(&setup);
+        let world = World::new(&setup, setup.lesson.as_deref().and_then(lessons::find));
         let copies = vec![(0, world.clone())];
         Run { setup, actions: Vec::new(), done: 0, world, copies, end: 0 }
     }

@@ -3,8 +3,7 @@
 //! No two things ever happen at the same time. A time therefore identifies exactly one state of the
 //! world, and everything that happens follows from the [`Setup`] and the times of the actions.
 
-use crate::action::{Action, Setup};
-use crate::lessons::{self, Lesson};
+use crate::action::{Action, CrashPoint, LinkState, Setup, Time};
 use crate::node::{Effects, Input, Letter, Node, Text};
 use crate::{warnings, why};
 use little_raft::{LogId, Membership, Message, ReplicaID, Request, Role};
@@ -12,9 +11,6 @@ use little_raft_sans_io::founding_membership;
 use little_raft_simulator::invariants::{Invariants, Monitor};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-/// Microseconds since the start of the run.
-pub type Time = u64;
 
 /// The shortest and the longest time that a message takes.
 const LATENCY: (Time, Time) = (28_000, 34_000);
@@ -24,28 +20,6 @@ const SLOW_LATENCY: (Time, Time) = (100_000, 130_000);
 pub const MAX_MACHINES: usize = 7;
 /// How many notes we keep.
 const NOTES: usize = 60;
-
-/// When a replica crashes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CrashPoint {
-    /// Immediately.
-    Now,
-    /// During its next fsync, so that the write is lost.
-    BeforeFsync,
-    /// After its next fsync, but before it sends the messages that were waiting for it.
-    AfterFsync,
-}
-
-/// What happens to messages from one replica to another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LinkState {
-    /// They arrive.
-    Works,
-    /// They arrive late.
-    Slow,
-    /// They are lost.
-    Cut,
-}
 
 /// A message in flight.
 #[derive(Clone, Debug)]
@@ -71,6 +45,36 @@ pub struct Note {
     pub at: Time,
     /// What happened, as a sentence.
     pub text: String,
+}
+
+/// One step of a lesson.
+#[derive(Debug)]
+pub struct Step {
+    /// The text that the visitor reads when the step begins.
+    pub text: &'static str,
+    /// What we do to the cluster when the step begins.
+    pub actions: fn(&World) -> Vec<Action>,
+    /// The condition for moving on to the next step. The last step never ends.
+    pub until: fn(&World) -> bool,
+}
+
+/// A lesson.
+#[derive(Debug)]
+pub struct Lesson {
+    /// Its name in links.
+    pub name: &'static str,
+    /// Its title.
+    pub title: &'static str,
+    /// The sections of the paper or the thesis that it shows.
+    pub section: &'static str,
+    /// The number of replicas at the beginning.
+    pub replicas: usize,
+    /// The replicas whose timers expire first.
+    pub first_candidates: &'static [ReplicaID],
+    /// See [`Protocol::set_limits`](little_raft_sans_io::Protocol::set_limits).
+    pub limit: usize,
+    /// Its steps.
+    pub steps: &'static [Step],
 }
 
 /// The progress of a lesson.
@@ -110,8 +114,8 @@ pub struct World {
 }
 
 impl World {
-    /// Creates a world, and starts all its replicas.
-    pub fn new(setup: &Setup) -> World {
+    /// Creates a world, and starts all its replicas. `lesson` is the one that `setup` names.
+    pub fn new(setup: &Setup, lesson: Option<&'static Lesson>) -> World {
         warnings::install();
         let voters: BTreeSet<ReplicaID> = (1..=setup.replicas).collect();
         let membership = founding_membership(voters.clone());
@@ -135,7 +139,7 @@ impl World {
             node.start(0, &mut world.monitor);
             world.nodes.push(node);
         }
-        let Some(lesson) = setup.lesson.as_deref().and_then(lessons::find) else {
+        let Some(lesson) = lesson else {
             // The first election is easier to follow if a single replica stands for it.
             let first = 1 + setup.seed as usize % setup.replicas;
             world.prepare(&[first], 100);

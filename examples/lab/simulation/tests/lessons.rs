@@ -1,9 +1,9 @@
 //! Each lesson ends where it should, whatever the random numbers are.
 
-use lab_simulation::action::Setup;
+use lab_simulation::action::{Setup, Time};
 use lab_simulation::lessons::{LESSONS, find};
 use lab_simulation::run::Run;
-use lab_simulation::world::{Time, World};
+use lab_simulation::world::World;
 use little_raft::Role;
 use little_raft_sans_io::Protocol;
 use std::collections::BTreeSet;

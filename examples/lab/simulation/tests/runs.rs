@@ -1,8 +1,8 @@
 //! Checks that a run can go back in time, and that a link leads to the same moment.
 
-use lab_simulation::action::{Action, Moment, Setup};
+use lab_simulation::action::{Action, CrashPoint, LinkState, Moment, Setup, Time};
 use lab_simulation::run::Run;
-use lab_simulation::world::{CrashPoint, LinkState, Time, World};
+use lab_simulation::world::World;
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::BTreeSet;
 
