@@ -1,11 +1,12 @@
-//! The layers of the node's `docs/architecture.md`: which module may import which.
+//! Which module may import which: no package has a cycle, and the node has the layers of its
+//! `docs/architecture.md`.
 //!
 //! The most important boundary, the one between the logic and all that does I/O, runs between two
 //! packages, and the compiler enforces it. These tests cover the layers within each package.
 
+use crate::imports::{Imports, cycles, imports, module_path};
 use crate::{files, root};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::path::Path;
 
 /// The layers of each package, from the top. A module may import from its own layer and from those
 /// below.
@@ -28,49 +29,6 @@ const PACKAGES: [(&str, &[&[&str]]); 2] = [
 
 /// The layers of `server`, from the top. All its other files are the wiring, which is above these.
 const SERVER: [&str; 5] = ["health", "members", "calls", "log", "io"];
-
-/// For each file of a package, the files that it imports from. A file is named by its path in
-/// `src`, without the extension.
-fn imports(package: &str) -> BTreeMap<String, BTreeSet<String>> {
-    let src = root().join(package).join("src");
-    let mut sources = BTreeMap::new();
-    for path in files(&src, ".rs") {
-        let name = path.strip_prefix(&src).unwrap().with_extension("");
-        let name = name.to_str().unwrap().replace('\\', "/");
-        sources.insert(name, fs::read_to_string(path).unwrap());
-    }
-    let names = sources.keys().cloned().collect();
-    sources.iter().map(|(file, text)| (file.clone(), imports_of(file, text, &names))).collect()
-}
-
-fn imports_of(file: &str, text: &str, all_files: &BTreeSet<String>) -> BTreeSet<String> {
-    let without_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-    let code = without_tests.lines().filter(|line| !line.trim_start().starts_with("//"));
-    let is_separator = |letter: char| !letter.is_alphanumeric() && !"_:".contains(letter);
-    let own: Vec<&str> = file.trim_end_matches("/mod").split('/').collect();
-    let mut imports = BTreeSet::new();
-    for path in code.flat_map(|line| line.split(is_separator)) {
-        let segments: Vec<&str> = path.split("::").collect();
-        let absolute = match segments[..] {
-            ["crate", _, ..] => segments[1..].to_vec(),
-            ["super", _, ..] => [&own[..own.len() - 1], &segments[1..]].concat(),
-            [_, _, ..] if file.ends_with("/mod") => [&own[..], &segments[..]].concat(),
-            _ => continue,
-        };
-        // The longest prefix that names a module is the file in which the item is.
-        let modules = (1..=absolute.len()).rev().map(|length| absolute[..length].join("/"));
-        let mut candidates = modules.flat_map(|module| [format!("{module}/mod"), module]);
-        let found = candidates.find(|candidate| all_files.contains(candidate));
-        imports.insert(found.unwrap_or_else(|| "lib".into()));
-    }
-    imports.remove(file);
-    // The methods of `Server` are spread over the files of its components. Such a file continues the
-    // definition in `mod.rs`, which is no dependency on another component.
-    if text.contains("\nimpl Server {") {
-        imports.remove("server/mod");
-    }
-    imports
-}
 
 fn module_of(file: &str) -> &str {
     file.split('/').next().unwrap()
@@ -115,52 +73,36 @@ fn the_services_of_kv_know_nothing_of_its_ports() {
     }
 }
 
-fn assert_no_cycle(imports: &BTreeMap<String, BTreeSet<String>>) {
-    for file in imports.keys() {
-        let mut seen = BTreeSet::new();
-        let mut chains = vec![vec![file]];
-        while let Some(chain) = chains.pop() {
-            for import in &imports[*chain.last().unwrap()] {
-                assert!(import != file, "a cycle of imports: {chain:?}");
-                if seen.insert(import) {
-                    chains.push([&chain[..], &[import]].concat());
-                }
-            }
-        }
-    }
-}
-
 #[test]
 fn no_modules_of_kv_import_each_other_in_a_cycle() {
-    let mut modules = BTreeMap::<String, BTreeSet<String>>::new();
+    let mut modules = Imports::new();
     for (file, imports) in imports("kv") {
         let own = module_of(&file);
         let others = imports.iter().map(|import| module_of(import)).filter(|it| *it != own);
         modules.entry(own.into()).or_default().extend(others.map(String::from));
     }
-    assert_no_cycle(&modules);
+    let cycles = cycles(&modules);
+    assert!(cycles.is_empty(), "{cycles:#?}");
 }
 
+/// A file is a part of the modules that contain it, so it may use what their `mod.rs` or `lib.rs`
+/// itself defines, typically a struct to which it adds methods. All other imports count, including
+/// those of a parent from its children. In the layered `PACKAGES`, both directions count.
 #[test]
 fn no_files_import_each_other_in_a_cycle() {
-    for (package, _) in PACKAGES {
-        assert_no_cycle(&imports(package));
+    let mut found = Vec::new();
+    for manifest in files(&root(), "Cargo.toml") {
+        if !manifest.with_file_name("src").is_dir() {
+            continue;
+        }
+        let package = manifest.parent().unwrap().strip_prefix(root()).unwrap().to_str().unwrap();
+        let mut imports = imports(package);
+        if !PACKAGES.iter().any(|(layered, _)| Path::new(layered) == Path::new(package)) {
+            for (file, imports) in &mut imports {
+                imports.retain(|import| !module_path(file).starts_with(&module_path(import)));
+            }
+        }
+        found.extend(cycles(&imports).iter().map(|cycle| format!("{package}: {cycle}")));
     }
-}
-
-#[test]
-fn the_scan_finds_imports_and_skips_comments_and_tests() {
-    let all_files = ["net/mod", "net/tls", "net/tcp", "time", "cli"].map(String::from).into();
-    let text = "use super::tls::Tls;\n// crate::cli\nfn f() { crate::time::now(); }\n\
-                #[cfg(test)]\nmod tests {\nuse crate::cli; }";
-    let expected = ["net/tls", "time"].map(String::from).into();
-    assert_eq!(imports_of("net/tcp", text, &all_files), expected);
-}
-
-#[test]
-fn the_scan_follows_nested_paths() {
-    let all_files = ["a/mod", "a/b/mod", "a/b/one", "a/c/mod", "a/c/two"].map(String::from).into();
-    let text = "use super::one::One;\nuse crate::a::c::two::{Two, two};";
-    let expected = ["a/b/one", "a/c/two"].map(String::from).into();
-    assert_eq!(imports_of("a/b/own", text, &all_files), expected);
+    assert!(found.is_empty(), "{found:#?}");
 }

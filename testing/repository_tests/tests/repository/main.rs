@@ -2,6 +2,7 @@
 
 mod architecture;
 mod documents;
+mod imports;
 
 use std::fs;
 use std::path::{Path, PathBuf};
