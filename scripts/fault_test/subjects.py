@@ -36,7 +36,7 @@ class Reply:
 
 
 class Unanswered(Exception):
-    """A call has ended without a result."""
+    """A call returned no result."""
 
     def __init__(self, outcome):
         self.outcome = outcome
