@@ -319,7 +319,7 @@ fn a_method_that_panics_is_found() {
     finds::<Stack>(&[
         "`Stack::remove` panics.",
         "panics: removal index",
-        "simulator/tests/check/services.rs:",
+        "node/tests/check/services.rs:",
     ]);
 }
 

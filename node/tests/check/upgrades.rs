@@ -1,6 +1,6 @@
 //! `check_upgrade` finds the changes to a program that are unsafe in a rolling upgrade.
 
-#[path = "../../../tests/node/support/seats.rs"]
+#[path = "../node/support/seats.rs"]
 mod seats;
 
 use little_raft_node::{Service, now, replicated, version};
