@@ -243,6 +243,17 @@ enum Link {
     Up,
 }
 
+/// Why we leave a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Departure {
+    /// It may have crashed, and a slow query that it was running may be to blame.
+    Lost,
+    /// It is alive, but we cannot go on with this connection.
+    Unusable,
+    /// It has named the leader. We come back if we cannot reach that one.
+    Redirected,
+}
+
 /// The addresses of the nodes, and which one to try next.
 #[derive(Debug, Default)]
 struct Addresses {
@@ -536,7 +547,7 @@ impl<T: Clone> Session<T> {
         if self.link == Link::Up
             && let Err(reason) = self.known.check_lineage(&self.lineage)
         {
-            self.leave(now, reason);
+            self.leave(now, Departure::Unusable, reason);
         }
         self.write_call(now, self.latest_tag);
         self.latest_tag
@@ -585,16 +596,16 @@ impl<T: Clone> Session<T> {
     /// Reports that the connection has closed or could not be opened. We try again after a short
     /// pause.
     pub fn disconnected(&mut self, now: Duration, reason: &str) {
-        for (_, call) in self.calls.extract_if(.., |_, call| call.is_running) {
-            self.ended.push((call.caller, Err(CallError::NotDone(LOST_WHILE_RUNNING.into()))));
-        }
-        self.leave(now, reason);
+        self.leave(now, Departure::Lost, reason);
     }
 
-    /// Ends the connection, and prepares to dial again. Unlike `disconnected`, this lets us resend
-    /// any slow queries that were running on the node. So only call it directly if the node is
-    /// known to be alive, which proves that they did not crash it.
-    fn leave(&mut self, now: Duration, reason: &str) {
+    /// Ends the connection, and prepares to dial again.
+    fn leave(&mut self, now: Duration, departure: Departure, reason: &str) {
+        if departure == Departure::Lost {
+            for (_, call) in self.calls.extract_if(.., |_, call| call.is_running) {
+                self.ended.push((call.caller, Err(CallError::NotDone(LOST_WHILE_RUNNING.into()))));
+            }
+        }
         for call in self.calls.values_mut() {
             call.is_running = false;
         }
@@ -604,7 +615,9 @@ impl<T: Clone> Session<T> {
         self.link = Link::Down;
         self.output.clear();
         self.poll_soon(now);
-        if let Some(referrer) = self.addresses.referrer.take() {
+        if departure == Departure::Redirected {
+            self.addresses.referrer = Some(self.addresses.current.clone());
+        } else if let Some(referrer) = self.addresses.referrer.take() {
             self.addresses.dial_next(&referrer);
         }
         if self.routing == Routing::Direct {
@@ -640,7 +653,7 @@ impl<T: Clone> Session<T> {
         if let Err(Malformed(what)) = self.handle_frames(now, input, &mut used) {
             let node = &self.addresses.current;
             self.malformed.warn(now, &format!("closed a connection with {node} that sent {what}"));
-            self.disconnected(now, &format!("the node sent {what}"));
+            self.leave(now, Departure::Lost, &format!("the node sent {what}"));
         }
         used
     }
@@ -690,7 +703,7 @@ impl<T: Clone> Session<T> {
 
     fn handle_handshake(&mut self, now: Duration, info: &ServerInfo) {
         if let Err(reason) = self.accept(now, info) {
-            return self.disconnected(now, &reason);
+            return self.leave(now, Departure::Lost, &reason);
         }
         if let Some(found) = info.lineage.cluster {
             // The log of a restored cluster starts again at index 1. If we kept `seen`, our stale
@@ -718,10 +731,7 @@ impl<T: Clone> Session<T> {
         }
         self.addresses.referrer = None;
         if self.routing == Routing::Leader && self.addresses.redirect(info) {
-            self.leave(now, "another node is the leader");
-            // `leave` goes back to the referrer, so setting this any earlier would undo the redirect.
-            self.addresses.referrer = Some(self.addresses.current.clone());
-            return;
+            return self.leave(now, Departure::Redirected, "another node is the leader");
         }
         self.link = Link::Up;
         self.opening = Interval::default();
@@ -732,6 +742,15 @@ impl<T: Clone> Session<T> {
     }
 
     fn handle_reply(&mut self, now: Duration, tag: u64, index: Index, code: Code, body: &[u8]) {
+        self.track_failures(now, tag, code);
+        match tag {
+            OPEN => self.handle_open_reply(now, code, body),
+            _ => self.handle_call_reply(now, tag, index, code, body),
+        }
+    }
+
+    /// Notes whether the node is turning us away, so that `check_health` can move on from it.
+    fn track_failures(&mut self, now: Duration, tag: u64, code: Code) {
         if matches!(code, Code::Retry | Code::NoLeader) {
             // If we left while the node is working on our oldest command, we would lose its result.
             // With a slow disk and a log that is often full, that could happen to every command.
@@ -745,17 +764,22 @@ impl<T: Clone> Session<T> {
         } else {
             self.failing_since = None;
         }
-        if tag == OPEN {
-            self.opening = Interval::default();
-            // If we asked twice, the cluster has opened two sessions, and we keep the first. A call
-            // that we resent in the second would not be recognized as a duplicate, and could run
-            // twice.
-            if code == Code::Done && self.id.is_none() {
-                self.id = postcard::from_bytes(body).ok();
-                self.write_calls(now);
-            }
-            return;
+    }
+
+    fn handle_open_reply(&mut self, now: Duration, code: Code, body: &[u8]) {
+        self.opening = Interval::default();
+        // If we asked twice, the cluster has opened two sessions, and we keep the first. A call
+        // that we resent in the second would not be recognized as a duplicate, and could run
+        // twice.
+        if code == Code::Done && self.id.is_none() {
+            self.id = postcard::from_bytes(body).ok();
+            self.write_calls(now);
         }
+    }
+
+    fn handle_call_reply(
+        &mut self, now: Duration, tag: u64, index: Index, code: Code, body: &[u8],
+    ) {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         call.is_running = code == Code::Running && matches!(call.request, Request::Query { .. });
         let reason = || String::from_utf8_lossy(body).into_owned();
@@ -853,7 +877,7 @@ impl<T: Clone> Session<T> {
         }
         self.id = None;
         // Reconnect, so that further replies about the old session are not taken for the new one.
-        self.leave(now, "the cluster has forgotten this client");
+        self.leave(now, Departure::Unusable, "the cluster has forgotten this client");
     }
 
     /// Ends the waits that have timed out, and resends calls. If this returns an address, dial it.
@@ -949,7 +973,7 @@ impl<T: Clone> Session<T> {
         let is_overdue = now.saturating_sub(self.dialed_at) >= self.dial_patience;
         if self.link == Link::Dialing && is_overdue && self.addresses.all.len() > 1 {
             self.dial_patience *= 2;
-            return self.disconnected(now, "it is not responding");
+            return self.leave(now, Departure::Lost, "it is not responding");
         }
         let timeout = self.patience();
         // A node answers a plain handshake in one round trip, so one `timeout` is enough for that.
@@ -963,10 +987,10 @@ impl<T: Clone> Session<T> {
         };
         let silence = now.saturating_sub(self.heard_at);
         if silence > max_silence {
-            self.disconnected(now, "the node is not responding");
+            self.leave(now, Departure::Lost, "the node is not responding");
         } else if let Some(since) = self.failing_since {
             if now - since > timeout {
-                self.leave(now, ACCEPTS_NO_CALLS);
+                self.leave(now, Departure::Unusable, ACCEPTS_NO_CALLS);
             }
         } else if silence > timeout / 2 && self.pings.fire_if_due(now, self.timeouts.client_tick) {
             self.ping();
@@ -983,7 +1007,11 @@ impl<T: Clone> Session<T> {
             // The scout cannot wake us, so we have to keep looking.
             return self.poll_soon(now);
         };
-        self.disconnected(now, "the node is not responding, and another one has been elected");
+        self.leave(
+            now,
+            Departure::Lost,
+            "the node is not responding, and another one has been elected",
+        );
         if let Some(address) = self.known.members().get(&successor) {
             self.addresses.dial_next(address);
         }

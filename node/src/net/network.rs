@@ -255,9 +255,9 @@ impl Network {
 
     /// Records that the other side has sent its handshake. We never evict the connections of
     /// members.
-    pub(crate) fn set_known(&mut self, id: ConnectionID, is_member: bool) {
+    pub(crate) fn set_known(&mut self, id: ConnectionID, is_routed: bool) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        connection.is_peer |= is_member;
+        connection.is_peer |= is_routed;
         if !replace(&mut connection.is_known, true) {
             connection.heard_at = Instant::now();
         }

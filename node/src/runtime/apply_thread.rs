@@ -6,7 +6,7 @@
 //! them in order. That order matters: a read that is queued behind an entry is guaranteed to see
 //! it.
 
-use crate::storage::files::{STATE_STACK, spawn};
+use super::threads::{STATE_STACK, spawn};
 use crate::storage::snapshots::{self, Snapshots};
 use crate::storage::state_dir::StateDirs;
 use little_raft_node_logic::config::Timeouts;

@@ -7,26 +7,26 @@ use super::event_loop::{
 use super::node::{Inner, Node};
 use super::observed::Observed;
 use super::supervisor::supervise;
+use super::threads::{PLAIN_STACK, spawn};
 use crate::net::network::Network;
 use crate::net::tls::Tls;
 use crate::net::transport::{Arrivals, Transport};
-use little_raft_node_logic::config::{Config, NodeID, Timeouts};
-use little_raft_node_logic::error::{Error, ErrorKind};
-use little_raft_node_logic::fsm::applier::Applier;
-use little_raft_node_logic::fsm::service::Service;
-use little_raft_node_logic::fsm::shared::Shared;
-use little_raft_node_logic::logging::with_label;
-use little_raft_node_logic::proto::status::CallSite;
-
 use crate::storage::data_dir::{
     Wal, call_recorder, open_wal, read_call, read_commit, read_metadata, write_metadata,
 };
-use crate::storage::files::{PLAIN_STACK, explained, spawn, sync_tree};
+use crate::storage::files::{explained, sync_tree};
 use crate::storage::snapshots::Snapshots;
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::unbounded;
 use little_raft::Storage;
+use little_raft_node_logic::config::{Config, NodeID, Timeouts};
+use little_raft_node_logic::error::{Error, ErrorKind};
+use little_raft_node_logic::fsm::applier::Applier;
 use little_raft_node_logic::fsm::program::Program;
+use little_raft_node_logic::fsm::service::Service;
+use little_raft_node_logic::fsm::shared::Shared;
+use little_raft_node_logic::logging::with_label;
+use little_raft_node_logic::proto::status::CallSite;
 use little_raft_node_logic::proto::status::NodeStatus;
 use little_raft_node_logic::server::Server;
 use little_raft_node_logic::server::io::Event;

@@ -10,13 +10,13 @@
 
 use super::apply_thread::{ApplyQueue, Job};
 use super::observed::Observed;
+use super::threads::{PLAIN_STACK, STATE_STACK};
 use super::worker::Worker;
 use crate::net::connection::{Dialed, connect};
 use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
 use crate::storage::data_dir::{Wal, disk_usage, write_commit, write_metadata};
-use crate::storage::files::{PLAIN_STACK, STATE_STACK};
 use crate::storage::snapshots::Snapshots;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::Storage;
@@ -146,8 +146,7 @@ pub(super) struct Disk {
     files: Worker<Snapshots>,
     /// Writes and checks snapshots and backups.
     captures: Worker<Snapshots>,
-    /// Stores and checks snapshots from peers, writes and reads the archive, and deletes files. Its
-    /// thread is named `downloads`.
+    /// Stores and checks snapshots from peers, writes and reads the archive, and deletes files.
     downloads: Worker<Snapshots>,
 }
 
@@ -262,11 +261,11 @@ impl EventLoop {
         let input = self.network.take_input(connection);
         let received = self.server.receive(now, connection, &input);
         if received.is_known {
-            self.network.set_known(connection, received.is_member);
+            self.network.set_known(connection, received.is_routed);
         }
-        if received.is_member {
+        if received.is_routed {
             self.network.count(connection, || {
-                let member = self.server.member_at(connection)?;
+                let member = self.server.routed_node(connection)?;
                 let traffic = self.traffic.entry(member);
                 Some(traffic.or_insert_with(|| self.metrics.traffic(member)).clone())
             });

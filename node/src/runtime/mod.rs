@@ -8,4 +8,5 @@ mod observed;
 pub(crate) mod offline;
 pub(crate) mod pending;
 mod supervisor;
+mod threads;
 mod worker;

@@ -5,8 +5,9 @@
 //! modifies its input. When one needs a durable state to work on, it builds that in a scratch
 //! directory.
 
+use super::threads::{STATE_STACK, spawn};
 use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
-use crate::storage::files::{STATE_STACK, explained, replace_shared_file, spawn};
+use crate::storage::files::{explained, replace_shared_file};
 use crate::storage::snapshots::{self, describe, write_state};
 use crate::storage::state_dir::{StateDirs, copy_dir};
 use little_raft::LogId;

@@ -8,7 +8,7 @@
 
 use super::event_loop::{Inputs, Published};
 use super::observed::Observed;
-use crate::storage::files::{PLAIN_STACK, spawn};
+use super::threads::{PLAIN_STACK, spawn};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft_node_logic::config::Timeouts;
 use little_raft_node_logic::metrics::Metrics;

@@ -3,7 +3,7 @@
 //! Their queues are the standard library's, whose receivers sleep at once. Crossbeam's first spin and
 //! yield, which only wastes time when the next job is a whole round trip away.
 
-use crate::storage::files::spawn;
+use super::threads::spawn;
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;

@@ -1,14 +1,10 @@
-//! Helpers for writing files atomically and checking for disk space, and for starting a node's
-//! threads.
+//! Helpers for writing files atomically and checking for disk space.
 
 use little_raft_disk::{BeforeStep, Paced, sync_dir, write_atomically};
-use little_raft_node_logic::logging::{label, with_label};
 use little_raft_node_logic::proto::status::in_bytes;
-use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::thread::{self, JoinHandle};
 
 /// Writes a file that only appears under its name once it is complete and durable. If `write`
 /// fails, any older file with that name is left as it was.
@@ -109,34 +105,6 @@ fn allocated(file: &fs::Metadata) -> u64 {
 #[cfg(not(unix))]
 fn allocated(file: &fs::Metadata) -> u64 {
     file.len()
-}
-
-/// The stack size for threads that clone, write, load or drop states. In a debug build, each level
-/// of a nested state takes up to about 5 KB, and we allow 10,000 levels. Only the part of a stack
-/// that is actually used takes up memory, but all of it counts against `ulimit -v`.
-pub(crate) const STATE_STACK: usize = 64 << 20;
-/// The stack size for the node's other threads. This is what a main thread usually gets, because a
-/// transport may run a whole program's worth of code on the event loop.
-pub(crate) const PLAIN_STACK: usize = 8 << 20;
-
-thread_local! {
-    static IS_NODE_THREAD: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Starts one of a node's threads, which inherits the current log label.
-pub(crate) fn spawn<R: Send + 'static>(
-    name: &str, stack: usize, run: impl FnOnce() -> R + Send + 'static,
-) -> io::Result<JoinHandle<R>> {
-    let label = label();
-    thread::Builder::new().name(name.to_string()).stack_size(stack).spawn(move || {
-        IS_NODE_THREAD.set(true);
-        with_label(label, run)
-    })
-}
-
-/// Whether the current thread was started by [`spawn`].
-pub(crate) fn is_node_thread() -> bool {
-    IS_NODE_THREAD.get()
 }
 
 /// Reads a whole file, or returns `None` if it does not exist.

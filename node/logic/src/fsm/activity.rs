@@ -29,10 +29,18 @@ pub struct Activity {
 pub(crate) struct Running {
     /// Increases with each call, which distinguishes one long call from many short ones.
     pub(crate) serial: u64,
-    /// The method name is empty while the applier is idle.
+    stage: Stage,
     pub(crate) site: CallSite,
     /// If the call is a query, where its reply goes.
     pub(crate) origin: Option<Origin>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Idle,
+    BetweenCalls,
+    InCall,
 }
 
 impl Activity {
@@ -43,7 +51,7 @@ impl Activity {
     /// The call that is running, for the watchdog.
     pub(crate) fn running(&self) -> Option<Running> {
         let running = self.lock();
-        (!running.site.method.is_empty()).then(|| running.clone())
+        (running.stage != Stage::Idle).then(|| running.clone())
     }
 
     pub(crate) fn is_migrating(&self) -> bool {
@@ -58,7 +66,8 @@ impl Activity {
     /// in the logger. That is not worth a write to the journal.
     pub(crate) fn wake(&self, index: Index) {
         let mut running = self.lock();
-        if running.site.method.is_empty() {
+        if running.stage == Stage::Idle {
+            running.stage = Stage::BetweenCalls;
             running.serial += 1;
             running.site = CallSite::thread(BETWEEN_CALLS, index);
         }
@@ -77,6 +86,7 @@ impl Activity {
     fn set(&self, method: &str, index: Index, is_write: bool, origin: Option<Origin>) {
         let mut running = self.lock();
         running.serial += 1;
+        running.stage = Stage::InCall;
         running.origin = origin;
         let site = &running.site;
         if site.method == method && site.index == index && site.is_write == is_write {
@@ -95,13 +105,15 @@ impl Activity {
     /// hangs in that write, the watchdog must still see a call that does not return.
     pub(crate) fn end(&self) {
         let mut running = self.lock();
-        let was_in_call = !matches!(running.site.method.as_str(), "" | BETWEEN_CALLS);
+        let was_in_call = running.stage == Stage::InCall;
         running.origin = None;
         drop(running);
         if was_in_call && let Some(journal) = &self.journal {
             journal(&CallSite::default());
         }
-        self.lock().site = CallSite::default();
+        let mut running = self.lock();
+        running.stage = Stage::Idle;
+        running.site = CallSite::default();
     }
 }
 

@@ -72,6 +72,15 @@ pub struct Applier {
     shared: Shared,
 }
 
+/// What to do with a query next.
+#[derive(PartialEq, Eq)]
+enum Step {
+    /// Its client is not reading its replies, so another one would only pile up in memory.
+    WaitForClient,
+    RunHere,
+    RunOnView,
+}
+
 /// Replies that have not been reported yet.
 struct Replies {
     frames: BTreeMap<ConnectionID, Vec<u8>>,
@@ -178,28 +187,44 @@ impl Applier {
         Ok(())
     }
 
-    /// Answers a query, parks it, or starts it on a view.
-    fn answer(&mut self, now: Duration, mut query: PendingQuery) -> Result<(), Error> {
-        let index = self.machine.last().index;
-        // If the client is not reading its replies, another one would only pile up in memory.
+    fn next_step(&self, query: &PendingQuery) -> Step {
         if self.shared.limits.backlogged.contains(query.origin.connection) {
-            self.park(query, &[Code::Retry as u8]);
-            return Ok(());
+            Step::WaitForClient
+        } else if query.needs_view {
+            Step::RunOnView
+        } else {
+            Step::RunHere
         }
-        if !query.needs_view {
-            let call = query.call();
-            self.shared.activity.begin(call.method, index, Some(query.origin));
-            let leader_time = system_time(query.leader_time);
-            let reply = at_leader_time(leader_time, || self.machine.query(&call, query.time));
-            if let Err(error) = check_host_failure(call.method, index) {
-                return self.conclude(query, index, Err(error));
-            }
-            if let Some(reply) = reply {
-                return self.conclude(query, index, Ok(reply));
-            }
-            // The query yielded because it is slow, so it has to start again on a view.
-            query.needs_view = true;
+    }
+
+    fn answer(&mut self, now: Duration, query: PendingQuery) -> Result<(), Error> {
+        match self.next_step(&query) {
+            Step::WaitForClient => self.park(query, &[Code::Retry as u8]),
+            Step::RunHere => self.run_here(now, query)?,
+            Step::RunOnView => self.run_on_view(now, query)?,
         }
+        Ok(())
+    }
+
+    fn run_here(&mut self, now: Duration, mut query: PendingQuery) -> Result<(), Error> {
+        let index = self.machine.last().index;
+        let call = query.call();
+        self.shared.activity.begin(call.method, index, Some(query.origin));
+        let leader_time = system_time(query.leader_time);
+        let reply = at_leader_time(leader_time, || self.machine.query(&call, query.time));
+        if let Err(error) = check_host_failure(call.method, index) {
+            return self.conclude(query, index, Err(error));
+        }
+        if let Some(reply) = reply {
+            return self.conclude(query, index, Ok(reply));
+        }
+        // The query yielded because it is slow, so it has to start again on a view.
+        query.needs_view = true;
+        self.run_on_view(now, query)
+    }
+
+    fn run_on_view(&mut self, now: Duration, query: PendingQuery) -> Result<(), Error> {
+        let index = self.machine.last().index;
         if self.views.is_full() {
             self.park(query, &Code::Refused.with(TOO_MANY_QUERIES));
             return Ok(());
@@ -298,8 +323,11 @@ impl Applier {
             Task::Query { query, reservation: _held } => self.answer(now, query)?,
             Task::Checkpoint => {
                 self.checkpoint()?;
-                let stored = self.machine.program.is_durable.then_some(self.checkpointed);
-                (self.replies.report)(Report::Checkpoint(stored));
+                let report = match self.machine.program.is_durable {
+                    true => Report::Checkpoint(self.checkpointed),
+                    false => Report::NeedsSnapshot,
+                };
+                (self.replies.report)(report);
             }
             Task::Read(read) => {
                 self.shared.activity.begin("Node::read_with", self.machine.last().index, None);
@@ -334,30 +362,39 @@ impl Applier {
     /// If the host has failed, for example because the disk of a durable state is full.
     pub fn flush(&mut self, now: Duration) -> Result<(), Error> {
         self.shared.activity.wake(self.last().index);
-        let is_due = self.reruns.fire_if_due(now, self.timeouts.query_again);
-        if take(&mut self.has_news) || is_due {
-            for query in take(&mut self.parked) {
-                // A blocking query may be waiting for a point in time. We cannot advance its time here,
-                // because we may be missing the writes up to then. So its client has to ask again.
-                let is_blocking = !query.needs_view
-                    && !self.shared.limits.backlogged.contains(query.origin.connection);
-                let is_old = now.saturating_sub(query.since) > self.timeouts.parked_query;
-                if (is_blocking && is_due) || is_old {
-                    self.replies.add(
-                        query.origin,
-                        self.machine.last().index,
-                        &[Code::NotYet as u8],
-                    );
-                } else {
-                    self.answer(now, query)?;
-                }
-            }
-        }
+        self.rerun_parked(now)?;
         self.replies.flush_above(0);
         self.views.abandon_older_than(now, self.timeouts.view);
         if self.machine.program.is_durable {
             self.views.drain_if_busy_for(now, self.timeouts.view);
         }
+        self.report_timer()?;
+        self.checkpoint_if_due(now)?;
+        self.shared.activity.end();
+        Ok(())
+    }
+
+    fn rerun_parked(&mut self, now: Duration) -> Result<(), Error> {
+        let is_due = self.reruns.fire_if_due(now, self.timeouts.query_again);
+        let has_news = take(&mut self.has_news);
+        if !has_news && !is_due {
+            return Ok(());
+        }
+        for query in take(&mut self.parked) {
+            // A blocking query may be waiting for a point in time. We cannot advance its time here,
+            // because we may be missing the writes up to then. So its client has to ask again.
+            let is_blocking = self.next_step(&query) == Step::RunHere;
+            let is_old = now.saturating_sub(query.since) > self.timeouts.parked_query;
+            if (is_blocking && is_due) || is_old {
+                self.replies.add(query.origin, self.machine.last().index, &[Code::NotYet as u8]);
+            } else {
+                self.answer(now, query)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn report_timer(&mut self) -> Result<(), Error> {
         let timer_due_at = self.machine.next_timer().map(|(time, _)| time);
         // Keys only expire when an entry is applied. If the cache is full, the leader refuses new
         // keys and there may be no other entries, so ask for one when the next key is due.
@@ -367,16 +404,18 @@ impl Applier {
         if replace(&mut self.timer, timer) != timer {
             (self.replies.report)(Report::Timer(timer));
         }
-        check_host_failure("Service::next_timer", self.machine.last().index)?;
-        // Regular checkpoints limit how much of the log a restart has to replay. We count the pause
-        // from the first flush after a checkpoint. If we counted from its start, a slow disk would go
-        // from one checkpoint straight to the next, and leave no time to apply anything.
+        check_host_failure("Service::next_timer", self.machine.last().index)
+    }
+
+    /// Regular checkpoints limit how much of the log a restart has to replay. We count the pause
+    /// from the first flush after a checkpoint. If we counted from its start, a slow disk would go
+    /// from one checkpoint straight to the next, and leave no time to apply anything.
+    fn checkpoint_if_due(&mut self, now: Duration) -> Result<(), Error> {
         let is_due = now >= *self.checkpoint_at.get_or_insert(now + self.timeouts.checkpoint);
         if is_due && self.checkpointed != self.last() {
             self.checkpoint_at = None;
             self.checkpoint()?;
         }
-        self.shared.activity.end();
         Ok(())
     }
 

@@ -25,7 +25,7 @@ pub enum Task {
     /// wait is charged to the `parked` share instead. Otherwise, blocking queries could keep the
     /// node from admitting more requests, including the command that they are waiting for.
     Query { query: PendingQuery, reservation: Reservation },
-    /// Take a checkpoint, and answer with [`Report::Checkpoint`].
+    /// Take a checkpoint, and answer with [`Report::Checkpoint`] or [`Report::NeedsSnapshot`].
     Checkpoint,
     /// Run an in-process read.
     Read(InProcessRead),
@@ -100,9 +100,10 @@ impl fmt::Debug for InProcessRead {
 pub enum Report {
     /// Reply frames, by connection.
     Replies(BTreeMap<ConnectionID, Vec<u8>>),
-    /// The state's own store is durable up to this entry. `None` means that the state has no store,
-    /// so its checkpoint has to be a snapshot file.
-    Checkpoint(Option<LogId>),
+    /// The state's own store is durable up to this entry.
+    Checkpoint(LogId),
+    /// The state has no store, so its checkpoint has to be a snapshot file.
+    NeedsSnapshot,
     /// The state was opened or loaded, has reached a new term, or has other capabilities, another
     /// cluster version or another attempt to migrate.
     Header(Box<StateHeader>),

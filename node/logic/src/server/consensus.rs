@@ -1,12 +1,12 @@
 //! Drives the Raft core: feeds it messages and proposals, and passes on what comes out of it.
 
-use super::Server;
-use super::calls::reads::Readiness;
+use super::calls::reads::{Readiness, read_time};
 use super::frames::Unhandled;
 use super::io::Action;
 use super::log::replication;
-use super::log::window::MIN_LAG;
+use super::members::catch_up::MIN_LAG;
 use super::members::upgrade::Cluster;
+use super::{Leadership, Server};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::snapshot::StateHeader;
@@ -17,7 +17,6 @@ use crate::proto::message::PeerMessage;
 use little_raft::{Body, Hint, LogId, ReplicaID};
 use rand::RngExt;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Restores the core from the WAL. The core treats everything up to `commit` as already applied, so
@@ -78,13 +77,26 @@ impl Server {
         if is_append && message.term == self.raft.term && self.wal.is_stalled(self.now.monotonic) {
             return Ok(());
         }
-        let Some(mut message) = self.hold_back_snapshot(message)? else { return Ok(()) };
+        let Some(message) = self.hold_back_snapshot(message)? else { return Ok(()) };
         // Once we hold one Append, later ones have to queue behind it.
-        if !self.held_appends.is_empty() || !self.has_room_for_entries() {
-            message = self.held_appends.hold(message, self.windows.limit(), &self.raft);
+        let is_backed_up = !self.held_appends.is_empty() || !self.has_room_for_entries();
+        if is_backed_up && is_append {
+            self.defer_append(message);
+        } else {
+            self.step(message);
         }
-        self.step(message);
         Ok(())
+    }
+
+    /// Keeps the entries of an Append for later, and lets the core answer a heartbeat in its place.
+    fn defer_append(&mut self, append: RaftMessage) {
+        self.held_appends.drop_terms_before(append.term);
+        if self.held_appends.is_empty() && replication::is_urgent(&append, &self.raft) {
+            return self.step(append);
+        }
+        let Some(heartbeat) = replication::heartbeat_for(&append, &self.raft) else { return };
+        self.held_appends.push(append, self.windows.limit());
+        self.step(heartbeat);
     }
 
     /// Whether our applier, our disk and compaction are keeping up, so that we can accept more
@@ -117,7 +129,8 @@ impl Server {
     }
 
     pub(super) fn send_to_peer(&mut self, message: RaftMessage) {
-        if self.resignation.abstains(self.now.monotonic) && replication::is_request(&message) {
+        let abstains = self.resignation.abstains(self.now.monotonic, &self.config.timeouts);
+        if abstains && replication::is_request(&message) {
             return;
         }
         if let Some(connection) = self.peers.connection_to(message.to_id) {
@@ -165,19 +178,19 @@ impl Server {
     /// Checks whether the leader, the term or our connection to the leader has changed. If so, the
     /// requests that depended on the old one have to start over.
     pub(super) fn handle_leader_change(&mut self) {
-        let (previous, _) = self.schedule.leadership;
-        let leadership = (self.leader(), self.raft.term);
+        let previous = self.leadership;
+        let leadership = Leadership { leader: self.leader(), term: self.raft.term };
         let through = self.leader().and_then(|leader| self.peers.connection_to(leader));
-        let is_new = self.schedule.leadership != leadership;
+        let is_new = leadership != previous;
         if is_new || self.forwarder.leader_connection() != through {
             self.forwarder.set_leader(through, &mut self.io);
             self.reads.abandon(&mut self.io);
         }
         if is_new {
-            self.schedule.leadership = leadership;
-            self.schedule.has_had_leader |= self.leader().is_some();
+            self.leadership = leadership;
+            self.has_had_leader |= self.leader().is_some();
             self.schedule.tick_at = Duration::ZERO;
-            if previous == Some(self.raft.id) {
+            if previous.leader == Some(self.raft.id) {
                 self.proposals.abandon(&mut self.io);
                 self.upgrade.abandon();
                 self.io.push(Action::Apply(Task::RetryQueries));
@@ -207,13 +220,13 @@ impl Server {
         // and then share one entry and one round of heartbeats. If commands are still pouring in,
         // we leave the entry open and ask to be polled again at once.
         if self.wal.admits_entries(now) {
-            self.schedule.is_busy = self.proposals.poll_growth();
-            if !self.schedule.is_busy {
+            self.schedule.polls_again = self.proposals.poll_growth();
+            if !self.schedule.polls_again {
                 self.propose();
             }
             if self.leads() && self.reads.has_new() {
                 let time = self.clock.advance(self.now, &self.raft, &self.rosters);
-                self.reads.begin(time, &mut self.raft);
+                self.reads.begin(read_time(time, &self.raft), &mut self.raft);
             }
         }
 
@@ -245,10 +258,7 @@ impl Server {
 
         // Publish a new membership before we release any reads, so that a program which reads and
         // then looks at the status never finds older members there.
-        if !Arc::ptr_eq(&self.schedule.membership, self.raft.log.membership()) {
-            self.schedule.membership = self.raft.log.membership().clone();
-            self.publish();
-        }
+        self.publish_new_membership();
         if let Some(leader) = self.forwarder.leader_connection() {
             self.reads.ask(leader, &mut self.io);
         }
@@ -263,7 +273,8 @@ impl Server {
             } else {
                 Readiness::Ready
             };
-            self.reads.poll(now, &self.raft, readiness, &mut self.backups, &mut self.io);
+            self.reads.poll_confirmed(now, &self.raft, &mut self.io);
+            self.reads.release(&self.raft, readiness, &mut self.backups, &mut self.io);
         }
     }
 
@@ -274,9 +285,8 @@ impl Server {
         }
     }
 
-    /// Queues the committed entry at `index` for the applier. While we load the state, entries
-    /// are free: they are not charged to the budget.
-    pub(super) fn apply(&mut self, index: usize, is_free: bool) {
+    /// Queues the committed entry at `index` for the applier.
+    pub(super) fn apply(&mut self, index: usize, is_loading: bool) {
         let Some(entry) = self.raft.log.entry(index) else { return };
         let id = LogId { term: entry.term, index };
         // An entry has at most one batch. One that only changes the membership has none.
@@ -284,7 +294,7 @@ impl Server {
         self.compaction.count(batch.commands.len());
         self.divergence.count(batch.commands.len());
         let metrics = &self.shared.metrics;
-        self.proposals.apply(self.now.monotonic, id, batch, is_free, metrics, &mut self.io);
+        self.proposals.apply(self.now.monotonic, id, batch, is_loading, metrics, &mut self.io);
     }
 
     /// The leader's periodic work: upgrades, the cluster time and timers.
@@ -304,11 +314,7 @@ impl Server {
         // Advance the time even when we are idle. Heartbeats carry it, and the next leader
         // continues from the latest one that it has seen.
         let time = self.clock.advance(self.now, raft, rosters);
-        if self.schedule.timer.is_some_and(|timer| timer <= time)
-            && self.schedule.timer_entries.fire_if_due(now, timeouts.propose_again)
-        {
-            proposals.force();
-        }
+        self.next_timer.tick(now, time, timeouts, proposals);
     }
 
     pub(super) fn handle_state_header(&mut self, header: StateHeader) {

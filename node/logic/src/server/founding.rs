@@ -189,6 +189,7 @@ impl Server {
             self.metadata.join(Identity::clone(identity));
         } else {
             let messages = self.wal.persisted(self.now.monotonic, &mut self.raft);
+            self.wal.adapt_election_timeout(self.now.monotonic, &mut self.raft);
             self.route(messages);
         }
     }

@@ -35,8 +35,8 @@ pub struct Received {
     pub limit: usize,
     /// The other side has sent its handshake.
     pub is_known: bool,
-    /// The other side is a member of this cluster.
-    pub is_member: bool,
+    /// The other side is a node of this cluster to which we have a route.
+    pub is_routed: bool,
 }
 
 /// Why a frame was not handled.
@@ -80,16 +80,16 @@ impl Server {
             self.io.close(connection);
             self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
         }
-        let is_member = party == Party::Peer && self.peers.is_routed(connection);
-        // We always keep reading from members. For anybody else, a paused or malformed frame stops
+        let is_routed = party == Party::Peer && self.peers.is_routed(connection);
+        // We always keep reading from a route. For anybody else, a paused or malformed frame stops
         // the input.
-        let limit = if is_member { usize::MAX } else { result.unwrap_or(0) };
-        Received { used, limit, is_known: party != Party::Unknown, is_member }
+        let limit = if is_routed { usize::MAX } else { result.unwrap_or(0) };
+        Received { used, limit, is_known: party != Party::Unknown, is_routed }
     }
 
-    /// The cluster member at the other end of a connection, if any.
-    pub fn member_at(&self, connection: ConnectionID) -> Option<NodeID> {
-        self.peers.member_at(connection)
+    /// The node at the other end of a connection, if we have a route to it.
+    pub fn routed_node(&self, connection: ConnectionID) -> Option<NodeID> {
+        self.peers.routed_node(connection)
     }
 
     fn handle_frames(

@@ -156,6 +156,30 @@ pub enum Purpose {
     Backup(Origin),
 }
 
+/// The component that has sent a request to a peer. The top two bits of the tag name it, so that the
+/// reply finds its way back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Requester {
+    Forwarder = 0,
+    Reads = 1,
+    Download = 2,
+}
+
+impl Requester {
+    /// The tag of this component's request with the given number.
+    pub(crate) fn tag(self, number: u64) -> u64 {
+        ((self as u64) << 62) | number
+    }
+
+    pub(crate) fn of(tag: u64) -> Requester {
+        match tag >> 62 {
+            0 => Requester::Forwarder,
+            1 => Requester::Reads,
+            _ => Requester::Download,
+        }
+    }
+}
+
 /// Who is at the other end of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Party {

@@ -16,6 +16,7 @@ use super::log::replication::last_queued;
 use super::members::admin::Admin;
 use super::members::bootstrap;
 use super::members::in_place;
+use super::members::peers::Witness;
 use super::{Phase, Server};
 use crate::error::{Error, ErrorKind};
 use crate::logging::trace_rule;
@@ -105,7 +106,8 @@ impl Server {
     /// our data directory is an old copy.
     pub(super) fn poll_peers(&mut self) {
         let now = self.now.monotonic;
-        if let Some(node) = self.peers.poll(now, &self.config, &mut self.metadata, &mut self.io) {
+        let polled = self.peers.poll(now, &self.config, &mut self.metadata, &mut self.io);
+        if let Err(Witness { node }) = polled {
             return self.stop_as_stale(&format!("node {node} has seen a later incarnation of it"));
         }
         self.metadata.persist(&mut self.io);
@@ -129,14 +131,9 @@ impl Server {
         if self.is_committed_member() {
             self.metadata.set_joined();
         }
-        if !self.leads() {
-            return;
-        }
-        // Most obstacles go away by themselves within a moment, and are not worth a warning.
-        match self.admin().tick() {
-            None => self.schedule.unobstructed_at = now,
-            Some(_) if now - self.schedule.unobstructed_at <= self.config.timeouts.request => {}
-            Some(obstacle) => self.schedule.obstacles.remind(now, &obstacle),
+        if self.leads() {
+            let obstacle = self.admin().tick();
+            self.obstacles.report(now, obstacle, self.config.timeouts.request);
         }
     }
 
@@ -169,7 +166,7 @@ impl Server {
             Phase::Empty(_) => self.join_or_wait(),
             // Restoring an old backup must never stop a cluster that is running, so only nodes that
             // have had no leader since they started give way.
-            Phase::InCluster if !self.schedule.has_had_leader && self.peers.leader().is_none() => {
+            Phase::InCluster if !self.has_had_leader && self.peers.leader().is_none() => {
                 if let Some(successor) = self.find_successor() {
                     self.phase = Phase::Superseded(successor.identity.node);
                 }

@@ -49,20 +49,21 @@ use crate::time::{Interval, Now, Warning};
 use calls::admission::Admission;
 use calls::clock::Clock;
 use calls::forwarder::Forwarder;
+use calls::next_timer::NextTimer;
 use calls::proposals::Proposals;
-use calls::reads::{READ_TAG, Read, Reads};
+use calls::reads::{Read, Reads};
 use consensus::load_raft;
 use frames::Unhandled;
 use health::divergence::Divergence;
 use health::resignation::Resignation;
 use health::status::{Meters, Publisher};
 use health::watchdog::Watchdog;
-use io::{Action, Event, Outbox};
-use little_raft::{Membership, ReplicaID, Term};
+use io::{Action, Event, Outbox, Purpose, Requester};
+use little_raft::{ReplicaID, Term};
 use log::archive::Archive;
 use log::backups::Backups;
 use log::compaction::Compaction;
-use log::download::{Download, FETCH_TAG};
+use log::download::Download;
 use log::files::Files;
 use log::loader::Loader;
 use log::replication::HeldAppends;
@@ -71,6 +72,7 @@ use log::space::Space;
 use log::transfers::Transfers;
 use log::wal::Wal;
 use log::window::Windows;
+use members::admin::Obstacles;
 use members::bootstrap::Bootstrap;
 use members::catch_up::CatchUp;
 use members::identity::{MetadataKeeper, check_same_cluster};
@@ -81,7 +83,6 @@ use members::upload::Upload;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use std::cmp::max_by_key;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// A node, as a state machine.
@@ -94,6 +95,10 @@ pub struct Server {
     shared: Shared,
     phase: Phase,
     raft: NodeRaft,
+    /// The leadership that the components were last told about.
+    leadership: Leadership,
+    /// Whether this node has known a leader at any time since it started.
+    has_had_leader: bool,
     wal: Wal,
     windows: Windows,
     held_appends: HeldAppends,
@@ -105,6 +110,7 @@ pub struct Server {
     upload: Upload,
     catch_up: CatchUp,
     progress_check: ProgressCheck,
+    obstacles: Obstacles,
     resignation: Resignation,
     admission: Admission,
     proposals: Proposals,
@@ -121,6 +127,7 @@ pub struct Server {
     divergence: Divergence,
     upgrade: Upgrade,
     clock: Clock,
+    next_timer: NextTimer,
     watchdog: Watchdog,
     meters: Meters,
     publisher: Publisher,
@@ -146,25 +153,20 @@ enum Phase {
     Stopped,
 }
 
-/// The timers and the bookkeeping that belong to no single component.
+/// A term and its leader, as far as this node knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Leadership {
+    leader: Option<ReplicaID>,
+    term: Term,
+}
+
+/// When the wiring does its own periodic work.
 #[derive(Debug, Default)]
 struct Schedule {
     tick_at: Duration,
     /// True if the next poll must follow immediately, because we are holding an entry open for more
     /// commands or have just resumed a connection.
-    is_busy: bool,
-    /// The leader and the term at the previous poll.
-    leadership: (Option<ReplicaID>, Term),
-    /// Whether this node has known a leader at any time since it started.
-    has_had_leader: bool,
-    /// The membership that was last published.
-    membership: Arc<Membership>,
-    /// The cluster time at which the state's next timer is due. Timers only fire when an entry is
-    /// applied, so the leader appends an empty one then.
-    timer: Option<u64>,
-    /// Rate-limits those empty entries, so that we don't propose one on every tick until the first
-    /// has been applied.
-    timer_entries: Interval,
+    polls_again: bool,
     /// When we were asked to shut down.
     shutdown_at: Option<Duration>,
     /// Rate-limits the signs of life that we send while a long Append is arriving.
@@ -173,15 +175,8 @@ struct Schedule {
     persisting: Interval,
     /// Rate-limits the handshakes that tell throttled clients that this node is alive.
     pings: Interval,
-    /// The last tick at which nothing was holding up a promotion or an auto-join.
-    unobstructed_at: Duration,
-    /// Rate-limits the warning about whatever is holding up a promotion or an auto-join.
-    obstacles: Warning,
     /// Rate-limits the warnings about connections that violate the protocol.
     malformed: Warning,
-    /// Rate-limits the warnings that this node is not serving, or that a peer runs a different
-    /// engine.
-    notices: Warning,
 }
 
 impl Server {
@@ -217,6 +212,8 @@ impl Server {
                 Some(_) => Phase::InCluster,
                 None => Phase::Empty("is empty".into()),
             },
+            leadership: Leadership::default(),
+            has_had_leader: false,
             wal: Wal::new(config.timeouts, &raft),
             // The window is half of what a follower accepts, so that it can apply one half while
             // the other arrives.
@@ -229,6 +226,7 @@ impl Server {
             upload: Upload::default(),
             catch_up: CatchUp::new(config.timeouts),
             progress_check: ProgressCheck::default(),
+            obstacles: Obstacles::default(),
             resignation: Resignation::default(),
             admission: Admission::new(shared.budget.clone()),
             proposals: Proposals::new(shared.budget.clone()),
@@ -247,6 +245,7 @@ impl Server {
             divergence: Divergence::new(&config, shared.progress.clone()),
             upgrade: Upgrade::new(program),
             clock: Clock::default(),
+            next_timer: NextTimer::default(),
             watchdog: Watchdog::new(stored.crashed_in),
             meters: Meters::default(),
             publisher: Publisher::default(),
@@ -278,7 +277,7 @@ impl Server {
 
     /// When [`poll`](Self::poll) must be called next, on the monotonic clock.
     pub fn deadline(&self) -> Duration {
-        if self.schedule.is_busy {
+        if self.schedule.polls_again {
             return Duration::ZERO;
         }
         let deadline = self.schedule.tick_at.min(self.peers.deadline());
@@ -336,13 +335,11 @@ impl Server {
     fn handle_report(&mut self, report: Report) {
         match report {
             Report::Replies(replies) => self.deliver_replies(replies),
-            Report::Checkpoint(stored) => self.handle_checkpoint(stored),
+            Report::Checkpoint(last) => self.compaction.written(Ok(self.snapshot(last, None))),
+            Report::NeedsSnapshot => self.io.push(Action::WriteSnapshot(Purpose::Checkpoint)),
             Report::Header(header) => self.handle_state_header(*header),
             Report::Verdict(verdict) => self.upgrade.set_verdict(verdict),
-            Report::Timer(timer) => {
-                self.schedule.timer = timer;
-                self.schedule.timer_entries = Interval::default();
-            }
+            Report::Timer(due_at) => self.next_timer = NextTimer::new(due_at),
             Report::Digest(digest) => self.report_digest(digest),
         }
     }
@@ -360,19 +357,7 @@ impl Server {
             Kind::Handshake => self.handle_handshake(connection, frame)?,
             Kind::Raft => self.handle_raft(connection, frame.decode()?)?,
             Kind::Peer => self.handle_peer_message(connection, frame.decode()?),
-            // Three components send requests, and the top two bits of the tag say whose reply this is.
-            // Only the forwarder may send one to a node that is not a member.
-            Kind::Reply | Kind::Result if self.forwarder.awaits(origin) => {
-                self.forwarder.handle_reply(frame, &mut self.io);
-            }
-            Kind::Reply if !self.peers.is_routed(connection) => {}
-            Kind::Reply if frame.tag & FETCH_TAG != 0 => {
-                self.download.handle_reply(now, frame, &mut self.io);
-            }
-            Kind::Reply if frame.tag & READ_TAG != 0 => {
-                self.reads.handle_reply(now, frame, &mut self.io);
-            }
-            Kind::Reply | Kind::Result => {}
+            Kind::Reply | Kind::Result => self.handle_reply(origin, frame),
             Kind::Command => self.handle_command(origin, party, frame)?,
             Kind::Query => self.handle_query(origin, party, frame)?,
             Kind::ReadIndex if self.leads() && self.peers.is_routed(connection) => {
@@ -389,6 +374,23 @@ impl Server {
             Kind::Backup => self.handle_backup(origin, frame.decode()?),
         }
         Ok(())
+    }
+
+    /// Takes a reply to the component that has asked. Only the forwarder also asks nodes to which we
+    /// have no route.
+    fn handle_reply(&mut self, origin: Origin, frame: Frame<'_>) {
+        let now = self.now.monotonic;
+        let is_trusted = frame.kind == Kind::Reply && self.peers.is_routed(origin.connection);
+        match Requester::of(frame.tag) {
+            Requester::Forwarder if self.forwarder.awaits(origin) => {
+                self.forwarder.handle_reply(frame, &mut self.io);
+            }
+            Requester::Reads if is_trusted => self.reads.handle_reply(now, frame, &mut self.io),
+            Requester::Download if is_trusted => {
+                self.download.handle_reply(now, frame, &mut self.io);
+            }
+            _ => {}
+        }
     }
 
     /// Apart from `Subscribe`, a message only counts if it arrives on a connection that we dialed
@@ -427,12 +429,12 @@ impl Server {
         if !matches!(self.phase, Phase::Stopped) {
             self.poll_peers();
         }
-        self.schedule.is_busy = false;
+        self.schedule.polls_again = false;
         if self.is_in_cluster() {
             self.replicate();
         }
         if !matches!(self.phase, Phase::Stopped) {
-            self.schedule.is_busy |= self.admission.poll(&mut self.io);
+            self.schedule.polls_again |= self.admission.poll(&mut self.io);
         }
         self.io.take_actions()
     }
@@ -461,7 +463,7 @@ impl Server {
         self.forwarder.tick(&mut self.io);
         self.tick_slow_disk();
         self.tick_membership();
-        self.windows.tick(now, self.config.timeouts.max_election, &mut self.raft);
+        self.catch_up.adapt_allowed_lag(now, &mut self.raft);
         self.tick_divergence();
         self.tick_space();
         self.tick_archive();

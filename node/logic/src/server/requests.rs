@@ -19,7 +19,6 @@ use crate::fsm::tasks::{InProcessRead, PendingQuery, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin, check_length};
 use crate::proto::log::{Command, check_key};
 use crate::proto::message::{Consistency, Query, ReadPoint};
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -61,24 +60,28 @@ impl Server {
             // applier, the divergence check and compaction will make room.
             self.io.retry([origin]);
         } else {
-            // If our program cannot decode the call, we log a `Refuse` in its place. We cannot just
-            // reply, because an earlier leader may have proposed this same call, and only the
-            // client's session knows whether that one ran.
-            let refusal = call.and_then(|call| self.upgrade.refusal(call, previous));
-            let bytes = match (refusal, command) {
-                (Some(refusal), _) => Cow::Owned(refusal),
-                (None, Command::KeyedCall { mut key, call }) => {
-                    key.must_be_known = self.shared.limits.keys_are_full();
-                    Cow::Owned(Command::KeyedCall { key, call }.to_bytes(previous))
-                }
-                (None, _) => Cow::Borrowed(frame.body),
-            };
+            let replacement = self.replacement_for(command, previous);
+            let bytes = replacement.as_deref().unwrap_or(frame.body);
             if !self.proposals.has_capacity_for(bytes.len()) {
                 self.propose();
             }
-            self.proposals.add(origin, party, &bytes, result_bytes);
+            self.proposals.add(origin, party, bytes, result_bytes);
         }
         Ok(())
+    }
+
+    /// What the leader logs in place of a client's command, or `None` if it logs that as it is.
+    fn replacement_for(&self, command: Command<'_>, previous: u64) -> Option<Vec<u8>> {
+        // If our program cannot decode the call, we log a `Refuse`. We cannot just reply, because
+        // an earlier leader may have proposed this same call, and only the client's session knows
+        // whether that one ran.
+        let refusal = command.call().and_then(|call| self.upgrade.refusal(call, previous));
+        if refusal.is_some() {
+            return refusal;
+        }
+        let Command::KeyedCall { mut key, call } = command else { return None };
+        key.must_be_known = self.shared.limits.keys_are_full();
+        Some(Command::KeyedCall { key, call }.to_bytes(previous))
     }
 
     /// Whether the commands of clients have to wait for the divergence check or for compaction.

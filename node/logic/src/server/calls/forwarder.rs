@@ -11,7 +11,7 @@
 
 use crate::budget::Reservation;
 use crate::proto::frame::{Code, ConnectionID, Frame, LOST_WHILE_RUNNING, Origin, write_frame};
-use crate::server::io::{Outbox, Party};
+use crate::server::io::{Outbox, Party, Requester};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub(crate) struct Forwarder {
     through: Option<ConnectionID>,
     /// The requests that are waiting for a reply, keyed by the tag that we gave them.
     in_flight: BTreeMap<u64, Forwarded>,
-    latest_tag: u64,
+    requests: u64,
 }
 
 #[derive(Debug)]
@@ -64,8 +64,8 @@ impl Forwarder {
             Some(through) if is_from_client && !io.is_congested(through) => through,
             _ => return io.reply(origin, Code::NoLeader, ""),
         };
-        self.latest_tag += 1;
-        let tag = self.latest_tag;
+        self.requests += 1;
+        let tag = Requester::Forwarder.tag(self.requests);
         self.in_flight.insert(tag, Forwarded { origin, through, reservations, is_running: false });
         io.write(through, |to| write_frame(to, frame.kind, tag, |to| to.extend(frame.body)));
     }

@@ -138,10 +138,10 @@ impl Proposals {
     /// are not charged to the budget. They could fill it, and the cluster may need this node to
     /// accept new entries in the meantime.
     pub(crate) fn apply(
-        &mut self, now: Duration, id: LogId, batch: Batch, is_free: bool, metrics: &Metrics,
+        &mut self, now: Duration, id: LogId, batch: Batch, is_loading: bool, metrics: &Metrics,
         io: &mut Outbox,
     ) {
-        let bytes = if is_free { 0 } else { batch.commands.len() + ENTRY_OVERHEAD as usize };
+        let bytes = if is_loading { 0 } else { batch.commands.len() + ENTRY_OVERHEAD as usize };
         let (origins, reservations) = match self.in_flight.remove(&id) {
             Some(Proposed { at, origins, reservations }) => {
                 metrics.commit_seconds.record(now - at);

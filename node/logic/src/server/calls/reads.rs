@@ -17,7 +17,7 @@ use crate::fsm::tasks::{InProcessRead, PendingQuery, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_value};
 use crate::proto::log::NodeRaft;
 use crate::proto::message::ReadPoint;
-use crate::server::io::{Action, Outbox};
+use crate::server::io::{Action, Outbox, Requester};
 use crate::server::log::backups::Backups;
 use crate::server::log::replication::last_queued;
 use little_raft::{Index, ReadState, Role};
@@ -25,10 +25,6 @@ use little_raft_sans_io::ReadIndex;
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
-
-/// This bit is set in the tag of a request for a [`ReadPoint`], so that we recognize the reply. The
-/// other bits are a counter.
-pub(crate) const READ_TAG: u64 = 1 << 62;
 
 /// A request that has to wait until the state is fresh enough.
 #[derive(Debug)]
@@ -59,13 +55,20 @@ struct Pending {
     arrived_at: Duration,
 }
 
+/// The reads that one round of heartbeats confirms.
+#[derive(Debug, Default)]
+struct Round {
+    /// The cluster time at which they will run.
+    time: u64,
+    reads: Vec<Pending>,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     /// Linearizable reads for which no ReadIndex has begun.
     new: Vec<Pending>,
-    /// On the leader, the reads that are waiting for a quorum, and the cluster time at which they
-    /// will run.
-    unconfirmed: BTreeMap<ReadIndex, (u64, Vec<Pending>)>,
+    /// On the leader, the reads that are waiting for a quorum.
+    unconfirmed: BTreeMap<ReadIndex, Round>,
     /// On a follower, the reads that are waiting for the leader's reply. Only one request is in
     /// flight at a time.
     asked: Vec<Pending>,
@@ -121,14 +124,11 @@ impl Reads {
     /// On the leader, starts one ReadIndex for all new reads. Its heartbeats also tell a quorum the
     /// cluster time, so no later leader can go back to a time before these reads.
     pub(crate) fn begin(&mut self, time: u64, raft: &mut NodeRaft) {
-        // The reads don't wait for uncommitted writes, so they must not see a later time than those.
-        // Otherwise a read could find a lease expired, and a renewal ordered after it would succeed.
-        let time = first_uncommitted_time(raft).map_or(time, |first| first.min(time));
         // The core may give us a ReadIndex that earlier reads are still waiting for. The new reads
         // then join them, and all of them run at the later time.
-        let (latest, reads) = self.unconfirmed.entry(raft.read_index()).or_default();
-        *latest = time;
-        reads.append(&mut self.new);
+        let round = self.unconfirmed.entry(raft.read_index()).or_default();
+        round.time = time;
+        round.reads.append(&mut self.new);
     }
 
     /// On a follower, asks the leader for one [`ReadPoint`] that serves all new reads.
@@ -136,12 +136,13 @@ impl Reads {
         if self.asked.is_empty() && self.has_new() {
             self.asked = take(&mut self.new);
             self.requests += 1;
-            io.write(leader, |to| write_value(to, Kind::ReadIndex, READ_TAG | self.requests, &()));
+            let tag = Requester::Reads.tag(self.requests);
+            io.write(leader, |to| write_value(to, Kind::ReadIndex, tag, &()));
         }
     }
 
     pub(crate) fn handle_reply(&mut self, now: Duration, reply: Frame<'_>, io: &mut Outbox) {
-        if reply.tag != READ_TAG | self.requests {
+        if reply.tag != Requester::Reads.tag(self.requests) {
             return;
         }
         let point = match reply.reply() {
@@ -162,12 +163,9 @@ impl Reads {
         self.behind.entry(point.index).or_default().append(&mut reads);
     }
 
-    /// Hands the applier the reads that are confirmed, once it has been given all the entries that
-    /// they must see.
-    pub(crate) fn poll(
-        &mut self, now: Duration, raft: &NodeRaft, readiness: Readiness, backups: &mut Backups,
-        io: &mut Outbox,
-    ) {
+    /// On the leader, ends the rounds that a quorum has confirmed. Their reads go on to `behind`, or
+    /// get their reply if they don't need the state.
+    pub(crate) fn poll_confirmed(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) {
         while let Role::Leader { since, .. } = raft.role
             && let Some(first) = self.unconfirmed.first_entry()
             && raft.read_state(*first.key()) == Some(ReadState::Ready)
@@ -175,7 +173,7 @@ impl Reads {
             // A new leader's commit index may lag behind its predecessor's. The first entry of its
             // own term, at `since`, comes after everything that was committed before (thesis §6.4).
             let index = first.key().commit.max(since);
-            let (time, reads) = first.remove();
+            let Round { time, reads } = first.remove();
             let point = ReadPoint { index, time };
             let mut own = Vec::with_capacity(reads.len());
             for pending in reads {
@@ -187,6 +185,12 @@ impl Reads {
             }
             self.confirm(now, point, own);
         }
+    }
+
+    /// Hands the applier the reads for which it has been given all the entries that they must see.
+    pub(crate) fn release(
+        &mut self, raft: &NodeRaft, readiness: Readiness, backups: &mut Backups, io: &mut Outbox,
+    ) {
         let mut held = Vec::new();
         while let Some(first) = self.behind.first_entry()
             && *first.key() <= last_queued(raft)
@@ -206,7 +210,7 @@ impl Reads {
                         backups.begin(origin, io);
                         continue;
                     }
-                    // We have answered these above, because they don't need the state.
+                    // `poll_confirmed` has answered these.
                     Read::Follower(_) | Read::Admin(_) => continue,
                 };
                 io.push(action);
@@ -222,7 +226,7 @@ impl Reads {
     pub(crate) fn abandon(&mut self, io: &mut Outbox) {
         let mut reads = take(&mut self.new);
         reads.append(&mut self.asked);
-        reads.extend(take(&mut self.unconfirmed).into_values().flat_map(|(_, reads)| reads));
+        reads.extend(take(&mut self.unconfirmed).into_values().flat_map(|round| round.reads));
         self.begin_again(reads, io);
     }
 
@@ -243,7 +247,7 @@ impl Reads {
     pub(crate) fn tick(&mut self, now: Duration, timeout: Duration, io: &mut Outbox) {
         let is_late = |pending: &mut Pending| now - pending.arrived_at > timeout;
         let is_own = |pending: &mut Pending| matches!(pending.read, Read::InProcess(_));
-        let unconfirmed = self.unconfirmed.values_mut().map(|(_, reads)| reads);
+        let unconfirmed = self.unconfirmed.values_mut().map(|round| &mut round.reads);
         let mut late = Vec::new();
         for reads in [&mut self.new, &mut self.asked].into_iter().chain(unconfirmed) {
             late.extend(reads.extract_if(.., |pending| is_late(pending) && is_own(pending)));
@@ -256,6 +260,13 @@ impl Reads {
         }
         self.behind.retain(|_, reads| !reads.is_empty());
     }
+}
+
+/// The time for a read that begins at the cluster time `time`. It does not wait for uncommitted
+/// writes, so it must not see a later time than those. Otherwise it could find a lease expired, and
+/// a renewal ordered after it would succeed.
+pub(crate) fn read_time(time: u64, raft: &NodeRaft) -> u64 {
+    first_uncommitted_time(raft).map_or(time, |first| first.min(time))
 }
 
 /// On the leader, the time of the first entry that a read may miss if it begins now.

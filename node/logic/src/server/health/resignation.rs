@@ -24,7 +24,6 @@ use crate::server::Server;
 use crate::server::members::admin::transfer_leadership;
 use little_raft::Index;
 use std::mem::replace;
-use std::ops::Range;
 use std::time::Duration;
 
 /// By default, the patience grows to at most 80 s. That is twice as long as the watchdog lets a
@@ -46,14 +45,34 @@ pub(crate) struct Resignation {
     troubled_at: Duration,
     /// How often the patience has doubled.
     doublings: u32,
-    /// When we abstain after our latest resignation. Before that, we try to hand over.
-    abstention: Range<Duration>,
+    /// When we last resigned, unless another node has led since.
+    resigned_at: Option<Duration>,
+}
+
+/// See the diagram at the top of this file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    AsUsual,
+    HandingOver,
+    Abstaining,
 }
 
 impl Resignation {
+    fn stage(&self, now: Duration, timeouts: &Timeouts) -> Stage {
+        // The core abandons a transfer after one election timeout, so this allows two attempts.
+        let handover = 2 * timeouts.max_election;
+        // Followers wait for their disks before they campaign.
+        let abstention = timeouts.stalled_disk;
+        match self.resigned_at {
+            Some(at) if now < at + handover => Stage::HandingOver,
+            Some(at) if now < at + handover + abstention => Stage::Abstaining,
+            _ => Stage::AsUsual,
+        }
+    }
+
     /// Whether this node must send no heartbeats or entries, and ask for no votes.
-    pub(crate) fn abstains(&self, now: Duration) -> bool {
-        self.abstention.contains(&now)
+    pub(crate) fn abstains(&self, now: Duration, timeouts: &Timeouts) -> bool {
+        self.stage(now, timeouts) == Stage::Abstaining
     }
 
     fn resign_if_due(&mut self, now: Duration, timeouts: &Timeouts) {
@@ -63,10 +82,7 @@ impl Resignation {
         }
         warn!("this node is resigning as leader, because it has finished nothing for {patience:?}");
         self.doublings = MAX_DOUBLINGS.min(self.doublings + 1);
-        // The core abandons a transfer after one election timeout, so this allows two attempts.
-        let start = now + 2 * timeouts.max_election;
-        // Followers wait for their disks before they campaign.
-        self.abstention = start..start + timeouts.stalled_disk;
+        self.resigned_at = Some(now);
     }
 }
 
@@ -93,13 +109,13 @@ impl Server {
             resignation.doublings = 0;
         }
         if is_replaced {
-            resignation.abstention = Range::default();
+            resignation.resigned_at = None;
         }
-        if !can_resign || now < resignation.abstention.end {
+        if !can_resign || resignation.stage(now, &config.timeouts) != Stage::AsUsual {
             resignation.out_of_office_at = now;
         }
         resignation.resign_if_due(now, &config.timeouts);
-        if now < resignation.abstention.start {
+        if resignation.stage(now, &config.timeouts) == Stage::HandingOver {
             transfer_leadership(&mut self.raft, &self.peers);
         }
     }

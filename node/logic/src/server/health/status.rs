@@ -12,9 +12,11 @@ use crate::proto::status::{
 use crate::server::io::{Action, Outbox};
 use crate::server::members::in_place;
 use crate::server::{Phase, Server};
-use little_raft::{ReplicaID, Role};
+use crate::time::Warning;
+use little_raft::{Membership, ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// What was last published to the program and to the clients.
@@ -24,6 +26,9 @@ pub(crate) struct Publisher {
     server_info: ServerInfo,
     /// Peers that have stopped, and why.
     stopped: BTreeMap<NodeID, String>,
+    membership: Arc<Membership>,
+    /// Rate-limits the warnings that this node is not serving, or that a peer runs another engine.
+    notices: Warning,
 }
 
 impl Publisher {
@@ -266,13 +271,16 @@ impl Server {
         self.publisher.publish(status, info, &self.shared.metrics, &mut self.io);
     }
 
-    fn current_status(&self) -> NodeStatus {
-        let Server { raft, rosters, peers, catch_up, compaction, meters, .. } = self;
-        let now = self.now.monotonic;
-        let leader = self.leader().and_then(|leader| match rosters.get(leader) {
-            Some(member) => Some(member.node),
-            None => peers.info(leader).map(|peer| peer.identity.node),
-        });
+    pub(crate) fn publish_new_membership(&mut self) {
+        if !Arc::ptr_eq(&self.publisher.membership, self.raft.log.membership()) {
+            self.publisher.membership = self.raft.log.membership().clone();
+            self.publish();
+        }
+    }
+
+    /// Why this node is not serving, if the operator has to act. The text completes "node 1 ...".
+    fn notice(&self, leader: Option<NodeID>) -> Option<String> {
+        let Server { raft, peers, .. } = self;
         // A removed node may never receive the entry that removes it, so we go by the leader's
         // handshake rather than our own log.
         let is_removed = peers.leader().is_some_and(|it| !it.members.contains_key(&raft.id));
@@ -285,7 +293,7 @@ impl Server {
             None => in_place::waiting_for(&self.config, raft, peers),
             Some(_) => None,
         };
-        let notice = match &self.phase {
+        match &self.phase {
             Phase::Empty(notice) => Some(notice.clone()),
             Phase::Superseded(node) => Some(format!(
                 "is not voting or serving clients, because node {node} belongs to a newer cluster \
@@ -307,7 +315,16 @@ impl Server {
                 self.config.address()
             )),
             _ => self.upgrade.notice(),
-        };
+        }
+    }
+
+    fn current_status(&self) -> NodeStatus {
+        let Server { raft, rosters, peers, catch_up, compaction, meters, .. } = self;
+        let now = self.now.monotonic;
+        let leader = self.leader().and_then(|leader| match rosters.get(leader) {
+            Some(member) => Some(member.node),
+            None => peers.info(leader).map(|peer| peer.identity.node),
+        });
         let stalled_wal =
             self.wal.is_stalled(now).then(|| CallSite::thread("WAL", raft.log.durable + 1));
         let max_skew = self.config.timeouts.max_clock_skew;
@@ -329,7 +346,7 @@ impl Server {
             is_current: self.shared.is_current() && self.is_in_cluster(),
             // Until a new replica has the entry that adds it, `members` shows the one that it replaces.
             is_caught_up: catch_up.is_close(now, raft.id) && rosters.get(raft.id).is_some(),
-            notice,
+            notice: self.notice(leader),
             engine: self.upgrade.program.engine.map(String::from),
             // A stuck divergence check also blocks compaction, so we report it in the same field.
             snapshot_error: compaction.alert().or_else(|| self.divergence.alert()),
@@ -352,17 +369,17 @@ impl Server {
     /// if a peer runs a different engine.
     pub(crate) fn repeat_notice(&mut self) {
         let now = self.now.monotonic;
-        if let Some(notice) = &self.publisher.status().notice
+        if let Some(notice) = &self.publisher.status.notice
             && now > self.config.timeouts.peer_silence
         {
-            self.schedule.notices.remind(now, &format!("this node {notice}"));
+            self.publisher.notices.remind(now, &format!("this node {notice}"));
         }
-        let status = self.publisher.status();
+        let status = &self.publisher.status;
         for peer in self.peers.inbound() {
             if let Some(text) =
                 describe_other_engine(peer.identity.node, peer.engine.as_deref(), status)
             {
-                self.schedule.notices.remind(now, &text);
+                self.publisher.notices.remind(now, &text);
             }
         }
     }

@@ -41,7 +41,7 @@ use crate::config::Config;
 use crate::fsm::tasks::Task;
 use crate::proto::log::{ENTRY_OVERHEAD, NodeRaft, NodeSnapshot, SnapshotFile, SnapshotHeader};
 use crate::server::Server;
-use crate::server::io::{Action, Outbox, Purpose};
+use crate::server::io::{Action, Outbox};
 use crate::time::Interval;
 use little_raft::{Index, LogId};
 use rand::{Rng, RngExt};
@@ -241,15 +241,6 @@ impl Server {
         let roster = self.rosters.at(last.index).cloned().unwrap_or_default();
         let data = SnapshotHeader::new(file, roster);
         NodeSnapshot { last_included_index: last.index, last_included_term: last.term, data }
-    }
-
-    /// The applier's answer to `Task::Checkpoint`. `stored` is the last entry that a durable state
-    /// has stored, or `None` if the state is in memory, in which case we must write a snapshot.
-    pub(crate) fn handle_checkpoint(&mut self, stored: Option<LogId>) {
-        match stored {
-            Some(last) => self.compaction.written(Ok(self.snapshot(last, None))),
-            None => self.io.push(Action::WriteSnapshot(Purpose::Checkpoint)),
-        }
     }
 
     /// Takes the next step of the diagram at the top of this file, if it is due.

@@ -19,16 +19,13 @@ use crate::proto::log::{NodeRaft, RaftMessage, SnapshotFile};
 use crate::proto::message::Fetch;
 use crate::proto::status::in_bytes;
 use crate::server::Server;
-use crate::server::io::{Action, Outbox};
+use crate::server::io::{Action, Outbox, Requester};
 use crate::time::Warning;
 use little_raft::Body;
 use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
 use std::time::Duration;
 
-/// This bit is set in the tag of a request for a chunk, so that we recognize the reply. The other
-/// bits are a counter.
-pub(crate) const FETCH_TAG: u64 = 1 << 63;
 /// The most chunks that a follower may ask for at once. With chunks of 1 MB, this fills a link of
 /// 1 Gbit/s at a round trip of 100 ms.
 pub(crate) const MAX_CHUNKS: usize = 16;
@@ -59,10 +56,7 @@ struct Active {
     message: RaftMessage,
     file: SnapshotFile,
     connection: ConnectionID,
-    /// Whether we have asked the disk how much of the file it has.
-    has_begun: bool,
-    /// The offset up to which the file has arrived, once the disk has told us where to resume.
-    offset: Option<u64>,
+    stage: Stage,
     /// What has arrived while the disk was busy.
     unstored: Vec<u8>,
     /// The tag of each request in flight and when it was sent, the oldest first.
@@ -75,6 +69,16 @@ struct Active {
     /// How many requests may be in flight.
     window: usize,
     fastest_reply: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// The disk may still be storing a chunk of a download that we have abandoned.
+    WaitingForDisk,
+    /// We have asked the disk how much of the file it already has.
+    Resuming,
+    /// The file has arrived up to this offset, which may be ahead of the disk.
+    Fetching { arrived: u64 },
 }
 
 impl Download {
@@ -133,8 +137,7 @@ impl Download {
             message,
             file,
             connection,
-            has_begun: false,
-            offset: None,
+            stage: Stage::WaitingForDisk,
             unstored: Vec::new(),
             requests: VecDeque::new(),
             chunk_size: 0,
@@ -144,17 +147,33 @@ impl Download {
         });
     }
 
-    /// Hands the disk what has arrived, and asks for as many chunks as the window allows.
     fn advance(&mut self, now: Duration, io: &mut Outbox) {
-        let Some(active) = &mut self.active else { return };
-        // An empty chunk asks the disk how much it has.
-        if self.storing_since.is_none() && (!active.has_begun || !active.unstored.is_empty()) {
-            self.storing_since = Some(now);
-            active.has_begun = true;
-            let chunk = take(&mut active.unstored);
-            io.push(Action::StoreChunk { file: active.file.clone(), chunk, is_upload: false });
+        if self.storing_since.is_none() {
+            self.store(now, io);
         }
-        let Some(arrived) = active.offset else { return };
+        self.request_chunks(now, io);
+    }
+
+    /// Hands the idle disk what has arrived.
+    fn store(&mut self, now: Duration, io: &mut Outbox) {
+        let Some(active) = &mut self.active else { return };
+        let chunk = match active.stage {
+            // An empty chunk asks the disk how much it has.
+            Stage::WaitingForDisk => {
+                active.stage = Stage::Resuming;
+                Vec::new()
+            }
+            Stage::Fetching { .. } if !active.unstored.is_empty() => take(&mut active.unstored),
+            Stage::Fetching { .. } | Stage::Resuming => return,
+        };
+        self.storing_since = Some(now);
+        io.push(Action::StoreChunk { file: active.file.clone(), chunk, is_upload: false });
+    }
+
+    /// Asks for as many chunks as the window allows.
+    fn request_chunks(&mut self, now: Duration, io: &mut Outbox) {
+        let Some(active) = &mut self.active else { return };
+        let Stage::Fetching { arrived } = active.stage else { return };
         while active.requests.len() < active.window {
             let in_flight = active.requests.len() as u64 * active.chunk_size;
             let offset = arrived + in_flight;
@@ -164,7 +183,7 @@ impl Download {
                 break;
             }
             self.fetches += 1;
-            let tag = FETCH_TAG | self.fetches;
+            let tag = Requester::Download.tag(self.fetches);
             let fetch = Fetch { name: &active.file.name, offset };
             io.write(active.connection, |to| write_value(to, Kind::Fetch, tag, &fetch));
             active.requests.push_back((tag, now));
@@ -201,18 +220,19 @@ impl Download {
     ) -> Option<RaftMessage> {
         debug_assert!(self.storing_since.is_some(), "nobody asked the disk to store a chunk");
         self.storing_since = None;
-        // If the active download has not asked the disk for anything yet, this result belongs to an
-        // earlier one that we have abandoned.
-        if let Some(active) = self.active.as_mut().filter(|active| active.has_begun) {
+        if let Some(active) = &mut self.active
+            && active.stage != Stage::WaitingForDisk
+        {
             self.error = None;
             match result {
                 Ok(size) if size >= active.file.size => {
                     info!("fetched the snapshot");
                     return Some(self.active.take()?.message);
                 }
-                // Only the disk's first answer sets the offset, by telling us where to resume.
-                // After that, `offset` counts what has arrived, which may be ahead of the disk.
-                Ok(size) => active.offset = active.offset.or(Some(size)),
+                Ok(size) if active.stage == Stage::Resuming => {
+                    active.stage = Stage::Fetching { arrived: size };
+                }
+                Ok(_) => {}
                 Err(error) => {
                     let error = format!("{CANNOT_STORE}: {error}");
                     self.failures.warn(now, &error);
@@ -247,7 +267,9 @@ impl Active {
         let Some((_, asked_at)) = self.requests.pop_front() else { return };
         self.heard_at = now;
         self.chunk_size = chunk.len() as u64;
-        self.offset = self.offset.map(|offset| offset + self.chunk_size);
+        if let Stage::Fetching { arrived } = &mut self.stage {
+            *arrived += self.chunk_size;
+        }
         self.unstored.extend_from_slice(chunk);
         let delay = now - asked_at;
         self.fastest_reply = self.fastest_reply.min(delay);

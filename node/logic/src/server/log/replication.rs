@@ -77,30 +77,21 @@ impl HeldAppends {
         self.messages.is_empty()
     }
 
-    /// Queues an Append for later, and returns a heartbeat that the core can answer now. If we
-    /// already hold `limit` bytes, we drop the entries after all. The leader finds that out later,
-    /// and resends them. A message that need not wait is returned as it is.
-    pub(crate) fn hold(
-        &mut self, message: RaftMessage, limit: usize, raft: &NodeRaft,
-    ) -> RaftMessage {
-        let Body::Append { prev, ref entries, commit, sent_at } = message.body else {
-            return message;
-        };
-        if self.messages.front().is_some_and(|held| held.term < message.term) {
+    /// Drops the Appends of a leader that has been replaced.
+    pub(crate) fn drop_terms_before(&mut self, term: Term) {
+        if self.messages.front().is_some_and(|held| held.term < term) {
             *self = HeldAppends::default();
         }
-        if self.is_empty() && is_urgent(message.term, prev, entries, raft) {
-            return message;
-        }
-        // The core would reject the original `prev` if that is an entry which we are still holding.
-        let prev = shared_entry(message.term, raft).unwrap_or(prev);
-        let body = Body::Append { prev, entries: Vec::new(), commit, sent_at };
-        let heartbeat = Message::new(message.from_id, message.to_id, message.term, body);
+    }
+
+    /// Queues an Append that has entries. If we already hold `limit` bytes, we drop it after all. The
+    /// leader finds that out later, and resends the entries.
+    pub(crate) fn push(&mut self, append: RaftMessage, limit: usize) {
+        let Body::Append { entries, .. } = &append.body else { return };
         if !entries.is_empty() && self.bytes < limit as u64 {
             self.bytes += entries.iter().map(wire_size).sum::<u64>();
-            self.messages.push_back(message);
+            self.messages.push_back(append);
         }
-        heartbeat
     }
 
     pub(crate) fn pop(&mut self) -> Option<RaftMessage> {
@@ -113,12 +104,23 @@ impl HeldAppends {
     }
 }
 
+/// The heartbeat that the sender of an Append could have sent instead.
+pub(crate) fn heartbeat_for(append: &RaftMessage, raft: &NodeRaft) -> Option<RaftMessage> {
+    let Body::Append { prev, commit, sent_at, .. } = append.body else { return None };
+    // The core would reject the original `prev` if that is an entry which we are still holding.
+    let prev = shared_entry(append.term, raft).unwrap_or(prev);
+    let body = Body::Append { prev, entries: Vec::new(), commit, sent_at };
+    Some(Message::new(append.from_id, append.to_id, append.term, body))
+}
+
 /// Whether an Append takes no room, and its leader needs the response to get on.
-fn is_urgent(term: Term, prev: LogId, entries: &[NodeEntry], raft: &NodeRaft) -> bool {
+pub(crate) fn is_urgent(append: &RaftMessage, raft: &NodeRaft) -> bool {
+    let Body::Append { prev, ref entries, .. } = append.body else { return false };
     // The sooner the leader learns where our log ends, the better.
     let will_be_rejected = !raft.log.contains_or_compacted(prev);
     // A new leader cannot even serve reads until its no-op is committed.
-    let is_no_op = raft.log.last().term != term && entries.iter().all(|it| command_bytes(it) == 0);
+    let is_no_op =
+        raft.log.last().term != append.term && entries.iter().all(|it| command_bytes(it) == 0);
     will_be_rejected || is_no_op
 }
 

@@ -75,41 +75,61 @@ enum Export {
 struct Transfer {
     /// The core's `InstallSnapshot`, while we hold it back.
     request: Option<RaftMessage>,
-    /// What we have offered, until the follower has installed it.
-    offer: Option<NodeSnapshot>,
+    stage: Stage,
     /// The follower's match index when we last heard from it.
     matched: Index,
-    /// True if the follower only lacks entries that we can send, usually because it has installed
-    /// the snapshot.
-    is_past_snapshot: bool,
-    /// The offset of the latest chunk that it has asked for.
-    offset: Option<u64>,
     began_at: Duration,
     /// When we were last connected to it.
     connected_at: Duration,
 }
 
+/// See the diagram at the top of this file.
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    WaitingForFile,
+    /// This lasts until the follower has installed the snapshot.
+    Fetching {
+        offer: NodeSnapshot,
+        /// The offset of the latest chunk that it has asked for.
+        offset: Option<u64>,
+    },
+    /// The follower only lacks entries that we can send.
+    CatchingUp,
+}
+
 impl Transfer {
-    fn file(&self) -> Option<&SnapshotFile> {
-        self.offer.as_ref()?.data.file.as_ref()
+    fn offer(&self) -> Option<&NodeSnapshot> {
+        let Stage::Fetching { offer, .. } = &self.stage else { return None };
+        Some(offer)
     }
 
+    fn file(&self) -> Option<&SnapshotFile> {
+        self.offer()?.data.file.as_ref()
+    }
+
+    fn needs_snapshot(&self) -> bool {
+        !matches!(self.stage, Stage::CatchingUp)
+    }
+
+    /// Whether we would send an offer now if we had a file.
     fn is_waiting(&self) -> bool {
-        self.request.is_some() && self.offer.is_none()
+        self.request.is_some() && matches!(self.stage, Stage::WaitingForFile)
     }
 
     /// Notes that the follower's log ends at `matched`, and drops what is of no use to it any more.
     fn advance(&mut self, matched: Index, raft: &NodeRaft, archive: &Archive) {
         self.matched = matched;
-        self.is_past_snapshot = matched >= archive.base(raft);
-        // The core does not know about the archive, so it keeps asking for a snapshot while we are
-        // sending the follower archived entries.
-        if self.is_past_snapshot {
-            self.request = None;
-            self.offer = None;
-        }
         // A snapshot is useless once we have dropped the entries that follow it.
-        self.offer.take_if(|offer| !archive.contains(offer.last(), raft));
+        let has_useful_offer = self.offer().is_some_and(|it| archive.contains(it.last(), raft));
+        if matched >= archive.base(raft) {
+            self.stage = Stage::CatchingUp;
+            // The core does not know about the archive, so it keeps asking for a snapshot while we
+            // are sending the follower archived entries.
+            self.request = None;
+        } else if !has_useful_offer {
+            self.stage = Stage::WaitingForFile;
+        }
     }
 
     /// Whether the follower has been disconnected for too long. The longer a transfer has run, the
@@ -127,18 +147,20 @@ impl Transfers {
     }
 
     pub(crate) fn needs_snapshot(&self, follower: ReplicaID) -> bool {
-        self.followers.get(&follower).is_some_and(|transfer| !transfer.is_past_snapshot)
+        self.followers.get(&follower).is_some_and(Transfer::needs_snapshot)
     }
 
     /// Whether a follower has asked for a chunk of the file that we offer it.
     pub(crate) fn has_fetched(&self, follower: ReplicaID) -> bool {
-        self.followers.get(&follower).is_some_and(|transfer| transfer.offset.is_some())
+        let stage = self.followers.get(&follower).map(|transfer| &transfer.stage);
+        matches!(stage, Some(Stage::Fetching { offset: Some(_), .. }))
     }
 
     /// The snapshot that we offer a follower, and how many bytes of it the follower has.
     pub(crate) fn download(&self, follower: ReplicaID) -> Option<(&NodeSnapshot, u64)> {
         let transfer = self.followers.get(&follower)?;
-        Some((transfer.offer.as_ref()?, transfer.offset.unwrap_or(0)))
+        let Stage::Fetching { offer, offset } = &transfer.stage else { return None };
+        Some((offer, offset.unwrap_or(0)))
     }
 
     pub(crate) fn is_exporting(&self) -> bool {
@@ -162,7 +184,7 @@ impl Transfers {
             Export::Writing { from, .. } => Some(*from),
             Export::Written { snapshot, .. } => Some(snapshot.last_included_index),
         };
-        let offers = self.followers.values().filter_map(|transfer| transfer.offer.as_ref());
+        let offers = self.followers.values().filter_map(Transfer::offer);
         let logs = self.followers.values().map(|transfer| transfer.matched);
         offers.map(|offer| offer.last_included_index).chain(logs).chain(export)
     }
@@ -190,8 +212,9 @@ impl Transfers {
     /// `None` if the request is not for the file that we offered this follower.
     pub(crate) fn fetch(&mut self, follower: ReplicaID, fetch: &Fetch<'_>) -> Option<SnapshotFile> {
         let transfer = self.followers.get_mut(&follower)?;
-        let file = transfer.file().filter(|file| file.name == fetch.name)?.clone();
-        transfer.offset = Some(fetch.offset);
+        let Stage::Fetching { offer, offset } = &mut transfer.stage else { return None };
+        let file = offer.data.file.clone().filter(|file| file.name == fetch.name)?;
+        *offset = Some(fetch.offset);
         Some(file)
     }
 
@@ -240,7 +263,7 @@ impl Transfers {
     pub(crate) fn withdraw(&mut self, name: &str) {
         for transfer in self.followers.values_mut() {
             if transfer.file().is_some_and(|file| file.name == name) {
-                transfer.offer = None;
+                transfer.stage = Stage::WaitingForFile;
             }
         }
         if self.exported_file().is_some_and(|file| file.name == name) {
@@ -250,11 +273,11 @@ impl Transfers {
 
     /// Forgets the export, or the error of the last attempt, once no follower can use it.
     fn drop_unused_export(&mut self, raft: &NodeRaft, archive: &Archive) {
-        if self.followers.values().all(|transfer| transfer.is_past_snapshot) {
+        if !self.followers.values().any(Transfer::needs_snapshot) {
             self.error = None;
         }
         if let Export::Written { snapshot, .. } = &self.export {
-            let wants_it = |it: &Transfer| it.is_waiting() || it.offer.as_ref() == Some(snapshot);
+            let wants_it = |it: &Transfer| it.is_waiting() || it.offer() == Some(snapshot);
             if !self.followers.values().any(wants_it) || !archive.contains(snapshot.last(), raft) {
                 self.export = Export::None;
             }
@@ -291,11 +314,12 @@ impl Transfers {
     ) -> Vec<RaftMessage> {
         let mut messages = Vec::new();
         for transfer in self.followers.values_mut() {
-            if transfer.is_waiting() {
-                transfer.offer.clone_from(&available);
-                transfer.offset = None;
+            if transfer.is_waiting()
+                && let Some(offer) = available.clone()
+            {
+                transfer.stage = Stage::Fetching { offer, offset: None };
             }
-            let Some(offer) = &transfer.offer else { continue };
+            let Stage::Fetching { offer, .. } = &transfer.stage else { continue };
             debug_assert!(archive.contains(offer.last(), raft), "we have what follows an offer");
             self.state_size = self.state_size.max(offer.data.size());
             let Some(mut message) = transfer.request.take() else { continue };

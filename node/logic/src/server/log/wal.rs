@@ -116,7 +116,6 @@ impl Wal {
         raft.persisted();
         self.latest_duration = now - write.began;
         self.idle_since = now;
-        self.adapt_election_timeout(now, raft);
         write.messages
     }
 

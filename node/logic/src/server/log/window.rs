@@ -19,7 +19,6 @@
 use super::archive::Archive;
 use super::replication::{MAX_ENTRY, wire_size};
 use crate::proto::log::{NodeRaft, RaftMessage};
-use crate::time::Interval;
 use little_raft::{Body, Index, Message, ReplicaID, Role, Term};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -27,9 +26,6 @@ use std::time::Duration;
 
 /// However small the memory budget is, a window has room for a few dozen small entries.
 const MIN_WINDOW: usize = 8 << 10;
-/// A follower that is at most this many entries behind always counts as caught up, even on an idle
-/// cluster. The value is arbitrary.
-pub(crate) const MIN_LAG: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Windows {
@@ -38,9 +34,6 @@ pub(crate) struct Windows {
     /// The term that the windows in `followers` belong to.
     term: Term,
     followers: BTreeMap<ReplicaID, Window>,
-    /// The commit index when we last measured the rate of entries.
-    earlier_commit: Index,
-    measurements: Interval,
 }
 
 #[derive(Debug, Default)]
@@ -67,17 +60,6 @@ impl Windows {
 
     pub(crate) fn limit(&self) -> usize {
         self.limit
-    }
-
-    /// Tells the core how many entries a follower may lack and still count as caught up, which it
-    /// checks before a membership change. A healthy follower always lacks whatever is in flight, so
-    /// we allow as many as were committed in the last `period`.
-    pub(crate) fn tick(&mut self, now: Duration, period: Duration, raft: &mut NodeRaft) {
-        if self.measurements.fire_if_due(now, period) {
-            let recent = raft.commit.saturating_sub(self.earlier_commit);
-            self.earlier_commit = raft.commit;
-            raft.set_limits(0, recent.max(MIN_LAG));
-        }
     }
 
     /// The index up to which a follower has our entries, once it has told us.

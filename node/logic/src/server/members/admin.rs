@@ -33,12 +33,14 @@ use crate::proto::log::{NodeRaft, RosterEntry};
 use crate::proto::message::AdminRequest;
 use crate::server::calls::proposals::Proposals;
 use crate::server::log::rosters::Rosters;
+use crate::time::Warning;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The longest DNS name has 253 bytes, and the rest is for the port.
 const MAX_ADDRESS: usize = 260;
+const NOT_COMMITTED: &str = "the membership is not committed yet";
 
 /// Checks that an address is short enough for a roster, which has to fit into a handshake.
 pub(crate) fn check_address(address: &str) -> Result<(), Incomplete> {
@@ -46,6 +48,25 @@ pub(crate) fn check_address(address: &str) -> Result<(), Incomplete> {
         return Err(refused(format!("an address can be at most {MAX_ADDRESS} bytes long")));
     }
     Ok(())
+}
+
+/// Warns about whatever holds up a promotion or an auto-join, since no client hears of it.
+#[derive(Debug, Default)]
+pub(crate) struct Obstacles {
+    /// The last tick at which there was none.
+    unobstructed_at: Duration,
+    warning: Warning,
+}
+
+impl Obstacles {
+    /// Most obstacles go away by themselves, so we only warn once they have outlasted `grace`.
+    pub(crate) fn report(&mut self, now: Duration, obstacle: Option<String>, grace: Duration) {
+        match obstacle {
+            None => self.unobstructed_at = now,
+            Some(_) if now - self.unobstructed_at <= grace => {}
+            Some(obstacle) => self.warning.remind(now, &obstacle),
+        }
+    }
 }
 
 /// The parts of the server that the leader borrows to take one step of a change.
@@ -281,7 +302,8 @@ impl Admin<'_> {
         next.voters.retain(|id| Some(*id) != lost);
         next.learners.retain(|id| Some(*id) != lost);
         next.learners.insert(replica);
-        self.change(next)
+        self.append_membership(next)?;
+        Err(in_progress(NOT_COMMITTED))
     }
 
     fn demote(&mut self, replica: ReplicaID, entry: RosterEntry) -> Result<(), Incomplete> {
@@ -290,11 +312,9 @@ impl Admin<'_> {
         next.learners.insert(replica);
         // Only update the roster if the core accepts the change. After a refusal, it would otherwise
         // say that this voter should not vote, and auto-join would act on that later.
-        let result = self.change(next);
-        if result.as_ref().is_err_and(|it| it.code() == Code::InProgress) {
-            self.update_roster(replica, entry);
-        }
-        result
+        self.append_membership(next)?;
+        self.update_roster(replica, entry);
+        Err(in_progress(NOT_COMMITTED))
     }
 
     /// Waits until a member has caught up, and then promotes it if it should vote and does not yet. A
@@ -330,7 +350,8 @@ impl Admin<'_> {
         }
         next.learners.remove(&replica);
         next.voters.insert(replica);
-        self.change(next)
+        self.append_membership(next)?;
+        Err(in_progress(NOT_COMMITTED))
     }
 
     /// Probes `address`, and returns the replica that answers there if it may be added. `member` is
@@ -397,11 +418,12 @@ impl Admin<'_> {
         let mut next = Membership::clone(self.raft.log.membership());
         next.voters.remove(&replica);
         next.learners.remove(&replica);
-        self.change(next)
+        self.append_membership(next)?;
+        Err(in_progress(NOT_COMMITTED))
     }
 
     /// Asks the core for a new membership, unless that would leave the cluster without a quorum.
-    fn change(&mut self, next: Membership) -> Result<(), Incomplete> {
+    fn append_membership(&mut self, next: Membership) -> Result<(), Incomplete> {
         let Membership { voters, learners, .. } = next;
         if voters.is_empty() {
             let node = self.peers.own().identity.node;
@@ -430,7 +452,7 @@ impl Admin<'_> {
             self.check_quorum(&voters)?;
         }
         match self.raft.request(Request::ChangeMembers { voters, learners }) {
-            Ok(()) => Err(in_progress("the membership is not committed yet")),
+            Ok(()) => Ok(()),
             Err(RejectionReason::NoQuorum) => Err(blocked("the new voters are catching up")),
             Err(_) => Err(blocked("the leadership is being transferred")),
         }

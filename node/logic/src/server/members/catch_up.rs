@@ -1,7 +1,7 @@
 //! Decides whether a replica has caught up with the log (thesis §4.2.1).
 //!
 //! The core counts the entries that it lacks, but that is not enough. Under load, a healthy replica
-//! always lacks some, so `window` lets it lack all that are in flight. We therefore also measure time.
+//! always lacks some, so we let it lack all that are in flight. We therefore also measure time.
 //! A *round* begins by noting the commit index, and ends when the replica has reached it. Then the
 //! next one begins. A replica has caught up if its previous round was short, and the current one
 //! has not taken long yet.
@@ -10,9 +10,14 @@
 
 use crate::config::Timeouts;
 use crate::proto::log::{NodeRaft, RaftMessage};
+use crate::time::Interval;
 use little_raft::{Body, Index, ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// A follower that is at most this many entries behind always counts as caught up, even on an idle
+/// cluster. The value is arbitrary.
+pub(crate) const MIN_LAG: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct CatchUp {
@@ -21,6 +26,9 @@ pub(crate) struct CatchUp {
     rounds: BTreeMap<ReplicaID, Round>,
     /// The highest commit index that we have heard from a leader since we started.
     leader_commit: Option<Index>,
+    /// The commit index when we last measured the rate of entries.
+    earlier_commit: Index,
+    measurements: Interval,
     timeouts: Timeouts,
 }
 
@@ -34,7 +42,13 @@ struct Round {
 
 impl CatchUp {
     pub(crate) fn new(timeouts: Timeouts) -> CatchUp {
-        CatchUp { rounds: BTreeMap::new(), leader_commit: None, timeouts }
+        CatchUp {
+            rounds: BTreeMap::new(),
+            leader_commit: None,
+            earlier_commit: 0,
+            measurements: Interval::default(),
+            timeouts,
+        }
     }
 
     pub(crate) fn observe(&mut self, message: &RaftMessage) {
@@ -60,6 +74,16 @@ impl CatchUp {
             if index >= round.target {
                 *round = Round { target, began_at: now, previous: Some(now - round.began_at) };
             }
+        }
+    }
+
+    /// Tells the core how many entries a follower may lack, which it checks before a membership
+    /// change. We allow as many as were committed during the last election timeout.
+    pub(crate) fn adapt_allowed_lag(&mut self, now: Duration, raft: &mut NodeRaft) {
+        if self.measurements.fire_if_due(now, self.timeouts.max_election) {
+            let recent = raft.commit.saturating_sub(self.earlier_commit);
+            self.earlier_commit = raft.commit;
+            raft.set_limits(0, recent.max(MIN_LAG));
         }
     }
 

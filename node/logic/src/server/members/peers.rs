@@ -106,6 +106,12 @@ struct Outage {
     warning: Warning,
 }
 
+/// A peer that proves our data directory to be an old copy. See `identity`.
+#[derive(Debug)]
+pub(crate) struct Witness {
+    pub(crate) node: NodeID,
+}
+
 /// What we found at an address.
 #[derive(Debug)]
 pub(crate) enum Probe<'a> {
@@ -174,7 +180,7 @@ impl Peers {
     }
 
     /// The node at the other end of a connection, if the connection is part of a route.
-    pub(crate) fn member_at(&self, connection: ConnectionID) -> Option<NodeID> {
+    pub(crate) fn routed_node(&self, connection: ConnectionID) -> Option<NodeID> {
         let mut routes = self.routes.iter();
         let (replica, _) = routes.find(|(_, route)| route.uses(connection))?;
         Some(self.info(*replica)?.identity.node)
@@ -503,41 +509,55 @@ impl Peers {
         addresses
     }
 
-    /// Updates the routes, and opens and closes connections, if anything has changed. If a peer
-    /// proves that our data directory is an old copy, returns that peer.
+    /// Updates the routes, and opens and closes connections, if anything has changed.
     pub(crate) fn poll(
         &mut self, now: Duration, config: &Config, metadata: &mut MetadataKeeper, io: &mut Outbox,
-    ) -> Option<NodeID> {
+    ) -> Result<(), Witness> {
         if now < self.deadline() {
-            return None;
+            return Ok(());
         }
         self.is_dirty = false;
+        let replicas = self.wanted_replicas();
+        self.update_routes(&replicas, metadata, io)?;
         let mut addresses = self.addresses_for_joining(config);
         addresses.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
-        self.routes.clear();
-        for (replica, RosterEntry { node, address, .. }) in self.wanted_replicas() {
-            // Only a member that we have dialed and recognized can be a witness. Anybody can connect
-            // to us, and an old copy may have met other old copies.
-            if let Some(peer) = self.at(&address)
-                && peer.identity.replica == replica
-                && peer.identity.cluster == self.own.identity.cluster
-                && metadata.is_latest_copy(peer)
-            {
-                if metadata.is_stale_to(peer) {
-                    return Some(node);
-                }
-                metadata.remember(peer, &self.own);
-                // If we subscribed any sooner, we could count the peer's votes, forget its
-                // incarnation in a crash, and then accept an older copy of it.
-                if metadata.has_durably_met(peer) {
-                    self.add_route(&address, io);
-                }
-            }
-            addresses.insert(address, node);
-        }
+        addresses.extend(replicas.into_values().map(|entry| (entry.address, entry.node)));
         self.dial(now, &addresses, io);
         self.update_outages(now);
-        None
+        Ok(())
+    }
+
+    /// The handshake of `replica`, if it answers at `address` from the latest copy of its directory.
+    fn recognize(
+        &self, replica: ReplicaID, address: &str, metadata: &MetadataKeeper,
+    ) -> Option<&PeerInfo> {
+        self.at(address).filter(|peer| {
+            peer.identity.replica == replica
+                && peer.identity.cluster == self.own.identity.cluster
+                && metadata.is_latest_copy(peer)
+        })
+    }
+
+    fn update_routes(
+        &mut self, replicas: &BTreeMap<ReplicaID, RosterEntry>, metadata: &mut MetadataKeeper,
+        io: &mut Outbox,
+    ) -> Result<(), Witness> {
+        self.routes.clear();
+        for (&replica, RosterEntry { node, address, .. }) in replicas {
+            // Only a member that we have dialed and recognized can be a witness. Anybody can
+            // connect to us, and an old copy may have met other old copies.
+            let Some(peer) = self.recognize(replica, address, metadata) else { continue };
+            if metadata.is_stale_to(peer) {
+                return Err(Witness { node: *node });
+            }
+            metadata.remember(peer, &self.own);
+            // If we subscribed any sooner, we could count the peer's votes, forget its incarnation
+            // in a crash, and then accept an older copy of it.
+            if metadata.has_durably_met(peer) {
+                self.add_route(address, io);
+            }
+        }
+        Ok(())
     }
 
     /// Subscribes to the replica that answers at `address`, and finds our connection for sending to it.

@@ -93,10 +93,8 @@ pub(crate) struct Upgrade {
     request: Option<u64>,
     /// Rate-limits our proposals, which we repeat until the state shows their effect.
     proposals: Interval,
-    /// On the leader, the nodes whose program lacks a capability, each with an explanation.
-    old_programs: BTreeMap<NodeID, String>,
-    /// On the leader, a node whose migrations differ from ours, so that we enable nothing.
-    other_build: Option<NodeID>,
+    /// This is empty unless we are the leader.
+    survey: Survey,
     /// See [`Upgrade::find_rollbacks`].
     rolled_back: BTreeSet<String>,
     warning: Warning,
@@ -107,7 +105,24 @@ pub(crate) struct Upgrade {
 enum Trial {
     NotBegun,
     Running,
-    Over(Result<(), String>),
+    Passed,
+    /// This is final. If an `Enable` followed our `Abort`, it would migrate whatever was written in
+    /// between, without a trial.
+    Failed(String),
+}
+
+/// How the programs of the members compare with the leader's.
+#[derive(Debug, Default)]
+struct Survey {
+    /// The capabilities of our program that may be enabled: those that already are, and those that
+    /// every member has.
+    common: BTreeSet<String>,
+    /// For each of the others, a warning that names a member which is holding it up.
+    obstacles: Vec<String>,
+    /// The nodes whose program lacks a capability, each with an explanation.
+    old_programs: BTreeMap<NodeID, String>,
+    /// A node whose migrations differ from ours, so that we enable nothing.
+    other_build: Option<NodeID>,
 }
 
 impl Upgrade {
@@ -119,8 +134,7 @@ impl Upgrade {
             prepared_in: None,
             request: None,
             proposals: Interval::default(),
-            old_programs: BTreeMap::new(),
-            other_build: None,
+            survey: Survey::default(),
             rolled_back: BTreeSet::new(),
             warning: Warning::default(),
         }
@@ -136,7 +150,10 @@ impl Upgrade {
     }
 
     pub(crate) fn set_verdict(&mut self, verdict: Result<(), String>) {
-        self.trial = Trial::Over(verdict);
+        self.trial = match verdict {
+            Ok(()) => Trial::Passed,
+            Err(reason) => Trial::Failed(reason),
+        };
     }
 
     /// Whether the state has applied an entry of the current term, and with it all that earlier
@@ -164,7 +181,7 @@ impl Upgrade {
                     .into(),
             );
         }
-        let node = self.other_build?;
+        let node = self.survey.other_build?;
         Some(format!(
             "serves no calls, because the cluster is new, and node {node} was last seen with other \
              migrations. Start all nodes with the same program"
@@ -185,7 +202,7 @@ impl Upgrade {
     }
 
     pub(crate) fn old_programs(&self) -> &BTreeMap<NodeID, String> {
-        &self.old_programs
+        &self.survey.old_programs
     }
 
     /// If a peer's program lacks a capability that is in use, says so in a text that completes
@@ -212,9 +229,8 @@ impl Upgrade {
             }
             Err(_) => other_arguments(method, "decoding them panicked"),
         };
-        let reason: String = reason.chars().take(MAX_REASON).collect();
         let call = SessionCall { method: "", arguments: &[], ..call };
-        Some(Command::Refuse { call, reason: &reason }.to_bytes(previous))
+        Some(Command::Refuse { call, reason: truncated(&reason) }.to_bytes(previous))
     }
 
     /// Finds the methods whose next call would stop so many nodes that no quorum is left. A method
@@ -239,31 +255,20 @@ impl Upgrade {
         &mut self, now: Duration, cluster: Cluster<'_>, timeouts: &Timeouts,
         proposals: &mut Proposals, io: &mut Outbox,
     ) {
-        self.old_programs.clear();
-        self.other_build = None;
-        let common = self.common_capabilities(now, cluster);
-        let raises_version = version_in(&common) > self.state.version;
-        let error: String;
+        self.survey = self.survey_members(cluster);
+        for obstacle in &self.survey.obstacles {
+            self.warning.remind(now, obstacle);
+        }
+        self.advance_trial(cluster, io);
+        let Survey { common, .. } = &self.survey;
+        let raises_version = version_in(common) > self.state.version;
         let command = if let Some(attempt) = self.state.pending_migration() {
-            // The state is frozen. Start the trial, wait for it, and log its verdict.
-            if let Trial::NotBegun = self.trial {
-                self.trial = self.begin_trial(attempt, cluster.peers, io);
-            }
-            let Trial::Over(verdict) = &mut self.trial else { return };
-            // A trial may take long enough for the operator to downgrade a node, so check the
-            // members' capabilities again. A failure is final. If an `Enable` followed our `Abort`,
-            // it would migrate whatever was written in between, without a trial.
-            if verdict.is_ok() {
-                *verdict = cluster.all_have(&attempt.capabilities);
-            }
-            match verdict {
+            match &self.trial {
+                Trial::NotBegun | Trial::Running => return,
                 // The nodes that we cannot see may have been downgraded, and would stop at `Enable`.
-                Ok(()) if !cluster.sees_quorum() => return,
-                Ok(()) => Command::Enable { capabilities: names(&attempt.capabilities) },
-                Err(reason) => {
-                    error = reason.chars().take(MAX_REASON).collect();
-                    Command::Abort { error: &error }
-                }
+                Trial::Passed if !cluster.sees_quorum() => return,
+                Trial::Passed => Command::Enable { capabilities: names(&attempt.capabilities) },
+                Trial::Failed(reason) => Command::Abort { error: truncated(reason) },
             }
         } else if common.is_subset(&self.state.enabled) {
             // There is nothing new to enable.
@@ -275,34 +280,43 @@ impl Upgrade {
             return;
         } else if raises_version && self.program.has_migration {
             self.prepared_in = Some(cluster.raft.term);
-            Command::Prepare { request: self.request, capabilities: names(&common) }
+            Command::Prepare { request: self.request, capabilities: names(common) }
         } else {
             // No data has to be migrated, so we need no trial.
-            Command::Enable { capabilities: names(&common) }
+            Command::Enable { capabilities: names(common) }
         };
         if self.proposals.fire_if_due(now, timeouts.propose_again) {
             proposals.add_own(&command);
         }
     }
 
+    /// If a migration is pending, begins our trial of it, or checks that its success still counts.
+    fn advance_trial(&mut self, cluster: Cluster<'_>, io: &mut Outbox) {
+        let Some(attempt) = self.state.pending_migration() else { return };
+        match self.trial {
+            Trial::NotBegun => self.trial = self.begin_trial(attempt, cluster.peers, io),
+            // A trial may take long enough for the operator to downgrade a node.
+            Trial::Passed => self.set_verdict(cluster.all_have(&attempt.capabilities)),
+            Trial::Running | Trial::Failed(_) => {}
+        }
+    }
+
     fn begin_trial(&self, attempt: &Attempt, peers: &Peers, io: &mut Outbox) -> Trial {
         if let Some(missing) = attempt.capabilities.difference(&self.program.capabilities).next() {
-            return Trial::Over(Err(format!("the leader {}", lacks(None, missing))));
+            return Trial::Failed(format!("the leader {}", lacks(None, missing)));
         }
         let term = Some(attempt.term);
         let has_survived =
             self.prepared_in == term || peers.dialed().any(|it| it.prepared_in == term);
         // A new cluster serves no calls yet, so it has nothing to lose by trying again.
         if !has_survived && !self.state.is_new() {
-            return Trial::Over(Err("the node that was trying the migration has stopped".into()));
+            return Trial::Failed("the node that was trying the migration has stopped".into());
         }
         io.push(Action::Apply(Task::TryMigration));
         Trial::Running
     }
 
-    /// Returns the capabilities of our program that may be enabled: those that already are, and those
-    /// that every member has. For each of the others, this records a member that is holding it up.
-    fn common_capabilities(&mut self, now: Duration, cluster: Cluster<'_>) -> BTreeSet<String> {
+    fn survey_members(&self, cluster: Cluster<'_>) -> Survey {
         let Cluster { raft, peers, rosters } = cluster;
         let own = &self.program.capabilities;
         // A new cluster must be able to start while a founder is down. Until it has, we assume that such
@@ -313,39 +327,39 @@ impl Upgrade {
             Some(peer) => Some(&peer.capabilities),
             None => founding.map(|roster| &roster.capabilities),
         };
-        let mut common = BTreeSet::new();
+        let mut survey = Survey::default();
         for capability in own {
             if self.state.enabled.contains(capability) {
-                common.insert(capability.clone());
+                survey.common.insert(capability.clone());
                 continue;
             }
             let has_it = |id| capabilities_of(id).is_some_and(|it| it.contains(capability));
             let members = raft.log.membership().members();
             let Some(lacking) = members.into_iter().find(|id| !has_it(*id)) else {
-                common.insert(capability.clone());
+                survey.common.insert(capability.clone());
                 continue;
             };
             let node = rosters.get(lacking).map_or(NodeID(0), |member| member.node);
             if capabilities_of(lacking)
                 .is_some_and(|it| differing_migration(it, capability).is_some())
             {
-                self.other_build = Some(node);
+                survey.other_build = Some(node);
             }
             let lack = lacks(peers.info(lacking), capability);
             let text = format!(
                 "node {node} {lack}, or is not responding. The cluster will only use it once \
                      all nodes have it"
             );
-            self.warning.remind(now, &text);
+            survey.obstacles.push(text);
             if peers.info(lacking).is_some() {
-                self.old_programs.insert(node, lack);
+                survey.old_programs.insert(node, lack);
             }
         }
         // Two builds that disagree about a migration still share the methods that depend on it.
-        if self.other_build.is_some() {
-            common.retain(|it| self.state.enabled.contains(it));
+        if survey.other_build.is_some() {
+            survey.common.retain(|it| self.state.enabled.contains(it));
         }
-        common
+        survey
     }
 
     /// Asks the next tick to try the migration again, unless we have already tried it for the
@@ -366,10 +380,13 @@ impl Upgrade {
 
     /// Called when this node stops being the leader.
     pub(crate) fn abandon(&mut self) {
-        self.old_programs.clear();
-        self.other_build = None;
+        self.survey = Survey::default();
         self.request = None;
     }
+}
+
+fn truncated(reason: &str) -> &str {
+    reason.char_indices().nth(MAX_REASON).map_or(reason, |(end, _)| &reason[..end])
 }
 
 fn names(capabilities: &BTreeSet<String>) -> Vec<&str> {

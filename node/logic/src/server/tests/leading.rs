@@ -244,7 +244,8 @@ fn the_only_voter_never_resigns() {
     let mut rig = Rig::cluster(1);
     rig.host(1).hang_in_checkpoint();
     rig.advance(7 * SECOND);
-    assert!(!rig.server(1).resignation.abstains(rig.server(1).now.monotonic));
+    let server = rig.server(1);
+    assert!(!server.resignation.abstains(server.now.monotonic, &server.config.timeouts));
 }
 
 #[test]

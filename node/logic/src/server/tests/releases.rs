@@ -11,8 +11,8 @@ use crate::proto::handshake::{Handshake, VERSIONS, Versions};
 use crate::proto::log::{Batch, Command, RaftMessage};
 use crate::proto::message::{AdminRequest, BootstrapRequest};
 use crate::proto::status::NodeStatus;
-use crate::server::calls::reads::READ_TAG;
 use crate::server::io::Action;
+use crate::server::io::Requester;
 use little_raft::Body;
 use ron::Value;
 use serde::de::IgnoredAny;
@@ -69,7 +69,7 @@ fn as_next_release(frame: Frame<'_>) -> Option<Vec<u8>> {
     match frame.kind {
         Kind::Handshake => Some(edited_handshake(frame, NEXT, add_field)),
         Kind::Command | Kind::Result => None,
-        Kind::Reply if frame.tag & READ_TAG == 0 => None,
+        Kind::Reply if Requester::of(frame.tag) != Requester::Reads => None,
         _ => Some(with_body(frame, &[frame.body, APPENDED_FIELD].concat())),
     }
 }
