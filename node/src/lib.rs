@@ -48,7 +48,7 @@
 //!
 //! Most programs only need the names on this page. The modules are for particular jobs: [`status`]
 //! for monitoring, [`testing`] for your tests, [`offline`] for working with backups, and
-//! [`transport`] and [`service`] for replacing parts of the node with your own.
+//! [`transport`] for a network of your own.
 
 // Imports the log macros that prefix each line with the cluster and the node.
 #[macro_use]
@@ -93,14 +93,12 @@ pub mod status {
     };
 }
 
-/// For writing by hand what you normally get for free: an [`InMemory`](service::InMemory) state with a snapshot
-/// format of your own instead of serde's, or a [`Service`] without `#[replicated]`.
+/// How a node calls a state, for the code that `#[replicated]` generates and for our own packages.
+#[doc(hidden)]
 pub mod service {
     // kv uses this to notice that the clocks were set forward.
-    #[doc(hidden)]
     pub use little_raft_node_logic::fsm::context::leader_time;
     // little_raft_node_sqlite uses this to check only the last of several schemas.
-    #[doc(hidden)]
     pub use little_raft_node_logic::fsm::context::migration_target;
     pub use little_raft_node_logic::fsm::service::{Methods, Migrate, NoResult, answer, decode};
     pub use little_raft_node_logic::fsm::state::{Capture, InMemory, Storable};

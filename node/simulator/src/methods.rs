@@ -301,7 +301,7 @@ impl AllMethods {
     /// Why the methods cannot be tested, or `None` if they can.
     pub(crate) fn error(&self) -> Option<String> {
         if self.commands.is_empty() && self.queries.is_empty() {
-            let advice = "put `#[replicated]` on its methods, or write `Service::list_methods`";
+            let advice = "put `#[replicated]` on its methods";
             return Some(format!("there are no methods to call: {advice}"));
         }
         let mut random = Random::seed_from_u64(0);

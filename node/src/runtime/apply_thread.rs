@@ -128,7 +128,7 @@ fn without_panic<R>(run: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> 
         // `or_stop` unwinds like a panic, and its error is the more useful one to report. We don't
         // know the method or the log index here, so "the state" and 0 stand in for them.
         check_host_failure("the state", 0)?;
-        let text = "a method of `InMemory` or `Durable` panicked";
+        let text = "the state's `Default`, `Clone` or `Durable` panicked";
         Err(Error::new(ErrorKind::Panicked, text))
     })
 }

@@ -9,74 +9,32 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-/// A state whose methods can be called remotely. `#[replicated]` implements this for you.
+/// A state with `#[replicated]` methods. Use this as a bound in code that works with any such state.
 ///
-/// You can also implement it by hand. The methods don't have to exist as Rust methods then, because
-/// a service is free to interpret their names in any way it likes.
-///
-/// ```
-/// use little_raft_node::service::{NoResult, answer, decode};
-/// use little_raft_node::{Client, Node, Service};
-/// use std::collections::BTreeMap;
-///
-/// /// Counts events. A read takes the name of an event as the name of its method.
-/// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-/// struct Tally {
-///     counts: BTreeMap<String, u64>,
-/// }
-///
-/// impl Service for Tally {
-///     const COMMANDS: &'static [&'static str] = &["count"];
-///     type Client = Client;
-///
-///     fn check(method: &str, arguments: &[u8]) -> Result<(), NoResult> {
-///         match method {
-///             "count" => decode::<(String,)>(arguments).map(drop),
-///             _ => Err(NoResult::Method),
-///         }
-///     }
-///
-///     fn apply(&mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
-///         Self::check(method, arguments)?;
-///         let (event,): (String,) = decode(arguments)?;
-///         *self.counts.entry(event).or_default() += 1;
-///         answer(&(), reply);
-///         Ok(())
-///     }
-///
-///     fn query(&self, event: &str, _: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
-///         answer(self.counts.get(event).unwrap_or(&0), reply);
-///         Ok(())
-///     }
-/// }
-///
-/// # let dir = tempfile::tempdir()?;
-/// # let node = Node::<Tally>::open(dir.path()).member(1, [(1, "127.0.0.1:0")]).bootstrap().start()?;
-/// let client = node.client();
-/// client.command::<()>("count", &("logins",)).wait()?;
-/// assert_eq!(client.query::<u64>("logins", &()).wait()?, 1);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// Only `#[replicated]` implements it. Apart from `Client`, its items may change in any release.
 pub trait Service: Storable {
     /// The names of the methods that change the state.
     ///
     /// If this version of your program adds a method, clients can call it as soon as every node in
     /// the cluster runs a version that has it.
+    #[doc(hidden)]
     const COMMANDS: &'static [&'static str];
 
     /// The names of the methods that only read. A new one also has to wait for all nodes, because
     /// it may depend on a migration. A read that is not listed here can be called at any time.
+    #[doc(hidden)]
     const QUERIES: &'static [&'static str] = &[];
 
     /// The highest cluster version that the methods support; see
     /// [`version`](crate::fsm::context::version). Increase it in steps of one.
+    #[doc(hidden)]
     const VERSION: u32 = 1;
 
     /// Migrates the data when the cluster raises its version. See the guide (`guide::upgrading`).
+    #[doc(hidden)]
     const MIGRATE: Option<Migrate<Self>> = None;
 
-    /// The client with typed methods. If you implement the trait by hand, this can simply be
-    /// `Client`.
+    /// The client with typed methods.
     ///
     /// It must implement `Connect`. Code that is generic over services says so with the bound
     /// `S: Service<Client: Connect>`.
@@ -88,6 +46,7 @@ pub trait Service: Storable {
     /// Two builds may both have version 2, but disagree about what it is, because somebody
     /// corrected the migration in between. With checksums, the cluster waits until all nodes have
     /// the same one.
+    #[doc(hidden)]
     fn migration_checksums() -> Vec<u32> {
         Vec::new()
     }
@@ -102,6 +61,7 @@ pub trait Service: Storable {
     /// # Errors
     /// If there is no such method, or the arguments cannot be decoded. The state must be left
     /// unchanged in that case.
+    #[doc(hidden)]
     fn apply(
         &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
     ) -> Result<(), NoResult>;
@@ -111,6 +71,7 @@ pub trait Service: Storable {
     ///
     /// # Errors
     /// If there is no such method, or if [`apply`](Self::apply) would fail to decode the arguments.
+    #[doc(hidden)]
     fn check(method: &str, arguments: &[u8]) -> Result<(), NoResult>;
 
     /// Calls a method that only reads the state, and appends what it returns to `reply`.
@@ -118,6 +79,7 @@ pub trait Service: Storable {
     /// # Errors
     /// If there is no such method, the arguments cannot be decoded, or the method is waiting for
     /// something.
+    #[doc(hidden)]
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult>;
 
     /// Returns when the next timer is due, and the name of the method that the cluster should call
@@ -125,11 +87,13 @@ pub trait Service: Storable {
     /// node calls this for every log entry, so it should be fast.
     ///
     /// Skip the methods for which `is_enabled` is false, because some nodes don't have them yet.
+    #[doc(hidden)]
     fn next_timer(&self, _is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
         None
     }
 
     /// Lists all methods with their types. Tests need this to call them with random arguments.
+    #[doc(hidden)]
     fn list_methods(_methods: &mut impl Methods) {}
 }
 

@@ -14,45 +14,14 @@ use std::path::Path;
 /// An in-memory state that can be written out and loaded again. This is already implemented for
 /// every type that implements `Clone`, `Default` and serde's `Serialize` and `Deserialize`.
 ///
-/// Implement it yourself if you want to use your own format. For a state that lives in a database,
-/// see [`Durable`].
-///
-/// ```
-/// use little_raft_node::service::{Capture, InMemory};
-/// use std::io::{self, Read};
-///
-/// /// A text whose snapshots are plain UTF-8.
-/// struct Document {
-///     text: String,
-/// }
-///
-/// impl InMemory for Document {
-///     fn create() -> Document {
-///         Document { text: String::new() }
-///     }
-///
-///     fn capture(&self) -> Capture {
-///         let text = self.text.clone();
-///         Box::new(move |to| to.write_all(text.as_bytes()))
-///     }
-///
-///     fn load(from: &mut dyn Read) -> io::Result<Document> {
-///         Ok(Document { text: io::read_to_string(from)? })
-///     }
-/// }
-///
-/// let copy = Document { text: "Hello".into() }.view()?;
-/// assert_eq!(copy.text, "Hello");
-/// # Ok::<(), io::Error>(())
-/// ```
+/// Users never see this trait. Our tests and the simulator implement it to inject faults.
 pub trait InMemory: Send + 'static {
     /// Creates the initial state of a new cluster.
     fn create() -> Self
     where
         Self: Sized;
 
-    /// Called when a new cluster takes this state over, from a backup or in place. This must be
-    /// deterministic. [`now`](crate::fsm::context::now) returns the time of the state's last entry here.
+    /// See [`Durable::restored`].
     fn restored(&mut self) {}
 
     /// Captures the current state, and returns a function that writes it out. That function runs on
@@ -218,7 +187,8 @@ pub trait Durable: Sized + Send + 'static {
         Err("the state does not implement `Durable::view`".into())
     }
 
-    /// See [`InMemory::restored`].
+    /// Called when a new cluster takes this state over, from a backup or in place. This must be
+    /// deterministic. Here, [`now`](crate::fsm::context::now) is the time of its last entry.
     fn restored(&mut self) {}
 
     /// A hash that is the same for equal states, and almost always different otherwise. If there is
