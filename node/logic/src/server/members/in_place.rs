@@ -89,11 +89,19 @@ fn check_needed(listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
     let has_quorum =
         |peer: &&PeerInfo| peer.leader.is_some() || (is_voter(peer) && would_win(peer, replica));
     let Some(peer) = running().find(has_quorum) else { return Ok(()) };
-    Err(refused(format!(
-        "node {} at {} still has a quorum at the addresses that the cluster knows. Use `add` for \
-         the nodes that have moved or, if it is an old machine, switch it off",
-        peer.identity.node, peer.identity.address
-    )))
+    let has_moved = |it: &PeerInfo| !peer.members.contains_key(&it.identity.replica);
+    let text = if listed.values().any(has_moved) {
+        format!(
+            "node {} at {} still has a quorum at the addresses that the cluster knows. Use `add` \
+             for the nodes that have moved or, if it is an old machine, switch it off",
+            peer.identity.node, peer.identity.address
+        )
+    } else {
+        "there is nothing to do: the listed nodes are already members at these addresses, and \
+         their cluster has a quorum"
+            .into()
+    };
+    Err(refused(text))
 }
 
 /// Refuses to leave out a member that is running, because it could never follow later.

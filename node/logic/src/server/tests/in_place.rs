@@ -66,7 +66,9 @@ fn the_most_up_to_date_log_is_kept_whichever_node_is_asked() {
     until_ready(&mut rig, &[11, 12, 13]);
     assert_eq!(rig.read(11), 2);
     let again = BootstrapRequest { cluster: 3, ..request };
-    assert_eq!(rig.bootstrap(11, &again).code, Code::Refused);
+    let reply = rig.bootstrap(11, &again);
+    assert_eq!(reply.code, Code::Refused);
+    assert!(!String::from_utf8_lossy(&reply.body).contains("`add`"), "no node has to be added");
 }
 
 #[test]
