@@ -200,9 +200,13 @@ pub(crate) fn run() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(output, &error.into()),
     };
+    let is_server = matches!(arguments.command, Command::Serve(_) | Command::Etcd(_));
     let result = runtime.block_on(execute(arguments));
     // The log comes before the error.
-    drop(logger);
+    match result {
+        Err(_) if is_server => logger.finish_or_exit(),
+        _ => drop(logger),
+    }
     match result {
         Ok(code) => code,
         Err(failure) if failure.is_harmless() => ExitCode::SUCCESS,

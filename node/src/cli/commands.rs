@@ -172,7 +172,8 @@ enum Command {
 /// Reads the command line and the environment, and then either runs a node until the process is
 /// told to stop, or carries out a command. `--help` lists the options and commands. This also
 /// installs a [logger](init_logger) until it returns, unless the program already has one. Whatever
-/// hangs, the process ends at most 15 seconds after it was told to stop.
+/// hangs, the process ends at most 15 seconds after it was told to stop. If the node fails while
+/// nobody reads its log, the process exits with code 1, since it could not print the error.
 ///
 /// ```no_run
 /// # use little_raft_node::cli::serve;
@@ -241,10 +242,15 @@ fn run<S: Service>(arguments: &[String], beside: Option<Beside<S>>) -> Result<()
             return Err(error.to_string().trim_start_matches("error: ").trim_end().into());
         }
     };
-    let _logger = init_logger("info");
+    let logger = init_logger("info");
     match &arguments.command {
         Some(command) => println!("{}", administer::<S>(command, &arguments)?),
-        None => run_node(configure::<S>(arguments)?, beside)?,
+        None => {
+            if let Err(error) = run_node(configure::<S>(arguments)?, beside) {
+                logger.finish_or_exit();
+                return Err(error);
+            }
+        }
     }
     Ok(())
 }
