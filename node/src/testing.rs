@@ -5,8 +5,8 @@
 //! [`run_timers`] fires the timers that are due.
 //!
 //! To test real nodes, [`NodeBuilderExt`] gives one a wrong clock or a slow disk, and [`NodeExt`]
-//! crashes it. The `little_raft_node_simulator` package adds a network that you can partition, and whole
-//! simulated clusters. The [guide](crate::guide::testing) walks you through all of this.
+//! crashes it. The `little_raft_node_simulator` package adds a network that you can partition, and
+//! whole simulated clusters. The [guide](crate::guide::testing) walks you through all of this.
 //!
 //! ```
 //! use little_raft_node::testing::{NodeBuilderExt, NodeExt};

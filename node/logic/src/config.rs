@@ -10,8 +10,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// The ID by which operators know a node, such as 1, 2 or 3. A replacement can reuse it, because
-/// Raft never sees it. Raft uses the [`ReplicaID`](little_raft::ReplicaID) that a data directory has
-/// at its address, and having a type of its own keeps this ID from being mistaken for that one.
+/// Raft never sees it. Raft uses the [`ReplicaID`](little_raft::ReplicaID) that a data directory
+/// has at its address, and having a type of its own keeps this ID from being mistaken for that one.
 ///
 /// Methods that take a node ID also accept a plain `u64`. An ID is printed, parsed and serialized
 /// as that number.
@@ -160,8 +160,8 @@ pub struct Timeouts {
     pub record_commit: Duration,
     /// The leader repeats one of its own proposals if it has had no effect after this long.
     pub propose_again: Duration,
-    /// A call that runs for longer than this counts as stuck, and a leader that finishes nothing for
-    /// this long resigns.
+    /// A call that runs for longer than this counts as stuck, and a leader that finishes nothing
+    /// for this long resigns.
     pub stuck: Duration,
     /// How often we checkpoint a durable state while it is changing.
     pub checkpoint: Duration,
@@ -203,8 +203,8 @@ pub struct Timeouts {
     ///
     /// - After that long, it leaves a node that keeps turning its calls away, or has not sent its
     ///   handshake.
-    /// - It pings a node that has been silent for half as long, and leaves if the silence lasts three
-    ///   times as long, or as soon as another member reports a new leader.
+    /// - It pings a node that has been silent for half as long, and leaves if the silence lasts
+    ///   three times as long, or as soon as another member reports a new leader.
     pub unhelpful: Duration,
     /// A client repeats its request for a session after this long.
     pub open_session: Duration,
@@ -307,8 +307,9 @@ impl Default for Config {
             idempotency_cache: 64 << 20,
             snapshot_growth: 16 << 20,
             is_log_bounded: false,
-            // The log usually holds up to three times `snapshot_growth`. The rest is a margin of three
-            // WAL segments of 64 MB, because the WAL only frees space a whole segment at a time.
+            // The log usually holds up to three times `snapshot_growth`. The rest is a margin of
+            // three WAL segments of 64 MB, because the WAL only frees space a whole segment at a
+            // time.
             disk_reserve: 256 << 20,
             timeouts: Timeouts::DEFAULT,
         }
@@ -362,8 +363,8 @@ impl Config {
         self.nodes.get(&self.node).map_or("", String::as_str)
     }
 
-    /// Whether an empty node bootstraps without being asked. A standalone node has nobody to wait for,
-    /// unless auto-join says that there is a cluster.
+    /// Whether an empty node bootstraps without being asked. A standalone node has nobody to wait
+    /// for, unless auto-join says that there is a cluster.
     pub(crate) fn founds_by_itself(&self) -> bool {
         self.bootstraps || (self.is_standalone && !self.auto_joins)
     }

@@ -115,8 +115,8 @@ pub enum CallError {
     #[error("no answer in time: if the call is a write, it may or may not have been done")]
     Unknown,
     /// The call had to be resent, but the cluster had forgotten this client by then, which happens
-    /// after a day, after 100,000 newer clients, or in a restore from a backup. The method may or may
-    /// not have run. Later calls on the same client work as usual.
+    /// after a day, after 100,000 newer clients, or in a restore from a backup. The method may or
+    /// may not have run. Later calls on the same client work as usual.
     #[error("the cluster has forgotten this client, so the call may or may not have been done")]
     Expired,
     /// The method ran, but we cannot give you its result. The text says why. The nodes may be

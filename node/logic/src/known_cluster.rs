@@ -1,14 +1,15 @@
 //! How a client tells the nodes of its cluster from other nodes that answer at the same addresses.
 //!
-//! Addresses outlive the nodes behind them. The machine of a member may be given to another cluster,
-//! and old machines may boot after a restore. Neither can know that it is not the one that
-//! the client wants, so the client has to remember what it has seen. It stays with the first cluster
-//! that it reaches, and only follows that cluster through restores.
+//! Addresses outlive the nodes behind them. The machine of a member may be given to another
+//! cluster, and old machines may boot after a restore. Neither can know that it is not the one that
+//! the client wants, so the client has to remember what it has seen. It stays with the first
+//! cluster that it reaches, and only follows that cluster through restores.
 //!
 //! A restored cluster cannot know whether it is meant to replace its predecessor, or is only a test
 //! of a backup. So a client asks for two things that a test does not bring about. The restored
 //! cluster must have taken over an address that led to one of our members, which this file checks.
-//! And no node of our own cluster may have a leader, which a session checks by trying them for a while.
+//! And no node of our own cluster may have a leader, which a session checks by trying them for a
+//! while.
 //!
 //! A client has several connections: one for the leader, one for local reads, and others for the
 //! status and backups. They all share one [`KnownCluster`], so that none of them goes back to nodes
@@ -78,8 +79,8 @@ impl KnownCluster {
         self.lock().check_lineage(found)
     }
 
-    /// Whether a node belongs to a restored cluster that has taken the place of ours. We have dialed
-    /// it `at` this address, and it reports these `members`.
+    /// Whether a node belongs to a restored cluster that has taken the place of ours. We have
+    /// dialed it `at` this address, and it reports these `members`.
     ///
     /// # Errors
     /// If the client must not use that node. The error is the reason.

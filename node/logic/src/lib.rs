@@ -6,11 +6,11 @@
 //!
 //! The logic takes events and the time, and returns actions: send these bytes, fsync this entry,
 //! apply that one. `little_raft_node` carries the actions out with threads, files and sockets. The
-//! simulator in `little_raft_node_simulator` carries out the same actions on models, which is why a seed can
-//! repeat a run of a whole cluster exactly. That only works as long as nothing here opens a file,
-//! reads a clock, starts a thread or draws a global random number. The runtime is in another
-//! package, out of reach, and `clippy.toml` rules out the parts of the standard library that do
-//! such things.
+//! simulator in `little_raft_node_simulator` carries out the same actions on models, which is why a
+//! seed can repeat a run of a whole cluster exactly. That only works as long as nothing here opens
+//! a file, reads a clock, starts a thread or draws a global random number. The runtime is in
+//! another package, out of reach, and `clippy.toml` rules out the parts of the standard library
+//! that do such things.
 //!
 //! Start with [`server::Server`] for a node, [`fsm::applier::Applier`] for the replicated state,
 //! and [`session::Session`] for a client. `docs/architecture.md` in `little_raft_node` explains how

@@ -20,8 +20,9 @@ pub fn with_label<R>(label: String, run: impl FnOnce() -> R) -> R {
     result
 }
 
-/// Logs where the caller is, under the target `rules`. Whatever stops a node, refuses a change or gives
-/// up the leadership ends up here, so that `simulate_nodes` can name the rules that no seed has reached.
+/// Logs where the caller is, under the target `rules`. Whatever stops a node, refuses a change or
+/// gives up the leadership ends up here, so that `simulate_nodes` can name the rules that no seed
+/// has reached.
 #[track_caller]
 pub(crate) fn trace_rule() {
     log::trace!(target: "rules", "{}", std::panic::Location::caller());

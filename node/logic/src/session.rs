@@ -25,7 +25,8 @@
 //!
 //! A silent node may be dead or merely slow, and silence alone cannot tell us which. So we wait a
 //! long time before we leave it, but meanwhile a [scout](Session::scout) listens to another member.
-//! If that one reports a leader in a later term, the cluster has given up on our node, and so do we.
+//! If that one reports a leader in a later term, the cluster has given up on our node, and so do
+//! we.
 //!
 //! Invariants: a command is only ever sent in one session, with one number, so it is applied at
 //! most once. A call ends as `NotDone` only if nothing that was sent can still take effect.
@@ -164,10 +165,10 @@ pub enum Routing {
     Nearest,
     /// Always the given node, such as the one in the same process.
     Pinned,
-    /// Always the given node, for requests that it answers itself, such as its status. A call ends as
-    /// `NotDone` if the node replies `Retry` or `NoLeader`, if the connection fails, or if the node is
-    /// silent for [`Timeouts::request`]. The exception is an administrative request that may have had
-    /// an effect. We repeat that one, and it ends as `Unknown` if we lose the node.
+    /// Always the given node, for requests that it answers itself, such as its status. A call ends
+    /// as `NotDone` if the node replies `Retry` or `NoLeader`, if the connection fails, or if the
+    /// node is silent for [`Timeouts::request`]. The exception is an administrative request that
+    /// may have had an effect. We repeat that one, and it ends as `Unknown` if we lose the node.
     Direct,
 }
 
@@ -212,8 +213,8 @@ pub struct Session<T> {
     /// When we last started a command. This is on the wall clock, because the monotonic clock may
     /// stand still while the machine is suspended.
     used_at: u64,
-    /// The latest command that was cancelled after we had sent it. It may still be on its way, until
-    /// a later one has been applied.
+    /// The latest command that was cancelled after we had sent it. It may still be on its way,
+    /// until a later one has been applied.
     abandoned: Option<u64>,
     /// Limits how often we repeat the request to open a session.
     opening: Interval,
@@ -390,7 +391,8 @@ impl<T: Clone> Session<T> {
         Session::with_known(routing, addresses, Arc::new(KnownCluster::new(cluster_name)))
     }
 
-    /// Creates another session for the same client. The two share what they learn about the cluster.
+    /// Creates another session for the same client. The two share what they learn about the
+    /// cluster.
     pub fn sibling(&self, routing: Routing) -> Session<T> {
         Session::with_known(routing, self.addresses.given.clone(), self.known.clone())
     }
@@ -496,7 +498,8 @@ impl<T: Clone> Session<T> {
         &self.addresses.all
     }
 
-    /// Takes the user's addresses again, including any that we forgot when their member was removed.
+    /// Takes the user's addresses again, including any that we forgot when their member was
+    /// removed.
     pub fn reset_given(&mut self, addresses: Vec<String>) {
         self.addresses.given = addresses;
         self.addresses.learn(BTreeMap::new(), false);
@@ -715,9 +718,10 @@ impl<T: Clone> Session<T> {
             self.lineage.clone_from(&info.lineage);
         }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
-        // A new term may bring a leader, but a mere sign of life does not help. Once our oldest command
-        // was turned away, all that we sent after it will be too. A node that throttles us would work
-        // through those one by one before it read the oldest again, while a new connection skips them.
+        // A new term may bring a leader, but a mere sign of life does not help. Once our oldest
+        // command was turned away, all that we sent after it will be too. A node that throttles us
+        // would work through those one by one before it read the oldest again, while a new
+        // connection skips them.
         if info.term != self.term {
             self.failing_since = None;
         }

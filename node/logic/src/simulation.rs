@@ -32,8 +32,8 @@ use crate::fsm::state::Capture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Shows the watchdog a checkpoint that lasts until the applier's next [`Applier::flush`]. A simulated
-/// store writes its checkpoint at once, and only waits for the disk afterwards.
+/// Shows the watchdog a checkpoint that lasts until the applier's next [`Applier::flush`]. A
+/// simulated store writes its checkpoint at once, and only waits for the disk afterwards.
 pub fn wait_in_checkpoint(shared: &Shared) {
     shared.activity.begin(CHECKPOINT, shared.progress.applied(), None);
 }

@@ -11,7 +11,8 @@ pub struct Now {
     pub wall: u64,
 }
 
-/// Converts a time to microseconds since 1970. It rounds up and saturates, so that no timer fires early.
+/// Converts a time to microseconds since 1970. It rounds up and saturates, so that no timer fires
+/// early.
 pub fn microseconds(time: SystemTime) -> u64 {
     let nanoseconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     nanoseconds.div_ceil(1000).try_into().unwrap_or(u64::MAX)

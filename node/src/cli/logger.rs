@@ -20,9 +20,9 @@ pub struct LoggerGuard {
 }
 
 impl LoggerGuard {
-    /// Drops the guard of a program that is about to print an error and exit. If the logger is stuck
-    /// because nobody reads standard error, printing would block too, and no supervisor would restart
-    /// the program. So in that case, this ends the process with exit code 1.
+    /// Drops the guard of a program that is about to print an error and exit. If the logger is
+    /// stuck because nobody reads standard error, printing would block too, and no supervisor would
+    /// restart the program. So in that case, this ends the process with exit code 1.
     pub fn finish_or_exit(self) {
         let (sender, is_finished) = channel();
         let finish = move || {

@@ -6,8 +6,8 @@
 //! your own code, such as a web server, beside the node. The guide lists
 //! [all commands and options](crate::guide::command_line).
 //!
-//! These functions take over things that belong to the whole process: its arguments, its logger, its
-//! signal handlers and its limit on open files. To stay in control of those, use
+//! These functions take over things that belong to the whole process: its arguments, its logger,
+//! its signal handlers and its limit on open files. To stay in control of those, use
 //! [`Node::open`](crate::Node::open) instead.
 
 mod commands;

@@ -56,15 +56,17 @@ impl Bootstrap {
         self
     }
 
-    /// Starts the cluster from the data that the nodes already have. Use this when the only voter, or
-    /// so many voters that the rest have no quorum, have new addresses. The members keep their roles.
-    /// One that is not listed or has lost its data stays unreachable until you replace or remove it.
+    /// Starts the cluster from the data that the nodes already have. Use this when the only voter,
+    /// or so many voters that the rest have no quorum, have new addresses. The members keep their
+    /// roles. One that is not listed or has lost its data stays unreachable until you replace or
+    /// remove it.
     ///
-    /// Like a restore, this creates a new cluster, and cannot be undone. If you have copied the data
-    /// directories, the originals must not have run since, and must never run again.
+    /// Like a restore, this creates a new cluster, and cannot be undone. If you have copied the
+    /// data directories, the originals must not have run since, and must never run again.
     ///
-    /// The call fails with `NotDone`, having changed nothing, if a listed node is down, if the nodes
-    /// don't have the directories of a quorum, or if a quorum is still running at the old addresses.
+    /// The call fails with `NotDone`, having changed nothing, if a listed node is down, if the
+    /// nodes don't have the directories of a quorum, or if a quorum is still running at the old
+    /// addresses.
     pub fn in_place(mut self) -> Self {
         self.in_place = true;
         self

@@ -57,8 +57,9 @@ fn addresses_in(status: &NodeStatus) -> BTreeMap<NodeID, String> {
 /// What we learn by asking all nodes for their status.
 pub(super) struct Survey {
     pub(super) status: ClusterStatus,
-    /// The cluster name and the lineage of the best node that we reached directly, if any. The other
-    /// nodes may know of a later move, but that must not make us refuse the only ones we can talk to.
+    /// The cluster name and the lineage of the best node that we reached directly, if any. The
+    /// other nodes may know of a later move, but that must not make us refuse the only ones we can
+    /// talk to.
     identity: Option<(String, Lineage)>,
     /// The address at which we reached each node directly, which may differ from the address that
     /// its peers use.
@@ -252,7 +253,8 @@ impl Cluster {
         for (id, member) in &result.nodes[&relay].members {
             let is_down = matches!(member.state, MemberState::Unreachable { .. });
             if !is_down && !result.nodes.contains_key(id) {
-                // The timeout is meant for the member, so it must not start before we have connected.
+                // The timeout is meant for the member, so it must not start before we have
+                // connected.
                 if calls.is_empty() && fetch_status(&node).is_err() {
                     return;
                 }

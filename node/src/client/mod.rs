@@ -1,7 +1,7 @@
 //! The client, which finds the leader and resends each call until it gets an answer.
 //!
-//! All the decisions are made by `little_raft_node_logic::session::Session`. This module adds the public
-//! API, and `driver` adds the connection and the I/O thread. Status requests, backups and
+//! All the decisions are made by `little_raft_node_logic::session::Session`. This module adds the
+//! public API, and `driver` adds the connection and the I/O thread. Status requests, backups and
 //! bootstrapping have to talk to one particular node rather than to whoever leads, so `direct` and
 //! `bootstrap` give them short-lived connections of their own.
 
@@ -155,8 +155,8 @@ impl Connect for Client {
 
 impl Client {
     /// Creates a client for the cluster that these nodes belong to. One address is enough, but with
-    /// more, the client can start as long as any of them responds. It connects at the first call, and
-    /// from then on it learns the addresses of new members and forgets those of removed ones.
+    /// more, the client can start as long as any of them responds. It connects at the first call,
+    /// and from then on it learns the addresses of new members and forgets those of removed ones.
     pub fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Client {
         Client::connect_to(None, None, addresses)
     }
@@ -170,8 +170,8 @@ impl Client {
     }
 
     /// Like [`connect`](Self::connect), but only talks to the `cluster` with this name, if you give
-    /// one. Other clients stay with the first name that they see. For a typed client, pass the result
-    /// to [`Connect::with`].
+    /// one. Other clients stay with the first name that they see. For a typed client, pass the
+    /// result to [`Connect::with`].
     ///
     /// ```
     /// # use little_raft_node::Client;
@@ -366,7 +366,8 @@ impl Client {
     /// [`add_learner`](Self::add_learner), but the leader of any other term refuses it.
     ///
     /// This is for a task that manages the members while its own node leads. If that process is
-    /// paused or cut off, its request could otherwise reach the next leader, and undo a later change.
+    /// paused or cut off, its request could otherwise reach the next leader, and undo a later
+    /// change.
     pub fn add_in_term(
         &self, id: impl Into<NodeID>, address: impl Into<String>, votes: bool, term: usize,
     ) -> Call<()> {

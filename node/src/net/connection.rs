@@ -172,8 +172,8 @@ impl Connection {
         self.output.len() - self.sent
     }
 
-    /// Whether it is worth calling [`send`](Self::send) when the socket has room again. TLS may have
-    /// buffered output even if we have none.
+    /// Whether it is worth calling [`send`](Self::send) when the socket has room again. TLS may
+    /// have buffered output even if we have none.
     pub(crate) fn may_have_output(&self) -> bool {
         self.unsent() > 0 || self.session.is_some()
     }

@@ -117,8 +117,8 @@ impl<S: Service> NodeBuilder<S> {
     ///
     /// An empty node waits until you [bootstrap](Node::bootstrap) a cluster or
     /// [add](crate::Client::add_node) it to one. From then on, the members and their addresses come
-    /// from the log. Only this node's own address still matters: it must be the one at which the others
-    /// reach it, and with any other one, the node is not a member until you add it again.
+    /// from the log. Only this node's own address still matters: it must be the one at which the
+    /// others reach it, and with any other one, the node is not a member until you add it again.
     pub fn member(
         mut self, id: impl Into<NodeID>,
         nodes: impl IntoIterator<Item = (impl Into<NodeID>, impl Into<String>)>,
@@ -134,8 +134,8 @@ impl<S: Service> NodeBuilder<S> {
     /// [name](Self::cluster), it asks the leader to make it a voter. If a member already has its ID
     /// and its address, the node replaces that member, whose disk must have been lost. If it has
     /// a member's data directory at a new address, it takes that member's place once that has been
-    /// unreachable for 5 s. A node that an operator has removed says that it was a member before, so
-    /// the leader does not add it back.
+    /// unreachable for 5 s. A node that an operator has removed says that it was a member before,
+    /// so the leader does not add it back.
     pub fn auto_join(mut self) -> Self {
         self.setup.config.auto_joins = true;
         self
@@ -357,7 +357,8 @@ impl Setup {
                     return Err(error);
                 }
             };
-        // Only forget the previous crash now. If the start had failed, `recover` would still need it.
+        // Only forget the previous crash now. If the start had failed, `recover` would still need
+        // it.
         record_call(&CallSite::default());
 
         let published = Arc::new(Observed::default());

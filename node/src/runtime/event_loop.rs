@@ -5,8 +5,8 @@
 //! right here. Anything that could block goes to another thread: disk work to one of the [`Disk`]
 //! workers, and the user's code to the apply thread. Those threads report back by sending an
 //! [`Input`] and waking the loop. The exceptions are `Service::check`, which the leader runs before
-//! it logs a call, a custom transport, the `on_status` callback, the logger and the metrics recorder.
-//! If any of them blocks, the `supervisor` says so in the status.
+//! it logs a call, a custom transport, the `on_status` callback, the logger and the metrics
+//! recorder. If any of them blocks, the `supervisor` says so in the status.
 
 use super::apply_thread::{ApplyQueue, Job};
 use super::observed::Observed;

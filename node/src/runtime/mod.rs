@@ -1,4 +1,5 @@
-//! The threads and clocks that run a [`Server`](little_raft_node_logic::server::Server) on a machine.
+//! The threads and clocks that run a [`Server`](little_raft_node_logic::server::Server) on a
+//! machine.
 
 mod apply_thread;
 pub(crate) mod builder;

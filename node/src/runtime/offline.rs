@@ -125,8 +125,9 @@ fn inspect_with(program: Program, path: PathBuf) -> Result<Inspection, Error> {
 /// We apply every entry in the log, including those that may not have been committed, and
 /// regardless of the results that other nodes got for them. If you pass `before`, we leave out that
 /// log index and all later ones. To protect acknowledged writes, we refuse a `before` that is known
-/// to be committed, unless it is the write during which the node last crashed and the log does not show
-/// that a quorum has applied it. In the returned summary, `last_index` is the last entry in the backup.
+/// to be committed, unless it is the write during which the node last crashed and the log does not
+/// show that a quorum has applied it. In the returned summary, `last_index` is the last entry in
+/// the backup.
 ///
 /// # Errors
 /// If [`inspect`] would fail, if this program cannot apply an entry, or if the file already exists

@@ -1,7 +1,7 @@
 //! Threads for blocking work, which keep it off the event loop.
 //!
-//! Their queues are the standard library's, whose receivers sleep at once. Crossbeam's first spin and
-//! yield, which only wastes time when the next job is a whole round trip away.
+//! Their queues are the standard library's, whose receivers sleep at once. Crossbeam's first spin
+//! and yield, which only wastes time when the next job is a whole round trip away.
 
 use super::threads::spawn;
 use std::io;

@@ -102,7 +102,8 @@ pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
             fs::create_dir(&copy)?;
             copy_dir(&entry.path(), &copy)?;
         } else {
-            // `fs::copy` would keep the permissions, and an operator may have made `from` read-only.
+            // `fs::copy` would keep the permissions, and an operator may have made `from`
+            // read-only.
             let mut file = private_file().write(true).create(true).truncate(true).open(copy)?;
             io::copy(&mut fs::File::open(entry.path())?, &mut file)?;
             // Only an fsync tells us whether the disk has lost some of what we are about to read.

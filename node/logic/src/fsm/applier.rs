@@ -463,7 +463,8 @@ impl Applier {
     /// empty, and is durable when this returns.
     ///
     /// # Errors
-    /// If the file cannot be loaded, in which case the state is unchanged, or if the host has failed.
+    /// If the file cannot be loaded, in which case the state is unchanged, or if the host has
+    /// failed.
     pub fn import(
         &mut self, import: &Import, dir: &Path, file: &mut dyn Read,
     ) -> Result<(), Error> {

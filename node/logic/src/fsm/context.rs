@@ -107,8 +107,8 @@ pub fn at_version<R>(version: u32, run: impl FnOnce() -> R) -> R {
     with(&VERSION, version, run)
 }
 
-/// While a node is migrating, the version at which it will stop. That is the same on every node, and
-/// no method ever sees the versions on the way there.
+/// While a node is migrating, the version at which it will stop. That is the same on every node,
+/// and no method ever sees the versions on the way there.
 pub fn migration_target() -> Option<u32> {
     MIGRATION_TARGET.get()
 }

@@ -12,10 +12,10 @@
 //! 3. If it has an idempotency key, the key must be new. Otherwise we return the first result.
 //! 4. Its method must have been enabled, which means that every member's program has it.
 //!
-//! Then we call the method, add its arguments and its result to the digest for the divergence check,
-//! and remember the result for duplicates. A panic counts as a result, because it happens on every node. An error
-//! that only concerns this node, such as a full disk or a program that is too old, must not become
-//! a result, so we stop the node instead.
+//! Then we call the method, add its arguments and its result to the digest for the divergence
+//! check, and remember the result for duplicates. A panic counts as a result, because it happens on
+//! every node. An error that only concerns this node, such as a full disk or a program that is too
+//! old, must not become a result, so we stop the node instead.
 
 use crate::codec::encoding::encode;
 use crate::codec::nesting::with_new_arguments;
@@ -52,7 +52,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-/// The initial capacity of a reply. A small result fits, and allocators hand out little less anyway.
+/// The initial capacity of a reply. A small result fits, and allocators hand out little less
+/// anyway.
 const SMALL_REPLY: usize = 24;
 
 /// The name under which a migration appears in the status if a process crashes during it.
@@ -66,8 +67,8 @@ pub struct Position {
 }
 
 impl Position {
-    /// Whether the state comes from the log of a different cluster. Comparing `last` with the log is
-    /// not enough, because two clusters often have entries with the same term and index.
+    /// Whether the state comes from the log of a different cluster. Comparing `last` with the log
+    /// is not enough, because two clusters often have entries with the same term and index.
     pub(crate) fn is_foreign_to(self, log: &NodeUpdate) -> bool {
         let in_force = rosters_in(log).take_while(|(index, _)| *index <= self.last.index).last();
         if let Some((_, roster)) = in_force {
@@ -202,8 +203,8 @@ impl Machine {
             })?;
             has_marker |= matches!(command, Command::Compare);
             reply(self.apply_command(index, command, previous)?);
-            // The command may have made a timer due, and the next one must not overtake that. A timer
-            // that stays due has to wait for the next entry, though.
+            // The command may have made a timer due, and the next one must not overtake that. A
+            // timer that stays due has to wait for the next entry, though.
             if !has_stuck_timer {
                 has_stuck_timer = self.call_timers(index)?;
             }
@@ -372,7 +373,8 @@ impl Machine {
         // and still return the same as on the other nodes.
         self.system.results.add(index, method, mix(digest, crc32fast::hash(arguments).into()));
         self.limits.result_sizes.record(method, reply.len());
-        // A result that is too large to be sent may also be too large to be stored with its session.
+        // A result that is too large to be sent may also be too large to be stored with its
+        // session.
         if let Cow::Owned(error) = within_limit(&reply[1..], MAX_RESULT) {
             reply = [&reply[..1], &error].concat();
         }
@@ -559,7 +561,8 @@ impl Machine {
 
 /// Upgrades and migrations. If a migration failed at some log entry, no node could ever get past
 /// that entry. So the leader first freezes the state with `Prepare`, and does a trial run. It then
-/// appends either `Enable`, at which every node migrates, or `Abort`. See `server/members/upgrade.rs`.
+/// appends either `Enable`, at which every node migrates, or `Abort`. See
+/// `server/members/upgrade.rs`.
 impl Machine {
     /// Whether calls and timers have to wait for a migration. If they changed the state after the
     /// trial run, the real migration could fail even though the trial succeeded.

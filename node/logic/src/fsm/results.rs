@@ -3,9 +3,9 @@
 //! quorum agrees, the leader appends that digest as a *confirmation*, and any node that had a
 //! different one stops. The leader's half is in `server/health/divergence.rs`.
 //!
-//! The state keeps one running digest of everything that its methods have ever got and returned. It also
-//! remembers what that digest was at each marker which no quorum has confirmed yet, because the
-//! confirmation comes later in the log. Snapshots and checkpoints carry all of this, so a node
+//! The state keeps one running digest of everything that its methods have ever got and returned. It
+//! also remembers what that digest was at each marker which no quorum has confirmed yet, because
+//! the confirmation comes later in the log. Snapshots and checkpoints carry all of this, so a node
 //! that has loaded one takes part in the check like any other.
 
 use crate::codec::structure::mix;

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-/// A state with `#[replicated]` methods. Use this as a bound in code that works with any such state.
+/// A state with `#[replicated]` methods. Use this as a bound in code that works with any such
+/// state.
 ///
 /// Only `#[replicated]` implements it. Apart from `Client`, its items may change in any release.
 pub trait Service: Storable {
@@ -140,7 +141,8 @@ pub(crate) fn version_of(capability: &str) -> Option<u32> {
     capability.strip_prefix(VERSION_PREFIX)?.split(' ').next()?.parse().ok()
 }
 
-/// If `capability` is a cluster version that `others` has with a different checksum, returns that version.
+/// If `capability` is a cluster version that `others` has with a different checksum, returns that
+/// version.
 pub(crate) fn differing_migration(others: &BTreeSet<String>, capability: &str) -> Option<u32> {
     let version = version_of(capability)?;
     others.iter().any(|it| it != capability && version_of(it) == Some(version)).then_some(version)

@@ -351,8 +351,8 @@ mod tests {
 
     #[test]
     fn opening_a_session_evicts_the_least_recently_used_without_a_scan() {
-        // A scan would make each new session cost as much as all the others together. To notice one,
-        // we plant a session that looks ancient in the table, but is the newest in `by_use`.
+        // A scan would make each new session cost as much as all the others together. To notice
+        // one, we plant a session that looks ancient in the table, but is the newest in `by_use`.
         let plant_decoy = |sessions: &mut Sessions, now| {
             let decoy = sessions.open(now);
             sessions.sessions.get_mut(&decoy).unwrap().used_at = 0;

@@ -170,7 +170,8 @@ impl Read for Counted<'_> {
 pub(crate) struct Limits {
     pub(crate) backlogged: Backlogged,
     pub(crate) result_sizes: ResultSizes,
-    /// How many bytes of a client's latest results its session keeps. `None` keeps as many as it can.
+    /// How many bytes of a client's latest results its session keeps. `None` keeps as many as it
+    /// can.
     pub(crate) max_result_bytes: Option<usize>,
     /// The leader accepts no new idempotency keys while the existing ones take up this many bytes.
     idempotency_cache: u64,

@@ -71,7 +71,8 @@ pub trait InMemory: Send + 'static {
     }
 
     /// A hash that is the same for equal states, and almost always different otherwise. If there is
-    /// none, `little_raft_node_simulator::check` compares the bytes that [`capture`](Self::capture) writes.
+    /// none, `little_raft_node_simulator::check` compares the bytes that [`capture`](Self::capture)
+    /// writes.
     fn digest(&self) -> Option<u64> {
         None
     }
@@ -192,8 +193,8 @@ pub trait Durable: Sized + Send + 'static {
     fn restored(&mut self) {}
 
     /// A hash that is the same for equal states, and almost always different otherwise. If there is
-    /// none, `little_raft_node_simulator::check` compares exports, so equal states must export the same
-    /// bytes.
+    /// none, `little_raft_node_simulator::check` compares exports, so equal states must export the
+    /// same bytes.
     fn digest(&self) -> Option<u64> {
         None
     }

@@ -1,9 +1,9 @@
 //! Timers, which are methods that the cluster calls by itself when they are due.
 //!
 //! All nodes have to fire a timer at the same point, so we go by the log rather than by their
-//! clocks. Before an entry, and again after each of its commands, every node fires the timers that are
-//! due at that entry's time. If there is nothing else to write, the leader appends an empty entry when
-//! the next timer is due.
+//! clocks. Before an entry, and again after each of its commands, every node fires the timers that
+//! are due at that entry's time. If there is nothing else to write, the leader appends an empty
+//! entry when the next timer is due.
 
 use crate::codec::values::packed_unit;
 use crate::fsm::context::now;

@@ -110,8 +110,8 @@ pub enum Code {
     Invalid = 8,
     /// A membership change cannot take its next step yet. Ask again.
     Blocked = 9,
-    /// This node cannot pass the request on to a leader, and has done nothing. Ask again. A client only
-    /// relies on that for administrative requests, and otherwise takes it for `Retry`.
+    /// This node cannot pass the request on to a leader, and has done nothing. Ask again. A client
+    /// only relies on that for administrative requests, and otherwise takes it for `Retry`.
     NoLeader = 10,
     /// Like `Blocked`, but the obstacle is unlikely to go away, so give up sooner. For example, the
     /// change needs nodes that are down, although they may just be starting.

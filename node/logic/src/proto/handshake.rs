@@ -68,8 +68,8 @@ pub(crate) struct PeerInfo {
     pub(crate) incarnations: BTreeSet<Incarnation>,
     /// The members, according to the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
-    /// Where the node's log ends. This is `None` until that is durable, and also while the node has a
-    /// leader, so that writes don't change the handshake.
+    /// Where the node's log ends. This is `None` until that is durable, and also while the node has
+    /// a leader, so that writes don't change the handshake.
     pub(crate) log_end: Option<LogEnd>,
     /// The leader as far as the node knows, which may be the node itself.
     pub(crate) leader: Option<ReplicaID>,
@@ -113,9 +113,9 @@ impl PeerInfo {
         self.leader == Some(self.identity.replica)
     }
 
-    /// Whether the node's cluster has taken the place of that of `other`. A bootstrap in place that was
-    /// interrupted may never get a quorum, and its predecessor may go on instead. So a successor only
-    /// counts once it has committed a membership of its own.
+    /// Whether the node's cluster has taken the place of that of `other`. A bootstrap in place that
+    /// was interrupted may never get a quorum, and its predecessor may go on instead. So a
+    /// successor only counts once it has committed a membership of its own.
     pub(crate) fn has_replaced(&self, other: &PeerInfo) -> bool {
         self.identity.supersedes(&other.identity)
             && self.committed_members.contains(&self.identity.replica)
@@ -194,8 +194,8 @@ pub struct Identity {
     pub(crate) address: String,
     /// Follows from `directory` and `address`.
     pub(crate) replica: ReplicaID,
-    /// One entry for each address at which this directory was found to be an older copy: its replica
-    /// ID there, and the error that keeps it from starting there again.
+    /// One entry for each address at which this directory was found to be an older copy: its
+    /// replica ID there, and the error that keeps it from starting there again.
     pub(crate) stale: BTreeMap<ReplicaID, String>,
     /// For each peer, the latest incarnation that we have subscribed to.
     pub(crate) peers: BTreeMap<ReplicaID, Incarnation>,

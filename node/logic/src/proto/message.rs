@@ -85,8 +85,8 @@ pub enum AdminRequest {
     /// This cluster exists, and all its nodes have its data. Unlike the others, this request is
     /// handled by the node that receives it.
     Bootstrap(BootstrapRequest),
-    /// Like `Add`, but only the leader of `term` takes any steps. A task that runs on that leader can
-    /// then be paused without its request undoing a later change.
+    /// Like `Add`, but only the leader of `term` takes any steps. A task that runs on that leader
+    /// can then be paused without its request undoing a later change.
     AddInTerm { node: NodeID, address: String, votes: bool, term: Term },
 }
 

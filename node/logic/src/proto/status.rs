@@ -40,8 +40,8 @@ pub struct NodeStatus {
     /// Whether this node's log is within a few seconds of its leader's.
     pub is_caught_up: bool,
     /// If this node cannot serve until an operator steps in, the reason and what to do about it. It
-    /// may be empty, removed or at a new address, or its cluster may have been restored elsewhere or
-    /// have failed to migrate the data that it was created with. The text completes the sentence
+    /// may be empty, removed or at a new address, or its cluster may have been restored elsewhere
+    /// or have failed to migrate the data that it was created with. The text completes the sentence
     /// "node 1 ...".
     pub notice: Option<String>,
     /// The software that executes the calls, such as a version of SQLite. See `Durable::engine`.
@@ -81,8 +81,8 @@ pub struct NodeStatus {
     pub old_programs: BTreeMap<NodeID, String>,
 }
 
-/// A node's cluster, and those that it has replaced. Their machines may boot again, and even elect a
-/// leader, so clients need this to tell them from the cluster that took their place.
+/// A node's cluster, and those that it has replaced. Their machines may boot again, and even elect
+/// a leader, so clients need this to tell them from the cluster that took their place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// `None` on an empty node, and on one that is in the middle of a bootstrap in place.
@@ -110,8 +110,9 @@ impl Lineage {
 #[non_exhaustive]
 pub struct CallSite {
     /// The name of the method. If the node was running some other part of your code, this is
-    /// `Node::read_with`, `Node::watch`, `InMemory::capture`, `InMemory::view`, `Durable::checkpoint` or
-    /// `Service::MIGRATE`. Otherwise, it names a thread: `event loop`, `apply thread` or `WAL`.
+    /// `Node::read_with`, `Node::watch`, `InMemory::capture`, `InMemory::view`,
+    /// `Durable::checkpoint` or `Service::MIGRATE`. Otherwise, it names a thread: `event loop`,
+    /// `apply thread` or `WAL`.
     pub method: String,
     /// The log index of the call or, for a read, of the state that it ran on.
     pub index: usize,
@@ -310,9 +311,9 @@ impl NodeStatus {
     /// too.
     ///
     /// Use this for a readiness probe. A liveness probe should only look at
-    /// [`stuck_in`](Self::stuck_in), because that is the only problem that a restart fixes. It should
-    /// also pass while the node [`is_migrating`](Self::is_migrating), or a long migration could never
-    /// finish.
+    /// [`stuck_in`](Self::stuck_in), because that is the only problem that a restart fixes. It
+    /// should also pass while the node [`is_migrating`](Self::is_migrating), or a long migration
+    /// could never finish.
     ///
     /// # Errors
     /// The reason why the node is not ready. The text completes the sentence "node 1 ...".
@@ -372,7 +373,8 @@ impl ClusterStatus {
     #[doc(hidden)]
     pub fn insert(&mut self, status: NodeStatus) -> bool {
         // A machine that was replaced has the same lineage as its replacement, but it either knows
-        // that it is no member, or has an older log. If it has been wiped since, it has no lineage at all.
+        // that it is no member, or has an older log. If it has been wiped since, it has no lineage
+        // at all.
         let rank = |status: &NodeStatus| (status.notice.is_none(), status.committed);
         let is_newer = |known: &NodeStatus| {
             known.lineage.supersedes(&status.lineage)
@@ -389,8 +391,8 @@ impl ClusterStatus {
     }
 
     /// The node with the most authoritative view of the cluster. That is the most recent leader or,
-    /// if there is none, the node with the highest term. We ignore nodes that have missed a restore.
-    /// Returns `None` if no node responded.
+    /// if there is none, the node with the highest term. We ignore nodes that have missed a
+    /// restore. Returns `None` if no node responded.
     pub fn best(&self) -> Option<&NodeStatus> {
         let leads = |status: &NodeStatus| status.leader == Some(status.id);
         let is_superseded = |status: &NodeStatus| {

@@ -139,8 +139,8 @@ impl Server {
         }
     }
 
-    /// Adapts the election timeout to our disk, and tells the nodes that are waiting for that disk not
-    /// to give up on us.
+    /// Adapts the election timeout to our disk, and tells the nodes that are waiting for that disk
+    /// not to give up on us.
     ///
     /// Each node scales its timeouts to its own disk. Without this, a candidate with a fast disk
     /// would start the next term just before our vote arrived, over and over (§5.6). And if it did

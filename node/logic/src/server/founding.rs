@@ -5,7 +5,8 @@
 //! 2. When the log is durable, `handle_log_persisted` stores our new identity.
 //! 3. When that is durable too, `handle_metadata_persisted` lets the new core run.
 //!
-//! If a founder crashes before step 3, `identity::finish_founding` completes the work at its next start.
+//! If a founder crashes before step 3, `identity::finish_founding` completes the work at its next
+//! start.
 
 use super::consensus::load_raft;
 use super::io::Action;
@@ -163,7 +164,8 @@ impl Server {
         self.continue_in_place(identity, Some(&entry));
     }
 
-    /// Takes our log into a cluster that is bootstrapped in place. The founder also appends `entry`.
+    /// Takes our log into a cluster that is bootstrapped in place. The founder also appends
+    /// `entry`.
     pub(super) fn continue_in_place(&mut self, identity: Identity, entry: Option<&NodeEntry>) {
         let log = in_place::log_from(&self.raft, 0, entry);
         let mut update = in_place::log_from(&self.raft, self.raft.log.durable + 1, entry);
@@ -202,8 +204,8 @@ impl Server {
             self.phase = Phase::InCluster;
             self.bootstrap = Bootstrap::default();
             self.rosters.scan(&self.raft);
-            // Only the founder knows that it is a voter, so there is no risk of a split vote. Instead
-            // of an election timeout, we only wait for the connections to come up.
+            // Only the founder knows that it is a voter, so there is no risk of a split vote.
+            // Instead of an election timeout, we only wait for the connections to come up.
             self.raft.campaign_at(self.now.monotonic + self.config.timeouts.heartbeat);
         }
         self.publish();

@@ -71,8 +71,8 @@ pub enum Event {
     EntriesWritten(Result<(), String>),
     /// [`Action::ReadEntries`] finished.
     EntriesRead { name: String, result: Result<Vec<NodeEntry>, String> },
-    /// [`Action::Dial`] is still looking up the name or connecting, or was until just now. That time
-    /// does not count as silence. Report this about once a second, and give up eventually.
+    /// [`Action::Dial`] is still looking up the name or connecting, or was until just now. That
+    /// time does not count as silence. Report this about once a second, and give up eventually.
     Dialing(ConnectionID),
     /// [`Action::MeasureDisk`] finished. It is `None` if the system could not tell.
     DiskMeasured(Option<DiskUsage>),
@@ -156,8 +156,8 @@ pub enum Purpose {
     Backup(Origin),
 }
 
-/// The component that has sent a request to a peer. The top two bits of the tag name it, so that the
-/// reply finds its way back.
+/// The component that has sent a request to a peer. The top two bits of the tag name it, so that
+/// the reply finds its way back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     Forwarder = 0,

@@ -28,7 +28,8 @@ use rand::RngExt;
 
 impl Server {
     /// What we tell our peers about ourselves. `publish` keeps a copy as `peers.own()`, from which
-    /// `peers`, `in_place` and `admin` make their decisions. So publish after anything that changes it.
+    /// `peers`, `in_place` and `admin` make their decisions. So publish after anything that changes
+    /// it.
     pub(crate) fn handshake(&self) -> PeerInfo {
         let is_empty = matches!(self.phase, Phase::Empty(_));
         let members = self.rosters.members(&self.raft);
@@ -82,9 +83,9 @@ impl Server {
         self.publish();
     }
 
-    /// A copy at a new address normally waits to be added. But if its original has been started again
-    /// since, and is serving, then the move is off, and we would wait forever. We leave the directory as
-    /// it is, in case the operator comes back to it.
+    /// A copy at a new address normally waits to be added. But if its original has been started
+    /// again since, and is serving, then the move is off, and we would wait forever. We leave the
+    /// directory as it is, in case the operator comes back to it.
     fn check_original_has_resumed(&self) -> Option<Error> {
         let (replica, entry) = self.peers.own().former_replica()?;
         let original = self.peers.at(&entry.address).filter(|it| it.identity.replica == replica)?;
@@ -147,9 +148,9 @@ impl Server {
         own.contains(&self.raft.id) || reported.any(|members| members.contains(&self.raft.id))
     }
 
-    /// Whether our cluster was bootstrapped in place, and our state has not got that far yet. It may
-    /// then lack writes that clients have seen, and they cannot tell, because they don't compare
-    /// indices across clusters.
+    /// Whether our cluster was bootstrapped in place, and our state has not got that far yet. It
+    /// may then lack writes that clients have seen, and they cannot tell, because they don't
+    /// compare indices across clusters.
     pub(crate) fn has_predecessors_state(&self) -> bool {
         let roster = self.rosters.at(last_queued(&self.raft));
         roster.is_some_and(|roster| Some(roster.cluster) != self.metadata.cluster())
@@ -178,8 +179,8 @@ impl Server {
         }
     }
 
-    /// Looks for a node of a cluster that has replaced ours, at the address of a member. At any other
-    /// address, it is just somebody's test of a backup.
+    /// Looks for a node of a cluster that has replaced ours, at the address of a member. At any
+    /// other address, it is just somebody's test of a backup.
     fn find_successor(&self) -> Option<&PeerInfo> {
         let own = self.peers.own();
         let listed = own.members.values().filter_map(|it| self.config.nodes.get(&it.node));
@@ -259,8 +260,9 @@ impl Server {
             }
             _ => match self.admin().handle(request) {
                 // Concluding that there is nothing left to do is a read, and could be stale. For
-                // example, we may have been deposed, and the new leader may have added the node that
-                // we are asked to remove. So we confirm our leadership before we reply (thesis §6.4).
+                // example, we may have been deposed, and the new leader may have added the node
+                // that we are asked to remove. So we confirm our leadership before we reply (thesis
+                // §6.4).
                 Ok(()) => self.reads.add_linearizable(self.now.monotonic, Read::Admin(origin)),
                 Err(incomplete) => self.io.reply(origin, incomplete.code(), incomplete.reason()),
             },

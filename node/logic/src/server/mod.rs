@@ -14,8 +14,8 @@
 //!
 //! The rules are in the components, each of which has a file of its own and owns its fields. If a
 //! component needs several others, as in most of the `tick_` methods, its file ends with an
-//! `impl Server`. The components are in four folders, and each folder only imports from those before
-//! it: `log`, `calls`, `members` and `health`. `tests` has scripted tests for them.
+//! `impl Server`. The components are in four folders, and each folder only imports from those
+//! before it: `log`, `calls`, `members` and `health`. `tests` has scripted tests for them.
 
 mod calls;
 mod consensus;
@@ -144,7 +144,8 @@ enum Phase {
     Founding(Box<Identity>),
     /// The node takes part in its cluster, even if it is not or no longer a member.
     InCluster,
-    /// The node with this ID belongs to a cluster that has taken the place of ours, so we serve nothing.
+    /// The node with this ID belongs to a cluster that has taken the place of ours, so we serve
+    /// nothing.
     Superseded(NodeID),
     /// The WAL or the applier failed. The node serves nothing, and stops once it is connected to
     /// its peers and can tell them why, or has given up on connecting.
@@ -281,8 +282,8 @@ impl Server {
             return Duration::ZERO;
         }
         let deadline = self.schedule.tick_at.min(self.peers.deadline());
-        // The core's timers only run in a cluster. On any other node, their deadline would stay in the
-        // past and make the event loop spin.
+        // The core's timers only run in a cluster. On any other node, their deadline would stay in
+        // the past and make the event loop spin.
         if self.is_in_cluster() { deadline.min(self.raft.deadline()) } else { deadline }
     }
 
@@ -376,8 +377,8 @@ impl Server {
         Ok(())
     }
 
-    /// Takes a reply to the component that has asked. Only the forwarder also asks nodes to which we
-    /// have no route.
+    /// Takes a reply to the component that has asked. Only the forwarder also asks nodes to which
+    /// we have no route.
     fn handle_reply(&mut self, origin: Origin, frame: Frame<'_>) {
         let now = self.now.monotonic;
         let is_trusted = frame.kind == Kind::Reply && self.peers.is_routed(origin.connection);

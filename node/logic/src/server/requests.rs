@@ -195,8 +195,8 @@ impl Server {
 
     pub(super) fn tick_clients(&mut self) {
         // A client gives up on a silent node, so tell the clients that we are throttling that we
-        // are still alive. But the memory that they are waiting for is not freed while the applier is
-        // in a long call or checkpoint, so then we let them try another node.
+        // are still alive. But the memory that they are waiting for is not freed while the applier
+        // is in a long call or checkpoint, so then we let them try another node.
         if self.watchdog.running_for() <= self.config.timeouts.stuck
             && self.schedule.pings.fire_if_due(self.now.monotonic, self.config.timeouts.throttled)
         {

@@ -31,8 +31,9 @@
 //!
 //! A clock has moved on by the time its reading arrives, and behind a long queue that can be by a
 //! minute. So each message also echoes the receiver's own latest reading, which gives us a round
-//! trip as in NTP, and with it [`Bounds`] on the sender's clock. Within the bounds, the time follows
-//! the leader's monotonic clock. We only correct it, or warn about a clock, if they prove it wrong.
+//! trip as in NTP, and with it [`Bounds`] on the sender's clock. Within the bounds, the time
+//! follows the leader's monotonic clock. We only correct it, or warn about a clock, if they prove
+//! it wrong.
 //!
 //! # Resetting the time
 //!
@@ -157,7 +158,8 @@ impl Clock {
         Some(Duration::from_secs((self.time.latest - clocks).div_ceil(1_000_000)))
     }
 
-    /// On the leader, how far each member's clock is ahead of the one that is furthest behind, at least.
+    /// On the leader, how far each member's clock is ahead of the one that is furthest behind, at
+    /// least.
     pub(crate) fn offsets(&self, now: Now, raft: &NodeRaft) -> BTreeMap<ReplicaID, Duration> {
         let members = raft.log.membership().members().into_iter();
         let mut clocks: BTreeMap<_, _> = members.map(|id| (id, self.read(now, raft, id))).collect();

@@ -163,8 +163,8 @@ impl Reads {
         self.behind.entry(point.index).or_default().append(&mut reads);
     }
 
-    /// On the leader, ends the rounds that a quorum has confirmed. Their reads go on to `behind`, or
-    /// get their reply if they don't need the state.
+    /// On the leader, ends the rounds that a quorum has confirmed. Their reads go on to `behind`,
+    /// or get their reply if they don't need the state.
     pub(crate) fn poll_confirmed(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) {
         while let Role::Leader { since, .. } = raft.role
             && let Some(first) = self.unconfirmed.first_entry()

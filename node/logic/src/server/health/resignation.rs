@@ -1,11 +1,12 @@
 //! A leader that finishes nothing resigns.
 //!
 //! The core only steps down when a quorum stops responding (thesis §6.2). But a leader can send
-//! heartbeats and still be of no use. Its disk may hang, a call may be stuck, its log may be full, or
-//! it may only reach followers that have such a problem. Meanwhile, its heartbeats keep the others
-//! from replacing it. We don't try to tell these cases apart. A leader is *useless* while its state
-//! applies nothing of what is waiting for it, or while it refuses writes, because its log is full or
-//! the divergence check is stuck. It resigns whether or not any other node would do better.
+//! heartbeats and still be of no use. Its disk may hang, a call may be stuck, its log may be full,
+//! or it may only reach followers that have such a problem. Meanwhile, its heartbeats keep the
+//! others from replacing it. We don't try to tell these cases apart. A leader is *useless* while
+//! its state applies nothing of what is waiting for it, or while it refuses writes, because its log
+//! is full or the divergence check is stuck. It resigns whether or not any other node would do
+//! better.
 //!
 //! ```text
 //!   leading ── useless for ──► handing over ── two election ──► abstaining ── 10 s ──► as usual
@@ -13,8 +14,9 @@
 //! ```
 //!
 //! The transfer is the quick way out. It fails if our disk hangs or we reach no healthy node, so we
-//! then *abstain*: we send no heartbeats and ask for no votes, which lets the others elect a leader.
-//! We still vote. The abstention ends as soon as another node leads, which may hand over to us again.
+//! then *abstain*: we send no heartbeats and ask for no votes, which lets the others elect a
+//! leader. We still vote. The abstention ends as soon as another node leads, which may hand over to
+//! us again.
 //!
 //! If all nodes are slow, resigning does not help, and would keep any write from ever finishing. So
 //! each resignation doubles our patience, until the trouble is over.
@@ -29,8 +31,8 @@ use std::time::Duration;
 /// By default, the patience grows to at most 80 s. That is twice as long as the watchdog lets a
 /// checkpoint take, so a cluster in which all checkpoints are that slow ends up keeping its leader.
 const MAX_DOUBLINGS: u32 = 4;
-/// The trouble is over once we have had a leader, and nothing has waited long, for this much time. The
-/// value is arbitrary.
+/// The trouble is over once we have had a leader, and nothing has waited long, for this much time.
+/// The value is arbitrary.
 const CALM: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]

@@ -344,7 +344,8 @@ impl Server {
             committed: raft.commit,
             applied: self.shared.progress.applied(),
             is_current: self.shared.is_current() && self.is_in_cluster(),
-            // Until a new replica has the entry that adds it, `members` shows the one that it replaces.
+            // Until a new replica has the entry that adds it, `members` shows the one that it
+            // replaces.
             is_caught_up: catch_up.is_close(now, raft.id) && rosters.get(raft.id).is_some(),
             notice: self.notice(leader),
             engine: self.upgrade.program.engine.map(String::from),

@@ -106,8 +106,8 @@ impl Watchdog {
             );
         }
         // The other clients' calls are queued behind this one. Disconnecting them makes them resend
-        // those calls to another node. A new cluster's only client is `bootstrap`, which has to wait
-        // for the first migration however long that takes.
+        // those calls to another node. A new cluster's only client is `bootstrap`, which has to
+        // wait for the first migration however long that takes.
         if !has_begun_serving {
             return;
         }

@@ -48,9 +48,9 @@ use rand::{Rng, RngExt};
 use std::mem::take;
 use std::time::Duration;
 
-/// The limit of the log is this many times the nominal growth between two checkpoints. It normally spans
-/// two intervals, each of up to 1.5 times that growth, which makes 3. We allow twice that before
-/// writes have to wait.
+/// The limit of the log is this many times the nominal growth between two checkpoints. It normally
+/// spans two intervals, each of up to 1.5 times that growth, which makes 3. We allow twice that
+/// before writes have to wait.
 const LIMIT: u64 = 6;
 /// The pause between attempts to replace a corrupt file, or to get a full log compacted. The next
 /// attempt may well fail too, and each one serializes the whole state.

@@ -39,8 +39,8 @@ pub(crate) struct Download {
     active: Option<Active>,
     /// The name of the file that we last started to fetch. Part of it may be on the disk.
     latest: Option<String>,
-    /// If an `Action::StoreChunk` is in flight, when it began. It may be for a download that we have since
-    /// abandoned.
+    /// If an `Action::StoreChunk` is in flight, when it began. It may be for a download that we
+    /// have since abandoned.
     storing_since: Option<Duration>,
     /// The limit on the bytes that we have requested but not yet handed to the disk.
     max_bytes: u64,

@@ -1,4 +1,5 @@
-//! Rebuilds the state at startup or after an import, by loading the latest snapshot and replaying the log.
+//! Rebuilds the state at startup or after an import, by loading the latest snapshot and replaying
+//! the log.
 //!
 //! Meanwhile the node votes and persists what the leader sends, because that needs only the log.
 //!
@@ -23,8 +24,8 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(crate) struct Loader {
     progress: ApplierProgress,
-    /// Before the restart, this replica has shown no state beyond this index, which is where its log
-    /// ended. `None` if the log was empty, so that a new node does not show its empty state.
+    /// Before the restart, this replica has shown no state beyond this index, which is where its
+    /// log ended. `None` if the log was empty, so that a new node does not show its empty state.
     shown_at_most: Option<Index>,
     /// The term of the latest leader, and the commit index in its first Append.
     leader_term: Term,

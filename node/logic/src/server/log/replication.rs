@@ -84,8 +84,8 @@ impl HeldAppends {
         }
     }
 
-    /// Queues an Append that has entries. If we already hold `limit` bytes, we drop it after all. The
-    /// leader finds that out later, and resends the entries.
+    /// Queues an Append that has entries. If we already hold `limit` bytes, we drop it after all.
+    /// The leader finds that out later, and resends the entries.
     pub(crate) fn push(&mut self, append: RaftMessage, limit: usize) {
         let Body::Append { entries, .. } = &append.body else { return };
         if !entries.is_empty() && self.bytes < limit as u64 {

@@ -42,8 +42,8 @@ impl Space {
 }
 
 impl Server {
-    /// Whether our latest checkpoint has failed, or the next one would not fit on the disk along with
-    /// the entries that lead up to it. We would then stop taking entries before long.
+    /// Whether our latest checkpoint has failed, or the next one would not fit on the disk along
+    /// with the entries that lead up to it. We would then stop taking entries before long.
     pub(crate) fn cannot_checkpoint(&self) -> bool {
         let snapshot = self.compaction.snapshot_size(&self.raft);
         // On a tiny disk, the reserve is less than the log grows between two checkpoints.

@@ -18,9 +18,10 @@
 //! check. It cannot wait forever, because its receiver may be the one that would complete the
 //! quorum. But we never offer a state whose results another voter has contradicted.
 //!
-//! Meanwhile, `archive.rs` keeps the entries that come after the file. So we never throttle writes for
-//! a transfer, and it will finish as long as the link can outpace them. The file goes once the follower
-//! has it, but the transfer lasts until the follower needs no archive any more, or another node leads.
+//! Meanwhile, `archive.rs` keeps the entries that come after the file. So we never throttle writes
+//! for a transfer, and it will finish as long as the link can outpace them. The file goes once the
+//! follower has it, but the transfer lasts until the follower needs no archive any more, or another
+//! node leads.
 
 use super::archive::Archive;
 use super::compaction::latest_file;
@@ -38,8 +39,9 @@ use std::time::Duration;
 /// After an export has failed, we pause for this many times as long as it took. The usual cause is
 /// a disk without room for it, which should not be kept busy with further attempts.
 const PAUSE: u32 = 10;
-/// We wait for a disconnected follower for at most this many times `stalled_transfer`. Otherwise one
-/// whose disk had hung for a week would keep its files for another week. The value is arbitrary.
+/// We wait for a disconnected follower for at most this many times `stalled_transfer`. Otherwise
+/// one whose disk had hung for a week would keep its files for another week. The value is
+/// arbitrary.
 const MAX_WAIT: u32 = 20;
 
 #[derive(Debug, Default)]
@@ -335,11 +337,13 @@ impl Transfers {
 
 /// Whether we no longer have to keep anything for a follower.
 fn is_done(follower: ReplicaID, raft: &NodeRaft) -> bool {
-    // If we have stepped down, we only give up once another node leads. If we need this follower for
-    // a quorum, any hiccup makes us step down, and we may well be the only node that can be elected.
+    // If we have stepped down, we only give up once another node leads. If we need this follower
+    // for a quorum, any hiccup makes us step down, and we may well be the only node that can be
+    // elected.
     let Role::Leader { peers, .. } = &raft.role else { return raft.leader.is_some() };
     // Installing the file is not enough. The next compaction drops the entries up to our latest
-    // checkpoint, and we must archive those that the follower lacks even if it is briefly disconnected.
+    // checkpoint, and we must archive those that the follower lacks even if it is briefly
+    // disconnected.
     peers.get(&follower).is_none_or(|peer| peer.matched >= raft.log.snapshot_last().index)
 }
 

@@ -119,10 +119,10 @@ impl Wal {
         write.messages
     }
 
-    /// An election waits for two fsyncs, the candidate's and then the voters', and the timeout has to
-    /// be longer than that (§5.6). So we add twice the duration of a write to the minimum. We add six
-    /// times its duration to the maximum, so that the range is wide enough for one election to finish
-    /// before the next candidate starts.
+    /// An election waits for two fsyncs, the candidate's and then the voters', and the timeout has
+    /// to be longer than that (§5.6). So we add twice the duration of a write to the minimum. We
+    /// add six times its duration to the maximum, so that the range is wide enough for one election
+    /// to finish before the next candidate starts.
     pub(crate) fn adapt_election_timeout(&self, now: Duration, raft: &mut NodeRaft) {
         let Timeouts { min_election, max_election, max_fsync, .. } = self.timeouts;
         let fsync = if raft.leader == Some(raft.id) {
@@ -141,8 +141,9 @@ impl Wal {
     /// Records the commit position for the next restart. We use the last queued entry, which is
     /// both committed and durable on this node.
     ///
-    /// The first advance after a start is recorded at once. Only committed entries count towards the
-    /// log's limit, so a node that keeps crashing would otherwise accept more of them at each start.
+    /// The first advance after a start is recorded at once. Only committed entries count towards
+    /// the log's limit, so a node that keeps crashing would otherwise accept more of them at each
+    /// start.
     pub(crate) fn record_commit(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) {
         if last_queued(raft) > self.recorded
             && let Some(position) = raft.log.id(last_queued(raft))

@@ -1,8 +1,8 @@
 //! Membership changes (§6) and leadership transfers (thesis §3.10).
 //!
-//! The server queues no requests. A request describes the desired end state, the current leader takes
-//! the next missing step, and the client keeps asking until no step is left. What the leader keeps
-//! in between (probes, the progress check, the ID of a `Migrate`) can be lost at any time.
+//! The server queues no requests. A request describes the desired end state, the current leader
+//! takes the next missing step, and the client keeps asking until no step is left. What the leader
+//! keeps in between (probes, the progress check, the ID of a `Migrate`) can be lost at any time.
 //!
 //! `add` covers several cases, depending on what answers at the address:
 //!
@@ -12,8 +12,8 @@
 //! | a replica that is no member | is a member's | it becomes a learner, and that member is taken out |
 //! | a member | is its own | the roster gets the new role |
 //!
-//! The second case replaces a lost disk, and it is also how a node moves: at a new address, its data
-//! directory is a new replica (see `identity`), which happens to have most of the log already.
+//! The second case replaces a lost disk, and it is also how a node moves: at a new address, its
+//! data directory is a new replica (see `identity`), which happens to have most of the log already.
 //!
 //! A new voter first catches up as a learner (thesis §4.2.1), and the operator's client may be gone
 //! by the time it has. So the roster records that the learner should vote, and any leader promotes
@@ -96,8 +96,8 @@ impl Admin<'_> {
                 let wanted = RosterEntry { node, address: address.clone(), should_vote: votes };
                 match self.add(&wanted) {
                     // Once a promotion is in the roster, the leader keeps pursuing it even if the
-                    // client gives up. So whatever the obstacle, we must not tell the client that its
-                    // request had no effect.
+                    // client gives up. So whatever the obstacle, we must not tell the client that
+                    // its request had no effect.
                     Err(obstacle) if self.pending_promotions().contains(&wanted) => {
                         Err(in_progress(obstacle.reason()))
                     }
@@ -213,8 +213,8 @@ impl Admin<'_> {
             return Ok(None);
         }
         let should_vote = match self.member(*node) {
-            // At the same address, we can be sure that the member is gone. At another one, it may just
-            // be partitioned.
+            // At the same address, we can be sure that the member is gone. At another one, it may
+            // just be partitioned.
             Some((member, entry))
                 if peer.identity.is_at(&entry.address) || self.has_moved(member, entry, peer) =>
             {
@@ -233,8 +233,8 @@ impl Admin<'_> {
         Ok(Some(RosterEntry { node: *node, address: address.clone(), should_vote }))
     }
 
-    /// Whether `peer` is what has become of `member`: we know that it has the latest copy of its data
-    /// directory, and the member has been gone for longer than a restart takes.
+    /// Whether `peer` is what has become of `member`: we know that it has the latest copy of its
+    /// data directory, and the member has been gone for longer than a restart takes.
     fn has_moved(&self, member: ReplicaID, entry: &RosterEntry, peer: &PeerInfo) -> bool {
         let outage = self.peers.down_since(member).map(|since| self.now - since);
         let own = &self.peers.own().identity;
@@ -290,8 +290,8 @@ impl Admin<'_> {
         is_new
     }
 
-    /// Makes a new replica a learner. If its node ID belongs to a `lost` replica, the same joint change
-    /// removes that one.
+    /// Makes a new replica a learner. If its node ID belongs to a `lost` replica, the same joint
+    /// change removes that one.
     fn admit(
         &mut self, replica: ReplicaID, entry: RosterEntry, lost: Option<ReplicaID>,
     ) -> Result<(), Incomplete> {
@@ -310,22 +310,23 @@ impl Admin<'_> {
         let mut next = Membership::clone(self.raft.log.membership());
         next.voters.remove(&replica);
         next.learners.insert(replica);
-        // Only update the roster if the core accepts the change. After a refusal, it would otherwise
-        // say that this voter should not vote, and auto-join would act on that later.
+        // Only update the roster if the core accepts the change. After a refusal, it would
+        // otherwise say that this voter should not vote, and auto-join would act on that later.
         self.append_membership(next)?;
         self.update_roster(replica, entry);
         Err(in_progress(NOT_COMMITTED))
     }
 
-    /// Waits until a member has caught up, and then promotes it if it should vote and does not yet. A
-    /// new voter must not stall the quorum, so its state has to be current, its log close to ours, its
-    /// disk able to take a checkpoint, and it has to pass the progress check.
+    /// Waits until a member has caught up, and then promotes it if it should vote and does not yet.
+    /// A new voter must not stall the quorum, so its state has to be current, its log close to
+    /// ours, its disk able to take a checkpoint, and it has to pass the progress check.
     fn finish_adding(&mut self, replica: ReplicaID, entry: &RosterEntry) -> Result<(), Incomplete> {
         let RosterEntry { node, should_vote, .. } = entry;
         let mut next = Membership::clone(self.raft.log.membership());
         let keeps_vote = next.voters.contains(&replica);
         // Having the log is not enough, because the node may be unable to apply it, or may have
-        // just gone down. A node that has moved is current from the start, but only with its old log.
+        // just gone down. A node that has moved is current from the start, but only with its old
+        // log.
         let is_current =
             self.info(replica).is_some_and(|peer| peer.is_current && peer.entry().is_some());
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
@@ -398,7 +399,8 @@ impl Admin<'_> {
     /// from a clone of this whole cluster, with different entries under the same terms and indices,
     /// and Raft would not notice that.
     ///
-    /// A member may just not have read the newcomer's handshake yet, so we let the client ask again.
+    /// A member may just not have read the newcomer's handshake yet, so we let the client ask
+    /// again.
     fn check_history(&self, newcomer: &PeerInfo) -> Result<(), Incomplete> {
         let Identity { node, address, .. } = &newcomer.identity;
         for member in self.raft.log.membership().members() {

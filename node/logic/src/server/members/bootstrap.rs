@@ -17,8 +17,8 @@
 //!
 //! 1. A node raises its flag, unless another one is up.
 //! 2. It dials the others again, so that their handshakes are newer than its flag.
-//! 3. It lowers its flag if a node with a lower ID has raised one meanwhile, or if the attempt fails.
-//!    Otherwise it waits until no other flag is up, and founds the cluster.
+//! 3. It lowers its flag if a node with a lower ID has raised one meanwhile, or if the attempt
+//!    fails. Otherwise it waits until no other flag is up, and founds the cluster.
 //!
 //! If two nodes raise their flags, whichever does so later is bound to see the other's flag.
 
@@ -118,8 +118,8 @@ impl Bootstrap {
         if !self.is_bootstrapping && nodes.len() > 1 {
             self.is_bootstrapping = true;
             peers.redial(nodes.values(), io);
-            // The nodes need time to answer again. If we had used up our patience by waiting for them
-            // to start, we would lower the flag at once, and go round in circles.
+            // The nodes need time to answer again. If we had used up our patience by waiting for
+            // them to start, we would lower the flag at once, and go round in circles.
             self.attempt = Some(Attempt { began_at: now, asked_at: now });
             return Err(blocked("checking the other nodes once more"));
         }
@@ -197,8 +197,8 @@ fn survey(
     Ok(Founder::Own(listed))
 }
 
-/// Each node runs the first migration by itself, so founders with different ones would start out with
-/// different states.
+/// Each node runs the first migration by itself, so founders with different ones would start out
+/// with different states.
 fn check_migrations(own: &PeerInfo, peer: &PeerInfo) -> Result<(), Incomplete> {
     let differing =
         own.capabilities.iter().filter_map(|it| differing_migration(&peer.capabilities, it));

@@ -93,8 +93,9 @@ impl CatchUp {
         raft.is_caught_up(replica) && self.is_within(now, replica, self.timeouts.max_election)
     }
 
-    /// Whether this node, or one of its followers, is close to the leader. The limit is more generous than
-    /// that for a promotion, because a load balancer should not drop a node over a burst of writes.
+    /// Whether this node, or one of its followers, is close to the leader. The limit is more
+    /// generous than that for a promotion, because a load balancer should not drop a node over a
+    /// burst of writes.
     pub(crate) fn is_close(&self, now: Duration, replica: ReplicaID) -> bool {
         self.is_within(now, replica, self.timeouts.request)
     }

@@ -1,14 +1,14 @@
 //! Who this replica is, and whether its data directory is an old copy. The file `node` stores both.
 //!
-//! **A replica is a data directory at an address:** its ID follows from the directory's random ID and
-//! the node's address in its own list. So a directory that starts at another address, whether it was
-//! moved, cloned or given the wrong list, is another replica. It still has its log and its state, but
-//! it is in no membership, and to Raft it is just one more server. Back at its old address, it is the
-//! old replica again.
+//! **A replica is a data directory at an address:** its ID follows from the directory's random ID
+//! and the node's address in its own list. So a directory that starts at another address, whether
+//! it was moved, cloned or given the wrong list, is another replica. It still has its log and its
+//! state, but it is in no membership, and to Raft it is just one more server. Back at its old
+//! address, it is the old replica again.
 //!
-//! That leaves an old copy at the *same* address. It has forgotten every vote and write since it was
-//! made, so Raft cannot rely on it. Each start of a directory therefore gets an *incarnation*, and peers
-//! remember the latest one that they have met:
+//! That leaves an old copy at the *same* address. It has forgotten every vote and write since it
+//! was made, so Raft cannot rely on it. Each start of a directory therefore gets an *incarnation*,
+//! and peers remember the latest one that they have met:
 //!
 //! ```text
 //!   1 ── 2 ── 3    the real history, which the witness has met
@@ -16,12 +16,14 @@
 //! ```
 //!
 //! Such a peer, the *witness*, only talks to a process that shows it that incarnation again. A copy
-//! cannot, and stops when it reads the witness's handshake. A directory keeps its whole history, at ten
-//! bytes a start, so no number of restarts makes it forget where the two parted. That history would
-//! not fit into a handshake, which therefore only has the part that somebody may be looking for.
+//! cannot, and stops when it reads the witness's handshake. A directory keeps its whole history, at
+//! ten bytes a start, so no number of restarts makes it forget where the two parted. That history
+//! would not fit into a handshake, which therefore only has the part that somebody may be looking
+//! for.
 //!
-//! A copy that was made while its node was running has the latest incarnation, and gets past all this.
-//! Only a leader that remembers what the node acknowledged can catch it (`replication::lost_entries`).
+//! A copy that was made while its node was running has the latest incarnation, and gets past all
+//! this. Only a leader that remembers what the node acknowledged can catch it
+//! (`replication::lost_entries`).
 //!
 //! | Who compares incarnations | Whose | If they are from different copies |
 //! |---|---|---|
@@ -130,8 +132,9 @@ fn finish_founding(identity: &mut Identity, log: &NodeUpdate) {
         identity.predecessors.clone_from(&roster.predecessors);
         return;
     }
-    // The roster is of another cluster, so either we have founded that one in place, or we have joined
-    // ours and still have the old log. Only in the first case does it have the ID that we would derive.
+    // The roster is of another cluster, so either we have founded that one in place, or we have
+    // joined ours and still have the old log. Only in the first case does it have the ID that we
+    // would derive.
     let earlier = (log.first..index).zip(&log.entries).next_back();
     let last = earlier.map_or(log.base, |(index, entry)| LogId { term: entry.term, index });
     let founder = identity.taken_over(roster.cluster, &roster.predecessors, last);

@@ -5,22 +5,23 @@
 //! That is a restore whose backup is the log that is already there, and it works like an election
 //! among the directories:
 //!
-//! 1. The *founder* is a node that would win an election (§5.4.1) if each directory could vote for the
-//!    member that it used to be. So it has every committed entry.
-//! 2. It appends an entry with a new cluster ID and its latest membership, in which each member has a
-//!    new replica ID. That ID is derived from the member's directory and the end of its log.
-//! 3. A node that finds such an ID for itself in a peer's roster leaves the old cluster for good, which
-//!    is its vote. If its log has grown meanwhile, the ID does not match, and it stays out.
-//! 4. The founder is elected as usual. The others cannot campaign before they have its entry, because
-//!    their new IDs are in no earlier membership.
+//! 1. The *founder* is a node that would win an election (§5.4.1) if each directory could vote for
+//!    the member that it used to be. So it has every committed entry.
+//! 2. It appends an entry with a new cluster ID and its latest membership, in which each member has
+//!    a new replica ID. That ID is derived from the member's directory and the end of its log.
+//! 3. A node that finds such an ID for itself in a peer's roster leaves the old cluster for good,
+//!    which is its vote. If its log has grown meanwhile, the ID does not match, and it stays out.
+//! 4. The founder is elected as usual. The others cannot campaign before they have its entry,
+//!    because their new IDs are in no earlier membership.
 //!
-//! A member whose directory is missing keeps its seat and its old ID, which nobody in the new cluster
-//! has, until the operator replaces or removes it. So the new cluster only gets a quorum once the old
-//! one has lost its own.
+//! A member whose directory is missing keeps its seat and its old ID, which nobody in the new
+//! cluster has, until the operator replaces or removes it. So the new cluster only gets a quorum
+//! once the old one has lost its own.
 //!
 //! That is only true if the directories were moved. If they were copied, the originals could still
-//! form a quorum of the old cluster, or have done so since. We refuse if we see any sign of that, but
-//! in the end the operator has to vouch for it, which is why none of this ever happens by itself.
+//! form a quorum of the old cluster, or have done so since. We refuse if we see any sign of that,
+//! but in the end the operator has to vouch for it, which is why none of this ever happens by
+//! itself.
 
 use super::incomplete::{Incomplete, blocked, refused, unavailable};
 use super::peers::Peers;
@@ -52,8 +53,9 @@ pub(crate) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
             directory(replica).is_some_and(|it| it.identity.node == candidate.identity.node)
         };
         let is_voter = membership.all_voters().into_iter().any(is_own);
-        // If a removal or a demotion was interrupted, the only log that can win may be that of a former
-        // voter (thesis §4.2.2). It can found the cluster as an outgoing voter, unless there are others.
+        // If a removal or a demotion was interrupted, the only log that can win may be that of a
+        // former voter (thesis §4.2.2). It can found the cluster as an outgoing voter, unless there
+        // are others.
         let may_campaign = is_voter
             || (membership.outgoing.is_empty() && candidate.members.keys().copied().any(is_own));
         if may_campaign && would_win(candidate, directory) {
@@ -71,7 +73,8 @@ pub(crate) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
     Ok(founder)
 }
 
-/// Refuses while the old cluster is able to go on, whether or not the nodes that it needs are listed.
+/// Refuses while the old cluster is able to go on, whether or not the nodes that it needs are
+/// listed.
 fn check_needed(listed: &Listed, peers: &Peers) -> Result<(), Incomplete> {
     if !peers.has_tried_all() {
         return Err(blocked("checking who answers at the old addresses"));
@@ -123,8 +126,8 @@ fn check_all_listed(founder: &PeerInfo, listed: &Listed, peers: &Peers) -> Resul
     )))
 }
 
-/// Refuses a directory that any node knows to be an older copy, because it cannot vouch for what its
-/// member has acknowledged.
+/// Refuses a directory that any node knows to be an older copy, because it cannot vouch for what
+/// its member has acknowledged.
 fn check_latest_copies(
     founder: &PeerInfo, listed: &Listed, peers: &Peers,
 ) -> Result<(), Incomplete> {

@@ -39,8 +39,8 @@ pub(crate) fn blocked(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::Blocked, reason.into())
 }
 
-/// The same for an obstacle that is unlikely to go away, such as a node that is down or seems to be an
-/// old copy. The client only keeps asking for `Timeouts::unavailable`.
+/// The same for an obstacle that is unlikely to go away, such as a node that is down or seems to be
+/// an old copy. The client only keeps asking for `Timeouts::unavailable`.
 #[track_caller]
 pub(crate) fn unavailable(reason: impl Into<String>) -> Incomplete {
     Incomplete::new(Code::Unavailable, reason.into())

@@ -174,7 +174,8 @@ impl Peers {
         routes.find(|(_, route)| route.receive == connection).map(|(replica, _)| *replica)
     }
 
-    /// Whether a connection is part of a route. Its peer is of our cluster, but need not be a member.
+    /// Whether a connection is part of a route. Its peer is of our cluster, but need not be a
+    /// member.
     pub(crate) fn is_routed(&self, connection: ConnectionID) -> bool {
         self.routes.values().any(|route| route.uses(connection))
     }
@@ -417,7 +418,8 @@ impl Peers {
         }
         self.broadcast(&PeerMessage::Keepalive, io);
         self.warn_of_outages(now, metadata);
-        // Redial the addresses at which a stranger has answered. They may lead somewhere else by now.
+        // Redial the addresses at which a stranger has answered. They may lead somewhere else by
+        // now.
         let is_due =
             |link: &Link| link.peer.is_some() && !link.is_subscribed && now > link.expires_at;
         let due = self.links.iter().filter(|(_, link)| is_due(link));
@@ -484,8 +486,8 @@ impl Peers {
         replicas
     }
 
-    /// Where a node looks for its cluster. One that is not a member tries its list. With auto-join, so
-    /// does any node without a leader, which also tries the members that other nodes report.
+    /// Where a node looks for its cluster. One that is not a member tries its list. With auto-join,
+    /// so does any node without a leader, which also tries the members that other nodes report.
     fn addresses_for_joining(&self, config: &Config) -> BTreeMap<String, NodeID> {
         let own = &self.own.identity;
         let asks_to_join = self.own.join.is_some() && self.own.leader.is_none();
@@ -527,7 +529,8 @@ impl Peers {
         Ok(())
     }
 
-    /// The handshake of `replica`, if it answers at `address` from the latest copy of its directory.
+    /// The handshake of `replica`, if it answers at `address` from the latest copy of its
+    /// directory.
     fn recognize(
         &self, replica: ReplicaID, address: &str, metadata: &MetadataKeeper,
     ) -> Option<&PeerInfo> {
@@ -560,7 +563,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Subscribes to the replica that answers at `address`, and finds our connection for sending to it.
+    /// Subscribes to the replica that answers at `address`, and finds our connection for sending to
+    /// it.
     fn add_route(&mut self, address: &str, io: &mut Outbox) {
         let Some(link) = self.links.get_mut(address) else { return };
         let (Some(receive), Some(peer)) = (link.connection, &link.peer) else { return };

@@ -1,9 +1,9 @@
 //! Finds out which members work, before the leader makes the cluster depend on them.
 //!
-//! A node can answer heartbeats although its disk hangs or a call is stuck, and in an idle cluster it
-//! does not even know that itself. So its word is not enough. We append a marker of the divergence check,
-//! and wait for its digest. It can only report that once it has stored and applied the whole log up
-//! to the marker.
+//! A node can answer heartbeats although its disk hangs or a call is stuck, and in an idle cluster
+//! it does not even know that itself. So its word is not enough. We append a marker of the
+//! divergence check, and wait for its digest. It can only report that once it has stored and
+//! applied the whole log up to the marker.
 
 use crate::config::Timeouts;
 use crate::proto::log::{Command, NodeRaft};

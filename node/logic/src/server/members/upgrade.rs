@@ -21,11 +21,11 @@
 //! runs any user code, so the old release can replay a failed attempt. The price is that writes
 //! wait for the migration twice.
 //!
-//! A trial that takes long looks just like one that hangs, so its leader resigns. The next leader then
-//! begins a trial of its own. The state is still frozen, so every trial stays valid, and the first
-//! node to lead with a verdict logs it. But if the node that began the attempt is gone, the trial may
-//! be what killed it, and repeating it would kill one node after another. That counts as a failure,
-//! and after a failure, only the operator can start another attempt.
+//! A trial that takes long looks just like one that hangs, so its leader resigns. The next leader
+//! then begins a trial of its own. The state is still frozen, so every trial stays valid, and the
+//! first node to lead with a verdict logs it. But if the node that began the attempt is gone, the
+//! trial may be what killed it, and repeating it would kill one node after another. That counts as
+//! a failure, and after a failure, only the operator can start another attempt.
 //!
 //! Invariant: a call enters the log only if the leader's program can read it.
 
@@ -214,8 +214,8 @@ impl Upgrade {
     }
 
     /// If this program cannot decode `call`, or too many nodes lack its method, returns the encoded
-    /// `Refuse` command that the leader logs in its place. The call itself must not get into the log,
-    /// because nodes would have to stop when they got there.
+    /// `Refuse` command that the leader logs in its place. The call itself must not get into the
+    /// log, because nodes would have to stop when they got there.
     pub(crate) fn refusal(&self, call: SessionCall<'_>, previous: u64) -> Option<Vec<u8>> {
         let SessionCall { method, arguments, .. } = call;
         // The user's `Deserialize` may panic on bad input.
@@ -234,8 +234,8 @@ impl Upgrade {
     }
 
     /// Finds the methods whose next call would stop so many nodes that no quorum is left. A method
-    /// stays enabled when the operator rolls back the release that added it. Followers keep track of
-    /// this too, so that they know it from the moment that they are elected.
+    /// stays enabled when the operator rolls back the release that added it. Followers keep track
+    /// of this too, so that they know it from the moment that they are elected.
     pub(crate) fn find_rollbacks(&mut self, raft: &NodeRaft, peers: &Peers) {
         let membership = raft.log.membership();
         for peer in membership.voters.iter().filter_map(|id| peers.info(*id)) {
@@ -265,7 +265,8 @@ impl Upgrade {
         let command = if let Some(attempt) = self.state.pending_migration() {
             match &self.trial {
                 Trial::NotBegun | Trial::Running => return,
-                // The nodes that we cannot see may have been downgraded, and would stop at `Enable`.
+                // The nodes that we cannot see may have been downgraded, and would stop at
+                // `Enable`.
                 Trial::Passed if !cluster.sees_quorum() => return,
                 Trial::Passed => Command::Enable { capabilities: names(&attempt.capabilities) },
                 Trial::Failed(reason) => Command::Abort { error: truncated(reason) },
@@ -275,8 +276,8 @@ impl Upgrade {
             self.proposals = Interval::default();
             return;
         } else if raises_version && self.state.migration.is_some() && self.request.is_none() {
-            // The last attempt failed, and only the operator may start the next one. That holds even if
-            // our program has dropped the migration, because other nodes may still have it.
+            // The last attempt failed, and only the operator may start the next one. That holds
+            // even if our program has dropped the migration, because other nodes may still have it.
             return;
         } else if raises_version && self.program.has_migration {
             self.prepared_in = Some(cluster.raft.term);
@@ -319,8 +320,8 @@ impl Upgrade {
     fn survey_members(&self, cluster: Cluster<'_>) -> Survey {
         let Cluster { raft, peers, rosters } = cluster;
         let own = &self.program.capabilities;
-        // A new cluster must be able to start while a founder is down. Until it has, we assume that such
-        // a node still has what all founders had.
+        // A new cluster must be able to start while a founder is down. Until it has, we assume that
+        // such a node still has what all founders had.
         let founding = if self.state.is_new() { rosters.latest() } else { None };
         let capabilities_of = |id| match peers.info(id) {
             _ if id == raft.id => Some(own),

@@ -10,8 +10,8 @@ use crate::proto::log::NodeUpdate;
 use crate::proto::message::AdminRequest;
 use crate::proto::status::ClusterStatus;
 
-/// Copies the directories of these nodes to the machines 11, 12 and so on, and starts them there with
-/// a list that has the new addresses.
+/// Copies the directories of these nodes to the machines 11, 12 and so on, and starts them there
+/// with a list that has the new addresses.
 pub(super) fn start_copies(rig: &mut Rig, nodes: &[usize]) {
     for &node in nodes {
         let mut config = rig.host(node).config.clone();

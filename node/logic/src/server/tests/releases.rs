@@ -74,8 +74,8 @@ fn as_next_release(frame: Frame<'_>) -> Option<Vec<u8>> {
     }
 }
 
-/// Upgrades the machine `host`, after all those with lower numbers. That includes the clients, which
-/// are machine 0.
+/// Upgrades the machine `host`, after all those with lower numbers. That includes the clients,
+/// which are machine 0.
 fn upgrade(rig: &mut Rig, host: usize) {
     rig.rewrite =
         Box::new(move |from, frame| if from <= host { as_next_release(frame) } else { None });

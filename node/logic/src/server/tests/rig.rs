@@ -2,7 +2,8 @@
 //!
 //! Networks and disks take no time here, and nothing is random. A test builds its situation by
 //! holding back particular frames ([`Rig::hold_frames`]) or actions ([`Host::hold`]), and lets time
-//! pass with [`Rig::advance`]. Machines are numbered from 1, and machine `n` has the address `hostn`.
+//! pass with [`Rig::advance`]. Machines are numbered from 1, and machine `n` has the address
+//! `hostn`.
 
 use crate::codec::encoding::encoded;
 use crate::codec::values::{pack_untyped, unpack};

@@ -79,8 +79,8 @@ impl Service for Reports {
         Counter::check(method, arguments)
     }
 
-    /// The words in the name of the method say what it does before it returns the sum, or what it returns
-    /// instead.
+    /// The words in the name of the method say what it does before it returns the sum, or what it
+    /// returns instead.
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
         let mut result = self.counter.sum;
         for word in method.split(' ') {
