@@ -48,6 +48,8 @@ use std::time::Duration;
 
 /// We cap timeouts at this, which is about 30 years, so that adding one to a time cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1_000_000_000);
+/// We leave a node that is silent for this many times our patience, which allows for a few pings.
+const SILENCE_FACTOR: u32 = 3;
 /// The tag of the request that opens the session. The tags of calls start at 1.
 const OPEN: u64 = 0;
 
@@ -170,6 +172,16 @@ pub enum Routing {
     /// node is silent for [`Timeouts::request`]. The exception is an administrative request that
     /// may have had an effect. We repeat that one, and it ends as `Unknown` if we lose the node.
     Direct,
+}
+
+impl Routing {
+    /// How long we put up with a node that is of no use, on a fast link.
+    fn patience(self, timeouts: &Timeouts) -> Duration {
+        match self {
+            Routing::Direct => timeouts.request / SILENCE_FACTOR,
+            Routing::Leader | Routing::Nearest | Routing::Pinned => timeouts.unhelpful,
+        }
+    }
 }
 
 /// A client, as a state machine. `T` identifies the caller of each call.
@@ -425,11 +437,7 @@ impl<T: Clone> Session<T> {
     fn with_known(
         routing: Routing, addresses: Vec<String>, known: Arc<KnownCluster>,
     ) -> Session<T> {
-        let mut timeouts = Timeouts::DEFAULT;
-        if routing == Routing::Direct {
-            // `check_health` gives up after `3 * unhelpful`, which we want to equal `request`.
-            timeouts.unhelpful = timeouts.request / 3;
-        }
+        let timeouts = Timeouts::DEFAULT;
         Session {
             output: Vec::new(),
             ended: Vec::new(),
@@ -446,7 +454,7 @@ impl<T: Clone> Session<T> {
             seen: 0,
             dialed_at: Duration::ZERO,
             round_trip: Duration::ZERO,
-            dial_patience: timeouts.unhelpful,
+            dial_patience: routing.patience(&timeouts),
             link: Link::Down,
             heard_at: Duration::ZERO,
             failing_since: None,
@@ -590,7 +598,7 @@ impl<T: Clone> Session<T> {
         self.round_trip = now.saturating_sub(self.dialed_at);
         // On a slow link, give the next dial a few times as long as this one took. The factor is an
         // arbitrary margin for jitter.
-        self.dial_patience = self.timeouts.unhelpful.max(3 * self.round_trip);
+        self.dial_patience = self.routing.patience(&self.timeouts).max(3 * self.round_trip);
         self.heard_at = now;
         self.failing_since = None;
         self.ping();
@@ -964,9 +972,9 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// [`Timeouts::unhelpful`], with an allowance for a slow link.
+    /// [`Routing::patience`], with an allowance for a slow link.
     fn patience(&self) -> Duration {
-        self.timeouts.unhelpful + 2 * self.round_trip
+        self.routing.patience(&self.timeouts) + 2 * self.round_trip
     }
 
     /// Moves on from a node that is silent or cannot serve our calls.
@@ -987,7 +995,7 @@ impl<T: Clone> Session<T> {
         let max_silence = match self.link {
             Link::Down | Link::Dialing => return,
             Link::Handshake { is_encrypted: false } if self.routing != Routing::Direct => timeout,
-            Link::Handshake { .. } | Link::Up => 3 * timeout,
+            Link::Handshake { .. } | Link::Up => SILENCE_FACTOR * timeout,
         };
         let silence = now.saturating_sub(self.heard_at);
         if silence > max_silence {

@@ -27,11 +27,16 @@ pub(crate) struct Loader {
     /// Before the restart, this replica has shown no state beyond this index, which is where its
     /// log ended. `None` if the log was empty, so that a new node does not show its empty state.
     shown_at_most: Option<Index>,
-    /// The term of the latest leader, and the commit index in its first Append.
-    leader_term: Term,
-    leader_commit: Index,
+    first_append: FirstAppend,
     is_marked_current: bool,
     load: Load,
+}
+
+/// The first Append that we got from the latest leader.
+#[derive(Debug, Default)]
+struct FirstAppend {
+    term: Term,
+    commit: Index,
 }
 
 /// The work of loading a snapshot and replaying the log after it, at startup or for an import.
@@ -62,8 +67,7 @@ impl Loader {
     pub(crate) fn new(raft: &NodeRaft, progress: ApplierProgress) -> Loader {
         Loader {
             shown_at_most: Some(raft.log.last().index).filter(|last| *last > 0),
-            leader_term: 0,
-            leader_commit: 0,
+            first_append: FirstAppend::default(),
             is_marked_current: false,
             load: Load::begin(raft, &progress),
             progress,
@@ -93,10 +97,9 @@ impl Loader {
 
     pub(crate) fn observe(&mut self, message: &RaftMessage) {
         if let Body::Append { commit, .. } = message.body
-            && message.term > self.leader_term
+            && message.term > self.first_append.term
         {
-            self.leader_term = message.term;
-            self.leader_commit = commit;
+            self.first_append = FirstAppend { term: message.term, commit };
         }
     }
 
@@ -111,7 +114,8 @@ impl Loader {
         // this leader's first Append gives us whatever it committed before we restarted.
         let has_term = raft.log.id(last_queued(raft)).is_some_and(|id| id.term == raft.term);
         let has_commit = raft.leader == Some(raft.id)
-            || (self.leader_term == raft.term && last_queued(raft) >= self.leader_commit);
+            || (self.first_append.term == raft.term
+                && last_queued(raft) >= self.first_append.commit);
         let has_all_from_leader = raft.leader.is_some() && has_term && has_commit;
         let has_whole_log = self.shown_at_most.is_some_and(|last| last_queued(raft) >= last);
         if has_all_from_leader || has_whole_log {
