@@ -25,7 +25,8 @@
 //!
 //! A silent node may be dead or merely slow, and silence alone cannot tell us which. So we wait a
 //! long time before we leave it, but meanwhile a [scout](Session::scout) listens to another member.
-//! If that one reports a leader in a later term, the cluster has given up on our node, and so do we.
+//! If that one reports a leader in a later term, the cluster has given up on our node, and so do
+//! we.
 //!
 //! Invariants: a command is only ever sent in one session, with one number, so it is applied at
 //! most once. A call ends as `NotDone` only if nothing that was sent can still take effect.
@@ -47,6 +48,8 @@ use std::time::Duration;
 
 /// We cap timeouts at this, which is about 30 years, so that adding one to a time cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1_000_000_000);
+/// We leave a node that is silent for this many times our patience, which allows for a few pings.
+const SILENCE_FACTOR: u32 = 3;
 /// The tag of the request that opens the session. The tags of calls start at 1.
 const OPEN: u64 = 0;
 
@@ -164,11 +167,21 @@ pub enum Routing {
     Nearest,
     /// Always the given node, such as the one in the same process.
     Pinned,
-    /// Always the given node, for requests that it answers itself, such as its status. A call ends as
-    /// `NotDone` if the node replies `Retry` or `NoLeader`, if the connection fails, or if the node is
-    /// silent for [`Timeouts::request`]. The exception is an administrative request that may have had
-    /// an effect. We repeat that one, and it ends as `Unknown` if we lose the node.
+    /// Always the given node, for requests that it answers itself, such as its status. A call ends
+    /// as `NotDone` if the node replies `Retry` or `NoLeader`, if the connection fails, or if the
+    /// node is silent for [`Timeouts::request`]. The exception is an administrative request that
+    /// may have had an effect. We repeat that one, and it ends as `Unknown` if we lose the node.
     Direct,
+}
+
+impl Routing {
+    /// How long we put up with a node that is of no use, on a fast link.
+    fn patience(self, timeouts: &Timeouts) -> Duration {
+        match self {
+            Routing::Direct => timeouts.request / SILENCE_FACTOR,
+            Routing::Leader | Routing::Nearest | Routing::Pinned => timeouts.unhelpful,
+        }
+    }
 }
 
 /// A client, as a state machine. `T` identifies the caller of each call.
@@ -212,8 +225,8 @@ pub struct Session<T> {
     /// When we last started a command. This is on the wall clock, because the monotonic clock may
     /// stand still while the machine is suspended.
     used_at: u64,
-    /// The latest command that was cancelled after we had sent it. It may still be on its way, until
-    /// a later one has been applied.
+    /// The latest command that was cancelled after we had sent it. It may still be on its way,
+    /// until a later one has been applied.
     abandoned: Option<u64>,
     /// Limits how often we repeat the request to open a session.
     opening: Interval,
@@ -241,6 +254,17 @@ enum Link {
         is_encrypted: bool,
     },
     Up,
+}
+
+/// Why we leave a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Departure {
+    /// It may have crashed, and a slow query that it was running may be to blame.
+    Lost,
+    /// It is alive, but we cannot go on with this connection.
+    Unusable,
+    /// It has named the leader. We come back if we cannot reach that one.
+    Redirected,
 }
 
 /// The addresses of the nodes, and which one to try next.
@@ -379,7 +403,8 @@ impl<T: Clone> Session<T> {
         Session::with_known(routing, addresses, Arc::new(KnownCluster::new(cluster_name)))
     }
 
-    /// Creates another session for the same client. The two share what they learn about the cluster.
+    /// Creates another session for the same client. The two share what they learn about the
+    /// cluster.
     pub fn sibling(&self, routing: Routing) -> Session<T> {
         Session::with_known(routing, self.addresses.given.clone(), self.known.clone())
     }
@@ -412,11 +437,7 @@ impl<T: Clone> Session<T> {
     fn with_known(
         routing: Routing, addresses: Vec<String>, known: Arc<KnownCluster>,
     ) -> Session<T> {
-        let mut timeouts = Timeouts::DEFAULT;
-        if routing == Routing::Direct {
-            // `check_health` gives up after `3 * unhelpful`, which we want to equal `request`.
-            timeouts.unhelpful = timeouts.request / 3;
-        }
+        let timeouts = Timeouts::DEFAULT;
         Session {
             output: Vec::new(),
             ended: Vec::new(),
@@ -433,7 +454,7 @@ impl<T: Clone> Session<T> {
             seen: 0,
             dialed_at: Duration::ZERO,
             round_trip: Duration::ZERO,
-            dial_patience: timeouts.unhelpful,
+            dial_patience: routing.patience(&timeouts),
             link: Link::Down,
             heard_at: Duration::ZERO,
             failing_since: None,
@@ -485,7 +506,8 @@ impl<T: Clone> Session<T> {
         &self.addresses.all
     }
 
-    /// Takes the user's addresses again, including any that we forgot when their member was removed.
+    /// Takes the user's addresses again, including any that we forgot when their member was
+    /// removed.
     pub fn reset_given(&mut self, addresses: Vec<String>) {
         self.addresses.given = addresses;
         self.addresses.learn(BTreeMap::new(), false);
@@ -536,7 +558,7 @@ impl<T: Clone> Session<T> {
         if self.link == Link::Up
             && let Err(reason) = self.known.check_lineage(&self.lineage)
         {
-            self.leave(now, reason);
+            self.leave(now, Departure::Unusable, reason);
         }
         self.write_call(now, self.latest_tag);
         self.latest_tag
@@ -576,7 +598,7 @@ impl<T: Clone> Session<T> {
         self.round_trip = now.saturating_sub(self.dialed_at);
         // On a slow link, give the next dial a few times as long as this one took. The factor is an
         // arbitrary margin for jitter.
-        self.dial_patience = self.timeouts.unhelpful.max(3 * self.round_trip);
+        self.dial_patience = self.routing.patience(&self.timeouts).max(3 * self.round_trip);
         self.heard_at = now;
         self.failing_since = None;
         self.ping();
@@ -585,16 +607,16 @@ impl<T: Clone> Session<T> {
     /// Reports that the connection has closed or could not be opened. We try again after a short
     /// pause.
     pub fn disconnected(&mut self, now: Duration, reason: &str) {
-        for (_, call) in self.calls.extract_if(.., |_, call| call.is_running) {
-            self.ended.push((call.caller, Err(CallError::NotDone(LOST_WHILE_RUNNING.into()))));
-        }
-        self.leave(now, reason);
+        self.leave(now, Departure::Lost, reason);
     }
 
-    /// Ends the connection, and prepares to dial again. Unlike `disconnected`, this lets us resend
-    /// any slow queries that were running on the node. So only call it directly if the node is
-    /// known to be alive, which proves that they did not crash it.
-    fn leave(&mut self, now: Duration, reason: &str) {
+    /// Ends the connection, and prepares to dial again.
+    fn leave(&mut self, now: Duration, departure: Departure, reason: &str) {
+        if departure == Departure::Lost {
+            for (_, call) in self.calls.extract_if(.., |_, call| call.is_running) {
+                self.ended.push((call.caller, Err(CallError::NotDone(LOST_WHILE_RUNNING.into()))));
+            }
+        }
         for call in self.calls.values_mut() {
             call.is_running = false;
         }
@@ -604,7 +626,9 @@ impl<T: Clone> Session<T> {
         self.link = Link::Down;
         self.output.clear();
         self.poll_soon(now);
-        if let Some(referrer) = self.addresses.referrer.take() {
+        if departure == Departure::Redirected {
+            self.addresses.referrer = Some(self.addresses.current.clone());
+        } else if let Some(referrer) = self.addresses.referrer.take() {
             self.addresses.dial_next(&referrer);
         }
         if self.routing == Routing::Direct {
@@ -640,7 +664,7 @@ impl<T: Clone> Session<T> {
         if let Err(Malformed(what)) = self.handle_frames(now, input, &mut used) {
             let node = &self.addresses.current;
             self.malformed.warn(now, &format!("closed a connection with {node} that sent {what}"));
-            self.disconnected(now, &format!("the node sent {what}"));
+            self.leave(now, Departure::Lost, &format!("the node sent {what}"));
         }
         used
     }
@@ -690,7 +714,7 @@ impl<T: Clone> Session<T> {
 
     fn handle_handshake(&mut self, now: Duration, info: &ServerInfo) {
         if let Err(reason) = self.accept(now, info) {
-            return self.disconnected(now, &reason);
+            return self.leave(now, Departure::Lost, &reason);
         }
         if let Some(found) = info.lineage.cluster {
             // The log of a restored cluster starts again at index 1. If we kept `seen`, our stale
@@ -702,9 +726,10 @@ impl<T: Clone> Session<T> {
             self.lineage.clone_from(&info.lineage);
         }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
-        // A new term may bring a leader, but a mere sign of life does not help. Once our oldest command
-        // was turned away, all that we sent after it will be too. A node that throttles us would work
-        // through those one by one before it read the oldest again, while a new connection skips them.
+        // A new term may bring a leader, but a mere sign of life does not help. Once our oldest
+        // command was turned away, all that we sent after it will be too. A node that throttles us
+        // would work through those one by one before it read the oldest again, while a new
+        // connection skips them.
         if info.term != self.term {
             self.failing_since = None;
         }
@@ -718,10 +743,7 @@ impl<T: Clone> Session<T> {
         }
         self.addresses.referrer = None;
         if self.routing == Routing::Leader && self.addresses.redirect(info) {
-            self.leave(now, "another node is the leader");
-            // `leave` goes back to the referrer, so setting this any earlier would undo the redirect.
-            self.addresses.referrer = Some(self.addresses.current.clone());
-            return;
+            return self.leave(now, Departure::Redirected, "another node is the leader");
         }
         self.link = Link::Up;
         self.opening = Interval::default();
@@ -732,6 +754,15 @@ impl<T: Clone> Session<T> {
     }
 
     fn handle_reply(&mut self, now: Duration, tag: u64, index: Index, code: Code, body: &[u8]) {
+        self.track_failures(now, tag, code);
+        match tag {
+            OPEN => self.handle_open_reply(now, code, body),
+            _ => self.handle_call_reply(now, tag, index, code, body),
+        }
+    }
+
+    /// Notes whether the node is turning us away, so that `check_health` can move on from it.
+    fn track_failures(&mut self, now: Duration, tag: u64, code: Code) {
         if matches!(code, Code::Retry | Code::NoLeader) {
             // If we left while the node is working on our oldest command, we would lose its result.
             // With a slow disk and a log that is often full, that could happen to every command.
@@ -745,17 +776,22 @@ impl<T: Clone> Session<T> {
         } else {
             self.failing_since = None;
         }
-        if tag == OPEN {
-            self.opening = Interval::default();
-            // If we asked twice, the cluster has opened two sessions, and we keep the first. A call
-            // that we resent in the second would not be recognized as a duplicate, and could run
-            // twice.
-            if code == Code::Done && self.id.is_none() {
-                self.id = postcard::from_bytes(body).ok();
-                self.write_calls(now);
-            }
-            return;
+    }
+
+    fn handle_open_reply(&mut self, now: Duration, code: Code, body: &[u8]) {
+        self.opening = Interval::default();
+        // If we asked twice, the cluster has opened two sessions, and we keep the first. A call
+        // that we resent in the second would not be recognized as a duplicate, and could run
+        // twice.
+        if code == Code::Done && self.id.is_none() {
+            self.id = postcard::from_bytes(body).ok();
+            self.write_calls(now);
         }
+    }
+
+    fn handle_call_reply(
+        &mut self, now: Duration, tag: u64, index: Index, code: Code, body: &[u8],
+    ) {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         call.is_running = code == Code::Running && matches!(call.request, Request::Query { .. });
         let reason = || String::from_utf8_lossy(body).into_owned();
@@ -853,7 +889,7 @@ impl<T: Clone> Session<T> {
         }
         self.id = None;
         // Reconnect, so that further replies about the old session are not taken for the new one.
-        self.leave(now, "the cluster has forgotten this client");
+        self.leave(now, Departure::Unusable, "the cluster has forgotten this client");
     }
 
     /// Ends the waits that have timed out, and resends calls. If this returns an address, dial it.
@@ -936,9 +972,9 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// [`Timeouts::unhelpful`], with an allowance for a slow link.
+    /// [`Routing::patience`], with an allowance for a slow link.
     fn patience(&self) -> Duration {
-        self.timeouts.unhelpful + 2 * self.round_trip
+        self.routing.patience(&self.timeouts) + 2 * self.round_trip
     }
 
     /// Moves on from a node that is silent or cannot serve our calls.
@@ -949,7 +985,7 @@ impl<T: Clone> Session<T> {
         let is_overdue = now.saturating_sub(self.dialed_at) >= self.dial_patience;
         if self.link == Link::Dialing && is_overdue && self.addresses.all.len() > 1 {
             self.dial_patience *= 2;
-            return self.disconnected(now, "it is not responding");
+            return self.leave(now, Departure::Lost, "it is not responding");
         }
         let timeout = self.patience();
         // A node answers a plain handshake in one round trip, so one `timeout` is enough for that.
@@ -959,14 +995,14 @@ impl<T: Clone> Session<T> {
         let max_silence = match self.link {
             Link::Down | Link::Dialing => return,
             Link::Handshake { is_encrypted: false } if self.routing != Routing::Direct => timeout,
-            Link::Handshake { .. } | Link::Up => 3 * timeout,
+            Link::Handshake { .. } | Link::Up => SILENCE_FACTOR * timeout,
         };
         let silence = now.saturating_sub(self.heard_at);
         if silence > max_silence {
-            self.disconnected(now, "the node is not responding");
+            self.leave(now, Departure::Lost, "the node is not responding");
         } else if let Some(since) = self.failing_since {
             if now - since > timeout {
-                self.leave(now, ACCEPTS_NO_CALLS);
+                self.leave(now, Departure::Unusable, ACCEPTS_NO_CALLS);
             }
         } else if silence > timeout / 2 && self.pings.fire_if_due(now, self.timeouts.client_tick) {
             self.ping();
@@ -983,7 +1019,11 @@ impl<T: Clone> Session<T> {
             // The scout cannot wake us, so we have to keep looking.
             return self.poll_soon(now);
         };
-        self.disconnected(now, "the node is not responding, and another one has been elected");
+        self.leave(
+            now,
+            Departure::Lost,
+            "the node is not responding, and another one has been elected",
+        );
         if let Some(address) = self.known.members().get(&successor) {
             self.addresses.dial_next(address);
         }

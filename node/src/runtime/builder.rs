@@ -7,26 +7,26 @@ use super::event_loop::{
 use super::node::{Inner, Node};
 use super::observed::Observed;
 use super::supervisor::supervise;
+use super::threads::{PLAIN_STACK, spawn};
 use crate::net::network::Network;
 use crate::net::tls::Tls;
 use crate::net::transport::{Arrivals, Transport};
-use little_raft_node_logic::config::{Config, NodeID, Timeouts};
-use little_raft_node_logic::error::{Error, ErrorKind};
-use little_raft_node_logic::fsm::applier::Applier;
-use little_raft_node_logic::fsm::service::Service;
-use little_raft_node_logic::fsm::shared::Shared;
-use little_raft_node_logic::logging::with_label;
-use little_raft_node_logic::proto::status::CallSite;
-
 use crate::storage::data_dir::{
     Wal, call_recorder, open_wal, read_call, read_commit, read_metadata, write_metadata,
 };
-use crate::storage::files::{PLAIN_STACK, explained, spawn, sync_tree};
+use crate::storage::files::{explained, sync_tree};
 use crate::storage::snapshots::Snapshots;
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::unbounded;
 use little_raft::Storage;
+use little_raft_node_logic::config::{Config, NodeID, Timeouts};
+use little_raft_node_logic::error::{Error, ErrorKind};
+use little_raft_node_logic::fsm::applier::Applier;
 use little_raft_node_logic::fsm::program::Program;
+use little_raft_node_logic::fsm::service::Service;
+use little_raft_node_logic::fsm::shared::Shared;
+use little_raft_node_logic::logging::with_label;
+use little_raft_node_logic::proto::status::CallSite;
 use little_raft_node_logic::proto::status::NodeStatus;
 use little_raft_node_logic::server::Server;
 use little_raft_node_logic::server::io::Event;
@@ -117,8 +117,8 @@ impl<S: Service> NodeBuilder<S> {
     ///
     /// An empty node waits until you [bootstrap](Node::bootstrap) a cluster or
     /// [add](crate::Client::add_node) it to one. From then on, the members and their addresses come
-    /// from the log. Only this node's own address still matters: it must be the one at which the others
-    /// reach it, and with any other one, the node is not a member until you add it again.
+    /// from the log. Only this node's own address still matters: it must be the one at which the
+    /// others reach it, and with any other one, the node is not a member until you add it again.
     pub fn member(
         mut self, id: impl Into<NodeID>,
         nodes: impl IntoIterator<Item = (impl Into<NodeID>, impl Into<String>)>,
@@ -134,8 +134,8 @@ impl<S: Service> NodeBuilder<S> {
     /// [name](Self::cluster), it asks the leader to make it a voter. If a member already has its ID
     /// and its address, the node replaces that member, whose disk must have been lost. If it has
     /// a member's data directory at a new address, it takes that member's place once that has been
-    /// unreachable for 5 s. A node that an operator has removed says that it was a member before, so
-    /// the leader does not add it back.
+    /// unreachable for 5 s. A node that an operator has removed says that it was a member before,
+    /// so the leader does not add it back.
     pub fn auto_join(mut self) -> Self {
         self.setup.config.auto_joins = true;
         self
@@ -357,7 +357,8 @@ impl Setup {
                     return Err(error);
                 }
             };
-        // Only forget the previous crash now. If the start had failed, `recover` would still need it.
+        // Only forget the previous crash now. If the start had failed, `recover` would still need
+        // it.
         record_call(&CallSite::default());
 
         let published = Arc::new(Observed::default());

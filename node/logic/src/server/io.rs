@@ -71,8 +71,8 @@ pub enum Event {
     EntriesWritten(Result<(), String>),
     /// [`Action::ReadEntries`] finished.
     EntriesRead { name: String, result: Result<Vec<NodeEntry>, String> },
-    /// [`Action::Dial`] is still looking up the name or connecting, or was until just now. That time
-    /// does not count as silence. Report this about once a second, and give up eventually.
+    /// [`Action::Dial`] is still looking up the name or connecting, or was until just now. That
+    /// time does not count as silence. Report this about once a second, and give up eventually.
     Dialing(ConnectionID),
     /// [`Action::MeasureDisk`] finished. It is `None` if the system could not tell.
     DiskMeasured(Option<DiskUsage>),
@@ -154,6 +154,30 @@ pub enum Purpose {
     Export,
     /// For the client that has sent this request.
     Backup(Origin),
+}
+
+/// The component that has sent a request to a peer. The top two bits of the tag name it, so that
+/// the reply finds its way back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Requester {
+    Forwarder = 0,
+    Reads = 1,
+    Download = 2,
+}
+
+impl Requester {
+    /// The tag of this component's request with the given number.
+    pub(crate) fn tag(self, number: u64) -> u64 {
+        ((self as u64) << 62) | number
+    }
+
+    pub(crate) fn of(tag: u64) -> Requester {
+        match tag >> 62 {
+            0 => Requester::Forwarder,
+            1 => Requester::Reads,
+            _ => Requester::Download,
+        }
+    }
 }
 
 /// Who is at the other end of a connection.

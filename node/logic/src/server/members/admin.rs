@@ -1,8 +1,8 @@
 //! Membership changes (§6) and leadership transfers (thesis §3.10).
 //!
-//! The server queues no requests. A request describes the desired end state, the current leader takes
-//! the next missing step, and the client keeps asking until no step is left. What the leader keeps
-//! in between (probes, the progress check, the ID of a `Migrate`) can be lost at any time.
+//! The server queues no requests. A request describes the desired end state, the current leader
+//! takes the next missing step, and the client keeps asking until no step is left. What the leader
+//! keeps in between (probes, the progress check, the ID of a `Migrate`) can be lost at any time.
 //!
 //! `add` covers several cases, depending on what answers at the address:
 //!
@@ -12,8 +12,8 @@
 //! | a replica that is no member | is a member's | it becomes a learner, and that member is taken out |
 //! | a member | is its own | the roster gets the new role |
 //!
-//! The second case replaces a lost disk, and it is also how a node moves: at a new address, its data
-//! directory is a new replica (see `identity`), which happens to have most of the log already.
+//! The second case replaces a lost disk, and it is also how a node moves: at a new address, its
+//! data directory is a new replica (see `identity`), which happens to have most of the log already.
 //!
 //! A new voter first catches up as a learner (thesis §4.2.1), and the operator's client may be gone
 //! by the time it has. So the roster records that the learner should vote, and any leader promotes
@@ -33,12 +33,14 @@ use crate::proto::log::{NodeRaft, RosterEntry};
 use crate::proto::message::AdminRequest;
 use crate::server::calls::proposals::Proposals;
 use crate::server::log::rosters::Rosters;
+use crate::time::Warning;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The longest DNS name has 253 bytes, and the rest is for the port.
 const MAX_ADDRESS: usize = 260;
+const NOT_COMMITTED: &str = "the membership is not committed yet";
 
 /// Checks that an address is short enough for a roster, which has to fit into a handshake.
 pub(crate) fn check_address(address: &str) -> Result<(), Incomplete> {
@@ -46,6 +48,25 @@ pub(crate) fn check_address(address: &str) -> Result<(), Incomplete> {
         return Err(refused(format!("an address can be at most {MAX_ADDRESS} bytes long")));
     }
     Ok(())
+}
+
+/// Warns about whatever holds up a promotion or an auto-join, since no client hears of it.
+#[derive(Debug, Default)]
+pub(crate) struct Obstacles {
+    /// The last tick at which there was none.
+    unobstructed_at: Duration,
+    warning: Warning,
+}
+
+impl Obstacles {
+    /// Most obstacles go away by themselves, so we only warn once they have outlasted `grace`.
+    pub(crate) fn report(&mut self, now: Duration, obstacle: Option<String>, grace: Duration) {
+        match obstacle {
+            None => self.unobstructed_at = now,
+            Some(_) if now - self.unobstructed_at <= grace => {}
+            Some(obstacle) => self.warning.remind(now, &obstacle),
+        }
+    }
 }
 
 /// The parts of the server that the leader borrows to take one step of a change.
@@ -75,8 +96,8 @@ impl Admin<'_> {
                 let wanted = RosterEntry { node, address: address.clone(), should_vote: votes };
                 match self.add(&wanted) {
                     // Once a promotion is in the roster, the leader keeps pursuing it even if the
-                    // client gives up. So whatever the obstacle, we must not tell the client that its
-                    // request had no effect.
+                    // client gives up. So whatever the obstacle, we must not tell the client that
+                    // its request had no effect.
                     Err(obstacle) if self.pending_promotions().contains(&wanted) => {
                         Err(in_progress(obstacle.reason()))
                     }
@@ -192,8 +213,8 @@ impl Admin<'_> {
             return Ok(None);
         }
         let should_vote = match self.member(*node) {
-            // At the same address, we can be sure that the member is gone. At another one, it may just
-            // be partitioned.
+            // At the same address, we can be sure that the member is gone. At another one, it may
+            // just be partitioned.
             Some((member, entry))
                 if peer.identity.is_at(&entry.address) || self.has_moved(member, entry, peer) =>
             {
@@ -212,8 +233,8 @@ impl Admin<'_> {
         Ok(Some(RosterEntry { node: *node, address: address.clone(), should_vote }))
     }
 
-    /// Whether `peer` is what has become of `member`: we know that it has the latest copy of its data
-    /// directory, and the member has been gone for longer than a restart takes.
+    /// Whether `peer` is what has become of `member`: we know that it has the latest copy of its
+    /// data directory, and the member has been gone for longer than a restart takes.
     fn has_moved(&self, member: ReplicaID, entry: &RosterEntry, peer: &PeerInfo) -> bool {
         let outage = self.peers.down_since(member).map(|since| self.now - since);
         let own = &self.peers.own().identity;
@@ -269,8 +290,8 @@ impl Admin<'_> {
         is_new
     }
 
-    /// Makes a new replica a learner. If its node ID belongs to a `lost` replica, the same joint change
-    /// removes that one.
+    /// Makes a new replica a learner. If its node ID belongs to a `lost` replica, the same joint
+    /// change removes that one.
     fn admit(
         &mut self, replica: ReplicaID, entry: RosterEntry, lost: Option<ReplicaID>,
     ) -> Result<(), Incomplete> {
@@ -281,31 +302,31 @@ impl Admin<'_> {
         next.voters.retain(|id| Some(*id) != lost);
         next.learners.retain(|id| Some(*id) != lost);
         next.learners.insert(replica);
-        self.change(next)
+        self.append_membership(next)?;
+        Err(in_progress(NOT_COMMITTED))
     }
 
     fn demote(&mut self, replica: ReplicaID, entry: RosterEntry) -> Result<(), Incomplete> {
         let mut next = Membership::clone(self.raft.log.membership());
         next.voters.remove(&replica);
         next.learners.insert(replica);
-        // Only update the roster if the core accepts the change. After a refusal, it would otherwise
-        // say that this voter should not vote, and auto-join would act on that later.
-        let result = self.change(next);
-        if result.as_ref().is_err_and(|it| it.code() == Code::InProgress) {
-            self.update_roster(replica, entry);
-        }
-        result
+        // Only update the roster if the core accepts the change. After a refusal, it would
+        // otherwise say that this voter should not vote, and auto-join would act on that later.
+        self.append_membership(next)?;
+        self.update_roster(replica, entry);
+        Err(in_progress(NOT_COMMITTED))
     }
 
-    /// Waits until a member has caught up, and then promotes it if it should vote and does not yet. A
-    /// new voter must not stall the quorum, so its state has to be current, its log close to ours, its
-    /// disk able to take a checkpoint, and it has to pass the progress check.
+    /// Waits until a member has caught up, and then promotes it if it should vote and does not yet.
+    /// A new voter must not stall the quorum, so its state has to be current, its log close to
+    /// ours, its disk able to take a checkpoint, and it has to pass the progress check.
     fn finish_adding(&mut self, replica: ReplicaID, entry: &RosterEntry) -> Result<(), Incomplete> {
         let RosterEntry { node, should_vote, .. } = entry;
         let mut next = Membership::clone(self.raft.log.membership());
         let keeps_vote = next.voters.contains(&replica);
         // Having the log is not enough, because the node may be unable to apply it, or may have
-        // just gone down. A node that has moved is current from the start, but only with its old log.
+        // just gone down. A node that has moved is current from the start, but only with its old
+        // log.
         let is_current =
             self.info(replica).is_some_and(|peer| peer.is_current && peer.entry().is_some());
         if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
@@ -330,7 +351,8 @@ impl Admin<'_> {
         }
         next.learners.remove(&replica);
         next.voters.insert(replica);
-        self.change(next)
+        self.append_membership(next)?;
+        Err(in_progress(NOT_COMMITTED))
     }
 
     /// Probes `address`, and returns the replica that answers there if it may be added. `member` is
@@ -377,7 +399,8 @@ impl Admin<'_> {
     /// from a clone of this whole cluster, with different entries under the same terms and indices,
     /// and Raft would not notice that.
     ///
-    /// A member may just not have read the newcomer's handshake yet, so we let the client ask again.
+    /// A member may just not have read the newcomer's handshake yet, so we let the client ask
+    /// again.
     fn check_history(&self, newcomer: &PeerInfo) -> Result<(), Incomplete> {
         let Identity { node, address, .. } = &newcomer.identity;
         for member in self.raft.log.membership().members() {
@@ -397,11 +420,12 @@ impl Admin<'_> {
         let mut next = Membership::clone(self.raft.log.membership());
         next.voters.remove(&replica);
         next.learners.remove(&replica);
-        self.change(next)
+        self.append_membership(next)?;
+        Err(in_progress(NOT_COMMITTED))
     }
 
     /// Asks the core for a new membership, unless that would leave the cluster without a quorum.
-    fn change(&mut self, next: Membership) -> Result<(), Incomplete> {
+    fn append_membership(&mut self, next: Membership) -> Result<(), Incomplete> {
         let Membership { voters, learners, .. } = next;
         if voters.is_empty() {
             let node = self.peers.own().identity.node;
@@ -430,7 +454,7 @@ impl Admin<'_> {
             self.check_quorum(&voters)?;
         }
         match self.raft.request(Request::ChangeMembers { voters, learners }) {
-            Ok(()) => Err(in_progress("the membership is not committed yet")),
+            Ok(()) => Ok(()),
             Err(RejectionReason::NoQuorum) => Err(blocked("the new voters are catching up")),
             Err(_) => Err(blocked("the leadership is being transferred")),
         }
