@@ -4,9 +4,9 @@
 //! out, and a future has no thread that could notice that, so this thread does it. It must never
 //! block, so it leaves logging to a second thread: the logger may be what a replica is stuck in.
 
-use crossbeam_channel::{Sender, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -15,13 +15,13 @@ const TICK: Duration = Duration::from_millis(25);
 /// How many warnings may wait for the logger. Any others come again with the next tick.
 const MAX_WARNINGS: usize = 64;
 
-/// Something that needs to look at the time regularly. It must not block.
+/// A replica, as the clock sees it. Only `warn_stuck` may block.
 pub(crate) trait Timed: Send + Sync {
-    /// Returns whether it is stuck.
-    fn tick(&self, now: Instant) -> bool;
+    fn tick(&self, now: Instant);
 
-    /// Logs that it is stuck. This runs on another thread, and may block.
-    fn warn(&self);
+    fn is_stuck(&self, now: Instant) -> bool;
+
+    fn warn_stuck(&self);
 }
 
 struct Clock {
@@ -43,9 +43,8 @@ static NEW_ALARM: Condvar = Condvar::new();
 pub(crate) fn register(replica: Weak<dyn Timed>) -> io::Result<()> {
     let mut clock = CLOCK.lock();
     if !clock.is_running {
-        let (stuck, to_warn) = bounded::<Weak<dyn Timed>>(MAX_WARNINGS);
-        let warn = move || to_warn.iter().filter_map(|it| it.upgrade()).for_each(|it| it.warn());
-        thread::Builder::new().name("raft warnings".into()).spawn(warn)?;
+        let (stuck, to_warn) = bounded(MAX_WARNINGS);
+        thread::Builder::new().name("raft warnings".into()).spawn(move || warn_all(&to_warn))?;
         thread::Builder::new().name("raft clock".into()).spawn(move || run(&stuck))?;
         clock.is_running = true;
     }
@@ -71,17 +70,25 @@ fn run(stuck: &Sender<Weak<dyn Timed>>) {
             tick_at = now + TICK;
             clock.replicas.retain(|replica| replica.strong_count() > 0);
             let replicas = clock.replicas.clone();
-            MutexGuard::unlocked(&mut clock, || {
-                for replica in replicas {
-                    let is_stuck = replica.upgrade().is_some_and(|replica| replica.tick(now));
-                    if is_stuck {
-                        let _ = stuck.try_send(replica);
-                    }
-                }
-            });
+            MutexGuard::unlocked(&mut clock, || tick_all(&replicas, now, stuck));
         }
         let wake_at = clock.alarms.iter().map(|alarm| alarm.at).fold(tick_at, Instant::min);
         NEW_ALARM.wait_until(&mut clock, wake_at);
     }
     clock.is_running = false;
+}
+
+fn tick_all(replicas: &[Weak<dyn Timed>], now: Instant, stuck: &Sender<Weak<dyn Timed>>) {
+    for replica in replicas.iter().filter_map(Weak::upgrade) {
+        replica.tick(now);
+        if replica.is_stuck(now) {
+            let _ = stuck.try_send(Arc::downgrade(&replica));
+        }
+    }
+}
+
+fn warn_all(stuck: &Receiver<Weak<dyn Timed>>) {
+    for replica in stuck.iter().filter_map(|replica| replica.upgrade()) {
+        replica.warn_stuck();
+    }
 }

@@ -21,8 +21,7 @@ pub struct Config {
     ///
     /// This list must be the same on every replica and at every start, even after the members have
     /// changed. Otherwise, two sets of founders could each elect a leader, and their logs could get
-    /// mixed up. A [`Host`](crate::Host) checks this for you, but
-    /// [`Handle::start`](crate::Handle::start) cannot.
+    /// mixed up. A [`Host`](crate::Host) checks this for you.
     pub founders: BTreeSet<ReplicaID>,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_timeout: Duration,

@@ -3,13 +3,13 @@
 use crate::calls::Calls;
 use crate::calls::envelope::Change;
 use crate::config::Config;
-use crate::disk::snapshots::SnapshotFiles;
-use crate::entries::{SnapshotData, Transition};
+use crate::entries::Transition;
 use crate::error::Error;
 use crate::net::endpoint::Endpoint;
-use crate::pending::{Pending, block_on};
+use crate::pending::Pending;
 use crate::replica::shared::Shared;
-use crate::replica::start::{Ending, start};
+use crate::replica::start::{Resources, start};
+use crate::snapshot_data::SnapshotData;
 use crate::state::State;
 use crate::subscription::Subscription;
 use little_raft::{ReplicaID, Status, Storage};
@@ -20,6 +20,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 use std::{fmt, io};
 
+/// A command has to fit into one packet.
 const MAX_COMMAND_BYTES: usize = 1 << 30;
 
 /// A running replica. Any number of threads and tasks may call it at once. Dropping it stops the
@@ -52,9 +53,7 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Handle<S: State> {
-    id: ReplicaID,
     shared: Arc<Shared<S>>,
-    ending: Ending,
 }
 
 /// A linearizable read that is in progress. Either [`wait`](Self::wait) for its result, or `.await`
@@ -62,42 +61,41 @@ pub struct Handle<S: State> {
 #[must_use = "the closure only runs when you wait for the read"]
 pub struct PendingRead<S: State, F> {
     shared: Arc<Shared<S>>,
-    /// Resolves when the local state is recent enough.
-    permission: Pending<()>,
+    stage: ReadStage,
+    /// The user's closure, until it has run.
     read: Option<F>,
 }
 
+/// What a read is waiting for.
+#[derive(Debug)]
+enum ReadStage {
+    /// This resolves when the local state is recent enough.
+    Permission(Pending<()>),
+    /// The replica may be in the middle of changing the state.
+    Lock { deadline: Instant },
+}
+
 impl<S: State> Handle<S> {
-    /// Starts a replica on any network and any storage, and returns once it has loaded the storage.
-    /// [`Host::start`](crate::Host::start) explains `initial_state`.
-    ///
-    /// # Errors
-    /// If `initial_state` cannot be serialized and read back, or for the reasons that
-    /// [`Replica::start`](little_raft::Replica::start) lists.
+    /// Starts a replica, and returns once it has loaded its storage.
+    pub(crate) fn new(config: Config, resources: Resources, initial_state: S) -> io::Result<Self> {
+        let handle = Handle { shared: start(config, resources, initial_state)? };
+        handle.shared.replica.status.wait_while_loading();
+        let has_failed = handle.status().is_none();
+        if has_failed {
+            handle.wait_until_stopped()?;
+        }
+        Ok(handle)
+    }
+
+    /// Not part of the public API. Our tests use it to run a handle on faulty parts.
+    #[doc(hidden)]
     pub fn start(
         config: Config, endpoint: Endpoint,
         storage: impl Storage<Transition, SnapshotData> + 'static, initial_state: S,
     ) -> io::Result<Handle<S>> {
-        Handle::start_with_files(config, endpoint, storage, None, initial_state)
-    }
-
-    pub(crate) fn start_with_files(
-        config: Config, endpoint: Endpoint,
-        storage: impl Storage<Transition, SnapshotData> + 'static, files: Option<SnapshotFiles>,
-        initial_state: S,
-    ) -> io::Result<Handle<S>> {
-        let id = endpoint.id();
-        let (shared, ending) = start(config, endpoint, storage, files, initial_state)?;
-        let handle = Handle { id, shared, ending };
-        // The replica publishes its first status once it has loaded its storage, so any status will
-        // do. Keep waiting after a timeout, because a large log can take longer than that to load.
-        while let Err(error) = handle.wait_for(|_| true) {
-            if error == Error::Stopped {
-                handle.wait_until_stopped()?;
-                break;
-            }
-        }
-        Ok(handle)
+        let storage = Box::new(storage);
+        let resources = Resources { messenger: endpoint.messenger, storage, files: None };
+        Handle::new(config, resources, initial_state)
     }
 
     /// Submits a command. It resolves with the outcome once the command is committed, and this
@@ -119,12 +117,13 @@ impl<S: State> Handle<S> {
         };
         let mut calls = self.shared.calls.lock();
         // If other commands are waiting, the replica knows, and will send this one with them.
-        let is_news = !calls.writes.has_waiting();
+        let is_first = !calls.writes.has_waiting();
         let deadline = self.shared.config.deadline();
-        let pending = calls.check_open().and_then(|()| calls.writes.submit(command, deadline));
+        let pending =
+            calls.admit_use_of_state().and_then(|()| calls.writes.begin(command, deadline));
         drop(calls);
-        if is_news {
-            self.shared.notify();
+        if is_first {
+            self.shared.wake_for_calls();
         }
         pending.unwrap_or_else(Pending::failed)
     }
@@ -140,21 +139,27 @@ impl<S: State> Handle<S> {
     /// A read is always safe to repeat.
     pub fn read<R, F: FnOnce(&S) -> R>(&self, read: F) -> PendingRead<S, F> {
         let permission = self.call(|calls, deadline| {
-            calls.check_open()?;
+            calls.admit_use_of_state()?;
             calls.reads.begin(deadline)
         });
-        PendingRead { shared: self.shared.clone(), permission, read: Some(read) }
+        PendingRead {
+            shared: self.shared.clone(),
+            stage: ReadStage::Permission(permission),
+            read: Some(read),
+        }
     }
 
     /// Reads the local state without asking anybody, so this also works without a quorum, and after
     /// the replica has stopped. The state may lag behind the group's, but it is never older than
-    /// what this replica has shown before, not even after a restart.
+    /// what this replica has shown before, not even after a restart. It blocks while a command is
+    /// being applied.
     ///
     /// # Errors
     /// [`Error::NotCurrent`] shortly after a start, [`Error::Outdated`], [`Error::Stopped`] if
     /// `apply` has panicked, and [`Error::Timeout`] if it hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
-        self.shared.read(self.shared.config.deadline(), read)
+        let state = self.shared.state.read(self.shared.config.deadline())?;
+        Ok(read(&state))
     }
 
     /// Subscribes to the changes of the leader and of the local state.
@@ -209,18 +214,15 @@ impl<S: State> Handle<S> {
     /// [`Error::SnapshotFailed`]. The call is always safe to repeat.
     pub fn snapshot(&self) -> Pending<()> {
         self.call(|calls, deadline| {
-            calls.check_open()?;
+            calls.admit_use_of_state()?;
             calls.snapshots.begin(deadline)
         })
     }
 
     fn change(&self, change: Change) -> Pending<()> {
         self.call(|calls, deadline| {
-            if calls.has_stopped() {
-                Err(Error::Stopped)
-            } else {
-                calls.changes.begin(change, deadline)
-            }
+            calls.admit_change()?;
+            calls.changes.begin(change, deadline)
         })
     }
 
@@ -229,20 +231,20 @@ impl<S: State> Handle<S> {
         &self, queue: impl FnOnce(&mut Calls<S::Outcome>, Instant) -> Result<Pending<()>, Error>,
     ) -> Pending<()> {
         let pending = queue(&mut self.shared.calls.lock(), self.shared.config.deadline());
-        self.shared.notify();
+        self.shared.wake_for_calls();
         pending.unwrap_or_else(Pending::failed)
     }
 
     /// The id of the replica.
     pub fn id(&self) -> ReplicaID {
-        self.id
+        self.shared.replica.id
     }
 
     /// The replica's latest status, or `None` once it has stopped. If the replica has been stuck
     /// for an election timeout, for example on its disk, the status shows a follower without a
     /// leader.
     pub fn status(&self) -> Option<Status> {
-        self.shared.remote.status()
+        self.shared.replica.status.get()
     }
 
     /// Blocks until the replica's status meets a condition, and returns that status.
@@ -250,7 +252,7 @@ impl<S: State> Handle<S> {
     /// # Errors
     /// [`Error::Timeout`] or [`Error::Stopped`].
     pub fn wait_for(&self, condition: impl Fn(&Status) -> bool) -> Result<Status, Error> {
-        self.shared.remote.wait_for(self.shared.config.deadline(), condition)
+        self.shared.replica.status.wait_for(self.shared.config.deadline(), condition)
     }
 
     /// Stops the replica, and blocks until it has let go of its network and its storage.
@@ -258,7 +260,7 @@ impl<S: State> Handle<S> {
     /// # Errors
     /// The same as for [`wait_until_stopped`](Self::wait_until_stopped).
     pub fn stop(&self) -> io::Result<()> {
-        self.shared.remote.halt();
+        self.shared.replica.halt();
         self.wait_until_stopped()
     }
 
@@ -270,7 +272,7 @@ impl<S: State> Handle<S> {
     /// If the replica stopped by itself, because its storage failed or `apply` panicked. The same
     /// error was logged when it happened.
     pub fn wait_until_stopped(&self) -> io::Result<()> {
-        match self.ending.wait() {
+        match self.shared.ending.wait() {
             Ok(()) => Ok(()),
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
         }
@@ -287,7 +289,7 @@ impl<S: State> Drop for Handle<S> {
 impl<S: State> fmt::Debug for Handle<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Handle");
-        fields.field("id", &self.id).field("status", &self.status()).finish_non_exhaustive()
+        fields.field("id", &self.id()).field("status", &self.status()).finish_non_exhaustive()
     }
 }
 
@@ -297,7 +299,12 @@ impl<S: State, R, F: FnOnce(&S) -> R> PendingRead<S, F> {
     /// # Errors
     /// If the read failed, in which case its closure has not run.
     pub fn wait(self) -> Result<R, Error> {
-        block_on(self)
+        if let ReadStage::Permission(permission) = self.stage {
+            permission.wait()?;
+        }
+        let state = self.shared.state.read(self.shared.config.deadline())?;
+        let read = self.read.expect("this read has already been awaited");
+        Ok(read(&state))
     }
 }
 
@@ -308,15 +315,23 @@ impl<S: State, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
     type Output = Result<R, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        ready!(Pin::new(&mut self.permission).poll(context))?;
-        // The permission only resolves once, so the closure is still there.
-        let Some(read) = self.read.take() else { return Poll::Pending };
-        Poll::Ready(self.shared.read(self.shared.config.deadline(), read))
+        let PendingRead { shared, stage, read } = &mut *self;
+        let deadline = match stage {
+            ReadStage::Permission(permission) => {
+                ready!(Pin::new(permission).poll(context))?;
+                shared.config.deadline()
+            }
+            ReadStage::Lock { deadline } => *deadline,
+        };
+        *stage = ReadStage::Lock { deadline };
+        let state = ready!(shared.state.poll_read(deadline, context.waker()))?;
+        let read = read.take().expect("this read has already been awaited");
+        Poll::Ready(Ok(read(&state)))
     }
 }
 
 impl<S: State, F> fmt::Debug for PendingRead<S, F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PendingRead").field("permission", &self.permission).finish_non_exhaustive()
+        f.debug_struct("PendingRead").field("stage", &self.stage).finish_non_exhaustive()
     }
 }

@@ -7,9 +7,10 @@ use crate::disk::storage::GroupStorage;
 use crate::handle::Handle;
 use crate::net::tcp::TcpNetwork;
 use crate::net::tcp::peers::Addresses;
-use crate::net::tcp::stream::Security;
+use crate::net::tcp::security::Security;
 #[cfg(feature = "tls")]
 use crate::net::tcp::tls::Tls;
+use crate::replica::start::Resources;
 use crate::state::State;
 use little_raft::ReplicaID;
 use std::io::{self, ErrorKind};
@@ -18,10 +19,9 @@ use std::sync::Arc;
 
 /// A process's data directory and port, on which it can start any number of groups.
 ///
-/// A *group* is one replicated value, with a log, a leader and members of its own. A program that
-/// has outgrown one leader splits its data among several groups. The process has the same replica
-/// ID in all of them. Each group takes one thread, and one that is slow or has stopped does not
-/// hold up the others.
+/// A program that has outgrown one leader splits its data among several groups. The process has the
+/// same replica ID in all of them. Each group takes one thread, and one that is slow or has stopped
+/// does not hold up the others.
 ///
 /// ```
 /// use little_raft_cluster::{ClusterID, Config, Host, create};
@@ -93,7 +93,8 @@ impl Host {
         // The network's threads may linger for a moment, and must not keep the directory locked.
         let weak = Arc::downgrade(&directory);
         let store = Box::new(move |learned| {
-            if let Some(Err(error)) = weak.upgrade().map(|dir| dir.store_addresses(learned)) {
+            let Some(directory) = weak.upgrade() else { return };
+            if let Err(error) = directory.store_addresses(learned) {
                 log::warn!(
                     "replica {} cannot store its peers' addresses: {error}",
                     identity.replica
@@ -112,22 +113,24 @@ impl Host {
     /// 1 to 64 lowercase letters, digits, hyphens and underscores.
     ///
     /// `initial_state` is what a new group starts with, for example the content of a backup. It
-    /// only matters at a founder's very first start. The first leader puts its value into the log,
-    /// and from there it reaches all replicas, so give every founder the same one.
+    /// only matters at a founder's very first start. Give every founder the same one, of the same
+    /// type. The group elects no leader until a majority of them agree, and any others then take
+    /// that majority's state, with a warning.
     ///
     /// # Errors
     /// If the group is running already, if its founders differ from those of its first start, if
-    /// its files are lost or corrupt, or for the reasons that [`Handle::start`] lists.
+    /// its files are lost or corrupt, if `initial_state` cannot be serialized and read back, or if
+    /// the timeouts do not satisfy 0 < heartbeat < shortest ≤ longest election timeout.
     pub fn start<S: State>(
         &self, group: &str, config: Config, initial_state: S,
     ) -> io::Result<Handle<S>> {
         // This also checks the name, before we use it in a path.
-        let endpoint = self.network.endpoint(group, config.founders.iter().copied())?;
-        let (dir, identity) = self.directory.group(group, &config.founders)?;
-        let files = SnapshotFiles { dir, identity };
+        let messenger = self.network.attach(group, &config.founders)?;
+        let files = SnapshotFiles { dir: self.directory.open_group(group, &config.founders)? };
         let storage =
             GroupStorage::open(self.directory.clone(), files.clone(), config.snapshot_bytes)?;
-        Handle::start_with_files(config, endpoint, storage, Some(files), initial_state)
+        let resources = Resources { messenger, storage: Box::new(storage), files: Some(files) };
+        Handle::new(config, resources, initial_state)
     }
 
     /// The network, for example to set the address of a peer that has moved.

@@ -1,15 +1,18 @@
 #![doc = include_str!("../README.md")]
 
-// To read the code, follow a command from the bottom up:
+// The README defines group, replica, founder and call. Read the modules in this order. A
+// directory's `mod.rs` gives the order of its files.
 //
-// 1. `state` is the trait that you implement, and `entries` is what we keep in Raft's log for it.
-// 2. `net` carries packets between replicas, over channels or TCP.
-// 3. `calls` decides what happens to each write, read and membership change, both at the replica
-//    where it was made and at the leader. It does no I/O.
-// 4. `disk` is the data directory.
-// 5. `replica` connects all of these to the core's two traits, on the replica's thread.
-// 6. `handle` is what your threads call, `host` starts handles on one port and one directory, and
-//    `test_cluster` starts several in one process.
+// 1. `state`, `config` and `error` are what a user provides and gets back.
+// 2. `pending` and `subscription` let a user wait. `logger`, `clock` and `stack` are small tools.
+// 3. `entries` and `snapshot_data` are what we store in Raft's log and snapshots, and `founding` is
+//    how a group gets its first state.
+// 4. `net` carries packets between replicas, over channels or TCP.
+// 5. `calls` decides what happens to each call. It does no I/O.
+// 6. `memory` and `disk` are the two storages.
+// 7. `replica` connects all of these to the core, on the replica's own thread.
+// 8. `handle` is what the user's threads call. `host` starts handles on TCP and a disk, and
+//    `test_cluster` on channels and in memory.
 
 mod calls;
 mod clock;
@@ -17,30 +20,30 @@ mod config;
 mod disk;
 mod entries;
 mod error;
+mod founding;
 mod handle;
 mod host;
+mod logger;
 mod memory;
 mod net;
 mod pending;
 mod replica;
+mod snapshot_data;
+mod stack;
 mod state;
 mod subscription;
 mod test_cluster;
-mod warnings;
 
 pub use config::Config;
 pub use disk::backup::{Recovered, read_backup, recover, write_backup};
 pub use disk::directory::create;
-pub use entries::{SnapshotData, Transition};
 pub use error::Error;
 pub use handle::{Handle, PendingRead};
 pub use host::Host;
 pub use little_raft::{LogId, ReplicaID, Role, Status};
-pub use little_raft_disk::{ClusterID, Identity};
-pub use memory::MemoryStorage;
+pub use little_raft_codec::Error as CodecError;
+pub use little_raft_disk::ClusterID;
 pub use net::channels::ChannelNetwork;
-pub use net::endpoint::Endpoint;
-pub use net::remote::Remote;
 pub use net::tcp::TcpNetwork;
 #[cfg(feature = "tls")]
 pub use net::tcp::tls::Tls;
@@ -48,3 +51,13 @@ pub use pending::Pending;
 pub use state::State;
 pub use subscription::{PendingUpdate, Subscription, Update};
 pub use test_cluster::TestCluster;
+
+// For those who implement the core's two traits, along with the two networks above.
+pub use little_raft_disk::{DiskStorage, Identity};
+pub use little_raft_sans_io::split_message;
+pub use memory::MemoryStorage;
+pub use net::endpoint::{Control, Endpoint};
+
+// Not part of the public API. Our tests need these to give a handle a storage that fails or hangs.
+#[doc(hidden)]
+pub use {entries::Transition, snapshot_data::SnapshotData};

@@ -10,25 +10,10 @@ use std::sync::Arc;
 /// [`Replica`](little_raft::Replica) but not the process. Clones share the same data.
 ///
 /// ```
-/// use little_raft_cluster::{ChannelNetwork, Config, Handle, MemoryStorage};
-/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-/// # struct Sum { value: i64 }
-/// # impl little_raft_cluster::State for Sum {
-/// #     type Command = i64;
-/// #     type Outcome = i64;
-/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
-/// # }
+/// use little_raft_cluster::MemoryStorage;
 ///
-/// let network = ChannelNetwork::default();
-/// let storage = MemoryStorage::default();
-/// // The second replica takes over the storage of the first, and continues where that one stopped.
-/// for expected in [1, 2] {
-///     let endpoint = network.endpoint(1);
-///     let replica = Handle::start(Config::for_tests(1), endpoint, storage.clone(), Sum::default())?;
-///     assert_eq!(replica.submit(1).wait()?, expected);
-///     replica.stop()?;
-/// }
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// // Pass a clone to `Replica::with_storage` at every start.
+/// let storage: MemoryStorage<String> = MemoryStorage::default();
 /// ```
 #[derive(Clone, Debug)]
 pub struct MemoryStorage<T, D = Vec<u8>> {

@@ -84,7 +84,7 @@ impl<V> fmt::Debug for Pending<V> {
 }
 
 impl Wakers {
-    pub(crate) fn push(&mut self, waker: Waker) {
+    fn push(&mut self, waker: Waker) {
         let Wakers(wakers) = self;
         wakers.push(waker);
     }

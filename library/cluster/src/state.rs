@@ -1,21 +1,6 @@
 //! The trait for the value that you want to replicate.
 
 use serde::{Serialize, de::DeserializeOwned};
-use std::panic::resume_unwind;
-use std::{io, thread};
-
-/// The stack size for threads that decode or apply the user's values, which may be nested 128
-/// levels deep. In an unoptimized build, each level of a large enum can take tens of kilobytes.
-/// Only the part of a stack that is actually used takes up memory.
-pub(crate) const STACK_BYTES: usize = 16 << 20;
-
-/// Runs a function on a new thread with such a stack, and waits for it.
-pub(crate) fn with_large_stack<R: Send>(run: impl FnOnce() -> R + Send) -> io::Result<R> {
-    thread::scope(|scope| {
-        let thread = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, run)?;
-        Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
-    })
-}
 
 /// A value that is changed by commands. See the crate's front page for an example.
 ///

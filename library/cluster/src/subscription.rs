@@ -3,10 +3,11 @@
 //! We only keep the latest update. A slow subscriber therefore costs no memory and holds up nobody.
 
 use crate::error::Error;
-use crate::pending::{Wakers, block_on};
+use crate::pending::block_on;
 use little_raft::{Index, ReplicaID};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
+use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -79,29 +80,25 @@ impl Publisher {
     }
 
     pub(crate) fn publish(&self, edit: impl FnOnce(&mut Update)) {
-        let mut wakers = Wakers::default();
         let mut latest = self.latest.lock();
         let before = latest.update;
         edit(&mut latest.update);
         if latest.update != before {
-            latest.wake_all(&mut wakers);
+            unlock_and_wake(latest);
         }
     }
 
     pub(crate) fn stop(&self) {
-        let mut wakers = Wakers::default();
         let mut latest = self.latest.lock();
         latest.has_stopped = true;
-        latest.wake_all(&mut wakers);
+        unlock_and_wake(latest);
     }
 }
 
-impl Latest {
-    fn wake_all(&mut self, wakers: &mut Wakers) {
-        for (_, waker) in self.waiting.drain() {
-            wakers.push(waker);
-        }
-    }
+fn unlock_and_wake(mut latest: MutexGuard<'_, Latest>) {
+    let waiting = take(&mut latest.waiting);
+    drop(latest);
+    waiting.into_values().for_each(Waker::wake);
 }
 
 impl Subscription {

@@ -1,11 +1,13 @@
 //! A whole cluster in one process.
 
 use crate::config::Config;
-use crate::entries::{SnapshotData, Transition};
+use crate::entries::Transition;
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::memory::MemoryStorage;
 use crate::net::channels::ChannelNetwork;
+use crate::replica::start::Resources;
+use crate::snapshot_data::SnapshotData;
 use crate::state::State;
 use little_raft::ReplicaID;
 use little_raft_codec::encode;
@@ -158,7 +160,7 @@ impl<S: State> TestCluster<S> {
     {
         let leader = self.at_leader()?;
         let expected = leader.read(&view).wait()?;
-        let members = leader.wait_for(|_| true)?.membership.members();
+        let members = leader.status().ok_or(Error::Stopped)?.membership.members();
         for replica in self.running().filter(|replica| members.contains(&replica.id())) {
             let id = replica.id();
             // A replica that has just been added may not know that yet.
@@ -201,10 +203,9 @@ impl<S: State> TestCluster<S> {
     /// Starts a replica from its storage, crashing it first if necessary.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
-        let endpoint = self.network.endpoint(id);
-        let storage = self.storages[&id].clone();
-        let started =
-            Handle::start(self.config.clone(), endpoint, storage, self.initial_state.clone());
+        let storage = Box::new(self.storages[&id].clone());
+        let resources = Resources { messenger: self.network.attach(id), storage, files: None };
+        let started = Handle::new(self.config.clone(), resources, self.initial_state.clone());
         let replica = started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
         self.running.insert(id, replica);
     }

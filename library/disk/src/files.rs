@@ -119,8 +119,9 @@ pub struct Lock {
 impl Lock {
     /// Fails unless the path `dir` still leads to the directory that we have locked.
     ///
-    /// Open files keep working after their directory was moved, deleted or mounted over, so no write
-    /// would tell us. But the next start goes by the path, and would find none of those writes.
+    /// Open files keep working after their directory was moved, deleted or mounted over, so no
+    /// write would tell us. But the next start goes by the path, and would find none of those
+    /// writes.
     pub(crate) fn check_not_replaced(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join("lock");
         match fs::metadata(&path) {

@@ -1,24 +1,7 @@
 //! A write-ahead log for [`little_raft`]: each `persist` appends one record to a file, with one
 //! fsync.
 //!
-//! A directory is created once, for one replica of one cluster, and opened at every start after
-//! that. These are separate calls on purpose. A replica that finds its volume unmounted must not
-//! take that for a first start, because it would forget votes and entries that it has acknowledged.
-//!
-//! ```
-//! use little_raft_disk::{ClusterID, DiskStorage, Identity};
-//! # let parent = tempfile::tempdir()?;
-//! # let dir = parent.path().join("data");
-//!
-//! // When you set up the replica:
-//! let cluster = ClusterID::random();
-//! little_raft_disk::create(&dir, cluster, 1)?;
-//!
-//! // At every start. Pass the result to `Replica::with_storage`.
-//! let identity = Identity { cluster, replica: 1 };
-//! let storage: DiskStorage<String> = DiskStorage::open(&dir, identity)?;
-//! # Ok::<(), std::io::Error>(())
-//! ```
+//! This package is internal: use [`DiskStorage`] from `little_raft_cluster`.
 //!
 //! # Files
 //!
@@ -79,4 +62,18 @@ pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> 
     file.and_then(|file| file.sync_all()).map_err(|error| explain(error, "create", &first))?;
     sync_dir(dir)?;
     write_identity(dir, Identity { cluster, replica })
+}
+
+// The types make no difference here. Fixing them saves the caller from having to name any.
+impl DiskStorage<()> {
+    /// Creates the data directory of a new replica, along with any missing parents.
+    ///
+    /// Call this once in the life of a replica, and keep it out of your normal start-up path.
+    /// Otherwise an unmounted volume looks like a first start, and the replica forgets its votes.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::AlreadyExists`] if the directory is not empty, or any error of the disk.
+    pub fn create(dir: impl AsRef<Path>, identity: Identity) -> io::Result<()> {
+        create(dir, identity.cluster, identity.replica)
+    }
 }

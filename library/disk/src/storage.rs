@@ -11,8 +11,20 @@ use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A [`Storage`] that keeps one replica's log and snapshot in a directory. See the crate's front
-/// page for an example.
+/// A [`Storage`] that keeps one replica's log and snapshot in a directory.
+///
+/// ```
+/// # use little_raft_disk::{ClusterID, DiskStorage, Identity};
+/// # let parent = tempfile::tempdir()?;
+/// # let dir = parent.path().join("data");
+/// // Once, when you set up the replica. All replicas get the same cluster ID.
+/// let identity = Identity { cluster: ClusterID::random(), replica: 1 };
+/// DiskStorage::create(&dir, identity)?;
+///
+/// // At every start. Pass the result to `Replica::with_storage`.
+/// let storage: DiskStorage<String> = DiskStorage::open(&dir, identity)?;
+/// # Ok::<(), std::io::Error>(())
+/// ```
 ///
 /// Transitions and snapshots are stored by name, so you can reorder fields and variants, add a
 /// variant, and add a field that has a default. Once a transition has been compacted, it is never
@@ -26,7 +38,7 @@ pub struct DiskStorage<T, D = Vec<u8>> {
 }
 
 impl<T, D> DiskStorage<T, D> {
-    /// Opens the data directory that [`create`](crate::create) made for this replica.
+    /// Opens the data directory that [`create`](DiskStorage::create) made for this replica.
     ///
     /// # Errors
     /// * [`ErrorKind::NotFound`] if no replica was created there.

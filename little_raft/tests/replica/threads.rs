@@ -3,7 +3,7 @@
 use crate::support::{ELECTION, HEARTBEAT, Memory, NOOP, User, Write, lock, wait_until};
 use crossbeam_channel::{Sender, bounded};
 use little_raft::{Replica, Status, TransitionState};
-use little_raft_cluster::{ChannelNetwork, Remote};
+use little_raft_cluster::{ChannelNetwork, Control};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
@@ -17,7 +17,7 @@ pub(crate) struct Threads {
 
 pub(crate) struct Member {
     user: Arc<Mutex<User>>,
-    remote: Remote,
+    control: Control,
     notify: Sender<()>,
     thread: Option<JoinHandle<()>>,
 }
@@ -35,7 +35,7 @@ impl Threads {
         // On a busy machine, each step of an election has to wait for the CPU.
         let election = (ELECTION.0 * 3, ELECTION.1 * 3);
         let endpoint = self.network.endpoint(id);
-        let remote = endpoint.remote();
+        let control = endpoint.control();
         let recv_msg = endpoint.notifications();
         let (notify, recv_transition) = bounded(1);
         let user = Arc::new(Mutex::new(User::default()));
@@ -46,7 +46,7 @@ impl Threads {
                 .with_storage(self.storages[id].clone())
                 .with_snapshots(self.snapshot_delta);
         let thread = thread::spawn(move || replica.start(recv_msg, recv_transition).unwrap());
-        Member { user, remote, notify, thread: Some(thread) }
+        Member { user, control, notify, thread: Some(thread) }
     }
 
     /// Returns the replica that was running before.
@@ -68,7 +68,7 @@ impl Threads {
         let count = self.replicas.len();
         let follows = |id: usize, leader: usize| {
             let believed =
-                self.replicas[id].remote.status().and_then(|status: Status| status.leader);
+                self.replicas[id].control.status().and_then(|status: Status| status.leader);
             believed == Some(leader) && self.network.is_connected(id, leader)
         };
         let followers = |leader| (0..count).filter(|id| follows(*id, leader)).count();
@@ -122,7 +122,7 @@ impl Member {
     }
 
     fn stop(&mut self) {
-        self.remote.halt();
+        self.control.halt();
         if let Some(thread) = self.thread.take() {
             assert!(thread.join().is_ok() || thread::panicking(), "a replica has failed");
         }

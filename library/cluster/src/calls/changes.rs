@@ -3,7 +3,7 @@
 //! We keep telling whoever leads what we want, until a leader answers that it is so, or that it
 //! cannot be done. Each time, the leader takes at most one step.
 
-use super::envelope::{Change, ChangeID, Envelope, Leadership, Output, Refusal};
+use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Output};
 use crate::config::Config;
 use crate::error::Error;
 use crate::pending::{Pending, Promise, Wakers, promise};
@@ -41,7 +41,7 @@ impl Changes {
         }
     }
 
-    /// A replica that is added this way is promoted afterwards.
+    /// A successful `Change::Add` continues as a `Change::Promote`.
     pub(crate) fn begin(
         &mut self, change: Change, deadline: Instant,
     ) -> Result<Pending<()>, Error> {
@@ -70,7 +70,7 @@ impl Changes {
     }
 
     pub(crate) fn on_result(
-        &mut self, id: ChangeID, result: Result<(), Refusal>, now: Instant, wakers: &mut Wakers,
+        &mut self, id: ChangeID, result: Result<(), ChangeError>, now: Instant, wakers: &mut Wakers,
     ) {
         let Some(position) = self.waiting.iter().position(|call| call.id == id) else { return };
         let call = &mut self.waiting[position];
@@ -81,18 +81,19 @@ impl Changes {
             call.id = ChangeID(rand::random());
             return;
         }
-        if result == Err(Refusal::NoQuorum)
-            && now - *call.refused_at.get_or_insert(now) < self.patience
-        {
-            // The leader never acts on a change that it has refused, so this has to be a new one.
-            call.id = ChangeID(rand::random());
-            return;
+        if result == Err(ChangeError::NoQuorum) {
+            let refused_at = *call.refused_at.get_or_insert(now);
+            if now - refused_at < self.patience {
+                // The leader would only repeat its answer to the old ID.
+                call.id = ChangeID(rand::random());
+                return;
+            }
         }
-        let result = result.map_err(|refusal| match refusal {
-            Refusal::NoQuorum => Error::NoQuorum,
-            Refusal::Removed => Error::Removed,
-            Refusal::NotVoter => Error::NotVoter,
-            Refusal::TransferFailed => Error::TransferFailed,
+        let result = result.map_err(|error| match error {
+            ChangeError::NoQuorum => Error::NoQuorum,
+            ChangeError::Removed => Error::Removed,
+            ChangeError::NotVoter => Error::NotVoter,
+            ChangeError::TransferFailed => Error::TransferFailed,
         });
         self.waiting.remove(position).promise.resolve(result, wakers);
     }
@@ -103,15 +104,15 @@ impl Changes {
         }
     }
 
-    pub(crate) fn stop(&mut self, wakers: &mut Wakers) {
+    pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
         for call in self.waiting.drain(..) {
-            call.give_up(Error::Stopped, wakers);
+            call.give_up(error.clone(), wakers);
         }
     }
 }
 
 impl Call {
-    /// `error` is only true if no leader has ever heard of the change.
+    /// Fails with `error`, unless a leader may have heard of the change and could still make it.
     fn give_up(self, error: Error, wakers: &mut Wakers) {
         let error = if self.asked_at.is_some() { Error::OutcomeUnknown } else { error };
         self.promise.resolve(Err(error), wakers);

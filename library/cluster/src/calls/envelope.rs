@@ -1,44 +1,37 @@
-//! What handles say to each other. An envelope is one packet, in postcard.
+//! What the replicas of a group say to each other. An envelope is one packet, in postcard.
 
-use crate::entries::{SnapshotData, StreamID, Transition};
+use crate::entries::{StreamID, Transition};
+use crate::founding::Digest;
 use crate::net::packet::Packet;
 use crate::pending::Wakers;
+use crate::snapshot_data::SnapshotData;
 use bytes::Bytes;
 use little_raft::{Body, Index, Message, ReplicaID, Term};
 use little_raft_disk::encode_sized;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::mem::take;
+use std::io;
+
+pub(crate) type RaftMessage = Message<Transition, SnapshotData>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Envelope {
-    Raft(Message<Transition, SnapshotData>),
+    /// A message from one core to another.
+    Raft(RaftMessage),
     /// Asks the leader to append commands to its log.
     Forward(Forward),
-    /// Answers a `Forward` that leaves a gap. `position` is that of the first missing command.
-    Gap {
-        stream: StreamID,
-        attempt: u64,
-        position: u64,
-    },
+    /// The leader's answer if an earlier `Forward` was lost.
+    Gap(Gap),
     /// Asks the leader how far a replica has to apply the log before it answers its reads.
-    Read(ReadID),
-    /// The answer to that.
-    ReadIndex {
-        read: ReadID,
-        index: Index,
-    },
+    Question(QuestionID),
+    /// The leader's answer to a `Question`.
+    ReadIndex { question: QuestionID, index: Index },
     /// Asks the leader of `term` to take the next step of a change. It is repeated until answered.
-    Change {
-        id: ChangeID,
-        term: Term,
-        change: Change,
-    },
-    /// The answer to that, once there is nothing more that the leader can do.
-    Changed {
-        id: ChangeID,
-        result: Result<(), Refusal>,
-    },
+    Change { id: ChangeID, term: Term, change: Change },
+    /// The leader's answer to a `Change`, once there is nothing more that it can do.
+    Changed { id: ChangeID, result: Result<(), ChangeError> },
+    /// The core's request for a vote, from a founder that still has a nomination.
+    Campaign { nomination: Digest, request: RaftMessage },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -54,13 +47,22 @@ pub(crate) struct Forward {
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct ReadID {
+pub(crate) struct Gap {
+    pub(crate) stream: StreamID,
+    /// The attempt of the `Forward` that came after the gap.
+    pub(crate) attempt: u64,
+    /// The position of the first missing command.
+    pub(crate) position: u64,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct QuestionID {
     /// Random, so that a replica never takes an answer from before its restart for a new one.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
 }
 
-/// It is random.
+/// Lets the leader recognize a change that it has heard of before. It is random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct ChangeID(pub(crate) u64);
 
@@ -82,7 +84,7 @@ pub(crate) enum Change {
 
 /// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Refusal {
+pub(crate) enum ChangeError {
     NoQuorum,
     Removed,
     NotVoter,
@@ -109,15 +111,13 @@ impl Output {
     }
 }
 
-// The data of a snapshot follows the envelope instead of being part of it. That way the sender need
-// not read its file into memory, and the receiver need not copy it.
+// The bytes of a snapshot travel behind the envelope, which only has a placeholder for them.
 impl Envelope {
-    pub(crate) fn into_packet(mut self) -> Option<Packet> {
-        let data = self.snapshot_data().map(take);
-        let packet = Packet::new(encode_sized(&self).ok()?);
-        match data {
-            Some(data) => Some(packet.followed_by(data.reader(), data.size())),
-            None => Some(packet),
+    pub(crate) fn into_packet(mut self) -> io::Result<Packet> {
+        let packet = Packet::new(encode_sized(&self).map_err(io::Error::other)?);
+        match self.snapshot_data() {
+            Some(data) => Ok(packet.followed_by(data.reader(), data.size())),
+            None => Ok(packet),
         }
     }
 
@@ -132,11 +132,10 @@ impl Envelope {
     }
 
     fn snapshot_data(&mut self) -> Option<&mut SnapshotData> {
-        match self {
-            Envelope::Raft(Message { body: Body::InstallSnapshot { snapshot, .. }, .. }) => {
-                Some(&mut snapshot.data)
-            }
-            _ => None,
-        }
+        let (Envelope::Raft(message) | Envelope::Campaign { request: message, .. }) = self else {
+            return None;
+        };
+        let Body::InstallSnapshot { snapshot, .. } = &mut message.body else { return None };
+        Some(&mut snapshot.data)
     }
 }

@@ -1,16 +1,25 @@
 //! Decides what happens to each call. There are no threads, clocks or sockets in here.
 //!
-//! Every call has two sides. The replica at which it was made keeps it in [`Calls`] until it is
-//! done, and the leader does its part in [`leader`]. The two sides only talk through
-//! [envelopes](envelope::Envelope), even if they are the same replica. So a call at the leader and
-//! a call at a follower take the same path, and neither cares whether envelopes get lost or
-//! repeated.
+//! Most calls have two sides. The replica at which a call was made keeps it in [`Calls`] until it
+//! is done, and the leader does its part. The two sides only talk through *envelopes*, even if they
+//! are the same replica. So a call at the leader and a call at a follower take the same path, and
+//! neither cares whether envelopes get lost or repeated.
+//!
+//! Read `envelope`, then this table row by row, and then the rest of this file.
+//!
+//! | call                             | the caller's side | the leader's side |
+//! | -------------------------------- | ----------------- | ----------------- |
+//! | a write                          | `writes`          | `proposals`       |
+//! | a read                           | `reads`           | the core          |
+//! | a change of members or of leader | `changes`         | `steps`           |
+//! | a snapshot                       | `snapshots`       | none              |
 
 pub(crate) mod changes;
 pub(crate) mod envelope;
-pub(crate) mod leader;
+pub(crate) mod proposals;
 pub(crate) mod reads;
 pub(crate) mod snapshots;
+pub(crate) mod steps;
 #[cfg(test)]
 mod tests;
 pub(crate) mod writes;
@@ -30,8 +39,16 @@ pub(crate) struct Calls<O> {
     pub(crate) reads: Reads,
     pub(crate) changes: Changes,
     pub(crate) snapshots: SnapshotCalls,
-    /// Why this replica takes no writes and reads at the moment.
-    refusal: Option<Error>,
+    admission: Admission,
+}
+
+/// Which calls a replica takes.
+pub(crate) enum Admission {
+    All,
+    /// Its state is of no use, for this reason. Changes don't need the state.
+    OnlyChanges(Error),
+    /// It has stopped.
+    Nothing,
 }
 
 impl<O> Calls<O> {
@@ -41,33 +58,37 @@ impl<O> Calls<O> {
             reads: Reads::new(config),
             changes: Changes::new(config),
             snapshots: SnapshotCalls::default(),
-            refusal: None,
+            admission: Admission::All,
         }
     }
 
-    /// Fails if this replica takes no writes and reads at the moment.
-    pub(crate) fn check_open(&self) -> Result<(), Error> {
-        self.refusal.clone().map_or(Ok(()), Err)
-    }
-
-    pub(crate) fn has_stopped(&self) -> bool {
-        self.refusal == Some(Error::Stopped)
-    }
-
-    /// Starts to refuse writes and reads, including those that are waiting, or stops doing so.
-    pub(crate) fn set_refusal(&mut self, refusal: Option<Error>, wakers: &mut Wakers) {
-        if let Some(error) = &refusal {
-            self.writes.fail_all(error, wakers);
-            self.reads.fail_all(error, wakers);
+    /// Fails unless we take writes, reads and calls for a snapshot.
+    pub(crate) fn admit_use_of_state(&self) -> Result<(), Error> {
+        match &self.admission {
+            Admission::All => Ok(()),
+            Admission::OnlyChanges(reason) => Err(reason.clone()),
+            Admission::Nothing => Err(Error::Stopped),
         }
-        self.refusal = refusal;
     }
 
-    /// Fails all calls, now and in the future.
-    pub(crate) fn stop(&mut self, wakers: &mut Wakers) {
-        self.set_refusal(Some(Error::Stopped), wakers);
-        self.changes.stop(wakers);
-        self.snapshots.fail_all(&Error::Stopped, wakers);
+    pub(crate) fn admit_change(&self) -> Result<(), Error> {
+        match &self.admission {
+            Admission::All | Admission::OnlyChanges(_) => Ok(()),
+            Admission::Nothing => Err(Error::Stopped),
+        }
+    }
+
+    /// This also fails the waiting calls that we would no longer take.
+    pub(crate) fn set_admission(&mut self, admission: Admission, wakers: &mut Wakers) {
+        self.admission = admission;
+        if let Err(error) = self.admit_use_of_state() {
+            self.writes.fail_all(&error, wakers);
+            self.reads.fail_all(&error, wakers);
+            self.snapshots.fail_all(&error, wakers);
+        }
+        if let Err(error) = self.admit_change() {
+            self.changes.fail_all(&error, wakers);
+        }
     }
 
     /// Fails the calls that have run out of time.

@@ -7,7 +7,7 @@
 //! One question serves all reads that began before we sent it, but no later ones. If an answer does
 //! not come, we simply ask a new question.
 
-use super::envelope::{Envelope, Leadership, Output, ReadID};
+use super::envelope::{Envelope, Leadership, Output, QuestionID};
 use crate::config::Config;
 use crate::error::Error;
 use crate::pending::{Pending, Promise, Wakers, promise};
@@ -21,9 +21,11 @@ const READ_BYTES: usize = 128;
 pub(crate) struct Reads {
     /// Oldest first, so those that have their index are in front.
     waiting: VecDeque<Read>,
-    next_question: ReadID,
+    next_question: QuestionID,
     /// Whom we asked last, and when.
     asked: Option<(Leadership, Instant)>,
+    /// The index up to which the local state is applied and may be read.
+    applied: Index,
     max_reads: usize,
     retry_interval: Duration,
 }
@@ -33,6 +35,7 @@ struct Read {
     deadline: Instant,
     /// The number of the first question that we ask after this read began.
     question: u64,
+    /// Its read index, once the leader has answered.
     index: Option<Index>,
 }
 
@@ -40,8 +43,9 @@ impl Reads {
     pub(crate) fn new(config: &Config) -> Reads {
         Reads {
             waiting: VecDeque::new(),
-            next_question: ReadID { incarnation: rand::random(), number: 0 },
+            next_question: QuestionID { incarnation: rand::random(), number: 0 },
             asked: None,
+            applied: 0,
             max_reads: config.max_pending_bytes.div_ceil(READ_BYTES),
             retry_interval: config.heartbeat_timeout,
         }
@@ -60,16 +64,21 @@ impl Reads {
 
     /// Asks the leader a question, if some read needs one.
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
-        let Some(Read { question, index: None, .. }) = self.waiting.back() else { return };
+        // A question for the newest read also serves all the others.
+        let Some(newest) = self.waiting.back() else { return };
         let is_recent = |(whom, at)| whom == leadership && now - at < self.retry_interval;
-        if *question == self.next_question.number || !self.asked.is_some_and(is_recent) {
-            output.send(leadership.leader, Envelope::Read(self.next_question));
+        let has_asked = newest.question < self.next_question.number;
+        let expects_answer = has_asked && self.asked.is_some_and(is_recent);
+        if newest.index.is_none() && !expects_answer {
+            output.send(leadership.leader, Envelope::Question(self.next_question));
             self.next_question.number += 1;
             self.asked = Some((leadership, now));
         }
     }
 
-    pub(crate) fn on_read_index(&mut self, question: ReadID, index: Index) {
+    pub(crate) fn on_read_index(
+        &mut self, question: QuestionID, index: Index, wakers: &mut Wakers,
+    ) {
         if question.incarnation != self.next_question.incarnation {
             return;
         }
@@ -78,10 +87,17 @@ impl Reads {
         for read in unanswered.take_while(|read| read.question <= question.number) {
             read.index = Some(index);
         }
+        self.release(wakers);
     }
 
-    /// Lets the reads go ahead for which a state at `applied` is recent enough.
-    pub(crate) fn release(&mut self, applied: Index, wakers: &mut Wakers) {
+    pub(crate) fn on_applied(&mut self, index: Index, wakers: &mut Wakers) {
+        self.applied = index;
+        self.release(wakers);
+    }
+
+    /// Lets the reads go ahead for which the local state is recent enough.
+    fn release(&mut self, wakers: &mut Wakers) {
+        let applied = self.applied;
         self.resolve_while(|read| read.index.is_some_and(|index| index <= applied), Ok(()), wakers);
     }
 

@@ -30,20 +30,27 @@ impl SnapshotCalls {
         Ok(pending)
     }
 
-    /// Gives new calls `applied` as their goal, and returns the highest goal that is not reached
-    /// yet.
-    pub(crate) fn goal(&mut self, applied: Index, wakers: &mut Wakers) -> Option<Index> {
+    /// Gives the new calls `applied` as their goal.
+    pub(crate) fn set_goals(&mut self, applied: Index, wakers: &mut Wakers) {
         for call in &mut self.waiting {
             call.goal.get_or_insert(applied);
         }
-        self.on_stored(self.stored, wakers);
-        self.waiting.last()?.goal
+        self.release(wakers);
+    }
+
+    /// Whether a snapshot at `index` is too old for some call.
+    pub(crate) fn has_goal_after(&self, index: Index) -> bool {
+        self.waiting.iter().any(|call| call.goal.is_some_and(|goal| goal > index))
     }
 
     pub(crate) fn on_stored(&mut self, index: Index, wakers: &mut Wakers) {
         self.stored = index;
-        for call in self.waiting.extract_if(.., |call| call.goal.is_some_and(|goal| goal <= index))
-        {
+        self.release(wakers);
+    }
+
+    fn release(&mut self, wakers: &mut Wakers) {
+        let is_done = |call: &mut Call| call.goal.is_some_and(|goal| goal <= self.stored);
+        for call in self.waiting.extract_if(.., is_done) {
             call.promise.resolve(Ok(()), wakers);
         }
     }

@@ -1,12 +1,12 @@
 //! Runs the two sides of writes against each other, through a network that loses, repeats and
 //! reorders envelopes, and leaders that come and go. Each seed is one reproducible run.
 
-use super::envelope::{Envelope, Leadership, Output, ReadID};
-use super::leader::Leader;
+use super::envelope::{Envelope, Leadership, Output, QuestionID};
+use super::proposals::Proposals;
 use super::reads::Reads;
 use super::writes::Writes;
 use crate::config::Config;
-use crate::entries::{Content, Transition};
+use crate::entries::Transition;
 use crate::error::Error;
 use crate::pending::{Pending, Wakers};
 use little_raft::Term;
@@ -36,7 +36,7 @@ struct World {
     known_term: Term,
     applied: usize,
     in_flight: Vec<Envelope>,
-    leader: Leader,
+    leader: Proposals,
     /// The leader's log, with one transition in each entry.
     log: Vec<(Term, Transition)>,
     commit: usize,
@@ -52,7 +52,7 @@ impl World {
             known_term: 1,
             applied: 0,
             in_flight: Vec::new(),
-            leader: Leader::new(LEADER, 1, None),
+            leader: Proposals::new(1),
             log: Vec::new(),
             commit: 0,
         }
@@ -60,7 +60,7 @@ impl World {
 
     fn submit(&mut self) {
         let command = (self.calls.len() as u32).to_le_bytes().to_vec();
-        self.calls.push(self.writes.submit(command.into(), self.now + TIMEOUT).unwrap());
+        self.calls.push(self.writes.begin(command.into(), self.now + TIMEOUT).unwrap());
     }
 
     /// Does one of the things that a healthy cluster does.
@@ -77,15 +77,15 @@ impl World {
                 Envelope::Forward(forward) => {
                     self.leader.on_forward(FOLLOWER, forward, &mut output)
                 }
-                Envelope::Gap { stream, attempt, position } => {
-                    self.writes.on_gap(stream, attempt, position, &mut output);
+                Envelope::Gap(gap) => {
+                    self.writes.on_gap(gap, &mut output);
                 }
                 other => panic!("{other:?}"),
             },
             3 => {
                 self.commit = self.log.len();
                 for transition in self.leader.next_batch() {
-                    self.leader.proposed();
+                    self.leader.on_appended();
                     self.log.push((self.leader.term(), transition));
                 }
             }
@@ -97,7 +97,7 @@ impl World {
 
     fn apply(&mut self, wakers: &mut Wakers) {
         for (term, transition) in &self.log[self.applied..self.commit] {
-            if let Content::Command { stream, command } = &transition.content {
+            if let Transition::Command { stream, command } = transition {
                 self.writes.on_command(*stream, number(command), wakers);
             }
             self.writes.on_entry(*term);
@@ -119,8 +119,8 @@ impl World {
     /// The new leader has all that is committed, and some of the rest.
     fn elect(&mut self) {
         self.log.truncate(self.random.random_range(self.commit..=self.log.len()));
-        self.leader = Leader::new(LEADER, self.leader.term() + 1, None);
-        self.log.push((self.leader.term(), Transition { content: Content::Noop }));
+        self.leader = Proposals::new(self.leader.term() + 1);
+        self.log.push((self.leader.term(), Transition::Noop));
     }
 
     fn install_snapshot(&mut self) {
@@ -136,8 +136,8 @@ impl World {
         for _ in 0..2 * TIMEOUT.as_millis() {
             self.work();
         }
-        let commands = self.log.iter().filter_map(|(_, transition)| match &transition.content {
-            Content::Command { command, .. } => Some(number(command)),
+        let commands = self.log.iter().filter_map(|(_, transition)| match transition {
+            Transition::Command { command, .. } => Some(number(command)),
             _ => None,
         });
         let mut log = Vec::from_iter(commands);
@@ -209,10 +209,10 @@ fn no_commands_are_added_to_a_backlog_that_is_longer_than_the_timeout() {
     assert_eq!(world.finish(), [Err(Error::OutcomeUnknown), Err(Error::Timeout)]);
 }
 
-fn ask(reads: &mut Reads, now: Instant) -> Option<ReadID> {
+fn ask(reads: &mut Reads, now: Instant) -> Option<QuestionID> {
     let mut output = Output::default();
     reads.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
-    let Some((_, Envelope::Read(question))) = output.envelopes.pop() else { return None };
+    let Some((_, Envelope::Question(question))) = output.envelopes.pop() else { return None };
     Some(question)
 }
 
@@ -228,11 +228,11 @@ fn a_read_only_takes_the_answer_to_a_question_that_was_asked_after_it_began() {
     let mut early = reads.begin(now + TIMEOUT).unwrap();
     let question = ask(&mut reads, now).unwrap();
     let mut late = reads.begin(now + TIMEOUT).unwrap();
-    reads.on_read_index(old_question, 1);
-    reads.on_read_index(question, 7);
-    reads.release(6, &mut Wakers::default());
+    reads.on_read_index(old_question, 1, &mut Wakers::default());
+    reads.on_read_index(question, 7, &mut Wakers::default());
+    reads.on_applied(6, &mut Wakers::default());
     assert_eq!(result_of(&mut early), None);
-    reads.release(7, &mut Wakers::default());
+    reads.on_applied(7, &mut Wakers::default());
     assert_eq!(result_of(&mut early), Some(Ok(())));
     assert_eq!(result_of(&mut late), None);
 }

@@ -1,9 +1,10 @@
 //! Gets each command into the log exactly once, or says why it cannot tell.
 //!
-//! A replica sends its commands to the leader in a *stream*. A stream belongs to one term, and
+//! A replica sends its commands to the leader in a stream. A stream belongs to one term, and
 //! numbers its commands. The leader of that term appends them in order, without gaps or repeats,
 //! and no other leader appends them at all. So whatever the network does, the log ends up with a
-//! prefix of the stream, and we learn how long that is just by applying the log:
+//! prefix of the stream, and we learn how long that is just by applying the log. Until we know the
+//! fate of a command that we have sent, it is *unsettled*.
 //!
 //! * If we apply a command of our stream, it is the oldest unsettled one. Its caller gets the
 //!   outcome that we have just computed, so outcomes never travel.
@@ -14,20 +15,20 @@
 //!
 //! A new stream only begins once the previous one is settled, which keeps the commands in order.
 
-use super::envelope::{Envelope, Forward, Leadership, Output};
+use super::envelope::{Envelope, Forward, Gap, Leadership, Output};
 use crate::config::Config;
-use crate::entries::{StreamID, size};
+use crate::entries::{StreamID, queued_size};
 use crate::error::Error;
 use crate::net::packet::BATCH_BYTES;
 use crate::pending::{Pending, Promise, Wakers, promise};
 use bytes::Bytes;
 use little_raft::Term;
 use std::collections::VecDeque;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::time::{Duration, Instant};
 
 /// A stream gets no more commands while this many bytes of it are unsettled. It is half of what a
-/// transport queues, and about as much as TCP has in flight at most.
+/// network queues, and about as much as TCP has in flight at most.
 const WINDOW_BYTES: usize = 4 << 20;
 
 pub(crate) struct Writes<O> {
@@ -48,9 +49,10 @@ struct Stream<O> {
     unsettled: Queue<O>,
     /// The position of the oldest unsettled command.
     position: u64,
+    /// How many times we have gone back to fill a gap.
     attempt: u64,
-    /// When we ask the leader for gaps. `None` if there has been progress since the last `send`.
-    probe_at: Option<Instant>,
+    /// Since when we have neither sent nor settled a command. `None` if we have just settled one.
+    idle_since: Option<Instant>,
 }
 
 struct Queue<O> {
@@ -76,9 +78,7 @@ impl<O> Writes<O> {
         }
     }
 
-    pub(crate) fn submit(
-        &mut self, command: Bytes, deadline: Instant,
-    ) -> Result<Pending<O>, Error> {
+    pub(crate) fn begin(&mut self, command: Bytes, deadline: Instant) -> Result<Pending<O>, Error> {
         let unsettled = self.stream.as_ref().map_or(0, |stream| stream.unsettled.bytes);
         if self.waiting.bytes + unsettled >= self.max_bytes {
             return Err(Error::Busy);
@@ -97,44 +97,24 @@ impl<O> Writes<O> {
         if leadership.term < self.applied_term {
             return;
         }
-        self.stream.take_if(|old| old.leadership != leadership && old.unsettled.writes.is_empty());
-        let stream = self.stream.get_or_insert_with(|| Stream::new(leadership));
-        if stream.leadership != leadership {
-            return;
+        if self.stream.as_ref().is_none_or(|old| old.can_give_way_to(leadership)) {
+            self.stream = Some(Stream::new(leadership));
         }
-        let already_sent = stream.unsettled.writes.len();
-        // If the group cannot even settle a command before it times out, more would only add to the
-        // backlog, and all later ones would time out too.
-        let is_overdue =
-            stream.unsettled.writes.front().is_some_and(|write| write.promise.is_none());
-        while !is_overdue
-            && stream.unsettled.bytes < WINDOW_BYTES
-            && let Some(write) = self.waiting.pop()
+        if let Some(stream) = &mut self.stream
+            && stream.leadership == leadership
         {
-            stream.unsettled.push(write);
+            stream.send_new(&mut self.waiting, now, output);
+            stream.probe_if_idle(now, self.probe_interval, output);
         }
-        if stream.unsettled.writes.is_empty() {
-            return;
-        }
-        // Any `Forward` makes the leader report a gap before it. If we have nothing new to send, an
-        // empty one will do.
-        let is_probe_due = stream.probe_at.is_some_and(|at| now >= at);
-        if stream.unsettled.writes.len() > already_sent || is_probe_due {
-            stream.send_from(already_sent, output);
-            stream.probe_at = None;
-        }
-        stream.probe_at.get_or_insert(now + self.probe_interval);
     }
 
-    /// Sends a stream again from `position` on. One lost `Forward` makes the leader report a gap
+    /// Sends a stream again from the gap on. One lost `Forward` makes the leader report a gap
     /// for all that follow it, so we only go back once for each attempt.
-    pub(crate) fn on_gap(
-        &mut self, id: StreamID, attempt: u64, position: u64, output: &mut Output,
-    ) {
+    pub(crate) fn on_gap(&mut self, gap: Gap, output: &mut Output) {
         let Some(stream) = &mut self.stream else { return };
-        if stream.id == id && stream.attempt == attempt {
+        if stream.id == gap.stream && stream.attempt == gap.attempt {
             stream.attempt += 1;
-            let arrived = position.saturating_sub(stream.position) as usize;
+            let arrived = gap.position.saturating_sub(stream.position) as usize;
             stream.send_from(arrived.min(stream.unsettled.writes.len()), output);
         }
     }
@@ -146,7 +126,7 @@ impl<O> Writes<O> {
             && let Some(mut write) = stream.unsettled.pop()
         {
             stream.position += 1;
-            stream.probe_at = None;
+            stream.idle_since = None;
             write.resolve(Ok(outcome), wakers);
         }
     }
@@ -157,11 +137,9 @@ impl<O> Writes<O> {
         let Some(ended) = self.stream.take_if(|stream| stream.leadership.term < term) else {
             return;
         };
-        let mut writes = ended.unsettled.writes;
-        writes.retain(|write| write.promise.is_some());
-        writes.append(&mut self.waiting.writes);
-        self.waiting = Queue::new();
-        for write in writes {
+        let to_resend = ended.unsettled.writes.into_iter().filter(|write| !write.has_timed_out());
+        let newer = replace(&mut self.waiting, Queue::new());
+        for write in to_resend.chain(newer.writes) {
             self.waiting.push(write);
         }
     }
@@ -198,7 +176,47 @@ impl<O> Writes<O> {
 impl<O> Stream<O> {
     fn new(leadership: Leadership) -> Stream<O> {
         let id = StreamID(rand::random());
-        Stream { id, leadership, unsettled: Queue::new(), position: 0, attempt: 0, probe_at: None }
+        Stream {
+            id,
+            leadership,
+            unsettled: Queue::new(),
+            position: 0,
+            attempt: 0,
+            idle_since: None,
+        }
+    }
+
+    fn can_give_way_to(&self, leadership: Leadership) -> bool {
+        self.leadership != leadership && self.unsettled.writes.is_empty()
+    }
+
+    /// Takes as many commands from `waiting` as there is room for, and sends them.
+    fn send_new(&mut self, waiting: &mut Queue<O>, now: Instant, output: &mut Output) {
+        // If the group cannot even settle a command before it times out, more would only add to the
+        // backlog, and all later ones would time out too.
+        if self.unsettled.writes.front().is_some_and(Write::has_timed_out) {
+            return;
+        }
+        let already_sent = self.unsettled.writes.len();
+        while self.unsettled.bytes < WINDOW_BYTES
+            && let Some(write) = waiting.pop()
+        {
+            self.unsettled.push(write);
+        }
+        if self.unsettled.writes.len() > already_sent {
+            self.send_from(already_sent, output);
+            self.idle_since = Some(now);
+        }
+    }
+
+    /// The leader only notices a lost `Forward` when the next one arrives. So if nothing happens
+    /// for a while, we send an empty one.
+    fn probe_if_idle(&mut self, now: Instant, interval: Duration, output: &mut Output) {
+        let idle_since = *self.idle_since.get_or_insert(now);
+        if !self.unsettled.writes.is_empty() && now - idle_since >= interval {
+            self.send_from(self.unsettled.writes.len(), output);
+            self.idle_since = Some(now);
+        }
     }
 
     /// Sends the unsettled commands but the first `skipped`, in at least one envelope.
@@ -219,7 +237,7 @@ impl<O> Stream<O> {
                 send(take(&mut commands));
                 bytes = 0;
             }
-            bytes += size(&write.command);
+            bytes += queued_size(&write.command);
             commands.push(write.command.clone());
         }
         send(commands);
@@ -232,13 +250,13 @@ impl<O> Queue<O> {
     }
 
     fn push(&mut self, write: Write<O>) {
-        self.bytes += size(&write.command);
+        self.bytes += queued_size(&write.command);
         self.writes.push_back(write);
     }
 
     fn pop(&mut self) -> Option<Write<O>> {
         let write = self.writes.pop_front()?;
-        self.bytes -= size(&write.command);
+        self.bytes -= queued_size(&write.command);
         Some(write)
     }
 
@@ -250,6 +268,10 @@ impl<O> Queue<O> {
 }
 
 impl<O> Write<O> {
+    fn has_timed_out(&self) -> bool {
+        self.promise.is_none()
+    }
+
     fn resolve(&mut self, result: Result<O, Error>, wakers: &mut Wakers) {
         if let Some(promise) = self.promise.take() {
             promise.resolve(result, wakers);

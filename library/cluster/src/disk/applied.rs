@@ -9,16 +9,20 @@ use little_raft_disk::{explain, private_file};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 pub(crate) struct AppliedNote {
     file: File,
+    written: LogId,
+    written_at: Instant,
 }
 
 impl AppliedNote {
     pub(crate) fn open(dir: &Path) -> io::Result<AppliedNote> {
         let path = dir.join("applied");
         let file = private_file().read(true).write(true).create(true).truncate(false).open(&path);
-        Ok(AppliedNote { file: file.map_err(|error| explain(error, "open", &path))? })
+        let file = file.map_err(|error| explain(error, "open", &path))?;
+        Ok(AppliedNote { file, written: LogId::default(), written_at: Instant::now() })
     }
 
     /// `None` if there is no note, or it is damaged.
@@ -31,8 +35,14 @@ impl AppliedNote {
         Some(LogId { term, index }).filter(|applied| to_text(*applied) == text)
     }
 
-    pub(crate) fn write(&mut self, applied: LogId) {
-        let _ = self.file.rewind().and_then(|()| self.file.write_all(to_text(applied).as_bytes()));
+    /// Updates the note, unless we have done that within the last `interval`.
+    pub(crate) fn update(&mut self, applied: LogId, now: Instant, interval: Duration) {
+        if applied != self.written && now - self.written_at >= interval {
+            let text = to_text(applied);
+            let _ = self.file.rewind().and_then(|()| self.file.write_all(text.as_bytes()));
+            self.written = applied;
+            self.written_at = now;
+        }
     }
 }
 

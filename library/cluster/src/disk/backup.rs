@@ -4,10 +4,13 @@ use super::applied::AppliedNote;
 use super::directory::Directory;
 use super::format::strip_format_line;
 use super::snapshots::SnapshotFiles;
-use crate::entries::{Content, SnapshotData, Transition, last_entry, write_with_checksum};
-use crate::state::{State, with_large_stack};
+use crate::entries::{Transition, last_entry};
+use crate::founding::{Effect, Phase};
+use crate::snapshot_data::{SnapshotData, write_with_checksum};
+use crate::stack::with_large_stack;
+use crate::state::State;
 use bytes::Bytes;
-use little_raft::LogId;
+use little_raft::{LogId, LogUpdate, Snapshot};
 use little_raft_codec::encode;
 use little_raft_disk::{Paced, Wal, write_atomically};
 use serde::{Serialize, de::DeserializeOwned};
@@ -47,7 +50,7 @@ pub fn write_backup<S: State>(file: impl AsRef<Path>, state: &S) -> io::Result<(
     let written = write_atomically(&path, |file, _| {
         let encoded = with_large_stack(|| encode(state))?.map_err(io::Error::other)?;
         writeln!(file, "{MAGIC} 1")?;
-        write_with_checksum(&mut Paced::new(file, &|| Ok(())), |file| file.write_all(&encoded))
+        write_with_checksum(&mut Paced::unchecked(file), |file| file.write_all(&encoded))
     });
     written.map_err(|error| explain(error, "write", &path))
 }
@@ -67,7 +70,7 @@ pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
             format!("{path} is damaged, or is no backup that this release knows: use another one");
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     };
-    with_large_stack(|| decode::<S, _>(&data.take_state(), path))?
+    with_large_stack(|| decode(&data.take_state(), S::UNCHECKED_FIELDS, path))?
 }
 
 /// What [`recover`] has found in a data directory.
@@ -85,13 +88,13 @@ pub struct Recovered<S> {
 /// good. It leaves the data as it is, but has to lock the directory, so that must be writable.
 /// The group of [`Handle::open`](crate::Handle::open) is `main`.
 ///
-/// One replica cannot know which of its last entries were committed, so we apply them all. The state
-/// may therefore have commands whose callers were told that they had failed, and it lacks any that
-/// only reached the lost replicas.
+/// One replica cannot know which of its last entries were committed, so we apply them all. The
+/// state may therefore have commands whose callers were told that they had failed, and it lacks any
+/// that only reached the lost replicas.
 ///
 /// # Errors
-/// If the replica is running, if it never had a state, if its files are damaged, or if `S` cannot hold
-/// their content exactly.
+/// If the replica is running, if it never had a state, if its files are damaged, or if `S` cannot
+/// hold their content exactly.
 pub fn recover<S: State>(dir: impl AsRef<Path>, group: &str) -> io::Result<Recovered<S>> {
     let directory = Directory::open(dir.as_ref())?;
     let groups = directory.groups();
@@ -99,13 +102,14 @@ pub fn recover<S: State>(dir: impl AsRef<Path>, group: &str) -> io::Result<Recov
         let text = format!("there is no group {group:?}, only {groups:?}");
         return Err(io::Error::new(ErrorKind::NotFound, text));
     }
-    let (dir, identity) = directory.locate(group);
+    let files = SnapshotFiles { dir: directory.locate(group) };
+    let dir = &files.dir.path;
     let is_empty = || {
         let text = format!("{} holds no state: use another replica, or a backup", dir.display());
         io::Error::new(ErrorKind::NotFound, text)
     };
-    let log = Wal::<Transition, ()>::read(&dir)?.ok_or_else(is_empty)?;
-    if AppliedNote::open(&dir)?.read().is_some_and(|applied| applied > last_entry(&log)) {
+    let log = Wal::<Transition, ()>::read(dir)?.ok_or_else(is_empty)?;
+    if AppliedNote::open(dir)?.read().is_some_and(|applied| applied > last_entry(&log)) {
         let text = format!(
             "{} has lost the end of its log: use another replica, or delete the file `applied` \
              there to recover what is left",
@@ -113,32 +117,35 @@ pub fn recover<S: State>(dir: impl AsRef<Path>, group: &str) -> io::Result<Recov
         );
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
-    let snapshot =
-        SnapshotFiles { dir: dir.clone(), identity }.newest_in(&log)?.ok_or_else(is_empty)?;
-    with_large_stack(|| {
-        let mut state: S = decode::<S, _>(&snapshot.data.take_state(), &dir)?;
-        // A founder's first snapshot only counts until the first initial state in the log.
-        let mut is_proposal = snapshot.last_included_term == 0;
-        let entries = log.entries.iter().skip(snapshot.last_included_index - log.base.index);
-        for transition in entries.flat_map(|entry| entry.transitions.iter()) {
-            match &transition.content {
-                Content::InitialState(initial) if is_proposal => {
-                    state = decode::<S, _>(initial, &dir)?;
-                    is_proposal = false;
-                }
-                Content::Command { command, .. } => {
-                    drop(state.apply(decode::<S, _>(command, &dir)?))
-                }
-                Content::InitialState(_) | Content::Noop => {}
-            }
-        }
-        Ok(Recovered { state, last: last_entry(&log) })
-    })?
+    let snapshot = files.newest_in(&log)?.ok_or_else(is_empty)?;
+    let state = with_large_stack(|| apply_log(&snapshot, &log, dir))??;
+    Ok(Recovered { state, last: last_entry(&log) })
 }
 
-/// Decodes a state or a command of `S` that comes from `path`.
-fn decode<S: State, V: Serialize + DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
-    little_raft_codec::decode(bytes, S::UNCHECKED_FIELDS).map_err(|reason| {
+/// Loads a snapshot, and applies all entries after it.
+fn apply_log<S: State>(
+    snapshot: &Snapshot<SnapshotData>, log: &LogUpdate<Transition, ()>, dir: &Path,
+) -> io::Result<S> {
+    let mut state: S = decode(&snapshot.data.take_state(), S::UNCHECKED_FIELDS, dir)?;
+    let mut phase = Phase::at(snapshot);
+    let entries = log.entries.iter().skip(snapshot.last_included_index - log.base.index);
+    for transition in entries.flat_map(|entry| entry.transitions.iter()) {
+        match phase.advance(transition) {
+            Effect::Nothing => {}
+            Effect::Initialize(initial) => state = decode(initial, S::UNCHECKED_FIELDS, dir)?,
+            Effect::Apply { command, .. } => {
+                state.apply(decode(command, S::UNCHECKED_FIELDS, dir)?);
+            }
+        }
+    }
+    Ok(state)
+}
+
+/// Decodes a state or a command that comes from `path`.
+fn decode<V: Serialize + DeserializeOwned>(
+    bytes: &[u8], unchecked: &[&str], path: &Path,
+) -> io::Result<V> {
+    little_raft_codec::decode(bytes, unchecked).map_err(|reason| {
         let path = path.display();
         let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
         io::Error::new(ErrorKind::InvalidData, text)

@@ -28,7 +28,8 @@ use std::path::{Path, PathBuf, absolute};
 const MANIFEST: &str = "manifest";
 const MAGIC: &str = "little_raft_cluster";
 
-/// Creates the data directory of a new replica, along with any missing parents.
+/// Creates the data directory for [`Handle::open`](crate::Handle::open) or a [`Host`](crate::Host),
+/// along with any missing parents.
 ///
 /// Call this once in the life of a replica, and keep it out of your normal start-up path. Otherwise
 /// an unmounted volume looks like a first start, and the replica comes back without the votes and
@@ -50,6 +51,13 @@ pub(crate) struct Directory {
     path: PathBuf,
     manifest: Mutex<Manifest>,
     _lock: Lock,
+}
+
+/// The directory of one group, and the identity that its files must have.
+#[derive(Clone)]
+pub(crate) struct GroupDir {
+    pub(crate) path: PathBuf,
+    pub(super) identity: Identity,
 }
 
 #[derive(Clone, Debug)]
@@ -85,19 +93,20 @@ impl Directory {
         self.edit(|manifest| manifest.addresses = addresses)
     }
 
-    /// Returns the directory of a group's log, and the identity that it must have.
-    pub(super) fn locate(&self, name: &str) -> (PathBuf, Identity) {
+    pub(super) fn locate(&self, name: &str) -> GroupDir {
         let Identity { cluster, replica } = self.identity();
-        // Each group has an ID of its own, so that we notice if their files get mixed up.
+        // We mix the name into the cluster ID, so that we notice if two groups' files are swapped.
         let cluster = (u64::from(cluster) ^ u64::from(crc32fast::hash(name.as_bytes()))).into();
-        (self.path.join("groups").join(name), Identity { cluster, replica })
+        GroupDir {
+            path: self.path.join("groups").join(name),
+            identity: Identity { cluster, replica },
+        }
     }
 
     /// Like [`locate`](Self::locate), but at the group's first start, we create that directory.
-    pub(crate) fn group(
+    pub(crate) fn open_group(
         &self, name: &str, founders: &BTreeSet<ReplicaID>,
-    ) -> io::Result<(PathBuf, Identity)> {
-        let (path, identity) = self.locate(name);
+    ) -> io::Result<GroupDir> {
         let recorded = self.manifest.lock().groups.get(name).cloned();
         match recorded {
             Some(recorded) if recorded == *founders => {}
@@ -109,16 +118,21 @@ impl Directory {
                 );
                 return Err(io::Error::new(ErrorKind::InvalidInput, text));
             }
-            None => {
-                // An earlier attempt may have crashed between these two steps.
-                if read_identity(&path).is_err() {
-                    create_dir(&self.path.join("groups"))?;
-                    little_raft_disk::create(&path, identity.cluster, identity.replica)?;
-                }
-                self.edit(|manifest| drop(manifest.groups.insert(name.into(), founders.clone())))?;
-            }
+            None => self.create_group(name, founders)?,
         }
-        Ok((path, identity))
+        Ok(self.locate(name))
+    }
+
+    fn create_group(&self, name: &str, founders: &BTreeSet<ReplicaID>) -> io::Result<()> {
+        let GroupDir { path, identity } = self.locate(name);
+        // An earlier attempt may have created the log, and crashed before it wrote the manifest.
+        if read_identity(&path).is_err() {
+            create_dir(&self.path.join("groups"))?;
+            little_raft_disk::create(&path, identity.cluster, identity.replica)?;
+        }
+        self.edit(|manifest| {
+            manifest.groups.insert(name.into(), founders.clone());
+        })
     }
 
     fn edit(&self, edit: impl FnOnce(&mut Manifest)) -> io::Result<()> {

@@ -7,6 +7,8 @@
 //! groups/NAME/INDEX-TERM.state   its latest snapshot
 //! groups/NAME/applied            the last entry that it has applied
 //! ```
+//!
+//! Read `format`, `directory`, `applied`, `snapshots`, `storage` and `backup`.
 
 pub(crate) mod applied;
 pub(crate) mod backup;

@@ -5,11 +5,13 @@
 //! the newest whose last entry is in the log. Any that are newer came from a leader, just before a
 //! crash.
 
+use super::directory::GroupDir;
 use super::format::{corrupt, strip_format_line};
-use crate::entries::{SnapshotData, Transition, contains, write_with_checksum};
+use crate::entries::{Transition, contains};
+use crate::snapshot_data::{FileTail, SnapshotData, write_with_checksum};
 use bytes::Bytes;
 use little_raft::{LogId, LogUpdate, Snapshot};
-use little_raft_disk::{Identity, Paced, check_owner, explain, open_patiently, write_atomically};
+use little_raft_disk::{Paced, check_owner, explain, open_patiently, write_atomically};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::PathBuf;
@@ -18,8 +20,7 @@ const MAGIC: &str = "little_raft_cluster state";
 
 #[derive(Clone)]
 pub(crate) struct SnapshotFiles {
-    pub(crate) dir: PathBuf,
-    pub(crate) identity: Identity,
+    pub(crate) dir: GroupDir,
 }
 
 impl SnapshotFiles {
@@ -27,32 +28,30 @@ impl SnapshotFiles {
     pub(crate) fn create(
         &self, last: LogId, write_state: impl FnOnce(&mut Paced<'_>) -> io::Result<()>,
     ) -> io::Result<SnapshotData> {
-        let (file, position) = self.write(last, |file| write_with_checksum(file, write_state))?;
-        SnapshotData::from_file(file, position)
+        SnapshotData::from_file(self.write(last, |file| write_with_checksum(file, write_state))?)
     }
 
-    /// Gives a file to a snapshot that is only in memory.
+    /// Makes sure that a snapshot has a file. Our own have one already, but the leader's don't.
     pub(super) fn store(&self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
-        let write_data = |file: &mut Paced<'_>| file.write_all(&snapshot.data.in_memory());
-        let (file, position) = self.write(snapshot.last(), write_data)?;
-        snapshot.data.set_file(file, position);
-        Ok(())
+        snapshot.data.ensure_file(|bytes| self.write(snapshot.last(), |file| file.write_all(bytes)))
     }
 
-    /// Returns the durable file, and the position at which its data begins.
+    /// Writes a durable file, and returns the part after its header. `Paced` does the fsync in
+    /// small steps, so that it does not hold up those of the log.
     fn write(
         &self, last: LogId, write_data: impl FnOnce(&mut Paced<'_>) -> io::Result<()>,
-    ) -> io::Result<(File, u64)> {
+    ) -> io::Result<FileTail> {
         // Somebody may have replaced the directory since we opened it.
-        check_owner(&self.dir, self.identity)?;
+        check_owner(&self.dir.path, self.dir.identity)?;
         let path = self.path(last);
         let header = format!("{MAGIC} 1\n{}", self.label(last));
         let written = write_atomically(&path, |file, _| {
             file.write_all(header.as_bytes())?;
-            write_data(&mut Paced::new(file, &|| Ok(())))?;
+            write_data(&mut Paced::unchecked(file))?;
             open_patiently(|| file.try_clone())
         });
-        Ok((written.map_err(|error| explain(error, "write", &path))?, header.len() as u64))
+        let file = written.map_err(|error| explain(error, "write", &path))?;
+        Ok(FileTail::new(file, header.len()))
     }
 
     /// Reads the snapshot that goes with this log.
@@ -62,7 +61,7 @@ impl SnapshotFiles {
         let newest = self.list()?.into_iter().filter(|last| contains(log, *last)).max();
         if newest.is_none() && log.base.index > 0 {
             let text =
-                format!("{} has lost its snapshot: replace this replica", self.dir.display());
+                format!("{} has lost its snapshot: replace this replica", self.dir.path.display());
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
         newest.map(|last| self.read(last)).transpose()
@@ -78,7 +77,8 @@ impl SnapshotFiles {
         let data = rest.strip_prefix(self.label(last).as_bytes());
         let data = data.and_then(|data| SnapshotData::verify(content.slice_ref(data)));
         let data = data.ok_or_else(|| corrupt(&path))?;
-        data.set_file(file, (content.len() - data.size()) as u64);
+        let header_size = content.len() - data.size();
+        data.ensure_file(|_| Ok(FileTail::new(file, header_size)))?;
         Ok(Snapshot { last_included_index: last.index, last_included_term: last.term, data })
     }
 
@@ -99,9 +99,9 @@ impl SnapshotFiles {
     }
 
     fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
-        check_owner(&self.dir, self.identity)?;
+        check_owner(&self.dir.path, self.dir.identity)?;
         for name in self.names()?.iter().filter(|name| is_unwanted(name)) {
-            let path = self.dir.join(name);
+            let path = self.dir.path.join(name);
             fs::remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
         }
         Ok(())
@@ -109,21 +109,20 @@ impl SnapshotFiles {
 
     fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for file in open_patiently(|| fs::read_dir(&self.dir))
-            .map_err(|error| explain(error, "read", &self.dir))?
-        {
+        let files = open_patiently(|| fs::read_dir(&self.dir.path));
+        for file in files.map_err(|error| explain(error, "read", &self.dir.path))? {
             names.push(file?.file_name().to_string_lossy().into_owned());
         }
         Ok(names)
     }
 
     fn path(&self, LogId { term, index }: LogId) -> PathBuf {
-        self.dir.join(format!("{index:012}-{term}.state"))
+        self.dir.path.join(format!("{index:012}-{term}.state"))
     }
 
     /// The second line of a file, which tells us if it was renamed or comes from elsewhere.
     fn label(&self, LogId { term, index }: LogId) -> String {
-        format!("{} {index} {term}\n", self.identity.cluster)
+        format!("{} {index} {term}\n", self.dir.identity.cluster)
     }
 }
 

@@ -2,7 +2,8 @@
 
 use super::directory::Directory;
 use super::snapshots::SnapshotFiles;
-use crate::entries::{SnapshotData, Transition};
+use crate::entries::Transition;
+use crate::snapshot_data::SnapshotData;
 use little_raft::{LogUpdate, Snapshot, Storage};
 use little_raft_disk::Wal;
 use std::io;
@@ -15,8 +16,10 @@ const MIN_SEGMENT_BYTES: usize = 64 << 10;
 const MAX_SEGMENT_BYTES: usize = 64 << 20;
 
 pub(crate) struct GroupStorage {
+    /// It never gets a snapshot, so its type for their data is `()`.
     wal: Wal<Transition, ()>,
     snapshots: SnapshotFiles,
+    /// As in `Config`.
     snapshot_bytes: usize,
     /// Keeps the data directory locked.
     _directory: Arc<Directory>,
@@ -26,7 +29,7 @@ impl GroupStorage {
     pub(crate) fn open(
         directory: Arc<Directory>, snapshots: SnapshotFiles, snapshot_bytes: usize,
     ) -> io::Result<GroupStorage> {
-        let wal = Wal::open(&snapshots.dir, snapshots.identity)?;
+        let wal = Wal::open(&snapshots.dir.path, snapshots.dir.identity)?;
         Ok(GroupStorage { wal, snapshots, snapshot_bytes, _directory: directory })
     }
 
@@ -39,20 +42,21 @@ impl GroupStorage {
 impl Storage<Transition, SnapshotData> for GroupStorage {
     fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
         let log = self.wal.load()?;
-        let snapshot = log.as_ref().map_or(Ok(None), |log| self.snapshots.newest_in(log))?;
+        let snapshot = match &log {
+            Some(log) => self.snapshots.newest_in(log)?,
+            None => None,
+        };
         self.snapshots.delete_all_but(snapshot.as_ref().map(Snapshot::last))?;
         self.size_segments(snapshot.as_ref());
         Ok(log.map(|log| with_snapshot(log, snapshot)))
     }
 
     fn persist(&mut self, mut update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
-        let snapshot = update.snapshot.take();
-        // Our own snapshots were written in the background, but one from the leader was not.
-        if let Some(snapshot) = snapshot.as_ref().filter(|snapshot| !snapshot.data.has_file()) {
-            self.snapshots.store(snapshot)?;
-        }
+        let Some(snapshot) = update.snapshot.take() else {
+            return self.wal.persist(with_snapshot(update, None));
+        };
+        self.snapshots.store(&snapshot)?;
         self.wal.persist(with_snapshot(update, None))?;
-        let Some(snapshot) = snapshot else { return Ok(()) };
         self.size_segments(Some(&snapshot));
         self.snapshots.delete_before(snapshot.last())
     }

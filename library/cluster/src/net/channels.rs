@@ -1,7 +1,9 @@
 //! A network between the threads of one process.
 
 use super::endpoint::Endpoint;
-use super::remote::Remote;
+use super::local::LocalReplica;
+use super::messenger::{Attachment, Dropped, Messenger};
+use super::packet::Packet;
 use little_raft::{Hint, ReplicaID};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +21,7 @@ use std::sync::Arc;
 /// use little_raft_cluster::ChannelNetwork;
 ///
 /// let network = ChannelNetwork::default();
-/// // Pass each of these to `Handle::start`.
+/// // Each of these is the `Cluster` of one `Replica`.
 /// let endpoints = [1, 2, 3].map(|id| network.endpoint(id));
 ///
 /// network.cut(1, 2);
@@ -34,24 +36,23 @@ pub struct ChannelNetwork {
 
 #[derive(Default)]
 struct Links {
-    replicas: BTreeMap<ReplicaID, Remote>,
+    replicas: BTreeMap<ReplicaID, Arc<LocalReplica>>,
     /// The links that drop all packets, as `(sender, receiver)`.
     cuts: BTreeSet<(ReplicaID, ReplicaID)>,
     is_unreliable: bool,
     /// A packet that we are holding back so that later ones overtake it.
-    delayed: Option<Letter>,
+    delayed: Option<Delivery>,
 }
 
 #[derive(Clone)]
-struct Letter {
+struct Delivery {
     from: ReplicaID,
     to: ReplicaID,
     packet: Vec<u8>,
 }
 
-/// One replica's attachment to the network. Dropping it disconnects the replica.
-struct Port {
-    id: ReplicaID,
+struct ChannelAttachment {
+    replica: Arc<LocalReplica>,
     links: Arc<Mutex<Links>>,
 }
 
@@ -61,17 +62,18 @@ impl ChannelNetwork {
     /// # Panics
     /// If another endpoint with this id still exists.
     pub fn endpoint(&self, id: ReplicaID) -> Endpoint {
-        Endpoint::new(id, |remote| {
-            let mut links = self.links.lock();
-            assert!(
-                !links.replicas.contains_key(&id),
-                "replica {id} is already connected: stop it first"
-            );
-            links.replicas.insert(id, remote);
-            links.announce(id, Hint::Reconnected(id));
-            let port = Port { id, links: self.links.clone() };
-            move |to, packet| port.send(Letter { from: id, to, packet })
-        })
+        Endpoint::new(self.attach(id))
+    }
+
+    pub(crate) fn attach(&self, id: ReplicaID) -> Messenger {
+        let mut links = self.links.lock();
+        let is_free = !links.replicas.contains_key(&id);
+        assert!(is_free, "replica {id} is already connected: stop it first");
+        let replica = LocalReplica::new(id, format!("replica {id}"));
+        links.replicas.insert(id, replica.clone());
+        links.announce(id, Hint::Reconnected(id));
+        let attachment = ChannelAttachment { replica: replica.clone(), links: self.links.clone() };
+        Messenger::new(replica, Box::new(attachment))
     }
 
     /// Drops everything that `from` sends to `to` from now on. The other direction keeps working.
@@ -115,41 +117,53 @@ impl Links {
         }
     }
 
-    fn deliver(&self, letter: Letter) {
-        let is_cut = self.cuts.contains(&(letter.from, letter.to));
-        if !is_cut && let Some(receiver) = self.replicas.get(&letter.to) {
-            receiver.deliver(letter.from, letter.packet);
+    fn deliver(&self, delivery: Delivery) {
+        let is_cut = self.cuts.contains(&(delivery.from, delivery.to));
+        if !is_cut && let Some(receiver) = self.replicas.get(&delivery.to) {
+            receiver.deliver(delivery.from, delivery.packet);
         }
     }
-}
 
-impl Port {
-    fn send(&self, letter: Letter) {
-        let mut links = self.links.lock();
-        if !links.is_unreliable {
-            return links.deliver(letter);
-        }
+    fn deliver_unreliably(&mut self, delivery: Delivery) {
         match rand::random_range(0..10) {
             0 => {}
             1 => {
-                links.deliver(letter.clone());
-                links.deliver(letter);
+                self.deliver(delivery.clone());
+                self.deliver(delivery);
             }
             2 => {
-                if let Some(overtaken) = links.delayed.replace(letter) {
-                    links.deliver(overtaken);
+                if let Some(overtaken) = self.delayed.replace(delivery) {
+                    self.deliver(overtaken);
                 }
             }
-            _ => links.deliver(letter),
+            _ => self.deliver(delivery),
         }
     }
 }
 
-impl Drop for Port {
+impl Attachment for ChannelAttachment {
+    fn send(&self, to: ReplicaID, mut packet: Packet) -> Result<(), Dropped> {
+        let mut bytes = Vec::new();
+        if let Err(error) = packet.read_piece(usize::MAX, &mut bytes) {
+            self.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
+            return Err(Dropped);
+        }
+        let delivery = Delivery { from: self.replica.id, to, packet: bytes };
+        let mut links = self.links.lock();
+        if links.is_unreliable {
+            links.deliver_unreliably(delivery);
+        } else {
+            links.deliver(delivery);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for ChannelAttachment {
     fn drop(&mut self) {
         let mut links = self.links.lock();
-        links.replicas.remove(&self.id);
-        links.announce(self.id, Hint::Down(self.id));
+        links.replicas.remove(&self.replica.id);
+        links.announce(self.replica.id, Hint::Down(self.replica.id));
     }
 }
 

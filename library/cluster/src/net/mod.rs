@@ -1,10 +1,20 @@
 //! How packets get from one replica to another.
 //!
-//! A transport only ever sees bytes. It takes them from an `Endpoint`, and delivers them to the
-//! `Remote` of another. It may lose, repeat and reorder packets, but it must not change them.
+//! ```text
+//!     replica 1 ──► Messenger ──► network ──► Inbox ──► Messenger ──► replica 2
+//! ```
+//!
+//! A network only ever sees bytes. It may lose, repeat and reorder packets, but it must not change
+//! them.
+//!
+//! Read `packet`, `inbox`, `status`, `local` and `messenger` first. `endpoint` wraps a messenger
+//! for users of the core's two traits, and `channels` and `tcp` are the two networks.
 
 pub(crate) mod channels;
 pub(crate) mod endpoint;
+pub(crate) mod inbox;
+pub(crate) mod local;
+pub(crate) mod messenger;
 pub(crate) mod packet;
-pub(crate) mod remote;
+pub(crate) mod status;
 pub(crate) mod tcp;

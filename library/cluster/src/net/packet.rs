@@ -1,4 +1,4 @@
-//! The bytes that a transport is given to send.
+//! The bytes that a network is given to send.
 
 use std::io::{self, Cursor, Read};
 

@@ -1,55 +1,34 @@
-//! Applies the log to the user's state, and decides when that state may be shown.
-//!
-//! There are three reasons to hide it:
-//!
-//! * **The group has no state yet.** Each founder is given an initial value, and nothing guarantees
-//!   that they are the same. So a founder's value is only a *proposal*, which it stores as its
-//!   first snapshot. Whoever is elected appends its proposal to the log, and the first one there
-//!   counts.
-//! * **We have restarted,** and may have shown a later state before. All that we ever applied is in
-//!   our log, so we are current again once we have applied its last entry, or one of a later term.
-//! * **Our program is outdated,** and cannot read a command or a snapshot. From there on we skip
-//!   everything. The core does not notice, and goes on storing, voting and leading.
+//! Applies the log to the user's state, and keeps track of that state's [`Condition`].
 
-use super::shared::{Local, Shared};
-use crate::entries::{Content, SnapshotData, StreamID, Transition};
+use super::shared::Shared;
+use super::state_lock::Condition;
+use crate::entries::{StreamID, Transition};
 use crate::error::Error;
+use crate::founding::{Digest, Effect, Nomination, Phase};
+use crate::snapshot_data::SnapshotData;
+use crate::stack::with_large_stack;
 use crate::state::State;
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
-use little_raft_codec::decode;
-use little_raft_codec::structure::Between;
-use little_raft_codec::values::state_digest;
-use parking_lot::RwLockWriteGuard;
+use little_raft_codec::{decode, encode};
+use serde::{Serialize, de::DeserializeOwned};
+use std::io::{self, ErrorKind};
 use std::mem::replace;
 use std::sync::Arc;
-use std::time::Duration;
 
 pub(super) struct Machine<S: State> {
     shared: Arc<Shared<S>>,
     /// The last entry that we have applied or skipped.
     applied: LogId,
-    /// Whether we have applied only a part of the entry after it.
+    /// Whether the core has paused in the middle of the entry after it.
     is_in_entry: bool,
-    /// The last entry of our log at the start.
+    /// The last entry of our log at the start. We cannot have shown anything later, so we have
+    /// caught up once we have applied this entry, or one of a later term.
     last_at_start: LogId,
-    origin: Origin,
-    /// Why we have stopped applying: our program is outdated, or the replica is stopping.
-    failure: Option<Error>,
-    /// Our copy of [`Local::hidden`].
-    hidden: Option<Error>,
-}
-
-/// Where our state comes from.
-enum Origin {
-    /// We have loaded nothing yet.
-    Unknown,
-    /// It is the value that we were given, of which we have just made our first snapshot.
-    Given,
-    /// It is this proposal for the initial state.
-    Proposal(Bytes),
-    /// It is the group's.
-    Log,
+    phase: Phase,
+    /// Set from our first snapshot until the group is founded. A replica that joins gets that
+    /// snapshot from the leader.
+    nomination: Option<Nomination>,
 }
 
 impl<S: State> Machine<S> {
@@ -59,9 +38,8 @@ impl<S: State> Machine<S> {
             applied: LogId::default(),
             is_in_entry: false,
             last_at_start,
-            origin: Origin::Unknown,
-            failure: None,
-            hidden: Some(Error::NotCurrent),
+            phase: Phase::Founding,
+            nomination: None,
         }
     }
 
@@ -69,151 +47,121 @@ impl<S: State> Machine<S> {
         self.applied
     }
 
-    pub(super) fn failure(&self) -> Option<&Error> {
-        self.failure.as_ref()
+    pub(super) fn nomination(&self) -> Option<&Nomination> {
+        self.nomination.as_ref()
     }
 
-    pub(super) fn is_visible(&self) -> bool {
-        self.hidden.is_none()
+    fn is_applying(&self) -> bool {
+        matches!(self.shared.state.condition(), Condition::CatchingUp | Condition::Current)
     }
 
     /// Whether the state is exactly the group's at [`applied`](Self::applied).
     pub(super) fn can_snapshot(&self) -> bool {
-        matches!(self.origin, Origin::Log) && self.failure.is_none() && !self.is_in_entry
+        self.phase == Phase::Founded && self.is_applying() && !self.is_in_entry
     }
 
-    /// What we have to propose as the initial state if we are elected.
-    pub(super) fn proposal(&self) -> Option<Bytes> {
-        if let Origin::Proposal(state) = &self.origin { Some(state.clone()) } else { None }
+    /// Nominates the state that the user gave us, and returns it as a founder's first snapshot.
+    pub(super) fn nominate(&mut self) -> io::Result<Snapshot<SnapshotData>> {
+        let encoded = with_large_stack(|| encode(&*self.shared.state.inspect()))?;
+        let data = SnapshotData::from_state(encoded.map_err(|error| {
+            io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
+        })?);
+        self.nomination = Some(self.nomination_for(data.take_state()));
+        Ok(Snapshot { last_included_index: 0, last_included_term: 0, data })
     }
 
-    /// Call this when the core takes the value that we were given as its first snapshot.
-    pub(super) fn propose_own_state(&mut self) {
-        self.origin = Origin::Given;
-    }
-
-    /// Returns the outcome of a command, along with the stream that it came from.
+    /// If this applies a command, returns the stream that it came from and its outcome.
     pub(super) fn apply(&mut self, transition: &Transition) -> Option<(StreamID, S::Outcome)> {
         self.is_in_entry = true;
-        match &transition.content {
-            Content::InitialState(state) if !matches!(self.origin, Origin::Log) => {
-                self.adopt_initial_state(state);
+        match self.phase.advance(transition) {
+            Effect::Initialize(encoded) => {
+                self.adopt(encoded);
+                self.nomination = None;
                 None
             }
-            Content::Command { stream, command } if self.failure.is_none() => {
-                Some((*stream, self.apply_command(command)?))
+            Effect::Apply { stream, command } if self.is_applying() => {
+                let command = self.decode_or_become_outdated(command)?;
+                let outcome = self.change(|state| state.apply(command))?;
+                Some((stream, outcome))
             }
-            _ => None,
-        }
-    }
-
-    fn apply_command(&mut self, command: &[u8]) -> Option<S::Outcome> {
-        match decode(command, S::UNCHECKED_FIELDS) {
-            Ok(command) => self.change(|state| state.apply(command)),
-            Err(reason) => {
-                self.become_outdated(reason);
-                None
-            }
+            Effect::Apply { .. } | Effect::Nothing => None,
         }
     }
 
     pub(super) fn finish_entry(&mut self, id: LogId) {
         self.applied = id;
         self.is_in_entry = false;
-        self.update_visibility();
+        let has_caught_up = self.phase == Phase::Founded && id >= self.last_at_start;
+        if has_caught_up && self.shared.state.condition() == Condition::CatchingUp {
+            self.shared.state.set_condition(Condition::Current);
+        }
     }
 
-    pub(super) fn restore(&mut self, snapshot: Snapshot<SnapshotData>) {
-        let state = snapshot.data.take_state();
-        // Only a founder's first snapshot is from term 0.
-        let is_proposal = snapshot.last_included_term == 0;
-        if !(is_proposal && matches!(self.origin, Origin::Given)) {
-            self.load(&state);
-        }
-        self.origin = if is_proposal { Origin::Proposal(state) } else { Origin::Log };
+    pub(super) fn restore(&mut self, snapshot: &Snapshot<SnapshotData>) {
+        let encoded = snapshot.data.take_state();
+        self.load(&encoded);
+        self.phase = Phase::at(snapshot);
+        self.nomination = match self.phase {
+            Phase::Founded => None,
+            Phase::Founding => Some(self.nomination_for(encoded)),
+        };
         self.finish_entry(snapshot.last());
     }
 
-    fn adopt_initial_state(&mut self, state: &Bytes) {
-        let origin = replace(&mut self.origin, Origin::Log);
-        if matches!(origin, Origin::Proposal(own) if own == state) {
-            return;
-        }
-        // Equal values can have different bytes, for example if they contain a `HashMap`.
-        let own = self.digest();
-        self.load(state);
-        if self.failure.is_none() && self.digest() != own {
-            self.shared.remote.warn(
-                "was given another initial state than the first leader, whose state now counts: \
-                 give all founders the same one",
+    /// Replaces our nomination, if we still have one, with a state that a leader has appended.
+    pub(super) fn adopt(&mut self, encoded: &Bytes) {
+        let Some(own) = self.nomination().filter(|own| own.encoded != encoded) else { return };
+        self.load(encoded);
+        let adopted = self.nomination_for(encoded.clone());
+        if adopted.digest != own.digest {
+            self.shared.replica.logger.warn(
+                "was given another initial state than most founders, and has taken theirs: check \
+                 that the group has the data that you expect",
             );
         }
+        self.nomination = Some(adopted);
     }
 
-    fn digest(&self) -> Option<u64> {
-        state_digest(&self.shared.local.read().state, Between::RoundTrip).ok()
+    /// `encoded` is our state, or one that we have just failed to load. In that case, its bytes are
+    /// all that we can compare.
+    fn nomination_for(&self, encoded: Bytes) -> Nomination {
+        let state = self.shared.state.inspect();
+        let digest = if self.is_applying() { Digest::of(&*state) } else { Digest::of(&encoded) };
+        Nomination { encoded, digest }
     }
 
     /// Replaces the state. If we can read the new one, we are no longer outdated.
-    fn load(&mut self, state: &[u8]) {
-        match decode(state, S::UNCHECKED_FIELDS) {
-            Ok(new) => {
-                self.failure = None;
-                // We drop the old state after we have released the lock.
-                let _old = self.change(|state| replace(state, new));
-            }
-            Err(reason) => self.become_outdated(reason),
+    fn load(&self, encoded: &Bytes) {
+        let has_it_already = self.nomination().is_some_and(|own| own.encoded == encoded);
+        if has_it_already {
+            return;
+        }
+        let Some(new) = self.decode_or_become_outdated(encoded) else { return };
+        // Dropping a large state takes a while, so we don't do it under the lock.
+        let _old = self.change(|state| replace(state, new));
+        if let Condition::Outdated(_) = self.shared.state.condition() {
+            self.shared.state.set_condition(Condition::CatchingUp);
         }
     }
 
-    fn become_outdated(&mut self, reason: little_raft_codec::Error) {
-        let error = Error::Outdated(reason);
-        let name = self.shared.remote.name();
+    fn decode_or_become_outdated<V: Serialize + DeserializeOwned>(
+        &self, bytes: &[u8],
+    ) -> Option<V> {
+        let reason = match decode(bytes, S::UNCHECKED_FIELDS) {
+            Ok(value) => return Some(value),
+            Err(reason) => reason,
+        };
+        let name = self.shared.replica.logger.name();
         let index = self.applied.index;
+        let error = Error::Outdated(reason.clone());
         log::error!("{name} has stopped applying the log after index {index}: {error}");
-        self.failure = Some(error);
+        self.shared.state.set_condition(Condition::Outdated(reason));
+        None
     }
 
-    fn update_visibility(&mut self) {
-        let is_current = matches!(self.origin, Origin::Log) && self.applied >= self.last_at_start;
-        let hidden = match &self.failure {
-            Some(error) => Some(error.clone()),
-            None if is_current => None,
-            None => Some(Error::NotCurrent),
-        };
-        if hidden != self.hidden
-            && let Some(mut local) = lock(&self.shared)
-        {
-            local.hidden = hidden.clone();
-            self.hidden = hidden;
-        }
+    /// A reader's closure may call `Handle::stop`, which waits for this thread. To avoid a
+    /// deadlock, we stop waiting for readers when we are told to halt.
+    fn change<R>(&self, change: impl FnOnce(&mut S) -> R) -> Option<R> {
+        self.shared.state.change(|| self.shared.replica.should_halt(), change)
     }
-
-    /// Changes the state, unless the replica is told to stop while it waits for a reader.
-    fn change<R>(&mut self, change: impl FnOnce(&mut S) -> R) -> Option<R> {
-        let Some(mut local) = lock(&self.shared) else {
-            self.failure = Some(Error::Stopped);
-            return None;
-        };
-        // If `change` panics, nobody must see what it leaves behind.
-        let hidden = local.hidden.replace(Error::Stopped);
-        let result = change(&mut local.state);
-        local.hidden = hidden;
-        Some(result)
-    }
-}
-
-/// Waits for the readers to finish. We give up if the replica is told to stop, because it may be
-/// one of those readers that is waiting for it.
-fn lock<S: State>(shared: &Shared<S>) -> Option<RwLockWriteGuard<'_, Local<S>>> {
-    /// How often we check that. The value is arbitrary.
-    const PATIENCE: Duration = Duration::from_millis(100);
-    let mut local = shared.local.try_write();
-    while local.is_none() {
-        local = shared.local.try_write_for(PATIENCE);
-        if shared.remote.should_halt() {
-            break;
-        }
-    }
-    local
 }

@@ -1,13 +1,24 @@
-//! What runs on a replica's own thread.
+//! What runs on a replica's own thread. Each of these owns those below it:
 //!
-//! `driver` implements the core's two traits, and passes what it hears on to `calls`, to the
-//! network and to `machine`, which holds the user's state. `snapshots` takes snapshots of that in
-//! the background, and `pacer` decides when a leader proposes. `shared` is all that other threads
-//! see, and `start` puts the parts together.
+//! ```text
+//!     the core's Replica
+//!     └── Driver            implements the core's two traits
+//!         ├── Machine       applies the log to the user's state
+//!         ├── Snapshotter   takes snapshots in the background
+//!         └── Router        sends and receives envelopes
+//!             └── Leader    our part in everybody's calls, while we lead
+//!                 └── Pacer decides when to propose
+//! ```
+//!
+//! Begin with `state_lock` and `shared`, which are all that other threads see. Then read `machine`,
+//! `snapshotter`, `pacer`, `leader`, `router`, `driver`, and `start`, which puts them together.
 
 mod driver;
+mod leader;
 mod machine;
 mod pacer;
+mod router;
 pub(crate) mod shared;
-mod snapshots;
+mod snapshotter;
 pub(crate) mod start;
+mod state_lock;

@@ -14,8 +14,8 @@ use std::time::Instant;
 pub(super) struct Pacer {
     /// How many transitions we have proposed and not applied yet.
     in_flight: usize,
-    /// When this iteration proposed an entry, if it did.
-    proposed_at: Option<Instant>,
+    /// When we offered the entry that the core is writing, if a hold should follow that write.
+    write_began_at: Option<Instant>,
     hold_until: Option<Instant>,
 }
 
@@ -25,25 +25,25 @@ impl Pacer {
         self.hold_until.filter(|until| now < *until)
     }
 
-    /// Call this when you offer the core a batch. If that is full, there is a backlog, which
-    /// waiting would only make longer.
-    pub(super) fn offered(&mut self, now: Instant, is_full: bool) {
-        self.proposed_at = if is_full { None } else { Some(now) };
+    /// Call this when you offer the core a batch. If more proposals are waiting than fit into it,
+    /// a hold would only make that backlog longer.
+    pub(super) fn on_offered(&mut self, now: Instant, has_backlog: bool) {
+        self.write_began_at = if has_backlog { None } else { Some(now) };
     }
 
     /// Call this for each transition that the core has taken.
-    pub(super) fn proposed(&mut self) {
+    pub(super) fn on_appended(&mut self) {
         self.in_flight += 1;
     }
 
     /// Call this when the core has turned proposals down, so that we don't offer them in a busy
     /// loop.
-    pub(super) fn refused(&mut self, retry_at: Instant) {
-        self.proposed_at = None;
+    pub(super) fn on_turned_down(&mut self, retry_at: Instant) {
+        self.write_began_at = None;
         self.hold_until = Some(retry_at);
     }
 
-    pub(super) fn applied(&mut self) {
+    pub(super) fn on_applied(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
         if self.in_flight == 0 {
             self.hold_until = None;
@@ -51,11 +51,12 @@ impl Pacer {
     }
 
     /// Call this at the end of each iteration, when its entry is durable.
-    pub(super) fn persisted(&mut self, now: Instant) {
-        if let Some(proposed_at) = self.proposed_at.take()
+    pub(super) fn on_persisted(&mut self, now: Instant) {
+        if let Some(write_began_at) = self.write_began_at.take()
             && self.in_flight > 0
         {
-            self.hold_until = Some(now + (now - proposed_at));
+            let write_time = now - write_began_at;
+            self.hold_until = Some(now + write_time);
         }
     }
 }
@@ -67,22 +68,22 @@ mod tests {
 
     const FSYNC: Duration = Duration::from_millis(50);
 
-    fn after_an_entry(is_full: bool) -> (Pacer, Instant) {
+    fn after_an_entry(has_backlog: bool) -> (Pacer, Instant) {
         let began = Instant::now();
         let mut pacer = Pacer::default();
-        pacer.offered(began, is_full);
-        pacer.proposed();
-        pacer.proposed();
-        pacer.persisted(began + FSYNC);
+        pacer.on_offered(began, has_backlog);
+        pacer.on_appended();
+        pacer.on_appended();
+        pacer.on_persisted(began + FSYNC);
         (pacer, began + FSYNC)
     }
 
     #[test]
     fn the_next_entry_waits_until_all_of_the_previous_one_is_applied() {
         let (mut pacer, now) = after_an_entry(false);
-        pacer.applied();
+        pacer.on_applied();
         assert!(pacer.holds_until(now).is_some());
-        pacer.applied();
+        pacer.on_applied();
         assert_eq!(pacer.holds_until(now), None);
     }
 

@@ -1,71 +1,87 @@
 //! What a replica's thread shares with its callers and with the clock.
 
+use super::state_lock::StateLock;
 use crate::calls::Calls;
-use crate::clock::Timed;
+use crate::clock::{Timed, set_alarm};
 use crate::config::Config;
-use crate::error::Error;
-use crate::net::remote::Remote;
+use crate::net::local::LocalReplica;
 use crate::pending::Wakers;
 use crate::state::State;
 use crate::subscription::Publisher;
-use crossbeam_channel::Sender;
-use parking_lot::{Mutex, RwLock};
+use crossbeam_channel::{Receiver, Sender, bounded};
+use parking_lot::Mutex;
+use std::io;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 pub(crate) struct Shared<S: State> {
     pub(crate) config: Config,
-    pub(crate) remote: Remote,
-    pub(crate) local: RwLock<Local<S>>,
+    pub(crate) replica: Arc<LocalReplica>,
+    pub(crate) state: StateLock<S>,
     /// Only ever locked for a moment, so that a call returns at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls<S::Outcome>>,
     pub(crate) publisher: Publisher,
-    /// The sending end of the replica's `recv_transition`.
-    pub(crate) notify: Sender<()>,
-}
-
-/// This replica's copy of the state.
-pub(crate) struct Local<S> {
-    pub(crate) state: S,
-    /// Why nobody may look at it at the moment.
-    pub(crate) hidden: Option<Error>,
+    /// How the replica has ended. It is set once it has let go of its network and its storage.
+    pub(crate) ending: Arc<OnceLock<io::Result<()>>>,
+    /// The two ends of the channel that the core calls `recv_transition`.
+    notify_transition: Sender<()>,
+    pub(super) recv_transition: Receiver<()>,
 }
 
 impl<S: State> Shared<S> {
-    pub(crate) fn notify(&self) {
-        // If the channel is full, the replica has been notified already.
-        let _ = self.notify.try_send(());
+    pub(super) fn new(config: Config, replica: Arc<LocalReplica>, state: S) -> Shared<S> {
+        let (notify_transition, recv_transition) = bounded(1);
+        Shared {
+            replica,
+            state: StateLock::new(state),
+            calls: Mutex::new(Calls::new(&config)),
+            publisher: Publisher::default(),
+            ending: Arc::default(),
+            notify_transition,
+            recv_transition,
+            config,
+        }
     }
 
-    /// Runs `read` on the local state, once the replica is not changing it.
-    pub(crate) fn read<R>(
-        &self, deadline: Instant, read: impl FnOnce(&S) -> R,
-    ) -> Result<R, Error> {
-        let local = self.local.try_read_until(deadline).ok_or(Error::Timeout)?;
-        match &local.hidden {
-            Some(error) => Err(error.clone()),
-            None => Ok(read(&local.state)),
-        }
+    /// Makes the core ask for transitions and reads, which is also when we send our calls.
+    pub(crate) fn wake_for_calls(&self) {
+        // If the channel is full, the core has been notified already.
+        let _ = self.notify_transition.try_send(());
+    }
+
+    pub(super) fn wake_for_calls_at(&self, time: Instant) {
+        set_alarm(time, self.notify_transition.clone());
+    }
+
+    /// Runs `update` with the calls locked, and afterwards wakes the callers that got a result.
+    pub(super) fn update_calls<R>(
+        &self, update: impl FnOnce(&mut Calls<S::Outcome>, &mut Wakers) -> R,
+    ) -> R {
+        let mut wakers = Wakers::default();
+        let result = update(&mut self.calls.lock(), &mut wakers);
+        drop(wakers);
+        result
     }
 }
 
 impl<S: State> Timed for Shared<S> {
-    fn tick(&self, now: Instant) -> bool {
-        let mut wakers = Wakers::default();
-        let mut calls = self.calls.lock();
-        calls.expire(now, &mut wakers);
-        if calls.changes.has_waiting() {
+    fn tick(&self, now: Instant) {
+        self.update_calls(|calls, wakers| calls.expire(now, wakers));
+        self.state.wake_tasks();
+        if self.calls.lock().changes.has_waiting() {
             // A change takes several steps, and should not wait for a heartbeat before each.
-            self.notify();
+            self.wake_for_calls();
         }
-        drop(calls);
-        let is_stuck = self.remote.is_stuck(now);
-        if is_stuck {
+        if self.is_stuck(now) {
             self.publisher.publish(|update| update.leader = None);
         }
-        is_stuck
     }
 
-    fn warn(&self) {
-        self.remote.warn("is stuck on its disk, in `apply` or behind a slow read");
+    fn is_stuck(&self, now: Instant) -> bool {
+        self.replica.status.is_stuck(now)
+    }
+
+    fn warn_stuck(&self) {
+        self.replica.logger.warn("is stuck on its disk, in `apply` or behind a slow read");
     }
 }

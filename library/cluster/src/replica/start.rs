@@ -1,162 +1,129 @@
 //! Starts a replica's thread.
 
 use super::driver::Driver;
-use super::shared::{Local, Shared};
-use super::snapshots::{Snapshots, first_snapshot};
-use crate::calls::Calls;
+use super::shared::Shared;
 use crate::clock::{self, Timed};
 use crate::config::Config;
 use crate::disk::applied::AppliedNote;
 use crate::disk::snapshots::SnapshotFiles;
-use crate::entries::{Content, SnapshotData, Transition, contains, last_entry};
-use crate::error::Error;
-use crate::net::endpoint::Endpoint;
-use crate::pending::Wakers;
-use crate::state::{STACK_BYTES, State};
-use crate::subscription::Publisher;
-use crossbeam_channel::{Receiver, bounded};
-use little_raft::{LogId, LogUpdate, Replica, Snapshot, StateMachine, Storage};
-use parking_lot::{Mutex, RwLock};
+use crate::entries::{Transition, last_entry};
+use crate::net::messenger::Messenger;
+use crate::snapshot_data::SnapshotData;
+use crate::stack::STACK_BYTES;
+use crate::state::State;
+use little_raft::{LogId, LogUpdate, Replica, Storage};
 use std::any::Any;
 use std::io::{self, ErrorKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 
 type Stored = LogUpdate<Transition, SnapshotData>;
 
-/// The result of [`Replica::start`]. It is set once the replica has stopped, and has let go of its
-/// endpoint and its storage.
-pub(crate) type Ending = Arc<OnceLock<io::Result<()>>>;
-
-/// Starts a replica. With `files`, it writes its snapshots there, and notes what it has applied.
-pub(crate) fn start<S: State>(
-    config: Config, endpoint: Endpoint, storage: impl Storage<Transition, SnapshotData> + 'static,
-    files: Option<SnapshotFiles>, state: S,
-) -> io::Result<(Arc<Shared<S>>, Ending)> {
-    let endpoint = endpoint.with_election_timeout(config.shortest_election_timeout());
-    let (notify, recv_transition) = bounded(1);
-    let shared = Arc::new(Shared {
-        remote: endpoint.remote(),
-        local: RwLock::new(Local { state, hidden: Some(Error::NotCurrent) }),
-        calls: Mutex::new(Calls::new(&config)),
-        publisher: Publisher::default(),
-        notify,
-        config,
-    });
-    clock::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
-    let ending = Ending::default();
-    let thread_ending = ending.clone();
-    let thread_shared = shared.clone();
-    let name = shared.remote.name().to_string();
-    thread::Builder::new().name(name.clone()).stack_size(STACK_BYTES).spawn(move || {
-        let run = || run(thread_shared, endpoint, storage, files, recv_transition);
-        let result = catch_unwind(AssertUnwindSafe(run));
-        let _ = thread_ending.set(result.unwrap_or_else(|panic| Err(report_panic(&name, &*panic))));
-    })?;
-    Ok((shared, ending))
+/// The network and the storage that a replica runs on.
+pub(crate) struct Resources {
+    pub(crate) messenger: Messenger,
+    pub(crate) storage: Box<dyn Storage<Transition, SnapshotData>>,
+    /// The storage's snapshot files, if it is on disk.
+    pub(crate) files: Option<SnapshotFiles>,
 }
 
-fn run<S: State>(
-    shared: Arc<Shared<S>>, endpoint: Endpoint,
-    mut storage: impl Storage<Transition, SnapshotData> + 'static, files: Option<SnapshotFiles>,
-    recv_transition: Receiver<()>,
-) -> io::Result<()> {
-    let config = &shared.config;
-    let id = endpoint.id();
-    let recv_msg = endpoint.notifications();
-    let is_founder = config.founders.contains(&id);
-    let stored = storage.load()?;
-    let last = stored.as_ref().map_or(LogId::default(), last_entry);
-    let first_snapshot = if is_founder && last.index == 0 {
-        Some(first_snapshot(&shared.local.read().state)?)
-    } else {
-        None
-    };
-    let mut note = files.as_ref().map(|files| AppliedNote::open(&files.dir)).transpose()?;
-    let applied = note.as_mut().and_then(AppliedNote::read).unwrap_or_default();
-    // We only apply an entry once it is durable, and it is never removed from the end afterwards.
-    if applied.index > last.index {
-        let name = shared.remote.name();
-        let text = format!("{name} has lost the end of its log: replace this replica");
-        return Err(io::Error::new(ErrorKind::InvalidData, text));
-    }
-    let snapshots = Snapshots::new(files, shared.remote.clone(), config.snapshot_bytes);
-    let mut driver = Driver::new(shared.clone(), endpoint, snapshots, last, first_snapshot, note);
-    if let Some(stored) = stored.as_ref().filter(|stored| contains(stored, applied)) {
-        replay(&mut driver, stored, applied);
-    }
+pub(crate) fn start<S: State>(
+    config: Config, resources: Resources, initial_state: S,
+) -> io::Result<Arc<Shared<S>>> {
+    let replica = resources.messenger.replica.clone();
+    replica.status.set_election_timeout(config.shortest_election_timeout());
+    let name = replica.logger.name().to_string();
+    let shared = Arc::new(Shared::new(config, replica, initial_state));
+    clock::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
+    thread::Builder::new().name(name.clone()).stack_size(STACK_BYTES).spawn({
+        let shared = shared.clone();
+        let ending = shared.ending.clone();
+        move || {
+            let result = catch_unwind(AssertUnwindSafe(|| run(shared, resources)));
+            let _ = ending.set(result.unwrap_or_else(|panic| Err(report_panic(&name, &*panic))));
+        }
+    })?;
+    Ok(shared)
+}
 
+fn run<S: State>(shared: Arc<Shared<S>>, resources: Resources) -> io::Result<()> {
+    let Resources { messenger, mut storage, files } = resources;
+    let stored = storage.load()?;
+    let driver = resume(&shared, messenger, files, stored.as_ref())?;
+    let storage = Preloaded { storage, stored, shared: shared.clone() };
+
+    let config = &shared.config;
+    let id = shared.replica.id;
     // The core never locks both of its mutexes at once, so they can be the same.
-    let driver = Arc::new(std::sync::Mutex::new(driver));
-    let replica = Replica::new(
+    let driver = Arc::new(Mutex::new(driver));
+    let core = Replica::new(
         id,
         config.founders.iter().copied().filter(|founder| *founder != id).collect(),
         driver.clone(),
         driver,
-        Transition { content: Content::Noop },
+        Transition::Noop,
         config.heartbeat_timeout,
         config.election_timeout_range,
     );
-    let replica = replica.with_name(shared.remote.name()).with_storage(Loaded {
-        storage,
-        stored,
-        shared: shared.clone(),
-    });
-    let mut replica = if is_founder { replica } else { replica.joining() };
-    replica.start(recv_msg, recv_transition)
+    let core = core.with_name(shared.replica.logger.name()).with_storage(storage);
+    let mut core = if config.founders.contains(&id) { core } else { core.joining() };
+    core.start(shared.replica.recv_msg.clone(), shared.recv_transition.clone())
 }
 
-/// Loads the snapshot, and applies the log up to an entry that is known to be committed.
-fn replay<S: State>(driver: &mut Driver<S>, stored: &Stored, committed: LogId) {
-    let Some(snapshot) = &stored.snapshot else { return };
-    driver.set_snapshot(snapshot.clone());
-    for (index, entry) in (stored.first..=committed.index).zip(&stored.entries) {
-        if index > snapshot.last_included_index {
-            for transition in entry.transitions.iter() {
-                driver.apply_borrowed(transition);
-            }
-            driver.register_applied_index(index, entry.term);
-        }
+/// Returns a driver that has loaded the stored snapshot, and applied the log as far as the
+/// [`AppliedNote`] allows.
+fn resume<S: State>(
+    shared: &Arc<Shared<S>>, messenger: Messenger, files: Option<SnapshotFiles>,
+    stored: Option<&Stored>,
+) -> io::Result<Driver<S>> {
+    let last = stored.map(last_entry).unwrap_or_default();
+    let mut note = files.as_ref().map(|files| AppliedNote::open(&files.dir.path)).transpose()?;
+    let applied = note.as_mut().and_then(AppliedNote::read).unwrap_or_default();
+    // We only apply an entry once it is durable, and it is never removed from the end afterwards.
+    if applied.index > last.index {
+        let name = shared.replica.logger.name();
+        let text = format!("{name} has lost the end of its log: replace this replica");
+        return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
+    let mut driver = Driver::new(shared.clone(), messenger, last, files, note)?;
+    if let Some(stored) = stored {
+        driver.replay(stored, applied);
+    }
+    Ok(driver)
 }
 
-/// A storage that we have loaded before the core asks for that, and that tells callers of its
-/// snapshots.
-struct Loaded<S: State, Inner> {
-    storage: Inner,
+/// The storage as the core gets it: we have loaded it already, and watch it for new snapshots.
+struct Preloaded<S: State> {
+    storage: Box<dyn Storage<Transition, SnapshotData>>,
     stored: Option<Stored>,
     shared: Arc<Shared<S>>,
 }
 
-impl<S: State, Inner> Loaded<S, Inner> {
-    fn report_snapshot(&self, last: Option<LogId>) {
-        if let Some(last) = last {
-            let mut wakers = Wakers::default();
-            self.shared.calls.lock().snapshots.on_stored(last.index, &mut wakers);
-        }
+impl<S: State> Preloaded<S> {
+    /// Tells the callers who are waiting for a snapshot that the storage has one up to `end`.
+    fn report_snapshot(&self, end: Option<LogId>) {
+        let Some(end) = end else { return };
+        self.shared.update_calls(|calls, wakers| calls.snapshots.on_stored(end.index, wakers));
     }
 }
 
-impl<S: State, Inner> Storage<Transition, SnapshotData> for Loaded<S, Inner>
-where
-    Inner: Storage<Transition, SnapshotData>,
-{
+fn snapshot_end(update: &Stored) -> Option<LogId> {
+    Some(update.snapshot.as_ref()?.last())
+}
+
+impl<S: State> Storage<Transition, SnapshotData> for Preloaded<S> {
     fn load(&mut self) -> io::Result<Option<Stored>> {
-        self.report_snapshot(self.stored.as_ref().and_then(snapshot_last));
+        self.report_snapshot(self.stored.as_ref().and_then(snapshot_end));
         Ok(self.stored.take())
     }
 
     fn persist(&mut self, update: Stored) -> io::Result<()> {
-        let last = snapshot_last(&update);
+        let new_snapshot = snapshot_end(&update);
         self.storage.persist(update)?;
-        self.report_snapshot(last);
+        self.report_snapshot(new_snapshot);
         Ok(())
     }
-}
-
-fn snapshot_last(update: &Stored) -> Option<LogId> {
-    update.snapshot.as_ref().map(Snapshot::last)
 }
 
 /// Logs the panic that stopped a replica, and turns it into an error.

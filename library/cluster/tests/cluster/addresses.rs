@@ -2,7 +2,8 @@
 
 use crate::support::*;
 use crate::wire::*;
-use little_raft_cluster::{Config, Handle, TcpNetwork};
+use little_raft::Hint;
+use little_raft_cluster::{Config, Handle, Host, TcpNetwork};
 use std::net::TcpListener;
 use test_support::free_address;
 
@@ -49,11 +50,15 @@ fn start(id: usize) -> (TcpNetwork, Handle<Sum>) {
 
 /// Whether a replica tells a new peer where the replica `id` is.
 fn passes_on(network: &TcpNetwork, id: usize) -> bool {
+    advertised_by(network).contains_key(&id)
+}
+
+fn advertised_by(network: &TcpNetwork) -> Addresses {
     let peer = TcpListener::bind("127.0.0.1:0").unwrap();
     network.set_peer(99, peer.local_addr().unwrap().to_string());
     let (stream, _) = peer.accept().unwrap();
     let (.., addresses): Hello = postcard::from_bytes(&read_hello(&stream)).unwrap();
-    addresses.contains_key(&id)
+    addresses
 }
 
 #[test]
@@ -92,4 +97,20 @@ fn an_address_that_the_user_has_set_is_kept_even_if_nobody_answers_there() {
     network.set_peer(4715, free_address());
     wait_for_warning("replica 1 cannot reach 4715");
     assert!(passes_on(&network, 4715));
+}
+
+#[test]
+fn a_host_on_port_0_advertises_the_port_that_it_got() {
+    let disks = Disks::new(1, 0);
+    let host = Host::open(disks.dir(1), [(1, "127.0.0.1:0")]).unwrap();
+    assert_eq!(advertised_by(host.network())[&1], host.network().local_addr().to_string());
+}
+
+#[test]
+fn a_stale_learned_address_does_not_hide_that_a_peer_is_down() {
+    let [mut peer, new_tenant] = [1, 3].map(Peer::new);
+    let hello = hello(2, 1, [(2, new_tenant.address())].into());
+    connect(peer.network.local_addr(), &postcard::to_stdvec(&hello).unwrap());
+    peer.network.set_peer(2, free_address());
+    peer.wait_for_hint(Hint::Down(2));
 }

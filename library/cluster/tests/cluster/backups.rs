@@ -33,19 +33,22 @@ fn the_backup_of_every_release_is_read_unless_it_is_damaged_or_of_another_type()
 #[test]
 fn recovery_finds_every_acknowledged_write_on_a_survivor_that_has_stored_it() {
     for takes_snapshot in [false, true] {
-        let mut disks = Disks::new(2, 0);
+        let mut disks = Disks::new(3, 0);
         disks.config.snapshot_bytes = usize::MAX;
-        // The founders disagree, so one of them has a first snapshot that must not count.
-        let replicas =
-            [1, 2].map(|id| disks.try_start(id, Sum { value: 1000 * id as i64 }).unwrap());
+        // The third founder is outvoted, so its first snapshot must not count.
+        let replicas = [(1, 1000), (2, 1000), (3, 0)]
+            .map(|(id, value)| disks.try_start(id, Sum { value }).unwrap());
         replicas[0].submit(1).wait().unwrap();
         if takes_snapshot {
             replicas[0].snapshot().wait().unwrap();
         }
         let sum = replicas[0].submit(20).wait().unwrap();
+        for replica in &replicas {
+            replica.read(|_| ()).wait().unwrap();
+        }
         assert!(recover::<Sum>(disks.dir(1), "main").is_err(), "it is still running");
         drop(replicas);
-        for id in [1, 2] {
+        for id in [1, 2, 3] {
             // As if this replica had never heard that the last write was committed.
             fs::remove_file(disks.dir(id).join("groups/main/applied")).unwrap();
             assert_eq!(recover::<Sum>(disks.dir(id), "main").unwrap().state.value, sum);

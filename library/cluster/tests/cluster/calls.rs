@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
@@ -86,15 +86,6 @@ fn a_snapshot_that_may_contain_a_command_leaves_its_outcome_unknown() {
     cluster.heal();
     assert_eq!(call.wait(), Err(Error::OutcomeUnknown));
     assert_eq!(cluster.wait_until_converged(|sum| sum.value), Ok(100));
-}
-
-/// An executor that has nothing in common with `wait`.
-struct Signal(mpsc::Sender<()>);
-
-impl Wake for Signal {
-    fn wake(self: Arc<Self>) {
-        let _ = self.0.send(());
-    }
 }
 
 #[test]

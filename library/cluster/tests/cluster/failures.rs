@@ -4,9 +4,14 @@ use crate::support::*;
 use little_raft::{LogUpdate, Storage};
 use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, SnapshotData, State};
 use little_raft_cluster::{TestCluster, Transition};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 #[test]
@@ -39,6 +44,51 @@ fn a_closure_may_call_its_replica_and_even_stop_it() {
 fn a_slow_read_does_not_hold_up_other_reads() {
     let replica: Handle<Sum> = alone(Config::for_tests(1), Memory::default()).unwrap();
     assert_eq!(replica.read(|_| replica.read(|sum| sum.value).wait()).wait(), Ok(Ok(0)));
+}
+
+#[test]
+fn an_awaited_read_does_not_block_its_thread_while_apply_hangs() {
+    static GATE: Mutex<()> = Mutex::new(());
+    static IS_APPLYING: AtomicBool = AtomicBool::new(false);
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Hanging;
+
+    impl State for Hanging {
+        type Command = ();
+        type Outcome = ();
+
+        fn apply(&mut self, (): ()) {
+            IS_APPLYING.store(true, SeqCst);
+            drop(GATE.lock());
+        }
+    }
+
+    let mut config = Config::for_tests(1);
+    config.call_timeout = Duration::from_secs(2);
+    let replica: Handle<Hanging> = alone(config, Memory::default()).unwrap();
+    insist(|| replica.read(|_| ()).wait());
+    let [mut first, mut second, last] = [(); 3].map(|()| replica.read(|_| ()));
+    // Reads get their permission in order, so the other two now only need the state.
+    last.wait().unwrap();
+    let gate = GATE.lock();
+    drop(replica.submit(()));
+    wait_until("apply", || IS_APPLYING.load(SeqCst));
+
+    let (signal, woken) = mpsc::channel();
+    let waker = Waker::from(Arc::new(Signal(signal)));
+    let poll = |read: &mut _| Future::poll(Pin::new(read), &mut Context::from_waker(&waker));
+    let finish = |read: &mut _| loop {
+        match poll(read) {
+            Poll::Ready(result) => return result,
+            Poll::Pending => woken.recv_timeout(DEADLINE).unwrap(),
+        }
+    };
+    assert_eq!(poll(&mut first), Poll::Pending);
+    assert_eq!(finish(&mut first), Err(Error::Timeout));
+    assert_eq!(poll(&mut second), Poll::Pending);
+    drop(gate);
+    assert_eq!(finish(&mut second), Ok(()));
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! A replica depends on nothing but its disk and its peers.
 
 use crate::support::*;
-use little_raft_cluster::{ChannelNetwork, Config, Error, Handle};
+use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, State};
+use std::collections::HashSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 fn value_at(replica: &Handle<Sum>) -> i64 {
     insist(|| replica.read(|sum| sum.value).wait())
@@ -32,16 +34,50 @@ fn the_initial_state_reaches_a_new_member_and_a_founder_that_restarts_without_it
 }
 
 #[test]
-fn founders_with_different_initial_states_agree_on_one_and_warn() {
+fn a_founder_that_lacks_the_backup_cannot_make_the_group_start_empty() {
     keep_warnings();
     let network = ChannelNetwork::default();
-    let replicas = [1, 2, 3].map(|id| {
-        let state = Sum { value: id as i64 };
-        Handle::start(Config::for_tests(3), network.endpoint(id), Memory::default(), state).unwrap()
+    let storages: [Memory; 3] = Default::default();
+    let start = |id: usize, value, election_timeout| {
+        let mut config = Config::for_tests(3);
+        config.snapshot_bytes = usize::MAX;
+        config.founders = [71, 72, 73].into();
+        config.election_timeout_range = (election_timeout, 2 * election_timeout);
+        Handle::start(config, network.endpoint(id), storages[id - 71].clone(), Sum { value })
+            .unwrap()
+    };
+    // These two are a quorum, and only the empty one campaigns.
+    let restored = start(71, 1000, 2 * DEADLINE);
+    let empty = start(72, 0, Duration::from_millis(200));
+    wait_until("the result of its campaign", || {
+        warnings_with("replica 71 does not vote for 72") > 0 || empty.read_stale(|_| ()).is_ok()
     });
-    let values = replicas.each_ref().map(value_at);
-    assert_eq!(values, [values[0]; 3]);
-    assert!(warnings_with("was given another initial state") > 0);
+    let late = start(73, 1000, Duration::from_millis(200));
+    assert_eq!([&restored, &empty, &late].map(value_at), [1000; 3]);
+    assert!(warnings_with("replica 72 was given another initial state") > 0);
+    // Now that it has the group's state, it is a voter like any other.
+    make_leader(&empty);
+    // That still holds after a restart, when nobody knows yet what is committed.
+    drop((restored, empty, late));
+    let quorum = [71, 72].map(|id| start(id, 0, Duration::from_millis(200)));
+    assert_eq!(quorum[1].read(|sum| sum.value).wait(), Ok(1000));
+}
+
+#[test]
+fn founders_agree_on_equal_states_whose_bytes_differ() {
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Numbers(HashSet<u32>);
+
+    impl State for Numbers {
+        type Command = ();
+        type Outcome = ();
+
+        fn apply(&mut self, (): ()) {}
+    }
+
+    let disks = Disks::new(2, 0);
+    let replicas = [1, 2].map(|id| disks.try_start(id, Numbers((0..100).collect())).unwrap());
+    assert_eq!(replicas[0].read(|Numbers(numbers)| numbers.len()).wait(), Ok(100));
 }
 
 #[test]

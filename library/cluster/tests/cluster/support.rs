@@ -8,8 +8,9 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, mpsc};
+use std::task::Wake;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 use tempfile::TempDir;
@@ -87,6 +88,15 @@ pub(crate) fn insist<V>(mut call: impl FnMut() -> Result<V, Error>) -> V {
 
 pub(crate) fn make_leader<S: State>(replica: &Handle<S>) {
     insist(|| replica.transfer_leadership(replica.id()).wait());
+}
+
+/// A waker that sends to a channel.
+pub(crate) struct Signal(pub(crate) mpsc::Sender<()>);
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        let _ = self.0.send(());
+    }
 }
 
 /// A storage whose writes hang while the test holds its gate.

@@ -7,7 +7,7 @@ use little_raft::{Body, Cluster, Hint, Message};
 use little_raft_cluster::{ChannelNetwork, ClusterID, Handle, Identity, TcpNetwork};
 use parking_lot::Mutex;
 use std::io::Write;
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
@@ -207,6 +207,18 @@ fn a_full_queue_drops_entries_and_those_after_them_until_the_leader_goes_back() 
 }
 
 #[test]
+fn a_dropped_heartbeat_does_not_hold_back_the_next_entries() {
+    let [mut first, mut second] = [1, 2].map(Peer::new);
+    // This is dropped for lack of an address.
+    first.send(2, 5, Vec::new());
+    first.network.set_peer(2, second.address());
+    first.wait_for_hint(Hint::Reconnected(2));
+    first.send(2, 5, vec!["next".into()]);
+    wait_until("a message", || !second.poll().messages.is_empty());
+    assert_eq!(entry_counts(&second.messages), [1]);
+}
+
+#[test]
 fn nonsense_and_silence_are_closed_and_idle_connections_keep_no_peer_out() {
     keep_warnings();
     let [mut first, mut second] = [1, 2].map(Peer::new);
@@ -280,15 +292,21 @@ fn an_endpoint_drops_a_field_of_a_transition_only_on_request() {
 
 #[test]
 fn a_handle_ignores_packets_that_make_no_sense() {
-    let network = ChannelNetwork::default();
-    let endpoint = network.endpoint(1);
-    let remote = endpoint.remote();
+    keep_warnings();
+    let network = TcpNetwork::bind(identity(1), "127.0.0.1:0").unwrap();
+    let endpoint = network.endpoint("noisy", [1]).unwrap();
     let replica = Handle::start(calm(1), endpoint, Memory::default(), Sum::default()).unwrap();
     assert_eq!(replica.submit(1).wait(), Ok(1));
-    for kind in 1..8 {
+    let hello = postcard::to_stdvec(&hello(9, 1, Addresses::new())).unwrap();
+    let (mut stream, _) = connect(network.local_addr(), &hello);
+    for kind in 1..9 {
         for filler in [0, 1, 2, 0x7f, 0xff] {
-            remote.deliver(9, [vec![kind], vec![filler; 40]].concat());
+            let packet = [vec![kind], vec![filler; 40]].concat();
+            stream.write_all(&whole_packet("noisy", &[1], &packet)).unwrap();
         }
     }
+    stream.shutdown(Shutdown::Write).unwrap();
+    wait_until_closed(&stream);
+    wait_for_warning("replica 1 of noisy ignores a packet");
     assert_eq!(replica.read(|sum| sum.value).wait(), Ok(1));
 }

@@ -24,6 +24,13 @@ pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
     [&length.to_le_bytes()[..], &(!length).to_le_bytes(), &checksum, body].concat()
 }
 
+/// The frame for a packet that has only one piece.
+pub(crate) fn whole_packet(group: &str, founders: &[usize], packet: &[u8]) -> Vec<u8> {
+    const PIECE: u8 = 3;
+    let founders = crc32fast::hash(&postcard::to_stdvec(founders).unwrap());
+    frame(&postcard::to_stdvec(&(PIECE, group, founders, true, true, packet)).unwrap())
+}
+
 /// Returns the body of the next frame.
 pub(crate) fn read_frame(mut stream: &TcpStream) -> Vec<u8> {
     stream.set_read_timeout(Some(DEADLINE)).unwrap();

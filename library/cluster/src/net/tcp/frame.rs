@@ -35,14 +35,13 @@ pub(super) enum Frame<'a> {
     Welcome { version: u8 },
     /// The only frame from the other side, if it does not.
     Refusal { reason: &'a str },
-    /// A part of a packet.
+    /// A part of a packet. Groups take turns, so a long packet only holds up its own group.
     Piece(Piece<'a>),
-    /// Sent regularly. `heard` is the connection from the receiver on which something has arrived
-    /// since the previous report.
+    /// "Since my last report, I have heard from you on this connection." It is sent regularly.
     Report { heard: Option<ConnectionID> },
-    /// A long packet from the receiver to this group is still arriving.
+    /// "Your long packet for this group is still arriving." It becomes a `Hint::Streaming`.
     Streaming { group: &'a str },
-    /// This group is not running at the sender.
+    /// "This group is not running here." It becomes a `Hint::Down`.
     NotRunning { group: &'a str },
 }
 
@@ -62,7 +61,7 @@ pub(super) struct Hello {
 pub(super) struct Piece<'a> {
     pub(super) group: &'a str,
     /// A checksum of the group's founders, as the sender knows them.
-    pub(super) founders: u32,
+    pub(super) founders_checksum: u32,
     pub(super) is_first: bool,
     pub(super) is_last: bool,
     #[serde(serialize_with = "as_bytes")]

@@ -4,9 +4,9 @@
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
 use super::frame::{invalid, read_array};
 use super::link::{Group, Link};
-use super::outgoing::ensure_thread;
+use super::outgoing::ensure_dialer;
 use super::peers::Peers;
-use super::stream::{Stream, TIMEOUT};
+use super::security::{TIMEOUT, Wire};
 use crate::net::packet::MAX_PACKET_BYTES;
 use little_raft::{Hint, ReplicaID};
 use little_raft_disk::Identity;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// At most this many connections may be in their handshake. Beyond that we close the oldest, so
 /// that idle connections can neither use up our threads nor keep the real peers out.
-const MAX_STRANGERS: usize = 32;
+const MAX_HANDSHAKES: usize = 32;
 /// How often we report that a long packet is still arriving. Election timeouts are much longer.
 const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
 /// How long we pause after `accept` fails. The value is arbitrary, and only keeps us from spinning.
@@ -38,8 +38,7 @@ pub(super) struct Listener {
 /// A connection that we have accepted, for as long as its thread lives.
 struct Accepted {
     socket: Weak<TcpStream>,
-    /// The thread holds the only strong reference, and drops it after the handshake.
-    stranger: Weak<()>,
+    is_in_handshake: Arc<AtomicBool>,
 }
 
 impl Listener {
@@ -80,13 +79,14 @@ fn listen(port: TcpListener, peers: &Arc<Peers>, should_close: &AtomicBool) {
             Err(error) => {
                 // We have probably run out of file descriptors or threads. The peer will dial
                 // again.
-                peers.warn(&format!("cannot accept a connection at the moment: {error}"));
+                peers.logger.warn(&format!("cannot accept a connection at the moment: {error}"));
                 thread::sleep(ACCEPT_RETRY_DELAY);
             }
         }
         connections.retain(|connection| connection.socket.strong_count() > 0);
-        let strangers = connections.iter().filter(|one| one.stranger.strong_count() > 0);
-        for connection in strangers.rev().skip(MAX_STRANGERS) {
+        let handshakes =
+            connections.iter().filter(|one| one.is_in_handshake.load(Ordering::Relaxed));
+        for connection in handshakes.rev().skip(MAX_HANDSHAKES) {
             connection.close();
         }
     }
@@ -101,15 +101,15 @@ fn listen(port: TcpListener, peers: &Arc<Peers>, should_close: &AtomicBool) {
 fn accept(port: &TcpListener, peers: &Arc<Peers>) -> io::Result<Accepted> {
     let (socket, sender) = port.accept()?;
     let socket = Arc::new(socket);
-    let stranger = Arc::new(());
+    let is_in_handshake = Arc::new(AtomicBool::new(true));
     let accepted =
-        Accepted { socket: Arc::downgrade(&socket), stranger: Arc::downgrade(&stranger) };
+        Accepted { socket: Arc::downgrade(&socket), is_in_handshake: is_in_handshake.clone() };
     let peers = peers.clone();
     thread::Builder::new().name("raft reader".into()).spawn(move || {
-        if let Err(error) = serve(&peers, &socket, sender.ip(), stranger)
+        if let Err(error) = serve(&peers, &socket, sender.ip(), &is_in_handshake)
             && error.kind() == ErrorKind::InvalidData
         {
-            peers.warn(&format!("closed a connection from {}: {error}", sender.ip()));
+            peers.logger.warn(&format!("closed a connection from {}: {error}", sender.ip()));
         }
     })?;
     Ok(accepted)
@@ -125,47 +125,53 @@ impl Accepted {
 
 /// Answers the handshake, and then delivers packets until the connection ends.
 fn serve(
-    peers: &Arc<Peers>, socket: &Arc<TcpStream>, sender_ip: IpAddr, stranger: Arc<()>,
+    peers: &Arc<Peers>, socket: &Arc<TcpStream>, sender_ip: IpAddr, is_in_handshake: &AtomicBool,
 ) -> io::Result<()> {
-    let mut stream = peers.security.accept(socket)?;
-    let hello = read_hello(&mut stream)?;
+    let mut wire = peers.security.accept(socket)?;
+    let hello = read_hello(&mut wire)?;
     let Hello { from, connection, .. } = hello;
     let version = hello.newest_version.min(NEWEST_VERSION);
-    let link = check(&hello, peers.identity).and_then(|()| {
-        peers.admit(hello, socket, sender_ip).ok_or("it cannot take any more peers".into())
-    });
-    let mut answer = Vec::new();
-    match &link {
-        Ok(_) => Frame::Welcome { version }.write(&mut answer)?,
-        Err(reason) => Frame::Refusal { reason }.write(&mut answer)?,
-    }
-    stream.write_all(&answer)?;
-    stream.flush()?;
-    let link = link.map_err(invalid)?;
-    drop(stranger);
+    let link = match admit(peers, &hello, socket) {
+        Ok(link) => link,
+        Err(reason) => {
+            answer(&mut wire, &Frame::Refusal { reason: &reason })?;
+            return Err(invalid(reason));
+        }
+    };
+    peers.learn_addresses(hello, sender_ip);
+    answer(&mut wire, &Frame::Welcome { version })?;
+    is_in_handshake.store(false, Ordering::Relaxed);
     // We dial a replica as soon as we have its address, because the handshake passes on all that we
     // know. So two replicas that only know the same third one soon know each other.
     for (id, link) in peers.links() {
-        ensure_thread(peers, id, &link);
+        ensure_dialer(peers, id, &link);
     }
-    link.update(|outbox| outbox.has_news = true);
+    link.update(|state| state.has_incoming_changed = true);
     let mut reader = Reader { peers, from, connection, link: &link, partial: BTreeMap::new() };
-    let result = reader.run(BufReader::with_capacity(READ_BUFFER_BYTES, stream));
-    link.update(|outbox| outbox.has_news = true);
+    let result = reader.run(BufReader::with_capacity(READ_BUFFER_BYTES, wire));
+    link.update(|state| state.has_incoming_changed = true);
     result
 }
 
-fn read_hello(stream: &mut impl Stream) -> io::Result<Hello> {
-    if read_array(stream)? == MAGIC
-        && let Frame::Hello(hello) = Frame::read(stream, &mut Vec::new())?
+fn read_hello(wire: &mut impl Wire) -> io::Result<Hello> {
+    if read_array(wire)? == MAGIC
+        && let Frame::Hello(hello) = Frame::read(wire, &mut Vec::new())?
     {
         return Ok(hello);
     }
     Err(invalid("it does not speak our protocol, or only one side uses TLS"))
 }
 
-/// Says why we must refuse a peer, in words that make sense in the logs of both sides.
-fn check(hello: &Hello, own: Identity) -> Result<(), String> {
+fn answer(wire: &mut impl Write, frame: &Frame<'_>) -> io::Result<()> {
+    let mut buffer = Vec::new();
+    frame.write(&mut buffer)?;
+    wire.write_all(&buffer)?;
+    wire.flush()
+}
+
+/// Returns the link to a peer, or why we refuse it, in words that suit the logs of both sides.
+fn admit(peers: &Peers, hello: &Hello, socket: &Arc<TcpStream>) -> Result<Arc<Link>, String> {
+    let own = peers.identity;
     let Hello { oldest_version, newest_version, from, to, .. } = *hello;
     let sender = Identity { cluster: hello.cluster.into(), replica: from };
     if newest_version < OLDEST_VERSION || oldest_version > NEWEST_VERSION {
@@ -187,7 +193,7 @@ fn check(hello: &Hello, own: Identity) -> Result<(), String> {
             "replica {from} wants {to}, but has dialed {own}: check its addresses"
         ));
     }
-    Ok(())
+    peers.admit(from, socket).ok_or("it cannot take any more peers".into())
 }
 
 /// Reads from one peer's connection.
@@ -215,30 +221,30 @@ impl Partial {
 }
 
 impl Reader<'_> {
-    fn run(&mut self, mut stream: impl Read) -> io::Result<()> {
+    fn run(&mut self, mut wire: impl Read) -> io::Result<()> {
         let from = self.from;
         let mut body = Vec::new();
         loop {
-            let frame = Frame::read(&mut stream, &mut body)?;
-            self.link.lock().heard = Some(self.connection);
+            let frame = Frame::read(&mut wire, &mut body)?;
+            self.link.lock().heard_by_us = Some(self.connection);
             match frame {
                 Frame::Piece(piece) => self.handle_piece(piece)?,
                 Frame::Report { heard } => {
-                    let mut outbox = self.link.lock();
-                    outbox.confirmed = heard.or(outbox.confirmed);
-                    drop(outbox);
-                    ensure_thread(self.peers, from, self.link);
+                    if heard.is_some() {
+                        self.link.lock().heard_by_peer = heard;
+                    }
+                    ensure_dialer(self.peers, from, self.link);
                 }
                 Frame::Streaming { group } => {
                     if let Some(group) = self.peers.group(group) {
-                        group.remote.hint(Hint::Streaming(from));
+                        group.replica.hint(Hint::Streaming(from));
                     }
                 }
                 Frame::NotRunning { group } => {
                     if let Some(group) = self.peers.group(group) {
-                        group.remote.hint(Hint::Down(from));
+                        group.replica.hint(Hint::Down(from));
                         let text = format!("cannot reach {from}, whose process lacks that group");
-                        group.remote.warn_if_lasting(&text);
+                        group.replica.logger.warn_if_lasting(&text);
                     }
                 }
                 _ => return Err(invalid("it has sent a second handshake")),
@@ -249,27 +255,28 @@ impl Reader<'_> {
     fn handle_piece(&mut self, piece: Piece<'_>) -> io::Result<()> {
         let Some(group) = self.peers.group(piece.group) else {
             self.partial.remove(piece.group);
-            self.link.update(|outbox| outbox.report_not_running(piece.group));
+            self.link.update(|state| state.report_not_running(piece.group));
             return Ok(());
         };
-        if piece.founders != group.founders {
+        if piece.founders_checksum != group.founders_checksum {
             let from = self.from;
             let advice = "replace the one that is wrong";
-            group.remote.warn(&format!("ignores {from}, which has other founders: {advice}"));
+            group
+                .replica
+                .logger
+                .warn(&format!("ignores {from}, which has other founders: {advice}"));
             return Ok(());
         }
-        let mut partial = match self.partial.remove(piece.group) {
-            _ if piece.is_first => Partial::new(&piece),
-            Some(partial) => partial,
-            // The group has started in the middle of this packet.
-            None => return Ok(()),
-        };
+        let unfinished = self.partial.remove(piece.group);
+        let partial = if piece.is_first { Some(Partial::new(&piece)) } else { unfinished };
+        // If our replica has only just started, we have missed the beginning of this packet.
+        let Some(mut partial) = partial else { return Ok(()) };
         partial.bytes.extend_from_slice(piece.bytes);
         if partial.bytes.len() > MAX_PACKET_BYTES {
             return Err(invalid("it has sent a packet of more than 1 GiB"));
         }
         if piece.is_last {
-            group.remote.deliver(self.from, partial.bytes);
+            group.replica.deliver(self.from, partial.bytes);
             return Ok(());
         }
         if partial.reported_at.elapsed() >= STREAMING_INTERVAL {
@@ -283,7 +290,7 @@ impl Reader<'_> {
     /// Tells the replicas on both sides why their heartbeats are held up. The sender learns it over
     /// the connection that carries our responses. If it cannot hear those, it gets no hint either.
     fn report_streaming(&self, group: &Group) {
-        group.remote.hint(Hint::Streaming(self.from));
-        self.link.update(|outbox| outbox.streaming.insert(group.name.clone()));
+        group.replica.hint(Hint::Streaming(self.from));
+        self.link.update(|state| state.streaming.insert(group.name.clone()));
     }
 }

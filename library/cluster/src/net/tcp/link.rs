@@ -1,12 +1,12 @@
-//! Everything that is waiting to be sent to one peer.
+//! A *link* holds all the work for one peer's *dialer*, which is the thread that connects and
+//! writes to that peer.
 //!
-//! Replicas and the thread that reads from the peer put things in here, and the thread in
-//! `outgoing` takes them out. Each group has a queue of its own, so a busy one cannot crowd out the
-//! others.
+//! Replicas add packets, and the thread that reads from the peer adds what it has seen. Each group
+//! has a queue of its own, so a busy one cannot crowd out the others.
 
 use super::frame::ConnectionID;
+use crate::net::local::LocalReplica;
 use crate::net::packet::Packet;
-use crate::net::remote::Remote;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,19 +21,18 @@ const PACKET_OVERHEAD: usize = 64;
 /// A group that is running in this process.
 pub(super) struct Group {
     pub(super) name: Arc<str>,
-    /// A checksum of its founders.
-    pub(super) founders: u32,
-    pub(super) remote: Remote,
+    pub(super) founders_checksum: u32,
+    pub(super) replica: Arc<LocalReplica>,
 }
 
 #[derive(Default)]
 pub(super) struct Link {
-    outbox: Mutex<Outbox>,
+    state: Mutex<LinkState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-pub(super) struct Outbox {
+pub(super) struct LinkState {
     /// The queues that are not empty, by the name of their group.
     queues: BTreeMap<Arc<str>, Queue>,
     /// The groups for which we owe the peer a `Streaming` frame.
@@ -41,14 +40,14 @@ pub(super) struct Outbox {
     /// The groups for which we owe the peer a `NotRunning` frame.
     pub(super) not_running: BTreeSet<String>,
     /// The connection from the peer on which something has arrived since our last report.
-    pub(super) heard: Option<ConnectionID>,
-    /// The connection to the peer that its reports have confirmed since we last looked.
-    pub(super) confirmed: Option<ConnectionID>,
-    /// A connection from the peer has begun or ended, so ours may be worth trying or checking.
-    pub(super) has_news: bool,
-    /// Whether a thread is serving this link.
-    pub(super) has_thread: bool,
-    /// The link is no longer needed, so its thread should end.
+    pub(super) heard_by_us: Option<ConnectionID>,
+    /// The connection to the peer that it has reported as heard since the dialer last looked.
+    pub(super) heard_by_peer: Option<ConnectionID>,
+    /// A connection from the peer has begun or ended. The peer has probably just started or
+    /// stopped, so the dialer should connect right away, or check that it is still connected.
+    pub(super) has_incoming_changed: bool,
+    pub(super) has_dialer: bool,
+    /// The link is no longer needed, so its dialer should end.
     pub(super) is_closed: bool,
 }
 
@@ -66,30 +65,30 @@ pub(super) struct Sending {
 }
 
 impl Link {
-    /// Locks the outbox, for changes that the link's thread need not see right away.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Outbox> {
-        self.outbox.lock()
+    /// Locks the state, for changes that the dialer need not see right away.
+    pub(super) fn lock(&self) -> MutexGuard<'_, LinkState> {
+        self.state.lock()
     }
 
-    /// Changes the outbox, and wakes the link's thread.
-    pub(super) fn update<R>(&self, change: impl FnOnce(&mut Outbox) -> R) -> R {
-        let result = change(&mut self.outbox.lock());
+    /// Changes the state, and wakes the dialer.
+    pub(super) fn update<R>(&self, change: impl FnOnce(&mut LinkState) -> R) -> R {
+        let result = change(&mut self.state.lock());
         self.changed.notify_one();
         result
     }
 
-    /// Waits until `is_ready` or the deadline, and returns the locked outbox.
+    /// Waits until `is_ready`, the link is closed or the deadline passes. Returns the locked state.
     pub(super) fn wait(
-        &self, deadline: Instant, is_ready: impl Fn(&Outbox) -> bool,
-    ) -> MutexGuard<'_, Outbox> {
-        let mut outbox = self.outbox.lock();
-        let should_wait = |outbox: &mut Outbox| !outbox.is_closed && !is_ready(outbox);
-        self.changed.wait_while_until(&mut outbox, should_wait, deadline);
-        outbox
+        &self, deadline: Instant, is_ready: impl Fn(&LinkState) -> bool,
+    ) -> MutexGuard<'_, LinkState> {
+        let mut state = self.state.lock();
+        let should_wait = |state: &mut LinkState| !state.is_closed && !is_ready(state);
+        self.changed.wait_while_until(&mut state, should_wait, deadline);
+        state
     }
 }
 
-impl Outbox {
+impl LinkState {
     /// Queues a packet, however large, unless the group's queue is full. Returns whether it did.
     pub(super) fn push(&mut self, group: &Arc<Group>, packet: Packet) -> bool {
         let new_queue = || Queue { group: group.clone(), packets: VecDeque::new(), bytes: 0 };

@@ -15,33 +15,38 @@
 //! An open socket proves nothing, because a firewall or a broken path can swallow all that we
 //! write. So each side reports twice a second whether it has received anything, and a connection
 //! that the reports stop confirming is replaced.
+//!
+//! Read `frame`, `tls`, `security`, `link`, `peers`, `outgoing` and `incoming`, and then the rest
+//! of this file.
 
 mod frame;
 mod incoming;
 mod link;
 mod outgoing;
 pub(crate) mod peers;
-pub(crate) mod stream;
+pub(crate) mod security;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 
 use super::endpoint::Endpoint;
+use super::local::LocalReplica;
+use super::messenger::{Attachment, Dropped, Messenger};
 use super::packet::Packet;
 use incoming::Listener;
 use link::Group;
 use little_raft::ReplicaID;
 use little_raft_disk::Identity;
-use outgoing::ensure_thread;
+use outgoing::ensure_dialer;
 use peers::{Addresses, Peers, StoreAddresses};
+use security::Security;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use stream::Security;
 
 /// A process's connections to its peers over TCP. A [`Host`](crate::Host) has one, so you only need
-/// this for a storage or a [`Replica`](little_raft::Replica) of your own.
+/// this for a [`Replica`](little_raft::Replica) of your own.
 ///
 /// ```
 /// use little_raft_cluster::{ClusterID, Identity, TcpNetwork};
@@ -50,7 +55,7 @@ use stream::Security;
 /// let network = TcpNetwork::bind(identity, "127.0.0.1:0")?;
 /// network.set_peer(2, "127.0.0.1:7002");
 /// let endpoint = network.endpoint("orders", [1, 2])?;
-/// // Now pass `endpoint` to `Handle::start`.
+/// // This is the `Cluster` for your `Replica`.
 /// # Ok::<(), std::io::Error>(())
 /// ```
 ///
@@ -75,8 +80,7 @@ struct Port {
     listener: Option<Listener>,
 }
 
-/// A group's place on the network, which its endpoint owns.
-struct Attachment {
+struct TcpAttachment {
     port: Arc<Port>,
     group: Arc<Group>,
 }
@@ -87,7 +91,7 @@ impl TcpNetwork {
     /// # Errors
     /// If the address cannot be bound, or a thread cannot be started.
     pub fn bind(identity: Identity, address: &str) -> io::Result<TcpNetwork> {
-        TcpNetwork::start(identity, address, Security::None, Addresses::new(), Box::new(drop))
+        TcpNetwork::start(identity, address, Security::None, Addresses::new(), Box::new(|_| {}))
     }
 
     /// Like [`bind`](Self::bind), but all connections use mutual TLS.
@@ -96,7 +100,7 @@ impl TcpNetwork {
     /// The same as for [`bind`](Self::bind).
     #[cfg(feature = "tls")]
     pub fn bind_with_tls(identity: Identity, address: &str, tls: tls::Tls) -> io::Result<Self> {
-        TcpNetwork::start(identity, address, Security::Tls(tls), Addresses::new(), Box::new(drop))
+        TcpNetwork::start(identity, address, Security::Tls(tls), Addresses::new(), Box::new(|_| {}))
     }
 
     /// `learned` are the addresses that `store` was last called with, before the restart.
@@ -114,7 +118,7 @@ impl TcpNetwork {
         let peers = Arc::new(Peers::new(identity, security, address, learned, store));
         let listener = Some(Listener::start(socket, peers.clone())?);
         for (id, link) in peers.links() {
-            ensure_thread(&peers, id, &link);
+            ensure_dialer(&peers, id, &link);
         }
         Ok(TcpNetwork { port: Arc::new(Port { address, peers, listener }) })
     }
@@ -126,12 +130,17 @@ impl TcpNetwork {
 
     /// Sets the address of a replica, as `host:port`, and connects to it unless we are connected
     /// already. If `id` is our own, it sets the address that we advertise to the others, so every
-    /// process can loop over the same list.
+    /// process can loop over the same list. Port 0 then stands for the port at which we listen.
     pub fn set_peer(&self, id: ReplicaID, address: impl Into<String>) {
         let peers = &self.port.peers;
-        peers.configure(id, address.into());
-        if let Some(link) = peers.link(id) {
-            ensure_thread(peers, id, &link);
+        let address = address.into();
+        if id != peers.identity.replica {
+            let link = peers.configure(id, address);
+            ensure_dialer(peers, id, &link);
+        } else if let Some(host) = address.strip_suffix(":0") {
+            peers.set_own_address(format!("{host}:{}", self.local_addr().port()));
+        } else {
+            peers.set_own_address(address);
         }
     }
 
@@ -144,21 +153,26 @@ impl TcpNetwork {
     pub fn endpoint(
         &self, group: &str, founders: impl IntoIterator<Item = ReplicaID>,
     ) -> io::Result<Endpoint> {
+        self.attach(group, &BTreeSet::from_iter(founders)).map(Endpoint::new)
+    }
+
+    pub(crate) fn attach(
+        &self, group: &str, founders: &BTreeSet<ReplicaID>,
+    ) -> io::Result<Messenger> {
         check_group_name(group)?;
-        let founders = BTreeSet::from_iter(founders);
-        let founders = crc32fast::hash(&postcard::to_stdvec(&founders).map_err(io::Error::other)?);
+        let founders = postcard::to_stdvec(founders).map_err(io::Error::other)?;
+        let founders_checksum = crc32fast::hash(&founders);
         let mut groups = self.port.peers.groups.write();
         if groups.contains_key(group) {
             let text = format!("the group {group} is already running: stop it first");
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
         let id = self.port.peers.identity.replica;
-        Ok(Endpoint::with_transport(id, format!("replica {id} of {group}"), |remote| {
-            let group = Arc::new(Group { name: group.into(), founders, remote });
-            groups.insert(group.name.clone(), group.clone());
-            let attachment = Attachment { port: self.port.clone(), group };
-            Box::new(move |to, packet| attachment.send(to, packet))
-        }))
+        let replica = LocalReplica::new(id, format!("replica {id} of {group}"));
+        let group =
+            Arc::new(Group { name: group.into(), founders_checksum, replica: replica.clone() });
+        groups.insert(group.name.clone(), group.clone());
+        Ok(Messenger::new(replica, Box::new(TcpAttachment { port: self.port.clone(), group })))
     }
 }
 
@@ -175,31 +189,32 @@ fn check_group_name(name: &str) -> io::Result<()> {
     Err(io::Error::new(ErrorKind::InvalidInput, text))
 }
 
-impl Attachment {
-    fn send(&self, to: ReplicaID, packet: Packet) -> bool {
+impl Attachment for TcpAttachment {
+    fn send(&self, to: ReplicaID, packet: Packet) -> Result<(), Dropped> {
         let peers = &self.port.peers;
         let Some(link) = peers.link(to) else {
             let advice = format!("start replica {to} with the address of this one");
-            self.group.remote.warn(&format!("has no address for replica {to}: {advice}"));
-            return false;
+            self.group.replica.logger.warn(&format!("has no address for replica {to}: {advice}"));
+            return Err(Dropped);
         };
-        ensure_thread(peers, to, &link);
-        let is_queued = link.update(|outbox| outbox.push(&self.group, packet));
+        ensure_dialer(peers, to, &link);
+        let is_queued = link.update(|state| state.push(&self.group, packet));
         if !is_queued {
             let text = format!("has a full queue for {to}, so packets are dropped and sent again");
-            self.group.remote.warn(&text);
+            self.group.replica.logger.warn(&text);
+            return Err(Dropped);
         }
-        is_queued
+        Ok(())
     }
 }
 
-impl Drop for Attachment {
+impl Drop for TcpAttachment {
     fn drop(&mut self) {
         let peers = &self.port.peers;
         peers.groups.write().remove(&self.group.name);
         // If this replica was the leader, the others need not wait for their election timeout.
         for (_, link) in peers.links() {
-            link.update(|outbox| outbox.report_not_running(&self.group.name));
+            link.update(|state| state.report_not_running(&self.group.name));
         }
     }
 }

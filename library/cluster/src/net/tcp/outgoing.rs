@@ -1,10 +1,10 @@
-//! The sending side: one thread for each peer, which dials it and writes what is in its link.
+//! The sending side: a dialer for each peer, which connects and writes what is in its link.
 
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
-use super::link::{Link, Outbox, Sending};
+use super::link::{Link, LinkState, Sending};
 use super::peers::Peers;
-use super::stream::{Stream, TIMEOUT};
-use crate::warnings::LASTING;
+use super::security::{TIMEOUT, Wire};
+use crate::logger::LASTING;
 use little_raft::{Hint, ReplicaID};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -34,14 +34,17 @@ const WRITE_BYTES: usize = 64 << 10;
 
 /// Makes sure that a thread is serving this link. If none can be started, the next packet for that
 /// peer or the next report from it makes us try again.
-pub(super) fn ensure_thread(peers: &Arc<Peers>, to: ReplicaID, link: &Arc<Link>) {
-    if replace(&mut link.lock().has_thread, true) {
+pub(super) fn ensure_dialer(peers: &Arc<Peers>, to: ReplicaID, link: &Arc<Link>) {
+    let had_dialer = replace(&mut link.lock().has_dialer, true);
+    if had_dialer {
         return;
     }
     let dialer = Dialer { to, peers: peers.clone(), link: link.clone() };
     let thread = thread::Builder::new().name(format!("raft to {to}"));
     if let Err(error) = thread.spawn(move || dialer.run()) {
-        peers.warn(&format!("cannot start a thread to reach {to}, and will try again: {error}"));
+        peers
+            .logger
+            .warn(&format!("cannot start a thread to reach {to}, and will try again: {error}"));
     }
 }
 
@@ -54,67 +57,81 @@ struct Dialer {
 // This runs however the thread ends, and also if it never starts.
 impl Drop for Dialer {
     fn drop(&mut self) {
-        self.link.lock().has_thread = false;
+        self.link.lock().has_dialer = false;
+    }
+}
+
+/// A time during which we have no connection to the peer.
+struct Outage {
+    since: Instant,
+    backoff: Duration,
+    is_logged: bool,
+}
+
+impl Outage {
+    fn begin() -> Outage {
+        Outage { since: Instant::now(), backoff: MIN_BACKOFF, is_logged: false }
     }
 }
 
 impl Dialer {
     fn run(&self) {
-        let to = self.to;
-        let mut backoff = MIN_BACKOFF;
-        let mut connected_at = Instant::now();
-        let mut has_warned = false;
+        let mut outage = Outage::begin();
         loop {
             match self.dial_and_serve() {
-                Ok(()) => {
-                    backoff = MIN_BACKOFF;
-                    connected_at = Instant::now();
-                    has_warned = false;
-                }
-                Err(error) => {
-                    if error.kind() == ErrorKind::ConnectionRefused {
-                        self.peers.hint_all_groups(Hint::Down(to));
-                    }
-                    backoff = MAX_BACKOFF.min(2 * backoff);
-                    // A quick restart is not worth a warning, and an outage is worth only one.
-                    let is_lasting = connected_at.elapsed() >= LASTING;
-                    if is_lasting && self.peers.forget_if_unused(to) {
-                        let own = self.peers.identity.replica;
-                        log::info!(
-                            "replica {own} has stopped dialing {to}, which left the cluster"
-                        );
-                    } else if is_lasting && !has_warned {
-                        has_warned = true;
-                        let addresses = self.peers.addresses_of(to).join(" or ");
-                        self.peers.warn(&format!("cannot reach {to} at {addresses}: {error}"));
-                    }
-                }
+                Ok(()) => outage = Outage::begin(),
+                Err(error) => self.on_failure(&error, &mut outage),
             }
-            let mut outbox = self.link.wait(Instant::now() + backoff, |outbox| outbox.has_news);
-            if outbox.is_closed {
+            let retry_at = Instant::now() + outage.backoff;
+            let mut state = self.link.wait(retry_at, |state| state.has_incoming_changed);
+            if state.is_closed {
                 return;
             }
-            outbox.has_news = false;
+            state.has_incoming_changed = false;
             // Whatever has piled up is stale by now.
-            outbox.clear();
+            state.clear();
+        }
+    }
+
+    fn on_failure(&self, error: &io::Error, outage: &mut Outage) {
+        let Dialer { to, peers, .. } = self;
+        outage.backoff = MAX_BACKOFF.min(2 * outage.backoff);
+        if outage.since.elapsed() < LASTING {
+            return;
+        }
+        // Forgetting a peer closes its link, which ends this thread.
+        if peers.forget_if_unused(*to) {
+            log::info!("{} has stopped dialing {to}, which left the cluster", peers.logger.name());
+        } else if !outage.is_logged {
+            outage.is_logged = true;
+            let addresses = peers.addresses_of(*to).join(" or ");
+            peers.logger.warn(&format!("cannot reach {to} at {addresses}: {error}"));
         }
     }
 
     /// Tries the peer's addresses in order, and uses the first connection that the peer accepts for
     /// as long as it works. Fails if there is no such connection.
     fn dial_and_serve(&self) -> io::Result<()> {
-        let mut result = Err(io::Error::other("it has no address"));
+        let mut last_error = io::Error::other("it has no address");
         for address in self.peers.addresses_of(self.to) {
-            result = result.or_else(|_| self.serve(&dial(&address)?));
+            match dial(&address).and_then(|socket| self.serve(&socket)) {
+                Ok(()) => return Ok(()),
+                Err(error) => last_error = error,
+            }
+            // We don't wait for the next address, which may be stale and take seconds to fail. If
+            // the peer is there after all, the hint costs an election at worst.
+            if last_error.kind() == ErrorKind::ConnectionRefused {
+                self.peers.hint_all_groups(Hint::Down(self.to));
+            }
         }
-        result
+        Err(last_error)
     }
 
     /// Uses the connection until it closes. Returns an error only if the handshake fails.
     fn serve(&self, socket: &TcpStream) -> io::Result<()> {
         let id = ConnectionID(rand::random());
-        let mut stream = self.peers.security.connect(socket)?;
-        self.handshake(&mut stream, id)?;
+        let mut wire = self.peers.security.connect(socket)?;
+        self.handshake(&mut wire, id)?;
         self.peers.hint_all_groups(Hint::Reconnected(self.to));
         let now = Instant::now();
         let mut writer = Writer {
@@ -126,16 +143,18 @@ impl Dialer {
             report_at: now,
             confirmed_at: now,
         };
-        if let Err(error) = writer.run(socket, &mut stream)
+        if let Err(error) = writer.run(socket, &mut wire)
             && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
         {
             let to = self.to;
-            self.peers.warn(&format!("has no sign that {to} gets what it sends, so it reconnects"));
+            self.peers
+                .logger
+                .warn(&format!("has no sign that {to} gets what it sends, so it reconnects"));
         }
         Ok(())
     }
 
-    fn handshake(&self, stream: &mut impl Stream, connection: ConnectionID) -> io::Result<()> {
+    fn handshake(&self, wire: &mut impl Wire, connection: ConnectionID) -> io::Result<()> {
         let hello = Hello {
             oldest_version: OLDEST_VERSION,
             newest_version: NEWEST_VERSION,
@@ -147,9 +166,9 @@ impl Dialer {
         };
         let mut buffer = MAGIC.to_vec();
         Frame::Hello(hello).write(&mut buffer)?;
-        stream.write_all(&buffer)?;
-        stream.flush()?;
-        let reason = match Frame::read(stream, &mut buffer) {
+        wire.write_all(&buffer)?;
+        wire.flush()?;
+        let reason = match Frame::read(wire, &mut buffer) {
             Ok(Frame::Welcome { version: OLDEST_VERSION..=NEWEST_VERSION }) => return Ok(()),
             Ok(Frame::Refusal { reason }) => format!("it refuses the connection: {reason}"),
             Ok(_) => "it does not speak our protocol".to_string(),
@@ -178,6 +197,7 @@ struct Writer<'a> {
     sending: BTreeMap<Arc<str>, Sending>,
     /// The frames for the next write.
     buffer: Vec<u8>,
+    /// The current piece. It is only here so that we can reuse its memory.
     piece: Vec<u8>,
     report_at: Instant,
     /// When the peer last reported that this connection delivers something.
@@ -186,26 +206,28 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     /// Writes until the connection fails or stops delivering, or the link is closed.
-    fn run(&mut self, socket: &TcpStream, stream: &mut impl Stream) -> io::Result<()> {
+    fn run(&mut self, socket: &TcpStream, wire: &mut impl Wire) -> io::Result<()> {
         loop {
             let is_busy = !self.sending.is_empty() || !self.buffer.is_empty();
-            let is_ready = |outbox: &Outbox| is_busy || outbox.has_work() || outbox.has_news;
-            let mut outbox = self.link.wait(self.report_at, is_ready);
-            if outbox.is_closed {
+            let is_ready =
+                |state: &LinkState| is_busy || state.has_work() || state.has_incoming_changed;
+            let mut state = self.link.wait(self.report_at, is_ready);
+            if state.is_closed {
                 return Ok(());
             }
-            let has_news = take(&mut outbox.has_news);
-            self.exchange_reports(&mut outbox)?;
-            outbox.start_packets(&mut self.sending);
-            let has_more = outbox.has_work();
-            drop(outbox);
-            if has_news && has_closed(socket)? {
+            let has_incoming_changed = take(&mut state.has_incoming_changed);
+            self.exchange_reports(&mut state)?;
+            state.start_packets(&mut self.sending);
+            let has_more = state.has_work();
+            drop(state);
+            if has_incoming_changed && has_closed(socket)? {
                 return Ok(());
             }
             self.add_pieces()?;
-            if self.buffer.len() >= WRITE_BYTES || (!has_more && self.sending.is_empty()) {
-                stream.write_all(&self.buffer)?;
-                stream.flush()?;
+            let is_all_buffered = !has_more && self.sending.is_empty();
+            if is_all_buffered || self.buffer.len() >= WRITE_BYTES {
+                wire.write_all(&self.buffer)?;
+                wire.flush()?;
                 self.buffer.clear();
             }
         }
@@ -213,9 +235,9 @@ impl Writer<'_> {
 
     /// Adds the frames that are about the connections rather than for a replica. Fails if the
     /// peer's own reports show that this connection has stopped delivering.
-    fn exchange_reports(&mut self, outbox: &mut Outbox) -> io::Result<()> {
+    fn exchange_reports(&mut self, state: &mut LinkState) -> io::Result<()> {
         let now = Instant::now();
-        if outbox.confirmed.take() == Some(self.id) {
+        if state.heard_by_peer.take() == Some(self.id) {
             self.confirmed_at = now;
         }
         if now - self.confirmed_at > TIMEOUT {
@@ -223,12 +245,12 @@ impl Writer<'_> {
         }
         if now >= self.report_at {
             self.report_at = now + REPORT_INTERVAL;
-            Frame::Report { heard: outbox.heard.take() }.write(&mut self.buffer)?;
+            Frame::Report { heard: state.heard_by_us.take() }.write(&mut self.buffer)?;
         }
-        for group in take(&mut outbox.streaming) {
+        for group in take(&mut state.streaming) {
             Frame::Streaming { group: &group }.write(&mut self.buffer)?;
         }
-        for group in take(&mut outbox.not_running) {
+        for group in take(&mut state.not_running) {
             Frame::NotRunning { group: &group }.write(&mut self.buffer)?;
         }
         Ok(())
@@ -239,14 +261,16 @@ impl Writer<'_> {
         let mut finished = Vec::new();
         for (name, Sending { group, packet, has_begun }) in &mut self.sending {
             if let Err(error) = packet.read_piece(PIECE_BYTES, &mut self.piece) {
-                group.remote.warn(&format!("cannot read its snapshot: {error}"));
+                group.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
                 finished.push(name.clone());
                 continue;
             }
-            let is_first = !replace(has_begun, true);
+            let is_first = !*has_begun;
+            *has_begun = true;
             let is_last = packet.remaining() == 0;
-            let founders = group.founders;
-            let piece = Piece { group: name, founders, is_first, is_last, bytes: &self.piece };
+            let founders_checksum = group.founders_checksum;
+            let piece =
+                Piece { group: name, founders_checksum, is_first, is_last, bytes: &self.piece };
             Frame::Piece(piece).write(&mut self.buffer)?;
             if is_last {
                 finished.push(name.clone());

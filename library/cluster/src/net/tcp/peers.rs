@@ -6,13 +6,13 @@
 //! than everybody thinks. So every handshake carries all the addresses that its sender knows.
 //!
 //! Left at that, the address of a removed replica would be dialled and passed around forever. So a
-//! link that cannot reach a non-member gives up, and the address is forgotten with it. If that
+//! dialer that cannot reach a non-member gives up, and the address is forgotten with it. If that
 //! replica turns out to be alive after all, it tells us where it is when it next connects.
 
 use super::frame::Hello;
 use super::link::{Group, Link};
-use super::stream::Security;
-use crate::warnings::Warnings;
+use super::security::Security;
+use crate::logger::Logger;
 use little_raft::{Hint, ReplicaID};
 use little_raft_disk::Identity;
 use parking_lot::{Mutex, RwLock};
@@ -35,7 +35,7 @@ pub(super) struct Peers {
     pub(super) identity: Identity,
     pub(super) security: Security,
     pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
-    warnings: Warnings,
+    pub(super) logger: Logger,
     table: Mutex<Table>,
     store_addresses: Mutex<StoreAddresses>,
 }
@@ -61,7 +61,7 @@ struct Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        self.link.update(|outbox| outbox.is_closed = true);
+        self.link.update(|state| state.is_closed = true);
     }
 }
 
@@ -78,15 +78,10 @@ impl Peers {
             identity,
             security,
             groups: RwLock::default(),
-            warnings: Warnings::default(),
+            logger: Logger::new(format!("replica {}", identity.replica)),
             table: Mutex::new(Table { own_address: address.to_string(), peers, is_closed: false }),
             store_addresses: Mutex::new(store_addresses),
         }
-    }
-
-    /// Logs a warning about the whole process, unless the same one was just logged.
-    pub(super) fn warn(&self, text: &str) {
-        self.warnings.warn(format!("replica {} {text}", self.identity.replica));
     }
 
     pub(super) fn group(&self, name: &str) -> Option<Arc<Group>> {
@@ -95,7 +90,7 @@ impl Peers {
 
     pub(super) fn hint_all_groups(&self, hint: Hint) {
         for group in self.groups.read().values() {
-            group.remote.hint(hint);
+            group.replica.hint(hint);
         }
     }
 
@@ -113,13 +108,16 @@ impl Peers {
         table.peers.clear();
     }
 
-    pub(super) fn configure(&self, id: ReplicaID, address: String) {
+    pub(super) fn set_own_address(&self, address: String) {
+        self.table.lock().own_address = address;
+    }
+
+    /// Records the address that the user has set for a peer, and returns the link to that peer.
+    pub(super) fn configure(&self, id: ReplicaID, address: String) -> Arc<Link> {
         let mut table = self.table.lock();
-        if id == self.identity.replica {
-            table.own_address = address;
-        } else {
-            table.peers.entry(id).or_default().configured = Some(address);
-        }
+        let peer = table.peers.entry(id).or_default();
+        peer.configured = Some(address);
+        peer.link.clone()
     }
 
     /// The addresses at which to look for a replica, the most trusted first.
@@ -143,18 +141,20 @@ impl Peers {
         addresses
     }
 
-    /// Records a peer's new connection, closes its previous one, and learns the addresses in its
-    /// handshake. Returns the link to that peer, or `None` if we cannot take any more peers.
-    pub(super) fn admit(
-        &self, hello: Hello, socket: &Arc<TcpStream>, sender_ip: IpAddr,
-    ) -> Option<Arc<Link>> {
+    /// Records a peer's new connection, and closes its previous one. Returns the link to that peer,
+    /// or `None` if we cannot take any more peers.
+    pub(super) fn admit(&self, id: ReplicaID, socket: &Arc<TcpStream>) -> Option<Arc<Link>> {
         let mut table = self.table.lock();
-        let sender = table.find_or_add(hello.from)?;
-        if let Some(previous) = sender.incoming.upgrade() {
+        let peer = table.find_or_add(id)?;
+        if let Some(previous) = peer.incoming.upgrade() {
             let _ = previous.shutdown(Shutdown::Both);
         }
-        sender.incoming = Arc::downgrade(socket);
-        let link = sender.link.clone();
+        peer.incoming = Arc::downgrade(socket);
+        Some(peer.link.clone())
+    }
+
+    pub(super) fn learn_addresses(&self, hello: Hello, sender_ip: IpAddr) {
+        let mut table = self.table.lock();
         let before = table.learned();
         for (id, address) in hello.addresses {
             if id == self.identity.replica || !is_plausible(&address) {
@@ -173,7 +173,6 @@ impl Peers {
         if has_changed {
             self.store_learned();
         }
-        Some(link)
     }
 
     /// Forgets a replica and returns true, unless it may be a member of some group, the user has
@@ -200,7 +199,7 @@ impl Peers {
     fn may_be_member(&self, id: ReplicaID) -> bool {
         let groups = self.groups.read();
         let may_have_it = |group: &Arc<Group>| {
-            let Some(status) = group.remote.status() else { return true };
+            let Some(status) = group.replica.status.get() else { return true };
             let members = status.membership.members();
             members.is_empty() || members.contains(&id)
         };

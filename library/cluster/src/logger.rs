@@ -13,8 +13,10 @@ pub(crate) const LASTING: Duration = Duration::from_secs(1);
 /// more than anybody reads, we drop them.
 const MAX_RECENT: usize = 128;
 
-#[derive(Default)]
-pub(crate) struct Warnings {
+/// Logs warnings about a replica or a process.
+pub(crate) struct Logger {
+    /// What each line begins with, such as "replica 3 of orders".
+    name: String,
     /// The problems that began within the last [`INTERVAL`].
     recent: Mutex<BTreeMap<String, Problem>>,
 }
@@ -24,29 +26,37 @@ struct Problem {
     is_logged: bool,
 }
 
-impl Warnings {
-    pub(crate) fn warn(&self, text: String) {
+impl Logger {
+    pub(crate) fn new(name: String) -> Logger {
+        Logger { name, recent: Mutex::default() }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn warn(&self, text: &str) {
         self.warn_after(Duration::ZERO, text);
     }
 
     /// Only warns if the same problem is reported again a while later.
-    pub(crate) fn warn_if_lasting(&self, text: String) {
+    pub(crate) fn warn_if_lasting(&self, text: &str) {
         self.warn_after(LASTING, text);
     }
 
-    fn warn_after(&self, patience: Duration, text: String) {
+    fn warn_after(&self, patience: Duration, text: &str) {
         let now = Instant::now();
         let mut recent = self.recent.lock();
         recent.retain(|_, problem| now - problem.since < INTERVAL);
-        if recent.len() >= MAX_RECENT && !recent.contains_key(&text) {
+        if recent.len() >= MAX_RECENT && !recent.contains_key(text) {
             return;
         }
-        let problem = recent.entry(text.clone());
+        let problem = recent.entry(text.to_string());
         let problem = problem.or_insert(Problem { since: now, is_logged: false });
         if !problem.is_logged && now - problem.since >= patience {
             problem.is_logged = true;
             drop(recent);
-            log::warn!("{text}");
+            log::warn!("{} {text}", self.name);
         }
     }
 }

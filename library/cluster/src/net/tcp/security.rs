@@ -10,9 +10,10 @@ use std::time::Duration;
 /// between reports, and enough for TCP to resend a lost segment several times.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) trait Stream: Read + Write {}
+/// What we read frames from and write them to: a socket, or TLS on top of one.
+pub(super) trait Wire: Read + Write {}
 
-impl<S: Read + Write> Stream for S {}
+impl<S: Read + Write> Wire for S {}
 
 /// How connections are protected.
 #[derive(Clone, Debug)]
@@ -24,7 +25,7 @@ pub(crate) enum Security {
 
 impl Security {
     /// Prepares a connection that we have dialed.
-    pub(super) fn connect<'a>(&self, socket: &'a TcpStream) -> io::Result<Box<dyn Stream + 'a>> {
+    pub(super) fn connect<'a>(&self, socket: &'a TcpStream) -> io::Result<Box<dyn Wire + 'a>> {
         configure(socket)?;
         // On a slow link, the kernel would otherwise take megabytes from one group, and the other
         // groups' heartbeats would have to wait behind them. This is a few of our writes.
@@ -38,7 +39,7 @@ impl Security {
     }
 
     /// Prepares a connection that we have accepted.
-    pub(super) fn accept<'a>(&self, socket: &'a TcpStream) -> io::Result<Box<dyn Stream + 'a>> {
+    pub(super) fn accept<'a>(&self, socket: &'a TcpStream) -> io::Result<Box<dyn Wire + 'a>> {
         configure(socket)?;
         match self {
             Security::None => Ok(Box::new(socket)),

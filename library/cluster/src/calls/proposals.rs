@@ -1,0 +1,83 @@
+//! The leader's side of writes: it merges the streams of all replicas into one queue of
+//! *proposals*, which are the transitions that wait to enter its log. The queue lasts for one term.
+
+use super::envelope::{Envelope, Forward, Gap, Output};
+use crate::entries::{StreamID, Transition};
+use crate::net::packet::BATCH_BYTES;
+use little_raft::{ReplicaID, Term};
+use std::collections::{HashMap, VecDeque};
+
+/// We ignore commands while this many bytes of them wait to be proposed, and ask for them again
+/// later. It takes the full windows of eight replicas to get there.
+const MAX_PROPOSAL_BYTES: usize = 32 << 20;
+
+pub(crate) struct Proposals {
+    term: Term,
+    queue: VecDeque<Transition>,
+    bytes: usize,
+    /// For each stream, the position of the next command that we accept.
+    streams: HashMap<StreamID, u64>,
+}
+
+impl Proposals {
+    pub(crate) fn new(term: Term) -> Proposals {
+        Proposals { term, queue: VecDeque::new(), bytes: 0, streams: HashMap::new() }
+    }
+
+    pub(crate) fn term(&self) -> Term {
+        self.term
+    }
+
+    /// Accepts those of the commands that continue their stream.
+    pub(crate) fn on_forward(&mut self, from: ReplicaID, forward: Forward, output: &mut Output) {
+        let Forward { term, stream, attempt, position, commands } = forward;
+        if term != self.term || self.bytes >= MAX_PROPOSAL_BYTES {
+            return;
+        }
+        let expected = self.streams.get(&stream).copied().unwrap_or(0);
+        if position > expected {
+            return output.send(from, Envelope::Gap(Gap { stream, attempt, position: expected }));
+        }
+        let repeated = expected - position;
+        let new = commands.into_iter().skip(repeated as usize);
+        self.streams.insert(stream, expected + new.len() as u64);
+        for command in new {
+            self.push(Transition::Command { stream, command });
+        }
+    }
+
+    pub(crate) fn push(&mut self, transition: Transition) {
+        self.bytes += transition.size();
+        self.queue.push_back(transition);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// The oldest proposals, as many as should go into one entry. They stay in the queue, because
+    /// the core turns them down during a leadership transfer.
+    pub(crate) fn next_batch(&self) -> Vec<Transition> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for transition in &self.queue {
+            bytes += transition.size();
+            if bytes > BATCH_BYTES && !batch.is_empty() {
+                break;
+            }
+            batch.push(transition.clone());
+        }
+        batch
+    }
+
+    /// The oldest proposal is in the log now.
+    pub(crate) fn on_appended(&mut self) {
+        if let Some(transition) = self.queue.pop_front() {
+            self.bytes -= transition.size();
+        }
+    }
+}

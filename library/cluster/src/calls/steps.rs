@@ -1,0 +1,181 @@
+//! The leader's side of changes. Each time that a caller asks for a change, we compare the core's
+//! status with what the caller wants, and take one step towards that. All this lasts for one term.
+
+use super::envelope::{Change, ChangeError, ChangeID, Envelope, Output};
+use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::mem::take;
+
+/// How many changes we remember. A caller stops asking once it has its answer, so we only need
+/// those whose envelopes may still be in flight. The value is arbitrary.
+const MAX_RECORDS: usize = 4096;
+
+#[derive(Default)]
+pub(crate) struct Steps {
+    records: HashMap<ChangeID, Record>,
+    /// The keys of `records`, oldest first.
+    order: VecDeque<ChangeID>,
+    /// The changes that callers have asked for since the last status.
+    asked: Vec<Asked>,
+    /// What we want the core to do, until it has accepted or rejected that.
+    request: Option<(ChangeID, Request)>,
+}
+
+pub(crate) struct Asked {
+    pub(crate) caller: ReplicaID,
+    pub(crate) id: ChangeID,
+    pub(crate) change: Change,
+}
+
+/// What we remember about a change, so that a repeated envelope does not repeat a step.
+struct Record {
+    caller: ReplicaID,
+    /// The commit index at its first step. A learner that has reached it has caught up.
+    first_commit: Index,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Begun,
+    /// We have tried to transfer the leadership, which we only do once for each change.
+    TriedTransfer,
+    Finished(Result<(), ChangeError>),
+}
+
+enum Step {
+    Wait,
+    Transfer(ReplicaID),
+    ChangeMembers(Membership),
+    Finish(Result<(), ChangeError>),
+}
+
+impl Steps {
+    /// The core must have confirmed that we lead since the caller asked, or we could answer from a
+    /// membership that is out of date.
+    pub(crate) fn on_asked(&mut self, asked: Asked) {
+        self.asked.push(asked);
+    }
+
+    /// Takes the next step of the changes that were asked for. The core handles one request at a
+    /// time, so once we have one, the remaining callers have to ask again.
+    pub(crate) fn on_status(&mut self, status: &Status, output: &mut Output) {
+        for asked in take(&mut self.asked) {
+            if self.request.is_none() {
+                self.take_step(asked, status, output);
+            }
+        }
+        while self.order.len() > MAX_RECORDS
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.records.remove(&oldest);
+        }
+    }
+
+    fn take_step(&mut self, asked: Asked, status: &Status, output: &mut Output) {
+        let Asked { caller, id, change } = asked;
+        if !self.records.contains_key(&id) {
+            self.order.push_back(id);
+        }
+        let new = Record { caller, first_commit: status.commit, stage: Stage::Begun };
+        let record = self.records.entry(id).or_insert(new);
+        match next_step(&change, record, status) {
+            Step::Wait => {}
+            Step::Transfer(to) => {
+                record.stage = Stage::TriedTransfer;
+                self.request = Some((id, Request::TransferLeadership(to)));
+            }
+            Step::ChangeMembers(Membership { voters, learners, .. }) => {
+                self.request = Some((id, Request::ChangeMembers { voters, learners }));
+            }
+            Step::Finish(result) => self.finish(id, result, output),
+        }
+    }
+
+    pub(crate) fn request(&self) -> Option<Request> {
+        self.request.as_ref().map(|(_, request)| request.clone())
+    }
+
+    pub(crate) fn on_request_result(
+        &mut self, result: Result<(), RejectionReason>, output: &mut Output,
+    ) {
+        let Some((id, _)) = self.request.take() else { return };
+        // The other reasons pass by themselves, and the caller will ask again.
+        if result == Err(RejectionReason::NoQuorum) {
+            self.finish(id, Err(ChangeError::NoQuorum), output);
+        }
+    }
+
+    fn finish(&mut self, id: ChangeID, result: Result<(), ChangeError>, output: &mut Output) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.stage = Stage::Finished(result);
+            output.send(record.caller, Envelope::Changed { id, result });
+        }
+    }
+}
+
+fn next_step(change: &Change, record: &Record, status: &Status) -> Step {
+    if let Stage::Finished(result) = record.stage {
+        return Step::Finish(result);
+    }
+    let Role::Leader { peers, transferee, .. } = &status.role else { return Step::Wait };
+    if transferee.is_some() || status.is_changing {
+        return Step::Wait;
+    }
+    let has_caught_up = |id| peers.get(id).is_some_and(|peer| peer.matched >= record.first_commit);
+    let mut wanted = Membership::clone(&status.membership);
+    match change {
+        Change::Transfer(id) => return step_to_leader(*id, record.stage, status),
+        Change::Add(id) | Change::Promote(id) if wanted.voters.contains(id) => {}
+        Change::Add(id) => {
+            wanted.learners.insert(*id);
+        }
+        Change::Promote(id) if !wanted.learners.contains(id) => {
+            return Step::Finish(Err(ChangeError::Removed));
+        }
+        // A voter that is far behind would hold up the quorum (thesis §4.2.1).
+        Change::Promote(id) if !has_caught_up(id) => return Step::Wait,
+        Change::Promote(id) => {
+            wanted.learners.remove(id);
+            wanted.voters.insert(*id);
+        }
+        Change::Remove(id) => {
+            wanted.voters.remove(id);
+            wanted.learners.remove(id);
+        }
+        Change::Set { voters, learners } => {
+            wanted.voters = voters.clone();
+            wanted.learners = learners - voters;
+        }
+    }
+    step_to_members(wanted, record.stage, status, peers)
+}
+
+fn step_to_leader(wanted: ReplicaID, stage: Stage, status: &Status) -> Step {
+    if status.leader == Some(wanted) {
+        Step::Finish(Ok(()))
+    } else if !status.membership.voters.contains(&wanted) {
+        Step::Finish(Err(ChangeError::NotVoter))
+    } else if stage == Stage::TriedTransfer {
+        Step::Finish(Err(ChangeError::TransferFailed))
+    } else {
+        Step::Transfer(wanted)
+    }
+}
+
+fn step_to_members(
+    wanted: Membership, stage: Stage, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
+) -> Step {
+    if wanted == *status.membership {
+        return Step::Finish(Ok(()));
+    }
+    // A leader that removed itself would leave the group without one for an election timeout. So we
+    // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2).
+    let removes_us = status.leader.is_some_and(|us| !wanted.voters.contains(&us));
+    let staying = &wanted.voters & &status.membership.voters;
+    let successors = peers.iter().filter(|(id, _)| staying.contains(id));
+    match successors.max_by_key(|(_, peer)| (peer.matched, peer.acked_at)) {
+        Some((id, _)) if removes_us && stage != Stage::TriedTransfer => Step::Transfer(*id),
+        _ => Step::ChangeMembers(wanted),
+    }
+}

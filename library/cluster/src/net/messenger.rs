@@ -1,0 +1,94 @@
+//! Sends and receives packets for one replica, on that replica's thread.
+
+use super::inbox::Received;
+use super::local::LocalReplica;
+use super::packet::{BATCH_BYTES, MAX_PACKET_BYTES, Packet};
+use little_raft::{Body, Entry, Hint, LogId, Message, ReplicaID};
+use little_raft_sans_io::split_message;
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+
+/// A replica's place on a network. Dropping it disconnects the replica.
+pub(super) trait Attachment: Send {
+    /// Queues a packet, without blocking.
+    fn send(&self, to: ReplicaID, packet: Packet) -> Result<(), Dropped>;
+}
+
+/// A packet was not sent, for example because its queue is full. The reason has been logged.
+pub(crate) struct Dropped;
+
+pub(crate) struct Messenger {
+    pub(crate) replica: Arc<LocalReplica>,
+    attachment: Box<dyn Attachment>,
+    /// The hints that came with the packets that we have received.
+    hints: Vec<Hint>,
+    /// For each peer for which we have dropped entries, the last one of them.
+    missed: BTreeMap<ReplicaID, LogId>,
+}
+
+impl Messenger {
+    pub(super) fn new(replica: Arc<LocalReplica>, attachment: Box<dyn Attachment>) -> Messenger {
+        Messenger { replica, attachment, hints: Vec::new(), missed: BTreeMap::new() }
+    }
+
+    pub(crate) fn receive_packets(&mut self) -> Vec<Received> {
+        let inbox = self.replica.take_inbox();
+        self.hints.extend(inbox.hints);
+        inbox.packets
+    }
+
+    pub(crate) fn take_hints(&mut self) -> Vec<Hint> {
+        take(&mut self.hints)
+    }
+
+    pub(crate) fn send_packet(&self, to: ReplicaID, packet: Packet) -> Result<(), Dropped> {
+        if packet.remaining() > MAX_PACKET_BYTES {
+            let text = format!("cannot send replica {to} a snapshot or entry over 1 GiB");
+            self.replica.logger.warn(&text);
+            return Err(Dropped);
+        }
+        self.attachment.send(to, packet)
+    }
+
+    /// Sends one of the core's messages, in several packets if it has many entries.
+    pub(crate) fn send_message<T, D>(
+        &mut self, mut message: Message<T, D>, size_of: impl Fn(&Entry<T>) -> usize,
+        to_packet: impl Fn(Message<T, D>) -> Result<Packet, Dropped>,
+    ) {
+        self.leave_out_entries_after_gap(&mut message);
+        let to = message.to_id;
+        let last = last_entry_in(&message);
+        let mut parts = split_message(message, BATCH_BYTES, size_of).into_iter();
+        let sent = parts.try_for_each(|part| self.send_packet(to, to_packet(part)?));
+        if let (Err(Dropped), Some(last)) = (sent, last) {
+            self.missed.insert(to, last);
+        }
+    }
+
+    /// Once a peer has missed some entries, it has to reject all that follow. They would only fill
+    /// its queue, and keep out the ones that it needs. So we send it heartbeats instead, until the
+    /// core has seen a rejection and gone back to earlier entries.
+    fn leave_out_entries_after_gap<T, D>(&mut self, message: &mut Message<T, D>) {
+        let last = last_entry_in(message);
+        let Body::Append { prev, entries, .. } = &mut message.body else { return };
+        if self.missed.get(&message.to_id) != Some(prev) {
+            self.missed.remove(&message.to_id);
+        } else if let Some(last) = last {
+            entries.clear();
+            self.missed.insert(message.to_id, last);
+        }
+    }
+}
+
+fn last_entry_in<T, D>(message: &Message<T, D>) -> Option<LogId> {
+    let Body::Append { prev, entries, .. } = &message.body else { return None };
+    Some(LogId { term: entries.last()?.term, index: prev.index + entries.len() })
+}
+
+// The replica's thread owns the messenger, so this runs however the replica ends.
+impl Drop for Messenger {
+    fn drop(&mut self) {
+        self.replica.status.publish_stop();
+    }
+}

@@ -1,0 +1,259 @@
+//! Carries envelopes between the network, the core, our own calls and, if we lead, our [`Leader`].
+
+use super::leader::Leader;
+use super::shared::Shared;
+use crate::calls::envelope::{Envelope, Leadership, Output, QuestionID, RaftMessage};
+use crate::calls::steps::Asked;
+use crate::entries::Transition;
+use crate::founding::Nomination;
+use crate::logger::Logger;
+use crate::net::inbox::Received;
+use crate::net::messenger::{Dropped, Messenger};
+use crate::net::packet::Packet;
+use crate::state::State;
+use little_raft::{Body, Entry, Hint, Index, ReadState, ReplicaID, Status, Term};
+use std::collections::VecDeque;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Limits the memory of a leader that hears from no quorum. Beyond it, we drop questions and
+/// changes, which their senders repeat. The value is arbitrary.
+const MAX_UNCONFIRMED: usize = 1 << 16;
+
+pub(super) struct Router<S: State> {
+    shared: Arc<Shared<S>>,
+    messenger: Messenger,
+    standing: Standing,
+    /// The latest leader that we have heard from, even if we no longer do.
+    last_known: Option<Leadership>,
+    /// Set if the core's latest status says that we lead. If it has stepped down since, it turns
+    /// our proposals down. It cannot have won a later term without a status in between, because an
+    /// election takes more than one iteration.
+    pub(super) leader: Option<Leader>,
+    /// What the core has yet to take from us, and what it is confirming. Oldest first.
+    to_confirm: VecDeque<Unconfirmed>,
+    confirming: VecDeque<Unconfirmed>,
+}
+
+/// Our place in the group, as of the core's latest status.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// We lead, or hear from a leader.
+    Led,
+    /// We are a member, and are waiting for a leader.
+    Leaderless,
+    /// We are not a member, and no leader is sending us its log.
+    Outside,
+}
+
+/// What we may only act on once a quorum has confirmed that we still lead. The core does that for
+/// its reads, so we give it one read for each of these.
+enum Unconfirmed {
+    Question { from: ReplicaID, question: QuestionID },
+    Change { term: Term, asked: Asked },
+}
+
+impl<S: State> Router<S> {
+    pub(super) fn new(shared: Arc<Shared<S>>, messenger: Messenger) -> Router<S> {
+        Router {
+            shared,
+            messenger,
+            standing: Standing::Leaderless,
+            last_known: None,
+            leader: None,
+            to_confirm: VecDeque::new(),
+            confirming: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        self.standing
+    }
+
+    pub(super) fn has_known_a_leader(&self) -> bool {
+        self.last_known.is_some()
+    }
+
+    /// Takes note of who leads, and begins or ends our own part as the leader.
+    pub(super) fn on_status(&mut self, status: &Status, nomination: Option<&Nomination>) {
+        let id = self.shared.replica.id;
+        let term = status.term;
+        self.standing = match status.leader {
+            Some(_) => Standing::Led,
+            None if status.membership.members().contains(&id) => Standing::Leaderless,
+            None => Standing::Outside,
+        };
+        if let Some(leader) = status.leader {
+            self.last_known = Some(Leadership { leader, term });
+        }
+        if status.leader != Some(id) {
+            self.leader = None;
+        } else if self.leader.as_ref().is_none_or(|leader| leader.term() != term) {
+            self.leader = Some(Leader::new(term, nomination));
+        }
+    }
+
+    /// Sends a message from the core.
+    pub(super) fn send_message(&mut self, message: RaftMessage, own: Option<&Nomination>) {
+        let size_of =
+            |entry: &Entry<Transition>| entry.transitions.iter().map(Transition::size).sum();
+        self.messenger.send_message(message, size_of, |part| {
+            let envelope = match (&part.body, own) {
+                (Body::RequestVote { .. }, Some(own)) => {
+                    Envelope::Campaign { nomination: own.digest, request: part }
+                }
+                _ => Envelope::Raft(part),
+            };
+            pack(envelope, &self.shared.replica.logger)
+        });
+    }
+
+    /// Handles all envelopes that have arrived, and returns the messages for the core.
+    pub(super) fn receive(&mut self, own: Option<&Nomination>) -> Vec<RaftMessage> {
+        let is_rival = |nomination| own.is_some_and(|own| own.digest != nomination);
+        let mut messages = Vec::new();
+        let mut output = Output::default();
+        for Received { from, bytes } in self.messenger.receive_packets() {
+            let logger = &self.shared.replica.logger;
+            match Envelope::from_packet(bytes.into()) {
+                Ok(Envelope::Campaign { nomination, .. }) if is_rival(nomination) => {
+                    logger.warn(&format!(
+                        "does not vote for {from}, which has another initial state: unless most \
+                         founders have the same one, start over with new directories"
+                    ));
+                }
+                Ok(Envelope::Raft(message) | Envelope::Campaign { request: message, .. }) => {
+                    if message.from_id == from {
+                        messages.push(message);
+                    }
+                }
+                Ok(envelope) => self.handle_call(from, envelope, &mut output),
+                Err(what) => logger.warn(&format!("ignores {what} from {from}")),
+            }
+        }
+        self.flush(output);
+        messages
+    }
+
+    pub(super) fn take_hints(&mut self) -> Vec<Hint> {
+        self.messenger.take_hints()
+    }
+
+    /// Sends our own calls to the leader, as far as that is due.
+    pub(super) fn send_calls(&mut self, now: Instant) {
+        let Some(leadership) = self.last_known else { return };
+        let is_holding = self.leader.as_ref().is_some_and(|leader| leader.is_holding(now));
+        let mut output = Output::default();
+        let mut calls = self.shared.calls.lock();
+        match self.standing {
+            Standing::Led => {
+                // Only a write that finds the queue empty wakes this thread. So while we could not
+                // propose them anyway, it is cheaper to leave them there.
+                if !is_holding {
+                    calls.writes.send(leadership, now, &mut output);
+                }
+                calls.reads.send(leadership, now, &mut output);
+                calls.changes.send(leadership, now, &mut output);
+            }
+            Standing::Leaderless => {}
+            // A replica that has asked for its own removal still wants the answer.
+            Standing::Outside => calls.changes.send(leadership, now, &mut output),
+        }
+        drop(calls);
+        self.flush(output);
+    }
+
+    /// Sends envelopes, and wakes callers. An envelope for ourselves is handled on the spot.
+    pub(super) fn flush(&mut self, mut output: Output) {
+        let id = self.shared.replica.id;
+        while !output.envelopes.is_empty() {
+            for (to, envelope) in take(&mut output.envelopes) {
+                if to == id {
+                    self.handle_call(id, envelope, &mut output);
+                } else if let Ok(packet) = pack(envelope, &self.shared.replica.logger) {
+                    // Calls cope with lost envelopes.
+                    let _ = self.messenger.send_packet(to, packet);
+                }
+            }
+        }
+    }
+
+    /// Handles an envelope that is about a call.
+    fn handle_call(&mut self, from: ReplicaID, envelope: Envelope, output: &mut Output) {
+        let calls = &self.shared.calls;
+        match envelope {
+            Envelope::Raft(_) | Envelope::Campaign { .. } => {}
+            Envelope::Forward(forward) => {
+                if let Some(leader) = &mut self.leader {
+                    leader.proposals.on_forward(from, forward, output);
+                }
+            }
+            Envelope::Gap(gap) => calls.lock().writes.on_gap(gap, output),
+            Envelope::Question(question) => self.confirm(Unconfirmed::Question { from, question }),
+            Envelope::ReadIndex { question, index } => {
+                calls.lock().reads.on_read_index(question, index, &mut output.wakers);
+            }
+            Envelope::Change { id, term, change } => {
+                let asked = Asked { caller: from, id, change };
+                self.confirm(Unconfirmed::Change { term, asked });
+            }
+            Envelope::Changed { id, result } => {
+                calls.lock().changes.on_result(id, result, Instant::now(), &mut output.wakers);
+            }
+        }
+    }
+
+    fn confirm(&mut self, unconfirmed: Unconfirmed) {
+        let has_room = self.to_confirm.len() + self.confirming.len() < MAX_UNCONFIRMED;
+        if self.leader.is_some() && has_room {
+            self.to_confirm.push_back(unconfirmed);
+        }
+    }
+
+    /// Returns how many reads the core should begin.
+    pub(super) fn begin_confirmations(&mut self) -> usize {
+        let count = self.to_confirm.len();
+        self.confirming.append(&mut self.to_confirm);
+        count
+    }
+
+    /// The core has answered the oldest of those reads, and we have applied the log up to
+    /// `applied`.
+    pub(super) fn end_confirmation(&mut self, answer: ReadState, applied: Index) {
+        let Some(oldest) = self.confirming.pop_front() else { return };
+        if answer == ReadState::Abandoned {
+            return;
+        }
+        match oldest {
+            Unconfirmed::Question { from, question } => {
+                let mut output = Output::default();
+                output.send(from, Envelope::ReadIndex { question, index: applied });
+                self.flush(output);
+            }
+            Unconfirmed::Change { term, asked } => {
+                if let Some(leader) = &mut self.leader
+                    && leader.term() == term
+                {
+                    leader.steps.on_asked(asked);
+                }
+            }
+        }
+    }
+
+    /// If we lead, makes sure that the core comes back for our proposals and reads.
+    pub(super) fn schedule_work(&mut self, now: Instant) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.schedule_offer(&self.shared, now);
+        if !self.to_confirm.is_empty() {
+            self.shared.wake_for_calls();
+        }
+    }
+}
+
+fn pack(envelope: Envelope, logger: &Logger) -> Result<Packet, Dropped> {
+    envelope.into_packet().map_err(|error| {
+        logger.warn(&format!("cannot encode a packet: {error}"));
+        Dropped
+    })
+}

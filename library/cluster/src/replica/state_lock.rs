@@ -1,0 +1,121 @@
+//! The user's state, which the replica's thread changes and any thread or task may read.
+
+use crate::error::Error;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::mem::take;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+/// How often a writer that waits for readers checks whether to give up. The value is arbitrary.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) struct StateLock<S> {
+    state: RwLock<S>,
+    condition: Mutex<Condition>,
+    /// The tasks that found the state locked. Unlike threads, they must not block on it.
+    waiting_tasks: Mutex<Vec<Waker>>,
+}
+
+/// Users may only read the state while it is `Current`.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Condition {
+    /// The group is not founded yet, or we may have shown a later state before our restart.
+    CatchingUp,
+    Current,
+    /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
+    /// that it can read. The core does not notice, and goes on storing, voting and leading.
+    Outdated(little_raft_codec::Error),
+    /// A change has panicked or was given up, and the replica is stopping.
+    Broken,
+}
+
+impl<S> StateLock<S> {
+    pub(super) fn new(state: S) -> StateLock<S> {
+        StateLock {
+            state: RwLock::new(state),
+            condition: Mutex::new(Condition::CatchingUp),
+            waiting_tasks: Mutex::default(),
+        }
+    }
+
+    pub(super) fn condition(&self) -> Condition {
+        self.condition.lock().clone()
+    }
+
+    pub(super) fn set_condition(&self, condition: Condition) {
+        *self.condition.lock() = condition;
+    }
+
+    /// Locks the state for a user's thread.
+    pub(crate) fn read(&self, deadline: Instant) -> Result<RwLockReadGuard<'_, S>, Error> {
+        let state = self.state.try_read_until(deadline).ok_or(Error::Timeout)?;
+        self.check_current().map(|()| state)
+    }
+
+    /// Locks the state for a user's task, or arranges for the task to try again.
+    pub(crate) fn poll_read(
+        &self, deadline: Instant, waker: &Waker,
+    ) -> Poll<Result<RwLockReadGuard<'_, S>, Error>> {
+        // We lock the list first, so that a writer that is just finishing cannot miss this task.
+        let mut waiting_tasks = self.waiting_tasks.lock();
+        match self.state.try_read() {
+            Some(state) => Poll::Ready(self.check_current().map(|()| state)),
+            None if Instant::now() >= deadline => Poll::Ready(Err(Error::Timeout)),
+            None => {
+                waiting_tasks.push(waker.clone());
+                Poll::Pending
+            }
+        }
+    }
+
+    fn check_current(&self) -> Result<(), Error> {
+        match self.condition() {
+            Condition::CatchingUp => Err(Error::NotCurrent),
+            Condition::Current => Ok(()),
+            Condition::Outdated(reason) => Err(Error::Outdated(reason)),
+            Condition::Broken => Err(Error::Stopped),
+        }
+    }
+
+    /// Lets the waiting tasks try again, or notice their deadline.
+    pub(super) fn wake_tasks(&self) {
+        let tasks = take(&mut *self.waiting_tasks.lock());
+        tasks.into_iter().for_each(Waker::wake);
+    }
+
+    /// Locks the state for the replica's own use, whatever its condition.
+    pub(super) fn inspect(&self) -> RwLockReadGuard<'_, S> {
+        self.state.read()
+    }
+
+    /// Changes the state once the readers are done. Returns `None` if it gave up waiting for them.
+    pub(super) fn change<R>(
+        &self, should_give_up: impl Fn() -> bool, change: impl FnOnce(&mut S) -> R,
+    ) -> Option<R> {
+        let Some(mut state) = self.wait_for_readers(should_give_up) else {
+            self.set_condition(Condition::Broken);
+            return None;
+        };
+        let result =
+            catch_unwind(AssertUnwindSafe(|| change(&mut state))).unwrap_or_else(|panic| {
+                // We still have the lock, so nobody sees what the panic has left behind.
+                self.set_condition(Condition::Broken);
+                resume_unwind(panic)
+            });
+        drop(state);
+        self.wake_tasks();
+        Some(result)
+    }
+
+    fn wait_for_readers(
+        &self, should_give_up: impl Fn() -> bool,
+    ) -> Option<RwLockWriteGuard<'_, S>> {
+        loop {
+            let state = self.state.try_write_for(CHECK_INTERVAL);
+            if state.is_some() || should_give_up() {
+                return state;
+            }
+        }
+    }
+}
