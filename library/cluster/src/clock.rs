@@ -1,8 +1,8 @@
 //! The one thread per process that keeps time for all replicas.
 //!
-//! A replica's own thread can hang on its disk or in the user's code. Its calls must still time
-//! out, and a future has no thread that could notice that, so this thread does it. It must never
-//! block, so it leaves logging to a second thread: the logger may be what a replica is stuck in.
+//! A replica's own thread can get stuck on its disk or in the user's code. Its calls must still
+//! time out, and a future has no thread that could notice that, so this thread does it. It must
+//! never block, so it leaves logging to a second thread: a replica may be stuck in the logger.
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::{Condvar, Mutex, MutexGuard};

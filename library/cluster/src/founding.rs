@@ -46,8 +46,12 @@ pub(crate) enum Phase {
 /// What a transition does to the state.
 pub(crate) enum Effect<'a> {
     Nothing,
+    /// Replaces it with this encoded state.
     Initialize(&'a Bytes),
-    Apply { stream: StreamID, command: &'a Bytes },
+    Apply {
+        stream: StreamID,
+        command: &'a Bytes,
+    },
 }
 
 impl Phase {

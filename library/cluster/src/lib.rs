@@ -1,7 +1,7 @@
 #![doc = include_str!("../README.md")]
 
-// The README defines group, replica, founder and call. Read the modules in this order. A
-// directory's `mod.rs` gives the order of its files.
+// The README defines group, replica, founder and call. "The core" is the package `little_raft`.
+// Read the modules in this order. A directory's `mod.rs` gives the order of its files.
 //
 // 1. `state`, `config` and `error` are what a user provides and gets back.
 // 2. `pending` and `subscription` let a user wait. `logger`, `clock` and `stack` are small tools.

@@ -62,6 +62,7 @@ impl<S: State> Machine<S> {
 
     /// Nominates the state that the user gave us, and returns it as a founder's first snapshot.
     pub(super) fn nominate(&mut self) -> io::Result<Snapshot<SnapshotData>> {
+        // Like any snapshot, this one gets a thread of its own for its temporary copies.
         let encoded = with_large_stack(|| encode(&*self.shared.state.inspect()))?;
         let data = SnapshotData::from_state(encoded.map_err(|error| {
             io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
@@ -81,7 +82,7 @@ impl<S: State> Machine<S> {
             }
             Effect::Apply { stream, command } if self.is_applying() => {
                 let command = self.decode_or_become_outdated(command)?;
-                let outcome = self.change(|state| state.apply(command))?;
+                let outcome = self.modify(|state| state.apply(command))?;
                 Some((stream, outcome))
             }
             Effect::Apply { .. } | Effect::Nothing => None,
@@ -138,7 +139,7 @@ impl<S: State> Machine<S> {
         }
         let Some(new) = self.decode_or_become_outdated(encoded) else { return };
         // Dropping a large state takes a while, so we don't do it under the lock.
-        let _old = self.change(|state| replace(state, new));
+        let _old = self.modify(|state| replace(state, new));
         if let Condition::Outdated(_) = self.shared.state.condition() {
             self.shared.state.set_condition(Condition::CatchingUp);
         }
@@ -161,7 +162,7 @@ impl<S: State> Machine<S> {
 
     /// A reader's closure may call `Handle::stop`, which waits for this thread. To avoid a
     /// deadlock, we stop waiting for readers when we are told to halt.
-    fn change<R>(&self, change: impl FnOnce(&mut S) -> R) -> Option<R> {
-        self.shared.state.change(|| self.shared.replica.should_halt(), change)
+    fn modify<R>(&self, modify: impl FnOnce(&mut S) -> R) -> Option<R> {
+        self.shared.state.modify(|| self.shared.replica.should_halt(), modify)
     }
 }

@@ -95,11 +95,13 @@ impl<S: State> Router<S> {
     }
 
     /// Sends a message from the core.
-    pub(super) fn send_message(&mut self, message: RaftMessage, own: Option<&Nomination>) {
+    pub(super) fn send_message(
+        &mut self, message: RaftMessage, own_nomination: Option<&Nomination>,
+    ) {
         let size_of =
             |entry: &Entry<Transition>| entry.transitions.iter().map(Transition::size).sum();
         self.messenger.send_message(message, size_of, |part| {
-            let envelope = match (&part.body, own) {
+            let envelope = match (&part.body, own_nomination) {
                 (Body::RequestVote { .. }, Some(own)) => {
                     Envelope::Campaign { nomination: own.digest, request: part }
                 }
@@ -110,8 +112,8 @@ impl<S: State> Router<S> {
     }
 
     /// Handles all envelopes that have arrived, and returns the messages for the core.
-    pub(super) fn receive(&mut self, own: Option<&Nomination>) -> Vec<RaftMessage> {
-        let is_rival = |nomination| own.is_some_and(|own| own.digest != nomination);
+    pub(super) fn receive(&mut self, own_nomination: Option<&Nomination>) -> Vec<RaftMessage> {
+        let is_rival = |nomination| own_nomination.is_some_and(|own| own.digest != nomination);
         let mut messages = Vec::new();
         let mut output = Output::default();
         for Received { from, bytes } in self.messenger.receive_packets() {

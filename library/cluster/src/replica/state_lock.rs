@@ -1,4 +1,4 @@
-//! The user's state, which the replica's thread changes and any thread or task may read.
+//! The user's state, which the replica's thread modifies and any thread or task may read.
 
 use crate::error::Error;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -26,7 +26,7 @@ pub(super) enum Condition {
     /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
     /// that it can read. The core does not notice, and goes on storing, voting and leading.
     Outdated(little_raft_codec::Error),
-    /// A change has panicked or was given up, and the replica is stopping.
+    /// `modify` has panicked or given up, and the replica is stopping.
     Broken,
 }
 
@@ -89,16 +89,16 @@ impl<S> StateLock<S> {
         self.state.read()
     }
 
-    /// Changes the state once the readers are done. Returns `None` if it gave up waiting for them.
-    pub(super) fn change<R>(
-        &self, should_give_up: impl Fn() -> bool, change: impl FnOnce(&mut S) -> R,
+    /// Modifies the state once the readers are done. Returns `None` if it gave up waiting for them.
+    pub(super) fn modify<R>(
+        &self, should_give_up: impl Fn() -> bool, modify: impl FnOnce(&mut S) -> R,
     ) -> Option<R> {
         let Some(mut state) = self.wait_for_readers(should_give_up) else {
             self.set_condition(Condition::Broken);
             return None;
         };
         let result =
-            catch_unwind(AssertUnwindSafe(|| change(&mut state))).unwrap_or_else(|panic| {
+            catch_unwind(AssertUnwindSafe(|| modify(&mut state))).unwrap_or_else(|panic| {
                 // We still have the lock, so nobody sees what the panic has left behind.
                 self.set_condition(Condition::Broken);
                 resume_unwind(panic)

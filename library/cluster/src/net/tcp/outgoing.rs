@@ -182,11 +182,14 @@ impl Dialer {
 }
 
 fn dial(address: &str) -> io::Result<TcpStream> {
-    let mut socket = Err(io::Error::other("the host name does not resolve to any address"));
+    let mut last_error = io::Error::other("the host name does not resolve to any address");
     for address in address.to_socket_addrs()? {
-        socket = socket.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
+        match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last_error = error,
+        }
     }
-    socket
+    Err(last_error)
 }
 
 /// Writes to one connection.
