@@ -23,7 +23,8 @@ pub(crate) struct Budget {
     pub(crate) queries: Share,
     /// Parked queries, until they are answered.
     pub(crate) parked: Share,
-    /// Unsent replies, plus the expected size of the results of commands that we have admitted.
+    /// The large results that we expect from commands that we have admitted. Unsent replies share
+    /// this limit, but `Outbox` counts them, so they are not part of `used`.
     pub(crate) replies: Share,
     /// On a follower, entries that have not been applied yet. On the leader, commands that peers
     /// have forwarded.

@@ -726,10 +726,10 @@ impl<T: Clone> Session<T> {
             self.lineage.clone_from(&info.lineage);
         }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
-        // A new term may bring a leader, but a mere sign of life does not help. Once our oldest
-        // command was turned away, all that we sent after it will be too. A node that throttles us
-        // would work through those one by one before it read the oldest again, while a new
-        // connection skips them.
+        // Only a new term gives a failing node another chance, because it may bring a leader. A
+        // node that throttles us sends handshakes too, and those must not keep us here. Once it has
+        // turned our oldest command away, it has to read and turn away all the later ones before it
+        // gets to the one that we resent. A new connection skips that backlog.
         if info.term != self.term {
             self.failing_since = None;
         }

@@ -1,10 +1,11 @@
 //! Notices when the event loop is stuck.
 //!
 //! The loop publishes the status, so it cannot report that about itself. And it does run code that
-//! is not ours: a logger, a metrics recorder, `on_status` and a transport. If one of those blocked,
-//! the last status would stand for good, and probes would keep finding a healthy leader. So another
-//! thread asks the loop for a sign of life, and overrules the status for as long as none comes.
-//! That thread must not log, because the logger may be the very thing that blocks.
+//! is not ours: a logger, a metrics recorder, `on_status`, a transport and the decoding of
+//! arguments. If one of those blocked, the last status would stand for good, and probes would keep
+//! finding a healthy leader. So another thread asks the loop for a sign of life, and overrules the
+//! status for as long as none comes. That thread must not log, because the logger may be the very
+//! thing that blocks.
 
 use super::event_loop::{Inputs, Published};
 use super::observed::Observed;

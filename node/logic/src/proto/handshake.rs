@@ -66,7 +66,9 @@ pub(crate) struct PeerInfo {
     /// The last of these is the running process. The others are the earlier starts of its data
     /// directory that its peers may be looking for. See `server/members/identity.rs`.
     pub(crate) incarnations: BTreeSet<Incarnation>,
-    /// The members, according to the latest roster in the node's log.
+    /// The members of every membership from the node's commit index on, as its latest roster
+    /// describes them. A removed member stays here until the node knows that the removal is
+    /// committed.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
     /// Where the node's log ends. This is `None` until that is durable, and also while the node has
     /// a leader, so that writes don't change the handshake.

@@ -212,9 +212,10 @@ pub enum Command<'a> {
     Compare,
     /// A quorum reported this digest for an earlier marker. A node that had a different one stops.
     Confirm(Digest),
-    /// Stands in for a call that the leader's program cannot decode. The leader cannot simply
-    /// refuse the call, because an earlier leader with a different program may already have
-    /// proposed it. By going through the log, the client gets the stored result if there is one.
+    /// Stands in for a call that the leader's program cannot decode, or whose method too many nodes
+    /// lack after a rollback. The leader cannot simply refuse the call, because an earlier leader
+    /// with a different program may already have proposed it. By going through the log, the client
+    /// gets the stored result if there is one.
     Refuse {
         /// The call, without its method and arguments.
         #[serde(borrow)]

@@ -169,6 +169,7 @@ impl Server {
     pub(super) fn continue_in_place(&mut self, identity: Identity, entry: Option<&NodeEntry>) {
         let log = in_place::log_from(&self.raft, 0, entry);
         let mut update = in_place::log_from(&self.raft, self.raft.log.durable + 1, entry);
+        // The WAL already has the log's snapshot, unless the core has yet to hand it over.
         update.snapshot =
             if self.raft.has_new_snapshot { self.raft.log.snapshot.clone() } else { None };
         self.begin_founding(identity, log, update);

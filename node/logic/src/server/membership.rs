@@ -209,7 +209,9 @@ impl Server {
             return;
         }
         let mut notice = bootstrap::waiting_for(&self.config, &self.peers);
-        // Each of our own attempts would fail, and lower the flag of the operator's attempt.
+        // If a node needs a backup, we must not try to found an empty cluster. Each attempt would
+        // be refused, and would clear the `is_bootstrapping` flag that the operator's `bootstrap
+        // --from` has raised (see `bootstrap`).
         if self.config.founds_by_itself() && !bootstrap::awaits_backup(&self.config, &self.peers) {
             let request = BootstrapRequest::new(self.random.random());
             match self.found_cluster(&request) {

@@ -330,7 +330,9 @@ impl Server {
         let max_skew = self.config.timeouts.max_clock_skew;
         let time_ahead =
             if self.leads() { self.clock.ahead(self.now, raft, max_skew) } else { None };
-        // Clients never go back from a successor, so we only name ours once it is sure to last.
+        // A client that has seen a cluster refuses its predecessors from then on, and a bootstrap
+        // in place may never get a quorum. So we name no cluster until we know that the founding
+        // entry of ours is committed.
         let mut lineage = Lineage::default();
         if !self.has_predecessors_state() {
             lineage = self.metadata.identity().lineage();

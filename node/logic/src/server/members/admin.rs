@@ -53,7 +53,7 @@ pub(crate) fn check_address(address: &str) -> Result<(), Incomplete> {
 /// Warns about whatever holds up a promotion or an auto-join, since no client hears of it.
 #[derive(Debug, Default)]
 pub(crate) struct Obstacles {
-    /// The last tick at which there was none.
+    /// The last tick at which we were the leader and had no obstacle.
     unobstructed_at: Duration,
     warning: Warning,
 }

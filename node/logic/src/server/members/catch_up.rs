@@ -15,8 +15,8 @@ use little_raft::{Body, Index, ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A follower that is at most this many entries behind always counts as caught up, even on an idle
-/// cluster. The value is arbitrary.
+/// However idle the cluster is, the core lets a follower lack this many entries and still count as
+/// caught up. The value is arbitrary.
 pub(crate) const MIN_LAG: usize = 64;
 
 #[derive(Debug)]

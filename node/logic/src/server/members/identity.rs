@@ -69,7 +69,7 @@ pub struct Stored {
     pub commit: LogId,
     /// Where the latest checkpoint of a durable state ends.
     pub checkpoint: Position,
-    /// The names of the snapshots on the disk, including partially stored ones.
+    /// The names of the snapshots and archive segments on the disk, including partial downloads.
     pub files: BTreeSet<String>,
     /// The call that was running when the previous process died, if any.
     pub crashed_in: Option<CallSite>,
@@ -215,6 +215,7 @@ impl MetadataKeeper {
         }
     }
 
+    /// Our identity as it is on the disk. After a `join`, this lags until the write is durable.
     pub(crate) fn identity(&self) -> &Identity {
         &self.durable.identity
     }

@@ -54,8 +54,8 @@ pub(crate) fn choose_founder(listed: &Listed, peers: &Peers) -> Result<NodeID, I
         };
         let is_voter = membership.all_voters().into_iter().any(is_own);
         // If a removal or a demotion was interrupted, the only log that can win may be that of a
-        // former voter (thesis §4.2.2). It can found the cluster as an outgoing voter, unless there
-        // are others.
+        // former voter (thesis §4.2.2). `founding_entry` makes such a founder the only outgoing
+        // voter, so that it can campaign. That only works if the membership is not already joint.
         let may_campaign = is_voter
             || (membership.outgoing.is_empty() && candidate.members.keys().copied().any(is_own));
         if may_campaign && would_win(candidate, directory) {

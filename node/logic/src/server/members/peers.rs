@@ -1,8 +1,9 @@
 //! The connections between this node and its peers.
 //!
-//! Each node dials each peer, and takes messages only from connections that it has dialed itself.
-//! So a replica is whichever process answers at its address, and a clone that runs elsewhere is
-//! never heard. That makes two connections for each pair of nodes, and one [`Route`] at each end:
+//! Each node dials each peer, and only takes Raft messages from connections that it has dialed
+//! itself. So a replica is whichever process answers at its address, and a clone that runs
+//! elsewhere is never heard. That makes two connections for each pair of nodes, and one [`Route`]
+//! at each end:
 //!
 //! ```text
 //!   node 1                                       node 2
@@ -90,7 +91,8 @@ struct Route {
     address: String,
     /// The connection that this node has dialed. The replica's messages arrive through it.
     receive: ConnectionID,
-    /// The connection that the same incarnation has dialed to us. We send our messages over it.
+    /// The connection that the same incarnation has dialed to us. We send our messages and requests
+    /// over it, so this is also where the replies to those requests arrive.
     send: Option<ConnectionID>,
 }
 

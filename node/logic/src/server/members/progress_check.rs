@@ -42,7 +42,7 @@ impl ProgressCheck {
         &self.passed
     }
 
-    /// Makes all other replicas pass the check again.
+    /// Forgets that a replica has passed, unless `keeps` returns true for it.
     pub(crate) fn retain(&mut self, keeps: impl Fn(ReplicaID) -> bool) {
         self.passed.retain(|replica| keeps(*replica));
     }
