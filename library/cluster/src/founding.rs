@@ -5,13 +5,16 @@
 //! founder must not make the group start empty. So a founder's state is only a *nomination*:
 //!
 //! 1. Each founder stores its nomination as its first snapshot, which has term 0.
-//! 2. Founders with different nominations don't vote for each other. So a leader's nomination is
-//!    that of a majority.
-//! 3. The leader appends its nomination to the log, before any command. The first one in the log
+//! 2. A candidate sends the digest of its nomination, and founders that have another one don't vote
+//!    for it. So the first leader's nomination is that of a majority. We call it the *winner*.
+//! 3. Each leader appends the winner to the log, before any command. The first one to be committed
 //!    becomes the state of all replicas, and with that the group is *founded*.
 //!
-//! After a restart, an outvoted founder may not know yet that the group is founded. So that it can
-//! still vote, it adopts any nomination that it finds in its log.
+//! A candidate that has seen the winner sends no digest, so anybody may vote for it. That is safe,
+//! because it will append the winner and not its own nomination. It is also necessary: after a
+//! crash, the survivors may not know that the group is founded, and their digests can differ,
+//! because one was outvoted or runs a newer program. Raft only elects a candidate that has all
+//! committed entries (§5.4.1), so digests never keep a founded group from electing a leader.
 
 use crate::entries::{StreamID, Transition};
 use bytes::Bytes;
@@ -25,7 +28,7 @@ pub(crate) struct Nomination {
 }
 
 /// The hash by which we compare states. Their bytes would not do, because two equal `HashMap`s are
-/// encoded in different orders.
+/// encoded in different orders. It ignores the order of lists, which serde cannot tell from sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Digest(u64);
 
@@ -36,47 +39,91 @@ impl Digest {
     }
 }
 
-/// Whether the group is founded at some point of its log.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
-    Founding,
-    Founded,
+/// What a replica knows about the first state of its group.
+#[derive(Default)]
+pub(crate) struct Founding {
+    /// Once this is set, we drop the other two.
+    is_founded: bool,
+    /// The state in our first snapshot. A replica that joins gets that snapshot from the leader.
+    nomination: Option<Nomination>,
+    winner: Option<Bytes>,
 }
 
 /// What a transition does to the state.
 pub(crate) enum Effect<'a> {
     Nothing,
-    /// Replaces it with this encoded state.
-    Initialize(&'a Bytes),
+    /// Replaces it with this encoded state, and ends our nomination.
+    Initialize {
+        winner: &'a Bytes,
+        nomination: Option<Nomination>,
+    },
     Apply {
         stream: StreamID,
         command: &'a Bytes,
     },
 }
 
-impl Phase {
-    pub(crate) fn at<D>(snapshot: &Snapshot<D>) -> Phase {
-        if snapshot.last_included_term == 0 { Phase::Founding } else { Phase::Founded }
+pub(crate) fn is_nomination<D>(snapshot: &Snapshot<D>) -> bool {
+    snapshot.last_included_term == 0
+}
+
+impl Founding {
+    pub(crate) const FOUNDED: Founding =
+        Founding { is_founded: true, nomination: None, winner: None };
+
+    pub(crate) fn is_founded(&self) -> bool {
+        self.is_founded
     }
 
-    /// Moves past the next transition of the log.
+    pub(crate) fn has_nomination(&self) -> bool {
+        self.nomination.is_some()
+    }
+
+    pub(crate) fn nominate(&mut self, nomination: Nomination) {
+        self.nomination = Some(nomination);
+    }
+
+    /// The digest that we have to send when we ask for votes, if any.
+    pub(crate) fn campaign_digest(&self) -> Option<Digest> {
+        let own = self.nomination.as_ref()?;
+        self.winner.is_none().then_some(own.digest)
+    }
+
+    pub(crate) fn may_vote_for(&self, digest: Digest) -> bool {
+        self.nomination.as_ref().is_none_or(|own| own.digest == digest)
+    }
+
+    /// Returns the state that we have to append as the new leader, unless the group is founded.
+    pub(crate) fn on_elected(&mut self) -> Option<Bytes> {
+        if self.winner.is_none() {
+            self.winner = self.nomination.as_ref().map(|own| own.encoded.clone());
+        }
+        self.winner.clone()
+    }
+
+    /// Call this with the stored entries at a start, and with all that a leader sends. They need
+    /// not be committed, because a leader never appends any state but the winner.
+    pub(crate) fn look_for_winner(&mut self, entries: &[Entry<Transition>]) {
+        if self.is_founded || self.winner.is_some() {
+            return;
+        }
+        let mut transitions = entries.iter().flat_map(|entry| entry.transitions.iter());
+        self.winner = transitions.find_map(|transition| match transition {
+            Transition::InitialState(state) => Some(state.clone()),
+            _ => None,
+        });
+    }
+
+    /// Moves past the next committed transition.
     pub(crate) fn advance<'a>(&mut self, transition: &'a Transition) -> Effect<'a> {
         match transition {
-            Transition::InitialState(state) if *self == Phase::Founding => {
-                *self = Phase::Founded;
-                Effect::Initialize(state)
+            Transition::InitialState(winner) if !self.is_founded => {
+                let nomination = self.nomination.take();
+                *self = Founding::FOUNDED;
+                Effect::Initialize { winner, nomination }
             }
             Transition::InitialState(_) | Transition::Noop => Effect::Nothing,
             Transition::Command { stream, command } => Effect::Apply { stream: *stream, command },
         }
     }
-}
-
-/// The first nomination that a leader has appended to these entries.
-pub(crate) fn initial_state_in(entries: &[Entry<Transition>]) -> Option<&Bytes> {
-    let mut transitions = entries.iter().flat_map(|entry| entry.transitions.iter());
-    transitions.find_map(|transition| match transition {
-        Transition::InitialState(state) => Some(state),
-        _ => None,
-    })
 }

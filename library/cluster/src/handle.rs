@@ -133,7 +133,8 @@ impl<S: State> Handle<S> {
     ///
     /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter
     /// than an election timeout. The replica cannot apply anything meanwhile, and that holds up its
-    /// heartbeats.
+    /// heartbeats. If a command is being applied when `read` is due, we wait for it for up to
+    /// another [`Config::call_timeout`].
     ///
     /// # Errors
     /// A read is always safe to repeat.

@@ -92,8 +92,9 @@ impl SnapshotData {
         Ok(())
     }
 
-    /// Returns the encoded state, so that the replica can load it.
-    pub(crate) fn take_state(&self) -> Bytes {
+    /// Returns the encoded state, so that the replica can load it. If the bytes have a file, we
+    /// stop keeping them in memory, and this must not be called again.
+    pub(crate) fn state_to_load(&self) -> Bytes {
         let mut location = self.location.lock();
         let bytes = match location.clone() {
             Location::Memory(bytes) => bytes,

@@ -30,7 +30,7 @@ pub(crate) enum Envelope {
     Change { id: ChangeID, term: Term, change: Change },
     /// The leader's answer to a `Change`, once there is nothing more that it can do.
     Changed { id: ChangeID, result: Result<(), ChangeError> },
-    /// The core's request for a vote, from a founder that still has a nomination.
+    /// The core's request for a vote, from a founder that has not seen the winning nomination.
     Campaign { nomination: Digest, request: RaftMessage },
 }
 
@@ -132,6 +132,7 @@ impl Envelope {
     }
 
     fn snapshot_data(&mut self) -> Option<&mut SnapshotData> {
+        // Only a faulty peer puts a snapshot into a `Campaign`, but it must be verified even then.
         let (Envelope::Raft(message) | Envelope::Campaign { request: message, .. }) = self else {
             return None;
         };

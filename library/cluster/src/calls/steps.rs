@@ -170,7 +170,8 @@ fn step_to_members(
         return Step::Finish(Ok(()));
     }
     // A leader that removed itself would leave the group without one for an election timeout. So we
-    // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2).
+    // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2). If that has
+    // failed, or no voter stays, we remove ourselves after all.
     let removes_us = status.leader.is_some_and(|us| !wanted.voters.contains(&us));
     let staying = &wanted.voters & &status.membership.voters;
     let successors = peers.iter().filter(|(id, _)| staying.contains(id));

@@ -94,18 +94,18 @@ impl<O> Writes<O> {
 
     /// Sends the leader as many of the waiting commands as we may.
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
-        if leadership.term < self.applied_term {
+        let is_deposed = leadership.term < self.applied_term;
+        if is_deposed {
             return;
         }
-        if self.stream.as_ref().is_none_or(|old| old.can_give_way_to(leadership)) {
-            self.stream = Some(Stream::new(leadership));
-        }
-        if let Some(stream) = &mut self.stream
-            && stream.leadership == leadership
-        {
-            stream.send_new(&mut self.waiting, now, output);
-            stream.probe_if_idle(now, self.probe_interval, output);
-        }
+        let stream = match &mut self.stream {
+            Some(current) if current.leadership == leadership => current,
+            // The stream to an earlier leader has to be settled first.
+            Some(earlier) if !earlier.unsettled.writes.is_empty() => return,
+            _ => self.stream.insert(Stream::new(leadership)),
+        };
+        stream.send_new(&mut self.waiting, now, output);
+        stream.probe_if_idle(now, self.probe_interval, output);
     }
 
     /// Sends a stream again from the gap on. One lost `Forward` makes the leader report a gap
@@ -184,10 +184,6 @@ impl<O> Stream<O> {
             attempt: 0,
             idle_since: None,
         }
-    }
-
-    fn can_give_way_to(&self, leadership: Leadership) -> bool {
-        self.leadership != leadership && self.unsettled.writes.is_empty()
     }
 
     /// Takes as many commands from `waiting` as there is room for, and sends them.

@@ -5,7 +5,7 @@ use super::directory::Directory;
 use super::format::strip_format_line;
 use super::snapshots::SnapshotFiles;
 use crate::entries::{Transition, last_entry};
-use crate::founding::{Effect, Phase};
+use crate::founding::{Effect, Founding, is_nomination};
 use crate::snapshot_data::{SnapshotData, write_with_checksum};
 use crate::stack::with_large_stack;
 use crate::state::State;
@@ -70,7 +70,7 @@ pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
             format!("{path} is damaged, or is no backup that this release knows: use another one");
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     };
-    with_large_stack(|| decode(&data.take_state(), S::UNCHECKED_FIELDS, path))?
+    with_large_stack(|| decode(&data.state_to_load(), S::UNCHECKED_FIELDS, path))?
 }
 
 /// What [`recover`] has found in a data directory.
@@ -126,13 +126,14 @@ pub fn recover<S: State>(dir: impl AsRef<Path>, group: &str) -> io::Result<Recov
 fn apply_log<S: State>(
     snapshot: &Snapshot<SnapshotData>, log: &LogUpdate<Transition, ()>, dir: &Path,
 ) -> io::Result<S> {
-    let mut state: S = decode(&snapshot.data.take_state(), S::UNCHECKED_FIELDS, dir)?;
-    let mut phase = Phase::at(snapshot);
+    let mut state: S = decode(&snapshot.data.state_to_load(), S::UNCHECKED_FIELDS, dir)?;
+    let mut founding =
+        if is_nomination(snapshot) { Founding::default() } else { Founding::FOUNDED };
     let entries = log.entries.iter().skip(snapshot.last_included_index - log.base.index);
     for transition in entries.flat_map(|entry| entry.transitions.iter()) {
-        match phase.advance(transition) {
+        match founding.advance(transition) {
             Effect::Nothing => {}
-            Effect::Initialize(initial) => state = decode(initial, S::UNCHECKED_FIELDS, dir)?,
+            Effect::Initialize { winner, .. } => state = decode(winner, S::UNCHECKED_FIELDS, dir)?,
             Effect::Apply { command, .. } => {
                 state.apply(decode(command, S::UNCHECKED_FIELDS, dir)?);
             }

@@ -72,9 +72,12 @@ impl Messenger {
     fn leave_out_entries_after_gap<T, D>(&mut self, message: &mut Message<T, D>) {
         let last = last_entry_in(message);
         let Body::Append { prev, entries, .. } = &mut message.body else { return };
-        if self.missed.get(&message.to_id) != Some(prev) {
+        let continues_after_gap = self.missed.get(&message.to_id) == Some(prev);
+        if !continues_after_gap {
+            // Either there is no gap, or the core has gone back to fill it.
             self.missed.remove(&message.to_id);
         } else if let Some(last) = last {
+            // The core counts these entries as sent, so its next message continues after `last`.
             entries.clear();
             self.missed.insert(message.to_id, last);
         }

@@ -84,6 +84,7 @@ impl StatusBoard {
                 deadline.checked_duration_since(Instant::now()).ok_or(Error::Timeout)?;
             // The status also changes if the replica gets stuck, which nobody signals.
             let timeout = time_left.min(board.election_timeout);
+            // If an update came while `condition` ran, we have missed its signal.
             if board.updated_at == checked_update {
                 self.changed.wait_for(&mut board, timeout);
             }

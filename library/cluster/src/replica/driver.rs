@@ -15,7 +15,7 @@ use crate::disk::applied::AppliedNote;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::{StreamID, Transition, contains};
 use crate::error::Error;
-use crate::founding::initial_state_in;
+use crate::founding::is_nomination;
 use crate::net::messenger::Messenger;
 use crate::snapshot_data::SnapshotData;
 use crate::state::State;
@@ -65,9 +65,8 @@ impl<S: State> Driver<S> {
     ) {
         let Some(snapshot) = &stored.snapshot else { return };
         self.set_snapshot(snapshot.clone());
-        if let Some(state) = initial_state_in(&stored.entries) {
-            self.machine.adopt(state);
-        }
+        self.machine.founding.look_for_winner(&stored.entries);
+        // `committed` comes from the note, which may be lost, or older than the start of the log.
         if !contains(stored, committed) {
             return;
         }
@@ -126,11 +125,11 @@ impl<S: State> Driver<S> {
 
 impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
     fn send_message(&mut self, _to_id: ReplicaID, message: RaftMessage) {
-        self.router.send_message(message, self.machine.nomination());
+        self.router.send_message(message, &self.machine.founding);
     }
 
     fn receive_messages(&mut self) -> Vec<RaftMessage> {
-        let messages = self.router.receive(self.machine.nomination());
+        let messages = self.router.receive(&mut self.machine.founding);
         self.router.schedule_work(Instant::now());
         messages
     }
@@ -149,7 +148,7 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
     fn register_status(&mut self, status: Status) {
         let now = Instant::now();
         let mut answers = Output::default();
-        self.router.on_status(&status, self.machine.nomination());
+        self.router.on_status(&status, &mut self.machine.founding);
         if let Some(leader) = &mut self.router.leader {
             leader.pacer.on_persisted(now);
             leader.steps.on_status(&status, &mut answers);
@@ -240,7 +239,7 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
     fn set_snapshot(&mut self, snapshot: Snapshot<SnapshotData>) {
         let LogId { term, index } = snapshot.last();
         // A nomination, or the snapshot that we start from, is not worth a line.
-        if term > 0 && self.router.has_known_a_leader() {
+        if !is_nomination(&snapshot) && self.router.has_known_a_leader() {
             let name = self.shared.replica.logger.name();
             log::info!("{name} installed a snapshot up to index {index}");
         }

@@ -5,8 +5,8 @@ use super::shared::Shared;
 use crate::calls::proposals::Proposals;
 use crate::calls::steps::Steps;
 use crate::entries::Transition;
-use crate::founding::Nomination;
 use crate::state::State;
+use bytes::Bytes;
 use little_raft::Term;
 use std::time::Instant;
 
@@ -19,10 +19,10 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(term: Term, nomination: Option<&Nomination>) -> Leader {
+    pub(super) fn new(term: Term, initial_state: Option<Bytes>) -> Leader {
         let mut proposals = Proposals::new(term);
-        if let Some(nomination) = nomination {
-            proposals.push(Transition::InitialState(nomination.encoded.clone()));
+        if let Some(state) = initial_state {
+            proposals.push(Transition::InitialState(state));
         }
         Leader { proposals, steps: Steps::default(), pacer: Pacer::default(), alarm: None }
     }
@@ -49,6 +49,7 @@ impl Leader {
     /// Makes sure that the core asks for our next offer as soon as the pacer allows one.
     pub(super) fn schedule_offer<S: State>(&mut self, shared: &Shared<S>, now: Instant) {
         let has_proposals = !self.proposals.is_empty();
+        // During a hold, our own writes stay in their queue, and only become proposals at its end.
         let has_own_writes = || shared.calls.lock().writes.has_waiting();
         match self.pacer.holds_until(now) {
             None if has_proposals => shared.wake_for_calls(),

@@ -4,7 +4,7 @@ use super::shared::Shared;
 use super::state_lock::Condition;
 use crate::entries::{StreamID, Transition};
 use crate::error::Error;
-use crate::founding::{Digest, Effect, Nomination, Phase};
+use crate::founding::{Digest, Effect, Founding, Nomination, is_nomination};
 use crate::snapshot_data::SnapshotData;
 use crate::stack::with_large_stack;
 use crate::state::State;
@@ -25,10 +25,7 @@ pub(super) struct Machine<S: State> {
     /// The last entry of our log at the start. We cannot have shown anything later, so we have
     /// caught up once we have applied this entry, or one of a later term.
     last_at_start: LogId,
-    phase: Phase,
-    /// Set from our first snapshot until the group is founded. A replica that joins gets that
-    /// snapshot from the leader.
-    nomination: Option<Nomination>,
+    pub(super) founding: Founding,
 }
 
 impl<S: State> Machine<S> {
@@ -38,17 +35,12 @@ impl<S: State> Machine<S> {
             applied: LogId::default(),
             is_in_entry: false,
             last_at_start,
-            phase: Phase::Founding,
-            nomination: None,
+            founding: Founding::default(),
         }
     }
 
     pub(super) fn applied(&self) -> LogId {
         self.applied
-    }
-
-    pub(super) fn nomination(&self) -> Option<&Nomination> {
-        self.nomination.as_ref()
     }
 
     fn is_applying(&self) -> bool {
@@ -57,7 +49,7 @@ impl<S: State> Machine<S> {
 
     /// Whether the state is exactly the group's at [`applied`](Self::applied).
     pub(super) fn can_snapshot(&self) -> bool {
-        self.phase == Phase::Founded && self.is_applying() && !self.is_in_entry
+        self.founding.is_founded() && self.is_applying() && !self.is_in_entry
     }
 
     /// Nominates the state that the user gave us, and returns it as a founder's first snapshot.
@@ -67,17 +59,16 @@ impl<S: State> Machine<S> {
         let data = SnapshotData::from_state(encoded.map_err(|error| {
             io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
         })?);
-        self.nomination = Some(self.nomination_for(data.take_state()));
+        self.nominate_loaded(data.state_to_load());
         Ok(Snapshot { last_included_index: 0, last_included_term: 0, data })
     }
 
     /// If this applies a command, returns the stream that it came from and its outcome.
     pub(super) fn apply(&mut self, transition: &Transition) -> Option<(StreamID, S::Outcome)> {
         self.is_in_entry = true;
-        match self.phase.advance(transition) {
-            Effect::Initialize(encoded) => {
-                self.adopt(encoded);
-                self.nomination = None;
+        match self.founding.advance(transition) {
+            Effect::Initialize { winner, nomination } => {
+                self.initialize(winner, nomination);
                 None
             }
             Effect::Apply { stream, command } if self.is_applying() => {
@@ -92,51 +83,53 @@ impl<S: State> Machine<S> {
     pub(super) fn finish_entry(&mut self, id: LogId) {
         self.applied = id;
         self.is_in_entry = false;
-        let has_caught_up = self.phase == Phase::Founded && id >= self.last_at_start;
+        let has_caught_up = self.founding.is_founded() && id >= self.last_at_start;
         if has_caught_up && self.shared.state.condition() == Condition::CatchingUp {
             self.shared.state.set_condition(Condition::Current);
         }
     }
 
     pub(super) fn restore(&mut self, snapshot: &Snapshot<SnapshotData>) {
-        let encoded = snapshot.data.take_state();
-        self.load(&encoded);
-        self.phase = Phase::at(snapshot);
-        self.nomination = match self.phase {
-            Phase::Founded => None,
-            Phase::Founding => Some(self.nomination_for(encoded)),
-        };
+        let encoded = snapshot.data.state_to_load();
+        if !is_nomination(snapshot) {
+            self.load(&encoded);
+            self.founding = Founding::FOUNDED;
+        } else if self.founding.has_nomination() {
+            // The core is handing back the snapshot from `nominate`, so we have that state already.
+        } else {
+            self.load(&encoded);
+            self.nominate_loaded(encoded);
+        }
         self.finish_entry(snapshot.last());
     }
 
-    /// Replaces our nomination, if we still have one, with a state that a leader has appended.
-    pub(super) fn adopt(&mut self, encoded: &Bytes) {
-        let Some(own) = self.nomination().filter(|own| own.encoded != encoded) else { return };
-        self.load(encoded);
-        let adopted = self.nomination_for(encoded.clone());
-        if adopted.digest != own.digest {
+    /// `encoded` is our state, or one that we have just failed to load. In that case, its bytes are
+    /// all that we can compare.
+    fn nominate_loaded(&mut self, encoded: Bytes) {
+        let digest = if self.is_applying() { self.digest() } else { Digest::of(&encoded) };
+        self.founding.nominate(Nomination { encoded, digest });
+    }
+
+    fn digest(&self) -> Digest {
+        Digest::of(&*self.shared.state.inspect())
+    }
+
+    /// Replaces our state, which is still our nomination, with the winner.
+    fn initialize(&self, winner: &Bytes, nomination: Option<Nomination>) {
+        if nomination.as_ref().is_some_and(|own| own.encoded == winner) {
+            return;
+        }
+        self.load(winner);
+        if self.is_applying() && nomination.is_some_and(|own| own.digest != self.digest()) {
             self.shared.replica.logger.warn(
                 "was given another initial state than most founders, and has taken theirs: check \
                  that the group has the data that you expect",
             );
         }
-        self.nomination = Some(adopted);
-    }
-
-    /// `encoded` is our state, or one that we have just failed to load. In that case, its bytes are
-    /// all that we can compare.
-    fn nomination_for(&self, encoded: Bytes) -> Nomination {
-        let state = self.shared.state.inspect();
-        let digest = if self.is_applying() { Digest::of(&*state) } else { Digest::of(&encoded) };
-        Nomination { encoded, digest }
     }
 
     /// Replaces the state. If we can read the new one, we are no longer outdated.
     fn load(&self, encoded: &Bytes) {
-        let has_it_already = self.nomination().is_some_and(|own| own.encoded == encoded);
-        if has_it_already {
-            return;
-        }
         let Some(new) = self.decode_or_become_outdated(encoded) else { return };
         // Dropping a large state takes a while, so we don't do it under the lock.
         let _old = self.modify(|state| replace(state, new));

@@ -43,6 +43,8 @@ impl Pacer {
         self.hold_until = Some(retry_at);
     }
 
+    /// Call this for each transition that is applied. Early in a term, some are not our proposals,
+    /// which at worst ends a hold too soon.
     pub(super) fn on_applied(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
         if self.in_flight == 0 {

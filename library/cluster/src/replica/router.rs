@@ -5,7 +5,7 @@ use super::shared::Shared;
 use crate::calls::envelope::{Envelope, Leadership, Output, QuestionID, RaftMessage};
 use crate::calls::steps::Asked;
 use crate::entries::Transition;
-use crate::founding::Nomination;
+use crate::founding::Founding;
 use crate::logger::Logger;
 use crate::net::inbox::Received;
 use crate::net::messenger::{Dropped, Messenger};
@@ -76,7 +76,7 @@ impl<S: State> Router<S> {
     }
 
     /// Takes note of who leads, and begins or ends our own part as the leader.
-    pub(super) fn on_status(&mut self, status: &Status, nomination: Option<&Nomination>) {
+    pub(super) fn on_status(&mut self, status: &Status, founding: &mut Founding) {
         let id = self.shared.replica.id;
         let term = status.term;
         self.standing = match status.leader {
@@ -90,20 +90,18 @@ impl<S: State> Router<S> {
         if status.leader != Some(id) {
             self.leader = None;
         } else if self.leader.as_ref().is_none_or(|leader| leader.term() != term) {
-            self.leader = Some(Leader::new(term, nomination));
+            self.leader = Some(Leader::new(term, founding.on_elected()));
         }
     }
 
     /// Sends a message from the core.
-    pub(super) fn send_message(
-        &mut self, message: RaftMessage, own_nomination: Option<&Nomination>,
-    ) {
+    pub(super) fn send_message(&mut self, message: RaftMessage, founding: &Founding) {
         let size_of =
             |entry: &Entry<Transition>| entry.transitions.iter().map(Transition::size).sum();
         self.messenger.send_message(message, size_of, |part| {
-            let envelope = match (&part.body, own_nomination) {
-                (Body::RequestVote { .. }, Some(own)) => {
-                    Envelope::Campaign { nomination: own.digest, request: part }
+            let envelope = match (&part.body, founding.campaign_digest()) {
+                (Body::RequestVote { .. }, Some(nomination)) => {
+                    Envelope::Campaign { nomination, request: part }
                 }
                 _ => Envelope::Raft(part),
             };
@@ -112,23 +110,26 @@ impl<S: State> Router<S> {
     }
 
     /// Handles all envelopes that have arrived, and returns the messages for the core.
-    pub(super) fn receive(&mut self, own_nomination: Option<&Nomination>) -> Vec<RaftMessage> {
-        let is_rival = |nomination| own_nomination.is_some_and(|own| own.digest != nomination);
+    pub(super) fn receive(&mut self, founding: &mut Founding) -> Vec<RaftMessage> {
         let mut messages = Vec::new();
         let mut output = Output::default();
         for Received { from, bytes } in self.messenger.receive_packets() {
             let logger = &self.shared.replica.logger;
             match Envelope::from_packet(bytes.into()) {
-                Ok(Envelope::Campaign { nomination, .. }) if is_rival(nomination) => {
+                Ok(Envelope::Campaign { nomination, .. }) if !founding.may_vote_for(nomination) => {
                     logger.warn(&format!(
                         "does not vote for {from}, which has another initial state: unless most \
                          founders have the same one, start over with new directories"
                     ));
                 }
                 Ok(Envelope::Raft(message) | Envelope::Campaign { request: message, .. }) => {
-                    if message.from_id == from {
-                        messages.push(message);
+                    if message.from_id != from {
+                        continue;
                     }
+                    if let Body::Append { entries, .. } = &message.body {
+                        founding.look_for_winner(entries);
+                    }
+                    messages.push(message);
                 }
                 Ok(envelope) => self.handle_call(from, envelope, &mut output),
                 Err(what) => logger.warn(&format!("ignores {what} from {from}")),

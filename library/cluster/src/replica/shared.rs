@@ -22,6 +22,7 @@ pub(crate) struct Shared<S: State> {
     pub(crate) calls: Mutex<Calls<S::Outcome>>,
     pub(crate) publisher: Publisher,
     /// How the replica has ended. It is set once it has let go of its network and its storage.
+    /// It has an `Arc` of its own, so that the replica's thread can let go of `Shared` first.
     pub(crate) ending: Arc<OnceLock<io::Result<()>>>,
     /// The two ends of the channel that the core calls `recv_transition`.
     notify_transition: Sender<()>,

@@ -1,10 +1,11 @@
 //! A replica depends on nothing but its disk and its peers.
 
 use crate::support::*;
-use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, State};
+use little_raft::{LogUpdate, Storage};
+use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, SnapshotData, State, Transition};
 use std::collections::HashSet;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -61,6 +62,58 @@ fn a_founder_that_lacks_the_backup_cannot_make_the_group_start_empty() {
     drop((restored, empty, late));
     let quorum = [71, 72].map(|id| start(id, 0, Duration::from_millis(200)));
     assert_eq!(quorum[1].read(|sum| sum.value).wait(), Ok(1000));
+}
+
+/// A storage that cuts a link when it gets the initial state, so that this is never acknowledged.
+struct CutAtFounding {
+    network: ChannelNetwork,
+    from: usize,
+    to: usize,
+}
+
+impl Storage<Transition, SnapshotData> for CutAtFounding {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
+        Ok(None)
+    }
+
+    fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
+        let mut transitions = update.entries.iter().flat_map(|entry| entry.transitions.iter());
+        if transitions.any(|transition| matches!(transition, Transition::InitialState(_))) {
+            self.network.cut(self.from, self.to);
+        }
+        Ok(())
+    }
+}
+
+/// Two founders store the initial state, but neither learns that it is committed. Then one of them
+/// crashes, and the third founder starts with another state.
+fn founding_survives_with(survivor: usize) {
+    let network = ChannelNetwork::default();
+    let start = |from, to, election_timeout| {
+        let mut config = Config::for_tests(3);
+        config.election_timeout_range = (election_timeout, 2 * election_timeout);
+        let storage = CutAtFounding { network: network.clone(), from, to };
+        Handle::start(config, network.endpoint(from), storage, Sum { value: 1000 }).unwrap()
+    };
+    let follower = start(2, 1, Duration::from_millis(300));
+    let leader = start(1, 2, Duration::from_millis(50));
+    wait_until("the initial state", || !network.is_connected(1, 2));
+    let mut replicas = vec![leader, follower];
+    replicas.retain(|replica| replica.id() == survivor);
+    replicas[0].wait_for(|status| status.leader.is_none()).unwrap();
+    let config = Config::for_tests(3);
+    let empty = Handle::start(config, network.endpoint(3), Memory::default(), Sum::default());
+    assert_eq!(empty.unwrap().read(|sum| sum.value).wait(), Ok(1000));
+}
+
+#[test]
+fn an_outvoted_founder_elects_the_first_leader_again() {
+    founding_survives_with(1);
+}
+
+#[test]
+fn an_outvoted_founder_elects_a_follower_that_has_the_initial_state() {
+    founding_survives_with(2);
 }
 
 #[test]

@@ -103,6 +103,20 @@ fn a_field_with_data_is_only_dropped_on_request() {
     assert_eq!(disks.start::<third::Account>(1).read(|account| account.balance).wait(), Ok(9));
 }
 
+#[test]
+fn old_and_new_replicas_elect_a_leader_after_a_power_loss_before_their_first_snapshot() {
+    let mut disks = Disks::new(2, 0);
+    disks.config.snapshot_bytes = usize::MAX;
+    let replicas = [1, 2].map(|id| disks.start::<first::Account>(id));
+    replicas[0].submit(first::Change::Deposit { amount: 7 }).wait().unwrap();
+    drop(replicas);
+    for id in [1, 2] {
+        std::fs::remove_file(disks.dir(id).join("groups/main/applied")).unwrap();
+    }
+    let _old = disks.start::<first::Account>(1);
+    assert_eq!(disks.start::<second::Account>(2).read(|account| account.balance).wait(), Ok(7));
+}
+
 /// Replica 1 runs the second release, and the other two still run the first.
 fn half_upgraded(disks: &Disks) -> (Handle<second::Account>, [Handle<first::Account>; 2]) {
     (disks.start(1), [2, 3].map(|id| disks.start(id)))

@@ -214,7 +214,7 @@ struct Partial {
 
 impl Partial {
     fn new(first: &Piece<'_>) -> Partial {
-        // We are not told the length, but most packets are about one of the sender's writes.
+        // We are not told the length, so if more pieces follow, we make room for a few of them.
         let capacity = if first.is_last { 0 } else { READ_BUFFER_BYTES / 2 };
         Partial { bytes: Vec::with_capacity(capacity), reported_at: Instant::now() }
     }
