@@ -26,7 +26,16 @@ impl Server {
     pub(super) fn handle_command(
         &mut self, origin: Origin, party: Party, frame: Frame<'_>,
     ) -> Result<(), Unhandled> {
-        let (command, previous) = match Command::read(frame.body) {
+        let read = Command::read(frame.body);
+        let call = read.as_ref().ok().and_then(|(command, _)| command.call());
+        // A small call can have a large result, so we budget for the result that we expect.
+        let result_bytes =
+            call.map_or(0, |call| self.shared.limits.result_sizes.expected(call.method));
+        // Admission comes before any reply, because even an error takes memory until it is read.
+        if party == Party::Client {
+            self.admission.admit(origin.connection, Need::Command { result_bytes }, &self.io)?;
+        }
+        let (command, previous) = match read {
             Ok(read @ (Command::Open | Command::Call(_) | Command::KeyedCall { .. }, _)) => read,
             Err(_) => {
                 self.refuse_unreadable(origin);
@@ -34,13 +43,6 @@ impl Server {
             }
             _ => return malformed("a command that only the leader may write"),
         };
-        let call = command.call();
-        // A small call can have a large result, so we budget for the result that we expect.
-        let result_bytes =
-            call.map_or(0, |call| self.shared.limits.result_sizes.expected(call.method));
-        if party == Party::Client {
-            self.admission.admit(origin.connection, Need::Command { result_bytes }, &self.io)?;
-        }
         // We cannot pause a peer's connection as we would a client's. If peers forward more than
         // their share, we tell them to retry instead.
         let is_excess = party == Party::Peer && !self.shared.budget.replication.has_capacity();

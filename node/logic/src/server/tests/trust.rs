@@ -107,3 +107,19 @@ fn a_call_that_cannot_be_valid_never_reaches_the_state() {
     assert_eq!(rig.wait(unreadable).code, Code::Refused);
     assert_eq!(rig.write(1, 1), 1, "a call in the log that it cannot read would stop the node");
 }
+
+#[test]
+fn a_client_that_does_not_read_gets_no_more_replies_whatever_it_sends() {
+    let mut rig = Rig::cluster(1);
+    for kind in [Kind::Command, Kind::Query, Kind::Admin] {
+        let client = rig.connect(1);
+        let unreadable = rig.request(client, kind, &u8::MAX);
+        assert!(rig.reply(unreadable).is_some(), "{kind:?}");
+
+        let connection = rig.far_end(client).unwrap().connection;
+        rig.event(1, Event::Unsent { connection, bytes: 1 << 30 });
+        let unreadable = rig.request(client, kind, &u8::MAX);
+        assert!(rig.reply(unreadable).is_none(), "{kind:?}");
+        rig.close(client);
+    }
+}
