@@ -1,7 +1,7 @@
 //! Runs the core in simulated clusters. The simulator and its invariants are in `little_raft_simulator`.
 //!
 //! ```text
-//! cargo test -p little_raft --test simulated
+//! cargo test -p little_raft --test simulated -- --include-ignored
 //! cargo run --release -p little_raft_simulator -- --seeds 0..10000          many more seeds
 //! cargo run --release -p little_raft_simulator -- --seed 38 --trace         what happens with one seed
 //! cargo run --release -p little_raft_simulator -- --replica                 the same with `Replica`
@@ -13,6 +13,7 @@ use little_raft_simulator::Registers;
 const FIRST: u64 = 1_000_000;
 
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn no_seed_violates_an_invariant() {
     for seed in FIRST..FIRST + 400 {
         Registers::simulate(seed)

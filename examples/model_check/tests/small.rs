@@ -102,6 +102,7 @@ fn two_replicas() {
 }
 
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn transfer_of_the_leadership() {
     let budget = Budget { transfers: 1, ..ONE_TIMEOUT };
     visit_all(cluster(Network::Ordered, budget), 20_777);
@@ -232,6 +233,7 @@ fn outcomes_with_snapshots() {
 /// With five replicas, an entry that its proposer has lost can survive on another replica, and
 /// still be committed (Figure 8).
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn outcomes_after_a_truncation() {
     let budget = Budget { timeouts: 4, proposals: 1, ..ONE_TIMEOUT };
     let model = ClusterModel::new(Bounds { servers: 5, ..real_replicas(Network::Instant, budget) });

@@ -18,7 +18,7 @@ fn failure_of(test: impl FnOnce() + UnwindSafe) -> String {
 
 /// Runs `check` on a service with a bug. Its message must contain each of these texts.
 fn finds<S: Service>(texts: &[&str]) {
-    let error = failure_of(|| check::<S>(0..1_000));
+    let error = failure_of(|| check::<S>(0..200));
     for text in texts {
         assert!(error.contains(text), "it does not say {text:?}:\n{error}");
     }

@@ -120,9 +120,10 @@ fn on_disks_of_their_own() {
     nodes[2].stop().unwrap();
     let old_store = store();
     for _ in 0..4 {
+        // Each write is followed by two entries of the divergence check, which compaction awaits.
+        let before = nodes[0].status().committed;
         write();
-        let committed = nodes[0].status().committed;
-        wait_for("a confirmation", || (nodes[0].status().committed > committed + 1).then_some(()));
+        wait_for("a confirmation", || (nodes[0].status().committed >= before + 3).then_some(()));
     }
     nodes[2] = start(3);
     has_state(&nodes[2]);

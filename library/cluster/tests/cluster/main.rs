@@ -12,5 +12,6 @@ mod restarts;
 mod support;
 mod tcp;
 mod tls;
+mod types;
 mod upgrades;
 mod wire;

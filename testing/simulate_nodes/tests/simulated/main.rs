@@ -65,6 +65,14 @@ fn run_scenario(scenario: Scenario, seed: u64) -> (Coverage, Vec<String>) {
 }
 
 #[test]
+fn all_invariants_hold_with_a_few_seeds() {
+    for seed in 10..40 {
+        run(seed);
+    }
+}
+
+#[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn all_invariants_hold_under_all_kinds_of_faults() {
     let mut total = Coverage::default();
     let mut rules = Rules::listen();
@@ -369,6 +377,7 @@ fn nodes_with_very_unequal_disks_elect_a_leader() {
 }
 
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn the_clusters_of_check_have_all_faults_that_matter() {
     let mut total = Coverage::default();
     for seed in 0..400 {
