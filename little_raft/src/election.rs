@@ -20,6 +20,7 @@
 //! | lease over | either | over    | after an election timeout | candidates that have waited  |
 //!
 //! So an early election needs a quorum that suspects the leader, and one wrong hint does no harm.
+//! Real votes follow the same table, except that an early request is always heard.
 
 use crate::{Body, Hint, LogId, Message, ReplicaID, Role, Term, raft::Raft};
 use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};

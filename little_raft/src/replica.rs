@@ -65,9 +65,10 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     reads: BTreeMap<ReadIndex, Vec<T::TransitionID>>,
     /// How many transitions have been applied since we last called `create_snapshot`.
     since_snapshot: usize,
-    /// The entry that we began to apply most recently. A time slice can end in the middle of it.
+    /// The entry that we began to apply most recently. A time slice can end in the middle of it, and
+    /// if a snapshot arrives then, we must only abandon the rest.
     applying: LogId,
-    /// If it did, how many transitions of that entry have been applied. Otherwise 0.
+    /// How many transitions of a half-applied entry have been applied. 0 between entries.
     applied_in_entry: usize,
 }
 
@@ -199,6 +200,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 let _ = select.ready_deadline(began + wake_at);
             }
             self.raft.now = self.raft.now.max(began.elapsed());
+            // Any entry that is not applied yet may get committed in this iteration.
             if self.raft.now >= slice_ends_at && self.raft.applied < self.raft.log.last().index {
                 slice_ends_at = self.raft.now + slice;
                 alarm = Arc::new(AtomicBool::new(false));

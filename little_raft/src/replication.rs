@@ -8,8 +8,8 @@
 //! share. If that point has already been compacted, we send a snapshot instead (§7).
 //!
 //! A peer is *paused*, and only gets heartbeats, while it waits for a snapshot, or while too many of
-//! the entries before `next` are unacknowledged, as they all are after an election. Its responses to
-//! the heartbeats end the pause.
+//! the entries before `next` are unacknowledged. Its responses to the heartbeats end the pause. A
+//! new leader starts `matched` at 0, so if its log is long, every peer begins paused.
 //!
 //! Every response also echoes the time at which we sent the message. Once a quorum has responded to
 //! messages sent after some moment, we know that nobody had replaced us by that moment, which is
@@ -35,7 +35,7 @@ const SNAPSHOT_HEARTBEATS: u32 = 100;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Takes over as leader, and appends the first entry of the new term. That entry also fills
-    /// `peers`, and the next tick sends it.
+    /// `peers`.
     pub(crate) fn become_leader(&mut self) {
         log::info!("{} is the leader for term {}", self.name, self.term);
         self.leader = Some(self.id);
@@ -211,7 +211,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             peer.snapshot_sent_at = None;
             peer.matched = peer.matched.max(last.index);
         }
-        // We carry on after a success, and go back after a rejection, but never behind `matched`.
+        // After a success we carry on. After a rejection we go back to the peer's `commit`, which
+        // only a corrupt response puts beyond our log. We never go back behind `matched`.
         let prev = if success { peer.next - 1 } else { commit.min(self.log.last().index) };
         peer.next = prev.max(peer.matched) + 1;
         let needs_snapshot = !success && peer.next <= self.log.base.index;

@@ -42,8 +42,8 @@ pub enum Error {
 
 impl Error {
     /// Returns true if the call definitely had no effect and never will, which makes it safe to
-    /// retry. The one exception is [`add_voter`](crate::Handle::add_voter), which may leave a
-    /// learner.
+    /// retry. Only a membership change may have taken a first step: adding a learner, or moving the
+    /// leadership.
     pub fn is_definite(&self) -> bool {
         !matches!(self, Error::OutcomeUnknown | Error::TransferFailed)
     }

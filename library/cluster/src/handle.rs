@@ -157,7 +157,7 @@ impl<S: State> Handle<S> {
     ///
     /// # Errors
     /// [`Error::NotCurrent`] shortly after a start, [`Error::Outdated`], [`Error::Stopped`] if
-    /// `apply` has panicked, and [`Error::Timeout`] if it hangs.
+    /// the replica stopped in the middle of applying, and [`Error::Timeout`] if `apply` hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let state = self.shared.state.read(self.shared.config.deadline())?;
         Ok(read(&state))

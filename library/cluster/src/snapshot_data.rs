@@ -10,8 +10,8 @@
 //!     Memory ─────────────────────────► MemoryAndFile ───────────────────────────► File
 //! ```
 //!
-//! A snapshot that we read at a start begins in the middle, and one that we take ourselves begins
-//! at the end. Without a disk, they all stay in memory.
+//! A snapshot that we read at a start begins in the middle, and one that we take of the running
+//! state begins at the end. Without a disk, they all stay in memory.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -108,7 +108,8 @@ impl SnapshotData {
     }
 }
 
-/// Lets `write_state` write an encoded state, and adds its checksum.
+/// Lets `write_state` write an encoded state, and adds its checksum. It may seek and write again,
+/// so we only hash what is there afterwards.
 pub(crate) fn write_with_checksum<F: Read + Write + Seek>(
     to: &mut F, write_state: impl FnOnce(&mut F) -> io::Result<()>,
 ) -> io::Result<()> {

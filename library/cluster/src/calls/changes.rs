@@ -7,6 +7,7 @@ use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Outpu
 use crate::config::Config;
 use crate::error::Error;
 use crate::pending::{Pending, Promise, Wakers, promise};
+use little_raft::Term;
 use std::time::{Duration, Instant};
 
 /// How many changes may be waiting at one replica, and how many calls for a snapshot. The value is
@@ -23,6 +24,8 @@ pub(crate) struct Changes {
 
 struct Call {
     id: ChangeID,
+    /// The term whose leader we ask under this ID.
+    term: Term,
     change: Change,
     promise: Promise<()>,
     deadline: Instant,
@@ -50,7 +53,15 @@ impl Changes {
         }
         let (promise, pending) = promise();
         let id = ChangeID(rand::random());
-        self.waiting.push(Call { id, change, promise, deadline, asked_at: None, refused_at: None });
+        self.waiting.push(Call {
+            id,
+            term: 0,
+            change,
+            promise,
+            deadline,
+            asked_at: None,
+            refused_at: None,
+        });
         Ok(pending)
     }
 
@@ -61,6 +72,11 @@ impl Changes {
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
         let Leadership { leader, term } = leadership;
         for call in &mut self.waiting {
+            // A late refusal from the previous leader says nothing about what this one does.
+            if call.term != term {
+                call.term = term;
+                call.id = ChangeID(rand::random());
+            }
             if call.asked_at.is_none_or(|at| now - at >= self.ask_interval) {
                 call.asked_at = Some(now);
                 let change = call.change.clone();

@@ -40,6 +40,8 @@ enum Stage {
     Begun,
     /// We have tried to transfer the leadership, which we only do once for each change.
     TriedTransfer,
+    /// The new membership is in the log. We must not append it again if somebody else undoes it.
+    Appended,
     Finished(Result<(), ChangeError>),
 }
 
@@ -51,8 +53,8 @@ enum Step {
 }
 
 impl Steps {
-    /// The core must have confirmed that we lead since the caller asked, or we could answer from a
-    /// membership that is out of date.
+    /// Treat the question like a read: first let the core confirm that we still lead, and then call
+    /// this. Otherwise we could answer from a membership that is out of date.
     pub(crate) fn on_asked(&mut self, asked: Asked) {
         self.asked.push(asked);
     }
@@ -99,10 +101,15 @@ impl Steps {
     pub(crate) fn on_request_result(
         &mut self, result: Result<(), RejectionReason>, output: &mut Output,
     ) {
-        let Some((id, _)) = self.request.take() else { return };
-        // The other reasons pass by themselves, and the caller will ask again.
-        if result == Err(RejectionReason::NoQuorum) {
-            self.finish(id, Err(ChangeError::NoQuorum), output);
+        let Some((id, request)) = self.request.take() else { return };
+        let Some(record) = self.records.get_mut(&id) else { return };
+        match (result, request) {
+            (Ok(()), Request::ChangeMembers { .. }) => record.stage = Stage::Appended,
+            (Err(RejectionReason::NoQuorum), _) => {
+                self.finish(id, Err(ChangeError::NoQuorum), output);
+            }
+            // The other rejections pass by themselves, and the caller will ask again.
+            _ => {}
         }
     }
 
@@ -121,6 +128,9 @@ fn next_step(change: &Change, record: &Record, status: &Status) -> Step {
     let Role::Leader { peers, transferee, .. } = &status.role else { return Step::Wait };
     if transferee.is_some() || status.is_changing {
         return Step::Wait;
+    }
+    if record.stage == Stage::Appended {
+        return Step::Finish(Ok(()));
     }
     let has_caught_up = |id| peers.get(id).is_some_and(|peer| peer.matched >= record.first_commit);
     let mut wanted = Membership::clone(&status.membership);

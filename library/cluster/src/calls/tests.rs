@@ -1,15 +1,18 @@
 //! Runs the two sides of writes against each other, through a network that loses, repeats and
 //! reorders envelopes, and leaders that come and go. Each seed is one reproducible run.
 
-use super::envelope::{Envelope, Leadership, Output, QuestionID};
+use super::changes::Changes;
+use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Output, QuestionID};
 use super::proposals::Proposals;
 use super::reads::Reads;
+use super::steps::{Asked, Steps};
 use super::writes::Writes;
 use crate::config::Config;
 use crate::entries::Transition;
 use crate::error::Error;
 use crate::pending::{Pending, Wakers};
 use little_raft::Term;
+use little_raft_sans_io::Protocol;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -246,4 +249,40 @@ fn a_question_is_asked_again_if_its_answer_does_not_come() {
     assert!(ask(&mut reads, now).is_some());
     assert!(ask(&mut reads, now).is_none());
     assert!(ask(&mut reads, now + config.heartbeat_timeout).is_some());
+}
+
+#[test]
+fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
+    let now = Instant::now();
+    let mut changes = Changes::new(&Config::new(1..=3));
+    let mut pending = changes.begin(Change::Transfer(3), now + 2 * TIMEOUT).unwrap();
+    let mut output = Output::default();
+    changes.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
+    changes.send(Leadership { leader: LEADER, term: 2 }, now + TIMEOUT, &mut output);
+    let results = [Err(ChangeError::NotVoter), Ok(())];
+    for ((_, envelope), result) in output.envelopes.into_iter().zip(results) {
+        let Envelope::Change { id, .. } = envelope else { panic!("it only asks for changes") };
+        changes.on_result(id, result, now + TIMEOUT, &mut Wakers::default());
+    }
+    assert_eq!(result_of(&mut pending), Some(Ok(())));
+}
+
+#[test]
+fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
+    let mut raft = Protocol::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
+    let mut steps = Steps::default();
+    let mut output = Output::default();
+    for (id, change) in [(1, Change::Add(4)), (2, Change::Remove(4)), (1, Change::Add(4))] {
+        while raft.status().leader.is_none() || raft.status().is_changing {
+            raft.ready(raft.deadline());
+            raft.persisted();
+        }
+        steps.on_asked(Asked { caller: FOLLOWER, id: ChangeID(id), change });
+        steps.on_status(&raft.status(), &mut output);
+        if let Some(request) = steps.request() {
+            steps.on_request_result(raft.request(request), &mut output);
+        }
+    }
+    assert!(raft.status().membership.learners.is_empty());
+    assert!(matches!(output.envelopes[..], [(_, Envelope::Changed { result: Ok(()), .. })]));
 }

@@ -40,6 +40,9 @@ struct Header {
 /// let recv_msg = endpoint.notifications();
 /// let cluster = Arc::new(Mutex::new(endpoint));
 /// ```
+///
+/// It only carries messages and hints. To change the members or transfer the leadership, wrap it in
+/// a `Cluster` of your own that also implements `get_pending_requests`.
 pub struct Endpoint {
     pub(crate) messenger: Messenger,
     /// The user's unchecked fields, with their paths from the top of a message.

@@ -54,7 +54,7 @@ impl<S: State> Machine<S> {
 
     /// Nominates the state that the user gave us, and returns it as a founder's first snapshot.
     pub(super) fn nominate(&mut self) -> io::Result<Snapshot<SnapshotData>> {
-        // Like any snapshot, this one gets a thread of its own for its temporary copies.
+        // This runs on a short-lived thread, so that the allocator can release its temporary copies.
         let encoded = with_large_stack(|| encode(&*self.shared.state.inspect()))?;
         let data = SnapshotData::from_state(encoded.map_err(|error| {
             io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
@@ -97,6 +97,7 @@ impl<S: State> Machine<S> {
         } else if self.founding.has_nomination() {
             // The core is handing back the snapshot from `nominate`, so we have that state already.
         } else {
+            // This is our own nomination after a restart, or the leader's if we are joining.
             self.load(&encoded);
             self.nominate_loaded(encoded);
         }

@@ -28,8 +28,8 @@ pub(super) struct Router<S: State> {
     /// The latest leader that we have heard from, even if we no longer do.
     last_known: Option<Leadership>,
     /// Set if the core's latest status says that we lead. If it has stepped down since, it turns
-    /// our proposals down. It cannot have won a later term without a status in between, because an
-    /// election takes more than one iteration.
+    /// our proposals down. It cannot take them in a later term without a status in between, because
+    /// winning an election takes an fsync, and each fsync is followed by a status.
     pub(super) leader: Option<Leader>,
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,

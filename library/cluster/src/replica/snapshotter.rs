@@ -183,6 +183,7 @@ fn take_snapshot<S: State>(
 }
 
 impl Encoder {
+    /// Both encoders also check that their output can be decoded again.
     fn write(self, state: impl State, to: &mut (impl Read + Write + Seek)) -> io::Result<()> {
         match self {
             Encoder::Frugal => encode_and_drop(state, to),

@@ -232,10 +232,10 @@ fn edited_with_checksum(valid: &[u8], edits: &[u8]) -> Vec<u8> {
 /// is inspected, recovered or restored, and a node starts with it.
 ///
 /// The valid files have random IDs and times, so an input may not repeat a panic. Its files are left
-/// in a temporary directory whose name begins with `little_raft_fuzz`.
+/// in a temporary directory whose name begins with `fuzz_nodes`.
 pub fn files(input: &[u8]) {
     let Some((&choice, edits)) = input.split_first() else { return };
-    let root = TempDir::with_prefix("little_raft_fuzz").unwrap().keep();
+    let root = TempDir::with_prefix("fuzz_nodes").unwrap().keep();
     edit_and_read(&root, choice, edits);
     fs::remove_dir_all(root).unwrap();
 }

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| little_raft_fuzz::connections(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| fuzz_nodes::connections(input));
