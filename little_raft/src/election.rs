@@ -47,9 +47,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         is_unwelcome && message.term >= self.term
     }
 
-    /// Becomes a follower, and restarts the election timer. `leader` is the leader that we have just
-    /// heard from, or `None` if we are going to wait for one. `None` leaves the lease alone, so if
-    /// that is still running, we now suspect the leader.
+    /// Becomes a follower, and restarts the election timer. `leader` is the leader that we have
+    /// just heard from, or `None` if we are going to wait for one. `None` leaves the lease alone,
+    /// so if that is still running, we now suspect the leader.
     pub(crate) fn follow(&mut self, leader: Option<ReplicaID>) {
         self.role = Role::Follower;
         self.leader = leader;

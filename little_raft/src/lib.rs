@@ -115,8 +115,8 @@
 //! ```
 //!
 //! You rarely need to write all of that yourself. The package `little_raft_cluster` has a network
-//! over channels and one over TCP, a log on disk, a handle that returns the outcome of a command, and
-//! a cluster for tests.
+//! over channels and one over TCP, a log on disk, a handle that returns the outcome of a command,
+//! and a cluster for tests.
 //!
 //! The library reports problems through the [`log`](https://docs.rs/log) crate, so install a logger
 //! such as `env_logger`.

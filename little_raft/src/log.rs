@@ -136,8 +136,8 @@ impl<T: Clone, D> Log<T, D> {
     }
 }
 
-/// Stores what a replica must remember across a crash. `little_raft_cluster::DiskStorage` implements
-/// this as a write-ahead log.
+/// Stores what a replica must remember across a crash. `little_raft_cluster::DiskStorage`
+/// implements this as a write-ahead log.
 ///
 /// Both methods are called on the thread that runs [`Replica::start`](crate::Replica::start), with
 /// no mutex held. If one of them fails, the replica stops, returns the error, and never uses the

@@ -146,10 +146,10 @@ impl<T, D> Message<T, D> {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Body<T, D = Vec<u8>> {
-    /// A candidate whose log ends with `last` asks for a vote (§5.2). An election has two rounds. In
-    /// the first, `pre_vote` is set, and the candidate only asks whether it would get the vote
-    /// (thesis §9.6). `early` says that it did not wait for its election timeout, because the leader
-    /// has handed over to it (thesis §3.10) or seems to be [down](crate::Hint::Down).
+    /// A candidate whose log ends with `last` asks for a vote (§5.2). An election has two rounds.
+    /// In the first, `pre_vote` is set, and the candidate only asks whether it would get the vote
+    /// (thesis §9.6). `early` says that it did not wait for its election timeout, because the
+    /// leader has handed over to it (thesis §3.10) or seems to be [down](crate::Hint::Down).
     RequestVote { last: LogId, pre_vote: bool, early: bool },
     /// Grants a vote, or a pre-vote if `pre_vote` is set. A voter refuses by not responding.
     Vote { pre_vote: bool },

@@ -208,8 +208,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // We cannot have sent a message in the future, so this response must be corrupt.
             Body::AppendResponse { sent_at, .. } if sent_at > self.now => {}
             Body::AppendResponse { .. } => self.on_append_response(from, body),
-            // A delayed handover may arrive when we are no longer a voter. We could not win then, and
-            // our new term would only depose a healthy leader.
+            // A delayed handover may arrive when we are no longer a voter. We could not win then,
+            // and our new term would only depose a healthy leader.
             Body::TimeoutNow if !self.log.membership().voters.contains(&self.id) => {}
             // Our leader is handing over, so we skip the pre-vote and mark the election as early.
             Body::TimeoutNow if self.leader == Some(from) => self.start_election(true),

@@ -65,8 +65,8 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     reads: BTreeMap<ReadIndex, Vec<T::TransitionID>>,
     /// How many transitions have been applied since we last called `create_snapshot`.
     since_snapshot: usize,
-    /// The entry that we began to apply most recently. A time slice can end in the middle of it, and
-    /// if a snapshot arrives then, we must only abandon the rest.
+    /// The entry that we began to apply most recently. A time slice can end in the middle of it,
+    /// and if a snapshot arrives then, we must only abandon the rest.
     applying: LogId,
     /// How many transitions of a half-applied entry have been applied. 0 between entries.
     applied_in_entry: usize,
@@ -173,10 +173,10 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// necessary, and runs an iteration.
     ///
     /// The flag `alarm` is set whenever no slice is running. `apply` checks it before every
-    /// transition, which is far cheaper than reading the clock. If that leaves entries unapplied, we
-    /// come round without sleeping, start a slice with a new flag, and have the timer set that flag
-    /// when the slice is over. We don't wait for the timer before we start the next one, because it
-    /// follows the wall clock, and rings late if that is set back.
+    /// transition, which is far cheaper than reading the clock. If that leaves entries unapplied,
+    /// we come round without sleeping, start a slice with a new flag, and have the timer set that
+    /// flag when the slice is over. We don't wait for the timer before we start the next one,
+    /// because it follows the wall clock, and rings late if that is set back.
     ///
     /// `Select` spins for a few microseconds before it sleeps, so we call `yield_now` first, in
     /// case the thread that picks up our messages is waiting for this core. Its response has often

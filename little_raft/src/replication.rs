@@ -7,9 +7,9 @@
 //! gets lost, the peer rejects the following one, and we rewind `next` to a point that both logs
 //! share. If that point has already been compacted, we send a snapshot instead (§7).
 //!
-//! A peer is *paused*, and only gets heartbeats, while it waits for a snapshot, or while too many of
-//! the entries before `next` are unacknowledged. Its responses to the heartbeats end the pause. A
-//! new leader starts `matched` at 0, so if its log is long, every peer begins paused.
+//! A peer is *paused*, and only gets heartbeats, while it waits for a snapshot, or while too many
+//! of the entries before `next` are unacknowledged. Its responses to the heartbeats end the pause.
+//! A new leader starts `matched` at 0, so if its log is long, every peer begins paused.
 //!
 //! Every response also echoes the time at which we sent the message. Once a quorum has responded to
 //! messages sent after some moment, we know that nobody had replaced us by that moment, which is
@@ -184,9 +184,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Learns from a peer's response how much of our log it has, and decides what to send it next.
     ///
-    /// After a rejection, the paper backs up one entry at a time (§5.3). We go straight back to where
-    /// the logs are known to agree. That is at least the peer's commit index, because a leader has
-    /// every committed entry (§5.4).
+    /// After a rejection, the paper backs up one entry at a time (§5.3). We go straight back to
+    /// where the logs are known to agree. That is at least the peer's commit index, because a
+    /// leader has every committed entry (§5.4).
     pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::AppendResponse { success, last, commit, sent_at } = body else { return };
         let Role::Leader { peers, transferee, .. } = &mut self.role else { return };

@@ -61,8 +61,8 @@ pub enum TransitionAbandonedReason {
     NotLeader,
     /// Another leader replaced the entry. The transition was not applied and never will be.
     ConflictWithLeader,
-    /// This replica cannot tell whether the transition was or will be applied. Either it has given up
-    /// waiting for a leader, or it received a snapshot that may already contain the transition.
+    /// This replica cannot tell whether the transition was or will be applied. Either it has given
+    /// up waiting for a leader, or it received a snapshot that may already contain the transition.
     OutcomeUnknown,
 }
 

@@ -1,4 +1,5 @@
-//! Runs the core in simulated clusters. The simulator and its invariants are in `little_raft_simulator`.
+//! Runs the core in simulated clusters. The simulator and its invariants are in
+//! `little_raft_simulator`.
 //!
 //! ```text
 //! cargo test -p little_raft --test simulated -- --include-ignored

@@ -10,7 +10,7 @@ use crate::replica::start::Resources;
 use crate::snapshot_data::SnapshotData;
 use crate::state::State;
 use little_raft::ReplicaID;
-use little_raft_codec::encode;
+use little_raft_codec::{decode, encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
 use std::thread;
@@ -205,7 +205,12 @@ impl<S: State> TestCluster<S> {
         self.crash(id);
         let storage = Box::new(self.storages[&id].clone());
         let resources = Resources { messenger: self.network.attach(id), storage, files: None };
-        let started = Handle::new(self.config.clone(), resources, self.initial_state.clone());
+        // Clones of a `HashMap` all iterate in one order, which would hide an `apply` that relies
+        // on it. Decoded copies differ, as they do in separate processes.
+        let copy =
+            encode(&self.initial_state).and_then(|bytes| decode(&bytes, S::UNCHECKED_FIELDS));
+        let state = copy.unwrap_or_else(|error| panic!("the state cannot be stored: {error}"));
+        let started = Handle::new(self.config.clone(), resources, state);
         let replica = started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
         self.running.insert(id, replica);
     }

@@ -189,9 +189,9 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
     /// persist.
     ///
     /// If you persist in the background, keep calling this meanwhile, because heartbeats and a
-    /// leader's entries need not wait for the disk (thesis §10.2.1). You get no further update until
-    /// you have called [`persisted`](Self::persisted). If the disk hangs, stop calling it, so that
-    /// another replica can take over.
+    /// leader's entries need not wait for the disk (thesis §10.2.1). You get no further update
+    /// until you have called [`persisted`](Self::persisted). If the disk hangs, stop calling it, so
+    /// that another replica can take over.
     pub fn ready(&mut self, now: Duration) -> Ready<T, D> {
         self.advance_clock(now);
         let raft = &mut self.raft;
@@ -233,7 +233,8 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
     /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
     pub fn next_to_apply(&self) -> Option<&Entry<T>> {
         // The others may commit an entry while we are still writing it. It has to wait for that,
-        // or a state machine that keeps its state on disk could be newer than the log after a crash.
+        // or a state machine that keeps its state on disk could be newer than the log after a
+        // crash.
         self.raft.next_to_apply()
     }
 

@@ -31,7 +31,8 @@ impl SnapshotFiles {
         SnapshotData::from_file(self.write(last, |file| write_with_checksum(file, write_state))?)
     }
 
-    /// Makes sure that a snapshot has a file. A nomination and the leader's snapshots have none yet.
+    /// Makes sure that a snapshot has a file. A nomination and the leader's snapshots have none
+    /// yet.
     pub(super) fn store(&self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
         snapshot.data.ensure_file(|bytes| self.write(snapshot.last(), |file| file.write_all(bytes)))
     }

@@ -54,7 +54,8 @@ impl<S: State> Machine<S> {
 
     /// Nominates the state that the user gave us, and returns it as a founder's first snapshot.
     pub(super) fn nominate(&mut self) -> io::Result<Snapshot<SnapshotData>> {
-        // This runs on a short-lived thread, so that the allocator can release its temporary copies.
+        // This runs on a short-lived thread, so that the allocator can release its temporary
+        // copies.
         let encoded = with_large_stack(|| encode(&*self.shared.state.inspect()))?;
         let data = SnapshotData::from_state(encoded.map_err(|error| {
             io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))

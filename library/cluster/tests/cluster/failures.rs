@@ -6,6 +6,7 @@ use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, SnapshotData, S
 use little_raft_cluster::{TestCluster, Transition};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -228,4 +229,26 @@ fn a_replica_keeps_its_log_and_carries_on_if_its_state_cannot_be_read_back() {
 #[should_panic = "could not be stored in a snapshot"]
 fn a_test_cluster_notices_such_a_state() {
     TestCluster::of(Forgetful::default(), 1).submit(()).unwrap();
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Pool {
+    free: HashSet<u32>,
+}
+
+impl State for Pool {
+    type Command = u32;
+    type Outcome = bool;
+
+    fn apply(&mut self, number: u32) -> bool {
+        self.free.remove(&number)
+    }
+}
+
+#[test]
+fn the_replicas_of_a_test_cluster_do_not_share_the_order_of_a_hash_set() {
+    let cluster = TestCluster::of(Pool { free: (0..100).collect() }, 2);
+    let order = |pool: &Pool| Vec::from_iter(pool.free.iter().copied());
+    let order_at = |id| cluster.replica(id).read(order).wait().unwrap();
+    assert_ne!(order_at(1), order_at(2));
 }
