@@ -159,7 +159,7 @@ class Api:
                 return False
 
         wait_for(70, is_ready, "kube-apiserver is not ready")
-        need(self.process.poll() is None, "kube-apiserver has ended: " + self.log().strip().rsplit("\n", 1)[-1])
+        need(self.process.poll() is None, "kube-apiserver exited: " + self.log().strip().rsplit("\n", 1)[-1])
 
     def log(self):
         with open(f"{DIR}/{self.name}.log", errors="replace") as file:

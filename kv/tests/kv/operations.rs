@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 #[tokio::test]
-async fn a_cluster_keeps_its_id_until_it_is_created_anew() {
+async fn a_cluster_keeps_its_id_until_it_is_created_again() {
     let id_at = async |cluster: &Cluster, index| {
         eventually("a read", async || cluster.database(index).read().await.is_ok()).await;
         let status = cluster.post(index, "/v3/maintenance/status", "{}").await.ok().json();

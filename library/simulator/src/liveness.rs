@@ -237,7 +237,7 @@ impl<S: Subject> Simulation<S> {
 
     /// Waits until every proposal and read has an outcome, even at replicas that were removed.
     fn wait_for_endings(&mut self, deadline: Time) -> Result<(), Violation> {
-        self.wait_until("all proposals and reads have ended", deadline, |simulation| {
+        self.wait_until("all proposals and reads are answered", deadline, |simulation| {
             simulation.nodes.iter().all(|node| {
                 let replica = node.replica.as_ref();
                 replica.is_some_and(|replica| replica.open.is_empty() && !replica.has_open_reads())

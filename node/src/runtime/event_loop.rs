@@ -108,7 +108,7 @@ impl Inputs {
         }
     }
 
-    /// Returns a channel that closes once the loop has taken all earlier inputs, or has ended.
+    /// Returns a channel that closes once the loop has taken all earlier inputs, or has stopped.
     pub(super) fn sync(&self) -> Receiver<()> {
         let (sender, receiver) = unbounded();
         self.send(Input::Sync(sender));

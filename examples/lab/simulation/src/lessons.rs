@@ -100,7 +100,7 @@ pub static LESSONS: &[Lesson] = &[
                 },
             },
             Step {
-                text: "The timer of replica 3 has ended. First it asks whether it would win an \
+                text: "The timer of replica 3 has expired. First it asks whether it would win an \
                        election. This is the pre-vote. It changes nothing, so a replica with a bad \
                        connection does no harm with it.",
                 actions: nothing,

@@ -33,7 +33,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     keeper.keep_alive().await?;
     assert!(renewals.message().await?.is_some_and(|answer| answer.ttl() == 30));
     client.lease_revoke(lease).await?;
-    let answer = events.message().await?.ok_or("the watch has ended")?;
+    let answer = events.message().await?.ok_or("the watch was closed")?;
     assert_eq!(answer.events()[0].event_type(), EventType::Delete);
     Ok(())
 }

@@ -176,7 +176,7 @@ impl Processes {
         for index in 0..self.children.len() {
             let child = self.children[index].as_mut();
             let ended = child.and_then(|child| child.try_wait().unwrap());
-            assert!(ended.is_none(), "node{} has ended: {ended:?}\n{}", index + 1, self.logs());
+            assert!(ended.is_none(), "node{} exited: {ended:?}\n{}", index + 1, self.logs());
         }
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct Shared<S: State> {
     /// Only ever locked for a moment, so that a call returns at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls<S::Outcome>>,
     pub(crate) publisher: Publisher,
-    /// How the replica has ended. It is set once it has let go of its network and its storage.
+    /// Why the replica stopped. It is set once it has let go of its network and its storage.
     /// It has an `Arc` of its own, so that the replica's thread can let go of `Shared` first.
     pub(crate) ending: Arc<OnceLock<io::Result<()>>>,
     /// The two ends of the channel that the core calls `recv_transition`.
