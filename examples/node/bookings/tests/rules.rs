@@ -28,6 +28,7 @@ fn check() -> Check<Bookings> {
 
 /// This one line finds mistakes that would otherwise only show up in production.
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn all_servers_do_the_same() {
     check().run(0..300);
 }

@@ -11,6 +11,7 @@ fn run(faults: Faults, seed: u64) -> Counters {
 }
 
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn all_invariants_hold_with_many_seeds_and_everything_happens() {
     let mut total = Counters::default();
     for seed in 0..300 {

@@ -17,6 +17,7 @@ fn run(target: fn(&[u8]), seeds: u64) {
 }
 
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn edited_packets_cause_no_panic() {
     run(targets::connections, 500);
 }

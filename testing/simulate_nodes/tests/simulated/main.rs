@@ -119,6 +119,7 @@ fn slow_links_and_slow_name_servers_are_not_taken_for_other_faults() {
 
 /// Random scenarios rarely misroute a connection in the middle of a move, so here we do nothing else.
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn moves_are_safe_while_old_addresses_lead_to_new_machines() {
     for seed in 0..60 {
         let scenario = Scenario {
@@ -348,6 +349,7 @@ fn run_adjusted(seeds: u64, adjust: impl Fn(Scenario) -> Scenario) {
 }
 
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn small_clusters_survive_moves_in_the_middle_of_membership_changes() {
     run_adjusted(100, |scenario| Scenario {
         founders: scenario.founders.min(3),
