@@ -121,7 +121,10 @@ fn in_a_browser() {
         } else {
             waits = report["waits"].as_str().map_or(waits, String::from);
             let is_late = last_result.elapsed() > DEADLINE;
-            assert!(!is_late, "no test has finished for {DEADLINE:?}. This one waits until {waits}");
+            assert!(
+                !is_late,
+                "no test has finished for {DEADLINE:?}. This one waits until {waits}"
+            );
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));

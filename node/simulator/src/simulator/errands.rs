@@ -1,7 +1,7 @@
 //! Commands that somebody runs beside the operator's own change, each in a client of its own.
 
 use super::network::Packet;
-use super::violation::Violation;
+use super::violation::{Violation, violation};
 use super::{Client, Cluster, NAME, address};
 use little_raft_node_logic::simulation::{
     AdminRequest, Backup, Outcome, Request, Routing, Session,
@@ -18,6 +18,8 @@ pub(super) enum Errand {
     SecondChange,
     /// This backup is on its way to a machine, which is then bootstrapped from it.
     Upload(usize, Backup),
+    /// A bootstrap that must be refused, because it lacks the backup that the machine needs.
+    ForgottenBackup,
     /// The request with this number in a reckless ending.
     Reckless(usize),
     /// Nobody looks at the outcome.
@@ -74,6 +76,10 @@ impl Cluster<'_> {
         match errand {
             Errand::SecondChange if outcome.is_ok() => self.second_change_done(),
             Errand::Upload(host, backup) => self.bootstrap_from(host, backup),
+            Errand::ForgottenBackup if outcome.is_ok() => {
+                let detail = "a node that needs a backup has founded an empty cluster";
+                return violation("bootstrap", detail.to_string());
+            }
             Errand::Reckless(number) => return self.reckless_request_ended(number, outcome),
             _ => {}
         }

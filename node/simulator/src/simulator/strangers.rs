@@ -46,6 +46,8 @@ impl Cluster<'_> {
             && let Some((backup, bytes)) = self.backup_from(member)
         {
             self.hosts[stranger].config.cluster = OTHER_NAME.into();
+            self.hosts[stranger].config.needs_backup = true;
+            self.bootstrap_without_backup(stranger);
             return self.upload(stranger, backup, bytes);
         }
         // As the documents warn, a node with auto-join cannot tell two clusters of one name apart.
@@ -53,6 +55,17 @@ impl Cluster<'_> {
         let config = &mut self.hosts[stranger].config;
         config.cluster = if is_namesake { NAME } else { OTHER_NAME }.into();
         config.is_standalone = true;
+    }
+
+    /// Runs `bootstrap` at a machine that needs a backup, but forgets `--from`.
+    fn bootstrap_without_backup(&mut self, host: usize) {
+        let request = AdminRequest::Bootstrap(BootstrapRequest::new(self.random.random()));
+        self.ask_host(
+            Errand::ForgottenBackup,
+            host,
+            Request::Admin(request),
+            Duration::from_secs(5),
+        );
     }
 
     /// Runs `bootstrap --from` at a machine.
