@@ -89,8 +89,8 @@ impl Founding {
         self.winner.is_none().then_some(own.digest)
     }
 
-    /// Once the group is founded, we leave this to Raft: our log has the winner, so a candidate
-    /// that lacks it is not up-to-date (§5.4.1).
+    /// Once the group is founded, we have no nomination, and leave this to Raft: our log has the
+    /// winner, so a candidate that lacks it is not up-to-date (§5.4.1).
     pub(crate) fn may_vote_for(&self, digest: Digest) -> bool {
         self.nomination.as_ref().is_none_or(|own| own.digest == digest)
     }

@@ -156,8 +156,9 @@ impl<S: State> Handle<S> {
     /// being applied.
     ///
     /// # Errors
-    /// [`Error::NotCurrent`] shortly after a start, [`Error::Outdated`], [`Error::Stopped`] if
-    /// the replica stopped in the middle of applying, and [`Error::Timeout`] if `apply` hangs.
+    /// [`Error::NotCurrent`] after a start, until it has caught up, which may take a leader;
+    /// [`Error::Outdated`], [`Error::Stopped`] if the replica stopped in the middle of applying,
+    /// and [`Error::Timeout`] if `apply` hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let state = self.shared.state.read(self.shared.config.deadline())?;
         Ok(read(&state))

@@ -4,8 +4,9 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// A value that is changed by commands. See the crate's front page for an example.
 ///
-/// A snapshot begins with a clone of the value, and the replica applies nothing until the clone is
-/// done. If that takes too long, keep the large parts in an `Arc` or a persistent collection.
+/// A snapshot begins with a clone of the value, and the replica can neither apply nor send
+/// heartbeats until the clone is done. If that takes too long, keep the large parts in an `Arc` or
+/// a persistent collection.
 ///
 /// # Changing your types
 ///

@@ -129,6 +129,7 @@ fn next_step(change: &Change, record: &Record, status: &Status) -> Step {
     if transferee.is_some() || status.is_changing {
         return Step::Wait;
     }
+    // No change is in progress, so one that we have appended is committed.
     if record.stage == Stage::Appended {
         return Step::Finish(Ok(()));
     }

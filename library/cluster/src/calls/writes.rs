@@ -94,6 +94,7 @@ impl<O> Writes<O> {
 
     /// Sends the leader as many of the waiting commands as we may.
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
+        // `leadership` comes from the last status, and we may have applied newer entries since.
         let is_deposed = leadership.term < self.applied_term;
         if is_deposed {
             return;

@@ -1,7 +1,7 @@
 //! A note of the last entry that a replica has applied.
 //!
 //! Raft does not store the commit index, so after a restart a replica would have to wait for a
-//! leader before it could apply its log again. With the note, it can do that by itself. Nothing
+//! leader before it could apply its log again. With the note, it can do that by itself. No promise
 //! depends on the note being there or being recent, so we never fsync it.
 
 use little_raft::LogId;

@@ -119,13 +119,15 @@ pub fn recover<S: State>(dir: impl AsRef<Path>, group: &str) -> io::Result<Recov
     }
     let snapshot = files.newest_in(&log)?.ok_or_else(is_empty)?;
     let state = with_large_stack(|| apply_log(&snapshot, &log, dir))??;
+    let state = state.ok_or_else(is_empty)?;
     Ok(Recovered { state, last: last_entry(&log) })
 }
 
-/// Loads a snapshot, and applies all entries after it.
+/// Loads a snapshot, and applies all entries after it. Returns `None` if the log ends before the
+/// group was founded, because our own nomination may have lost.
 fn apply_log<S: State>(
     snapshot: &Snapshot<SnapshotData>, log: &LogUpdate<Transition, ()>, dir: &Path,
-) -> io::Result<S> {
+) -> io::Result<Option<S>> {
     let mut state: S = decode(&snapshot.data.state_to_load(), S::UNCHECKED_FIELDS, dir)?;
     let mut founding =
         if is_nomination(snapshot) { Founding::default() } else { Founding::FOUNDED };
@@ -139,7 +141,7 @@ fn apply_log<S: State>(
             }
         }
     }
-    Ok(state)
+    Ok(founding.is_founded().then_some(state))
 }
 
 /// Decodes a state or a command that comes from `path`.

@@ -152,12 +152,13 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
         if let Some(leader) = &mut self.router.leader {
             leader.pacer.on_persisted(now);
             leader.steps.on_status(&status, &mut answers);
+            // The core asks for requests along with messages, so we wake it as for a message.
             if leader.steps.request().is_some() {
                 self.shared.replica.wake();
             }
         }
         self.settle_calls();
-        // We publish before we answer, so that a caller whose change is done sees it in the status.
+        // We publish before we answer, so that our own callers see their change in the status.
         self.publish(status, now);
         self.router.flush(answers);
         self.begin_work(now);

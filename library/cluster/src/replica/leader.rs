@@ -49,8 +49,8 @@ impl Leader {
     /// Makes sure that the core asks for our next offer as soon as the pacer allows one.
     pub(super) fn schedule_offer<S: State>(&mut self, shared: &Shared<S>, now: Instant) {
         let has_proposals = !self.proposals.is_empty();
-        // During a hold, our own writes stay in their queue, and only become proposals at its end.
-        // `submit` only wakes us if that queue was empty, so this saves a wake-up for each write.
+        // During a hold, our own writes stay in their queue. They are not proposals yet, but they
+        // need the alarm too.
         let has_own_writes = || shared.calls.lock().writes.has_waiting();
         match self.pacer.holds_until(now) {
             None if has_proposals => shared.wake_for_calls(),

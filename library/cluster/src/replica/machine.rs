@@ -60,6 +60,7 @@ impl<S: State> Machine<S> {
         let data = SnapshotData::from_state(encoded.map_err(|error| {
             io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
         })?);
+        // The snapshot has no file yet, so its bytes stay in memory for `restore`.
         self.nominate_loaded(data.state_to_load());
         Ok(Snapshot { last_included_index: 0, last_included_term: 0, data })
     }
@@ -130,7 +131,8 @@ impl<S: State> Machine<S> {
         }
     }
 
-    /// Replaces the state. If we can read the new one, we are no longer outdated.
+    /// Replaces the state. If we can read the new one, we are no longer outdated. If not, we are,
+    /// so `is_applying` tells afterwards whether it worked.
     fn load(&self, encoded: &Bytes) {
         let Some(new) = self.decode_or_become_outdated(encoded) else { return };
         // Dropping a large state takes a while, so we don't do it under the lock.

@@ -37,7 +37,8 @@ pub(super) enum Frame<'a> {
     Refusal { reason: &'a str },
     /// A part of a packet. Groups take turns, so a long packet only holds up its own group.
     Piece(Piece<'a>),
-    /// "Since my last report, I have heard from you on this connection." It is sent regularly.
+    /// "Since my last report, something has arrived on your connection `heard`." It is sent
+    /// regularly.
     Report { heard: Option<ConnectionID> },
     /// "Your long packet for this group is still arriving." It becomes a `Hint::Streaming`.
     Streaming { group: &'a str },
