@@ -137,6 +137,9 @@ fn a_full_queue_refuses_calls_and_loses_none_of_the_others() {
     cluster.heal();
     let accepted = writes.into_iter().filter_map(|write| write.wait().ok()).count();
     assert!(accepted > 0);
+    // Until these are answered, their queue has no room for another read.
+    let answered = reads.into_iter().filter_map(|read| read.wait().ok()).count();
+    assert!(answered > 0);
     assert_eq!(cluster.read(|sum| sum.value), Ok(accepted as i64));
 }
 
