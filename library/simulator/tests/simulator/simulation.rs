@@ -26,6 +26,7 @@ fn all_invariants_hold_with_many_seeds_and_everything_happens() {
 }
 
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn all_invariants_hold_with_real_replicas_and_everything_happens() {
     let mut total = Counters::default();
     for seed in 0..100 {
@@ -72,6 +73,7 @@ fn a_history_that_takes_too_long_is_counted() {
 }
 
 #[test]
+#[ignore = "takes long: run scripts/long-tests"]
 fn a_fsync_that_never_ends_stops_only_one_replica() {
     let mut tested = 0;
     for seed in 0..80 {
