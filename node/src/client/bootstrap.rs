@@ -56,8 +56,8 @@ impl Bootstrap {
         self
     }
 
-    /// Starts the cluster from the data that the nodes already have. Use this when the only voter,
-    /// or so many voters that the rest have no quorum, have new addresses. The members keep their
+    /// Starts the cluster from the data that the nodes already have. Use this after a change of
+    /// addresses, if the voters that kept theirs are too few for a quorum. The members keep their
     /// roles. One that is not listed or has lost its data stays unreachable until you replace or
     /// remove it.
     ///

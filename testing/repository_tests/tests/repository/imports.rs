@@ -21,7 +21,7 @@ pub(crate) fn imports(package: &str) -> Imports {
         let name = name.to_str().unwrap().replace('\\', "/");
         sources.insert(name, Source::parse(&fs::read_to_string(path).unwrap()));
     }
-    Package(sources).imports()
+    Package { sources }.imports()
 }
 
 /// At least one cycle from each group of files that import each other, written as `a -> b -> a`.
@@ -88,12 +88,14 @@ fn paths_in(code: &str) -> Vec<String> {
     paths
 }
 
-struct Package(BTreeMap<String, Source>);
+struct Package {
+    sources: BTreeMap<String, Source>,
+}
 
 impl Package {
     fn imports(&self) -> Imports {
         let mut all = Imports::new();
-        for (file, source) in &self.0 {
+        for (file, source) in &self.sources {
             let imports = source.paths.iter().filter_map(|path| self.resolve(file, path));
             let mut imports: BTreeSet<_> = imports.filter(|import| import != file).collect();
             // The methods of `Server` are spread over the files of its components. Such a file
@@ -126,7 +128,7 @@ impl Package {
 
     /// Where `file` got `item` from, which is `file` itself if it does not import the item.
     fn origin(&self, file: String, item: &str) -> Option<String> {
-        match self.0[&file].uses.iter().find(|path| path.rsplit("::").next() == Some(item)) {
+        match self.sources[&file].uses.iter().find(|path| path.rsplit("::").next() == Some(item)) {
             Some(path) => self.resolve(&file, path),
             None => Some(file),
         }
@@ -137,7 +139,7 @@ impl Package {
             [] => ["lib".into(), "main".into()],
             _ => [module.join("/"), module.join("/") + "/mod"],
         };
-        candidates.into_iter().find(|file| self.0.contains_key(file))
+        candidates.into_iter().find(|file| self.sources.contains_key(file))
     }
 }
 
@@ -150,7 +152,7 @@ pub(crate) fn module_path(file: &str) -> Vec<&str> {
 
 fn scan(sources: &[(&str, &str)]) -> Imports {
     let sources = sources.iter().map(|(file, text)| (file.to_string(), Source::parse(text)));
-    Package(sources.collect()).imports()
+    Package { sources: sources.collect() }.imports()
 }
 
 #[test]
@@ -172,7 +174,8 @@ fn the_scan_follows_nested_paths_and_groups() {
 
 #[test]
 fn a_re_export_neither_hides_a_cycle_nor_creates_one() {
-    let (lib, a) = (("lib", "pub use a::A;\npub use b::B;"), ("a", "use crate::B;"));
+    let lib = ("lib", "pub use a::A;\npub use b::B;");
+    let a = ("a", "use crate::B;");
     assert!(cycles(&scan(&[lib, a, ("b", "")])).is_empty());
     assert_eq!(cycles(&scan(&[lib, a, ("b", "use crate::A;")])), ["a -> b -> a"]);
 }
