@@ -4,16 +4,17 @@
 //! time out, and a future has no thread that could notice that, so this thread does it. It must
 //! never block, so it leaves logging to a second thread: a replica may be stuck in the logger.
 
-use crossbeam_channel::{Receiver, Sender, bounded};
-use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::sync::{Arc, Weak};
+use crossbeam_channel::Sender;
+use little_raft_system as system;
+use little_raft_system::sync::{Condvar, Mutex, PerProcess};
+use little_raft_system::thread;
+use std::io;
+use std::mem::take;
+use std::sync::Weak;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 /// How often each replica gets a tick, and so how late a timeout can be. The value is arbitrary.
 const TICK: Duration = Duration::from_millis(25);
-/// How many warnings may wait for the logger. Any others come again with the next tick.
-const MAX_WARNINGS: usize = 64;
 
 /// A replica, as the clock sees it. Only `warn_stuck` may block.
 pub(crate) trait Timed: Send + Sync {
@@ -24,10 +25,23 @@ pub(crate) trait Timed: Send + Sync {
     fn warn_stuck(&self);
 }
 
+#[derive(Default)]
 struct Clock {
+    schedule: Mutex<Schedule>,
+    new_alarm: Condvar,
+    /// Signals that a replica is stuck, or that none is left.
+    warner_needed: Condvar,
+}
+
+#[derive(Default)]
+struct Schedule {
     replicas: Vec<Weak<dyn Timed>>,
     alarms: Vec<Alarm>,
-    is_running: bool,
+    /// The replicas that were stuck at the last tick, until the second thread takes them.
+    stuck: Vec<Weak<dyn Timed>>,
+    /// Whether the two threads are running. They end when no replica is left.
+    has_ticker: bool,
+    has_warner: bool,
 }
 
 struct Alarm {
@@ -35,60 +49,86 @@ struct Alarm {
     notify: Sender<()>,
 }
 
-static CLOCK: Mutex<Clock> =
-    Mutex::new(Clock { replicas: Vec::new(), alarms: Vec::new(), is_running: false });
-static NEW_ALARM: Condvar = Condvar::new();
+static CLOCK: PerProcess<Clock> = PerProcess::new();
 
 /// Gives `replica` ticks for as long as it exists.
 pub(crate) fn register(replica: Weak<dyn Timed>) -> io::Result<()> {
-    let mut clock = CLOCK.lock();
-    if !clock.is_running {
-        let (stuck, to_warn) = bounded(MAX_WARNINGS);
-        thread::Builder::new().name("raft warnings".into()).spawn(move || warn_all(&to_warn))?;
-        thread::Builder::new().name("raft clock".into()).spawn(move || run(&stuck))?;
-        clock.is_running = true;
+    let clock = CLOCK.get();
+    let mut schedule = clock.schedule.lock();
+    if !schedule.has_ticker {
+        thread::spawn("raft clock", || CLOCK.get().run_ticker())?;
+        schedule.has_ticker = true;
     }
-    clock.replicas.push(replica);
+    if !schedule.has_warner {
+        thread::spawn("raft warnings", || CLOCK.get().run_warner())?;
+        schedule.has_warner = true;
+    }
+    schedule.replicas.push(replica);
     Ok(())
 }
 
 /// Sends a notification to a registered replica at the given time.
 pub(crate) fn set_alarm(at: Instant, notify: Sender<()>) {
-    CLOCK.lock().alarms.push(Alarm { at, notify });
-    NEW_ALARM.notify_one();
+    let clock = CLOCK.get();
+    clock.schedule.lock().alarms.push(Alarm { at, notify });
+    clock.new_alarm.notify_one();
 }
 
-fn run(stuck: &Sender<Weak<dyn Timed>>) {
-    let mut clock = CLOCK.lock();
-    let mut tick_at = Instant::now();
-    while !clock.replicas.is_empty() {
-        let now = Instant::now();
-        for alarm in clock.alarms.extract_if(.., |alarm| alarm.at <= now) {
-            let _ = alarm.notify.try_send(());
+impl Clock {
+    fn run_ticker(&self) {
+        let mut schedule = self.schedule.lock();
+        let mut tick_at = system::now();
+        while !schedule.replicas.is_empty() {
+            let now = system::now();
+            for alarm in schedule.alarms.extract_if(.., |alarm| alarm.at <= now) {
+                let _ = alarm.notify.try_send(());
+            }
+            if now >= tick_at {
+                tick_at = now + TICK;
+                schedule.replicas.retain(|replica| replica.strong_count() > 0);
+                let replicas = schedule.replicas.clone();
+                drop(schedule);
+                let stuck = tick_all(replicas, now);
+                schedule = self.schedule.lock();
+                schedule.stuck = stuck;
+                if !schedule.stuck.is_empty() {
+                    self.warner_needed.notify_one();
+                }
+            }
+            let wake_at = schedule.alarms.iter().map(|alarm| alarm.at).fold(tick_at, Instant::min);
+            self.new_alarm.wait(&mut schedule, Some(wake_at));
         }
-        if now >= tick_at {
-            tick_at = now + TICK;
-            clock.replicas.retain(|replica| replica.strong_count() > 0);
-            let replicas = clock.replicas.clone();
-            MutexGuard::unlocked(&mut clock, || tick_all(&replicas, now, stuck));
-        }
-        let wake_at = clock.alarms.iter().map(|alarm| alarm.at).fold(tick_at, Instant::min);
-        NEW_ALARM.wait_until(&mut clock, wake_at);
+        schedule.has_ticker = false;
+        self.warner_needed.notify_one();
     }
-    clock.is_running = false;
+
+    fn run_warner(&self) {
+        loop {
+            let mut schedule = self.schedule.lock();
+            let is_idle = |schedule: &Schedule| schedule.has_ticker && schedule.stuck.is_empty();
+            self.warner_needed.wait_while(&mut schedule, None, is_idle);
+            if !schedule.has_ticker {
+                schedule.has_warner = false;
+                return;
+            }
+            let stuck = take(&mut schedule.stuck);
+            drop(schedule);
+            for replica in stuck.iter().filter_map(Weak::upgrade) {
+                replica.warn_stuck();
+            }
+        }
+    }
 }
 
-fn tick_all(replicas: &[Weak<dyn Timed>], now: Instant, stuck: &Sender<Weak<dyn Timed>>) {
-    for replica in replicas.iter().filter_map(Weak::upgrade) {
+/// Returns the replicas that are stuck.
+fn tick_all(replicas: Vec<Weak<dyn Timed>>, now: Instant) -> Vec<Weak<dyn Timed>> {
+    let mut stuck = Vec::new();
+    for weak in replicas {
+        let Some(replica) = weak.upgrade() else { continue };
         replica.tick(now);
         if replica.is_stuck(now) {
-            let _ = stuck.try_send(Arc::downgrade(&replica));
+            stuck.push(weak);
         }
     }
-}
-
-fn warn_all(stuck: &Receiver<Weak<dyn Timed>>) {
-    for replica in stuck.iter().filter_map(|replica| replica.upgrade()) {
-        replica.warn_stuck();
-    }
+    stuck
 }

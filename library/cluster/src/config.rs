@@ -1,6 +1,7 @@
 //! The settings of a replica.
 
 use little_raft::ReplicaID;
+use little_raft_system as system;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -74,6 +75,6 @@ impl Config {
     pub(crate) fn deadline(&self) -> Instant {
         // `Duration::MAX` would overflow the clock.
         const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-        Instant::now() + self.call_timeout.min(CENTURY)
+        system::now() + self.call_timeout.min(CENTURY)
     }
 }

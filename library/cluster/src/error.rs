@@ -7,7 +7,9 @@ use std::fmt;
 #[non_exhaustive]
 pub enum Error {
     /// The call may have taken effect, or may still do so. It was on its way to the leader when it
-    /// timed out, when this replica stopped, or when a snapshot replaced this replica's log.
+    /// timed out, when this replica stopped, or when a snapshot replaced this replica's log. A
+    /// membership change also ends like this if the leader changes and the new one refuses it.
+    /// Repeat it to learn why.
     OutcomeUnknown,
     /// The call timed out without any effect, usually because there is no leader.
     Timeout,

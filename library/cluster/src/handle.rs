@@ -210,7 +210,7 @@ impl<S: State> Handle<S> {
     }
 
     /// Takes a snapshot of this replica's state now. The replica never decodes the commands before
-    /// it again.
+    /// it again. After a start, this waits until the replica has caught up with what it had shown.
     ///
     /// # Errors
     /// [`Error::SnapshotFailed`]. The call is always safe to repeat.

@@ -1,6 +1,9 @@
 #![doc = include_str!("../README.md")]
 
 // The README defines group, replica, founder and call. "The core" is the package `little_raft`.
+// Time, threads, locks, files and sockets must come from `little_raft_system`, so that the
+// simulator can replace them.
+//
 // Read the modules in this order. A directory's `mod.rs` gives the order of its files.
 //
 // 1. `state`, `config` and `error` are what a user provides and gets back.
@@ -58,6 +61,7 @@ pub use little_raft_sans_io::split_message;
 pub use memory::MemoryStorage;
 pub use net::endpoint::{Control, Endpoint};
 
-// Not part of the public API. Our tests need these to give a handle a storage that fails or hangs.
+// Not part of the public API. Our tests need these to give a handle a storage that fails or hangs,
+// and the simulator needs them to read its log.
 #[doc(hidden)]
 pub use {entries::Transition, snapshot_data::SnapshotData};

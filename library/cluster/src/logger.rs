@@ -1,6 +1,7 @@
 //! Keeps a lasting problem from flooding the log, and a passing one from showing up in it.
 
-use parking_lot::Mutex;
+use little_raft_system as system;
+use little_raft_system::sync::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -45,7 +46,7 @@ impl Logger {
     }
 
     fn warn_after(&self, patience: Duration, text: &str) {
-        let now = Instant::now();
+        let now = system::now();
         let mut recent = self.recent.lock();
         recent.retain(|_, problem| now - problem.since < INTERVAL);
         if recent.len() >= MAX_RECENT && !recent.contains_key(text) {

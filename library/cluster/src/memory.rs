@@ -2,7 +2,7 @@
 
 use little_raft::{LogUpdate, Storage};
 use little_raft_sans_io::append;
-use parking_lot::Mutex;
+use little_raft_system::sync::Mutex;
 use std::io::Result;
 use std::sync::Arc;
 

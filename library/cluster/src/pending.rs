@@ -4,12 +4,12 @@
 //! thread, with a waker that unparks it, so neither way needs an async runtime.
 
 use crate::error::Error;
-use parking_lot::Mutex;
+use little_raft_system::sync::Mutex;
+use little_raft_system::thread::block_on;
 use std::fmt;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::task::{Context, Poll, Waker};
 
 /// A call that is in progress. Either [`wait`](Self::wait) for its result, or `.await` it on any
 /// runtime. The call goes on even if you drop this.
@@ -96,26 +96,5 @@ impl Drop for Wakers {
         for waker in wakers.drain(..) {
             waker.wake();
         }
-    }
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        let Unpark(thread) = &*self;
-        thread.unpark();
-    }
-}
-
-/// Runs a future on this thread, which sleeps whenever the future has to wait.
-pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let mut future = pin!(future);
-    loop {
-        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return output;
-        }
-        thread::park();
     }
 }

@@ -14,10 +14,10 @@
 //! state begins at the end. Without a disk, they all stay in memory.
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use little_raft_system::files::File;
+use little_raft_system::sync::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
-use std::fs::File;
 use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ impl SnapshotData {
 
     /// Refers to what [`write_with_checksum`] has put into a file.
     pub(crate) fn from_file(tail: FileTail) -> io::Result<SnapshotData> {
-        let size = tail.file.lock().metadata()?.len() - tail.position;
+        let size = tail.file.lock().metadata()?.len - tail.position;
         Ok(SnapshotData::new(size as usize, Location::File(tail)))
     }
 

@@ -1,7 +1,7 @@
 //! Stacks that are large enough for the user's values.
 
-use std::panic::resume_unwind;
-use std::{io, thread};
+use little_raft_system::thread;
+use std::io;
 
 /// The stack size for threads that decode or apply the user's values, which may be nested 128
 /// levels deep. In an unoptimized build, each level of a large enum can take tens of kilobytes.
@@ -10,8 +10,5 @@ pub(crate) const STACK_BYTES: usize = 16 << 20;
 
 /// Runs a function on a new thread with such a stack, and waits for it.
 pub(crate) fn with_large_stack<R: Send>(run: impl FnOnce() -> R + Send) -> io::Result<R> {
-    thread::scope(|scope| {
-        let thread = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, run)?;
-        Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
-    })
+    thread::run_with_stack(STACK_BYTES, run)
 }

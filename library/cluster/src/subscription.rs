@@ -3,10 +3,10 @@
 //! We only keep the latest update. A slow subscriber therefore costs no memory and holds up nobody.
 
 use crate::error::Error;
-use crate::pending::block_on;
 use little_raft::{Index, ReplicaID};
-use parking_lot::{Mutex, MutexGuard};
-use std::collections::HashMap;
+use little_raft_system::sync::{Mutex, MutexGuard};
+use little_raft_system::thread::block_on;
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ struct Latest {
     update: Update,
     has_stopped: bool,
     /// The subscriptions that are waiting, by their IDs.
-    waiting: HashMap<u64, Waker>,
+    waiting: BTreeMap<u64, Waker>,
     subscriptions_made: u64,
 }
 

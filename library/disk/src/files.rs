@@ -1,11 +1,12 @@
 //! Helpers for creating, syncing and locking files, and for errors that name the file at fault.
 
+use little_raft_system::files::{Access, File};
+use little_raft_system::{files, now, thread};
 use std::fmt::Display;
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::TryLockError;
 use std::io::{self, ErrorKind};
 use std::path::{Path, absolute};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Opens a file or a directory, and waits if the process has run out of file descriptors. A burst
 /// of clients can cause that, and must not stop the replicas of a whole cluster.
@@ -15,25 +16,15 @@ pub fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     /// Both are arbitrary. After a minute, it is more likely a leak than a burst.
     const PAUSE: Duration = Duration::from_millis(10);
     const PATIENCE: Duration = Duration::from_secs(60);
-    let began = Instant::now();
+    let began = now();
     loop {
         let result = open();
         let code = result.as_ref().err().and_then(io::Error::raw_os_error);
-        if !cfg!(unix) || !OUT_OF_DESCRIPTORS.contains(&code) || began.elapsed() > PATIENCE {
+        if !cfg!(unix) || !OUT_OF_DESCRIPTORS.contains(&code) || now() - began > PATIENCE {
             return result;
         }
         thread::sleep(PAUSE);
     }
-}
-
-/// Returns options that make a newly created file readable only by its owner. A log contains all of
-/// a program's data, so anybody who can read it bypasses the program's own access control.
-pub fn private_file() -> OpenOptions {
-    #[allow(unused_mut)] // On Windows, a file inherits the permissions of its directory.
-    let mut options = File::options();
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    options
 }
 
 /// Creates a directory and any missing parents, and fsyncs them so that they survive a power loss.
@@ -43,23 +34,25 @@ pub fn private_file() -> OpenOptions {
 /// If a directory cannot be created or fsynced.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
     let dir = absolute(dir)?;
-    let mut missing = Vec::new();
-    for dir in dir.ancestors() {
-        if dir.exists() {
-            break;
-        }
-        missing.push(dir);
+    let Some(parent) = dir.parent() else { return Ok(()) };
+    if files().metadata(&dir).is_err() {
+        create_dir(parent)?;
+        files().create_dir(&dir).map_err(|error| explain(error, "create", &dir))?;
+        return sync_dir(parent);
     }
-    let mut builder = DirBuilder::new();
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.recursive(true).create(&dir).map_err(|error| explain(error, "create", &dir))?;
-    for dir in missing {
-        if let Some(parent) = dir.parent() {
-            sync_dir(parent)?;
-        }
+    // An earlier attempt may have been killed before its fsync. We create one level at a time, so
+    // that can only concern the deepest directory that exists.
+    match sync_dir(parent) {
+        Err(error) if is_out_of_reach(&error) => Ok(()),
+        result => result,
     }
-    Ok(())
+}
+
+/// Whether an fsync has failed because the directory is not ours or is read-only, like the one
+/// above a mounted volume. We cannot have created anything in it then.
+fn is_out_of_reach(error: &io::Error) -> bool {
+    use ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
+    matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | InvalidInput | Unsupported)
 }
 
 /// Fsyncs a directory, which makes the creation, renaming and deletion of its files durable.
@@ -67,14 +60,9 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 /// # Errors
 /// If the directory cannot be opened or fsynced.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    if cfg!(windows) {
-        // `File::open` cannot open a directory on Windows, which needs no such fsync.
-        return Ok(());
-    }
     // The parent of a bare file name is the empty path.
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-    let result = open_patiently(|| File::open(dir)).and_then(|dir| dir.sync_all());
-    result.map_err(|error| explain(error, "fsync", dir))
+    open_patiently(|| files().sync_dir(dir)).map_err(|error| explain(error, "fsync", dir))
 }
 
 /// Creates or replaces a file atomically, so that a crash leaves either the old content or all of
@@ -93,16 +81,14 @@ pub fn write_atomically<R>(
     let temporary = path.with_added_extension("new");
     let replace = || {
         // If we reused a file that a crash left behind, it would keep its old permissions.
-        let _ = fs::remove_file(&temporary);
-        let mut file = open_patiently(|| {
-            private_file().read(true).write(true).create_new(true).open(&temporary)
-        })?;
+        let _ = files().remove_file(&temporary);
+        let mut file = open_patiently(|| files().open(&temporary, Access::Create))?;
         let result = write(&mut file, &temporary)?;
         file.sync_all()?;
         drop(file);
-        fs::rename(&temporary, path).map(|()| result)
+        files().rename(&temporary, path).map(|()| result)
     };
-    let result = replace().inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    let result = replace().inspect_err(|_| drop(files().remove_file(&temporary)))?;
     // Without this, a power loss could undo the rename.
     sync_dir(path.parent().unwrap_or(path))?;
     Ok(result)
@@ -113,7 +99,7 @@ pub fn write_atomically<R>(
 pub struct Lock {
     file: File,
     /// Identifies that file, wherever it is moved.
-    metadata: fs::Metadata,
+    id: u128,
 }
 
 impl Lock {
@@ -124,8 +110,8 @@ impl Lock {
     /// writes.
     pub(crate) fn check_not_replaced(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join("lock");
-        match fs::metadata(&path) {
-            Ok(found) if is_same_file(&found, &self.metadata) => return Ok(()),
+        match files().metadata(&path) {
+            Ok(found) if found.id == self.id => return Ok(()),
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(explain(error, "find", &path));
             }
@@ -139,18 +125,6 @@ impl Lock {
     }
 }
 
-#[cfg(unix)]
-fn is_same_file(one: &fs::Metadata, other: &fs::Metadata) -> bool {
-    use std::os::unix::fs::MetadataExt;
-    one.dev() == other.dev() && one.ino() == other.ino()
-}
-
-/// Windows does not let anybody replace a directory that has open files.
-#[cfg(not(unix))]
-fn is_same_file(_: &fs::Metadata, _: &fs::Metadata) -> bool {
-    true
-}
-
 impl Drop for Lock {
     fn drop(&mut self) {
         // Closing the file is not enough. If another thread is spawning a child process right now,
@@ -162,8 +136,7 @@ impl Drop for Lock {
 /// Locks a directory, and fails if it is locked already.
 pub fn lock_dir(dir: &Path) -> io::Result<Lock> {
     let path = dir.join("lock");
-    // Windows refuses to lock a file that is only open for appending.
-    let lock = private_file().create(true).write(true).truncate(false).open(&path);
+    let lock = files().open(&path, Access::WriteOrCreate);
     let lock = lock.map_err(|error| explain(error, "open", &path))?;
     let result = lock.try_lock();
     locked(dir, lock, result, "another replica: stop that one, or choose another directory")
@@ -172,7 +145,7 @@ pub fn lock_dir(dir: &Path) -> io::Result<Lock> {
 /// Takes a shared lock, so that no replica starts while we read the directory. Returns `None` if
 /// there is no lock file, in which case no replica is using the directory either.
 pub(crate) fn lock_for_reading(dir: &Path) -> io::Result<Option<Lock>> {
-    let Ok(lock) = File::open(dir.join("lock")) else { return Ok(None) };
+    let Ok(lock) = files().open(&dir.join("lock"), Access::Read) else { return Ok(None) };
     let result = lock.try_lock_shared();
     locked(dir, lock, result, "a running replica, and can only be read once that has stopped")
         .map(Some)
@@ -184,7 +157,7 @@ fn locked(
     dir: &Path, lock: File, result: Result<(), TryLockError>, holder: &str,
 ) -> io::Result<Lock> {
     match result {
-        Ok(()) => Ok(Lock { metadata: lock.metadata()?, file: lock }),
+        Ok(()) => Ok(Lock { id: lock.metadata()?.id, file: lock }),
         Err(TryLockError::WouldBlock) => {
             let message = format!("{} is in use by {holder}", dir.display());
             Err(io::Error::new(ErrorKind::ResourceBusy, message))
@@ -193,13 +166,16 @@ fn locked(
     }
 }
 
+/// The names in a directory, in no particular order.
+pub fn list_dir(dir: &Path) -> io::Result<Vec<String>> {
+    open_patiently(|| files().list(dir)).map_err(|error| explain(error, "read", dir))
+}
+
 /// Finds the files in `dir` that are named `<number>.<extension>`, and returns their numbers in
 /// ascending order.
 pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
-    for file in open_patiently(|| fs::read_dir(dir)).map_err(|error| explain(error, "read", dir))? {
-        let name = file?.file_name();
-        let name = name.to_string_lossy();
+    for name in list_dir(dir)? {
         if let Some((number, found)) = name.split_once('.')
             && found == extension
             && let Ok(number) = number.parse()

@@ -11,11 +11,11 @@
 //! the CRC-32 of the lines before it. The identity never changes.
 
 use crate::files::{
-    Lock, create_dir, explain, lock_dir, open_patiently, other_version, write_atomically,
+    Lock, create_dir, explain, list_dir, lock_dir, open_patiently, other_version, write_atomically,
 };
 use crate::segment::Segment;
 use little_raft_sans_io::Identity;
-use std::fs;
+use little_raft_system::files;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
@@ -46,11 +46,11 @@ pub fn create_empty(dir: &Path, identity_file: &str) -> io::Result<Lock> {
 fn check_unused(dir: &Path, identity_file: &str) -> io::Result<()> {
     // An interrupted `create` leaves the first two, and a new file system has the third.
     let harmless = ["lock", &format!("{identity_file}.new"), "lost+found"];
-    for file in fs::read_dir(dir).map_err(|error| explain(error, "read", dir))? {
-        let file = file?;
+    for name in list_dir(dir)? {
+        let path = dir.join(&name);
         // An interrupted `create` may also leave the first segment, but with nothing in it.
-        let is_empty_log = file.path() == Segment::path(dir, 1) && file.metadata()?.len() == 0;
-        if !is_empty_log && !harmless.iter().any(|name| file.file_name() == *name) {
+        let is_empty_log = path == Segment::path(dir, 1) && files().metadata(&path)?.len == 0;
+        if !is_empty_log && !harmless.contains(&name.as_str()) {
             let message = format!(
                 "cannot create a replica in {}, because it is not empty: open it instead, or choose \
                  another directory",
@@ -112,7 +112,7 @@ pub fn read_identity(dir: impl AsRef<Path>) -> io::Result<Identity> {
 /// Reads the file that shows that a replica was created in this directory.
 pub fn read_identity_file(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
     let path = dir.join(name);
-    open_patiently(|| fs::read(&path)).map_err(|error| match error.kind() {
+    open_patiently(|| files().read(&path)).map_err(|error| match error.kind() {
         ErrorKind::NotFound => not_created(dir),
         _ => explain(error, "read", &path),
     })

@@ -31,10 +31,12 @@ pub use storage::DiskStorage;
 // These are for the other packages of Little Raft, and may change in any release.
 #[doc(hidden)]
 pub use files::{
-    Lock, create_dir, explain, lock_dir, open_patiently, private_file, sync_dir, write_atomically,
+    Lock, create_dir, explain, list_dir, lock_dir, open_patiently, sync_dir, write_atomically,
 };
 #[doc(hidden)]
 pub use identity::{check_owner, create_empty, read_identity_file};
+#[doc(hidden)]
+pub use little_raft_system::files::private_file;
 #[doc(hidden)]
 pub use paced::{BeforeStep, Paced, STEP};
 #[doc(hidden)]
@@ -42,6 +44,7 @@ pub use wal::{Wal, encode_sized};
 
 use identity::write_identity;
 use little_raft::ReplicaID;
+use little_raft_system::files::Access;
 use segment::Segment;
 use std::io;
 use std::path::Path;
@@ -58,7 +61,7 @@ pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> 
     let _lock = create_empty(dir, identity::NAME)?;
     // A directory has a segment from the very start, so one without any has lost its log.
     let first = Segment::path(dir, 1);
-    let file = private_file().write(true).create(true).truncate(false).open(&first);
+    let file = little_raft_system::files().open(&first, Access::WriteOrCreate);
     file.and_then(|file| file.sync_all()).map_err(|error| explain(error, "create", &first))?;
     sync_dir(dir)?;
     write_identity(dir, Identity { cluster, replica })

@@ -1,12 +1,13 @@
 //! Writes a large file without holding up the log.
 
-use std::fs::File;
+use little_raft_system::{Limit, files::File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
 /// We fsync a large file every time we have written this many bytes, which takes a slow disk about
 /// a tenth of a second. If we synced the whole file at once, the log's fsyncs would be stuck behind
 /// it.
 pub const STEP: u64 = 8 << 20;
+const STEP_BYTES: Limit = Limit::new("bytes between fsyncs", STEP as usize, 4096);
 
 /// Called before each [`STEP`] of a file is written. If it fails, so does the write.
 pub type BeforeStep<'a> = &'a dyn Fn() -> io::Result<()>;
@@ -52,13 +53,14 @@ impl Seek for Paced<'_> {
 
 impl Write for Paced<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.written.is_multiple_of(STEP) {
+        let step = STEP_BYTES.get() as u64;
+        if self.written.is_multiple_of(step) {
             (self.before_step)()?;
         }
-        let rest_of_step = (STEP - self.written % STEP) as usize;
+        let rest_of_step = (step - self.written % step) as usize;
         let written = self.file.write(&bytes[..bytes.len().min(rest_of_step)])?;
         self.written += written as u64;
-        if self.written.is_multiple_of(STEP) {
+        if self.written.is_multiple_of(step) {
             self.file.sync_data()?;
         }
         Ok(written)

@@ -1,9 +1,10 @@
 //! A segment is one file of the log. It holds consecutive records, and is named after the first.
 
-use crate::files::{corrupt, explain, open_patiently, private_file, sync_dir};
+use crate::files::{corrupt, explain, open_patiently, sync_dir};
 use crate::record::{Owner, SECTOR, latest_record, read_record, record_length, write_record};
 use little_raft::Index;
-use std::fs::{self, File};
+use little_raft_system::files;
+use little_raft_system::files::{Access, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
@@ -12,13 +13,6 @@ use std::path::{Path, PathBuf};
 /// one write together in one block of its page cache, and every later fsync has to scan that whole
 /// block.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
-    Read,
-    Write,
-    Create,
-}
 
 #[derive(Debug)]
 pub(crate) struct Segment {
@@ -45,12 +39,9 @@ impl Segment {
     /// Opens or creates a segment's file. Call [`read`](Self::read) to get its records.
     pub(crate) fn open(dir: &Path, first_record: u64, access: Access) -> io::Result<Segment> {
         let path = Segment::path(dir, first_record);
-        let mut options = private_file();
-        let options =
-            options.create_new(access == Access::Create).read(true).write(access != Access::Read);
-        let file = open_patiently(|| options.open(&path))
+        let file = open_patiently(|| files().open(&path, access))
             .map_err(|error| explain(error, "open", &path))?;
-        let length = file.metadata()?.len();
+        let length = file.metadata()?.len;
         Ok(Segment { path, file, first_record, max_index: 0, last_record_at: 0, end: 0, length })
     }
 
@@ -58,7 +49,7 @@ impl Segment {
     /// records have lower numbers, so they cannot be mistaken for new ones.
     pub(crate) fn reuse(self, dir: &Path, first_record: u64) -> io::Result<Segment> {
         let path = Segment::path(dir, first_record);
-        fs::rename(&self.path, &path).map_err(|error| explain(error, "create", &path))?;
+        files().rename(&self.path, &path).map_err(|error| explain(error, "create", &path))?;
         Segment::open(dir, first_record, Access::Write)
     }
 
@@ -80,7 +71,7 @@ impl Segment {
 
     /// Reads all records. Only the last one may be torn.
     pub(crate) fn read(&mut self, owner: Owner) -> io::Result<Vec<Vec<u8>>> {
-        let bytes = fs::read(&self.path).map_err(|error| explain(error, "read", &self.path))?;
+        let bytes = files().read(&self.path).map_err(|error| explain(error, "read", &self.path))?;
         let mut records = Vec::new();
         let mut number = self.first_record;
         let mut end = 0;
@@ -137,7 +128,7 @@ impl Segment {
     }
 
     pub(crate) fn delete(self, dir: &Path) -> io::Result<()> {
-        fs::remove_file(&self.path).map_err(|error| explain(error, "delete", &self.path))?;
+        files().remove_file(&self.path).map_err(|error| explain(error, "delete", &self.path))?;
         sync_dir(dir)
     }
 }

@@ -1,16 +1,16 @@
 //! The write-ahead log itself: a sequence of records in segment files, and the latest snapshot.
 
 use crate::files::{Lock, corrupt, explain, lock_dir, lock_for_reading, numbered_files};
-use crate::files::{open_patiently, private_file, sync_dir};
+use crate::files::{open_patiently, sync_dir};
 use crate::identity::{check_owner, read_identity};
 use crate::record::{Owner, SECTOR, read_record, write_record};
-use crate::segment::{Access, Segment};
+use crate::segment::Segment;
 use little_raft::{Entry, Index, LogUpdate, Snapshot, Storage};
 use little_raft_sans_io::Identity;
+use little_raft_system::{files, files::Access};
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, VecDeque};
-use std::fs;
 use std::io::{self, BufWriter, ErrorKind};
 use std::marker::PhantomData;
 use std::mem::{replace, take};
@@ -107,10 +107,12 @@ impl<T, D> Wal<T, D> {
 
     /// Cleans up whatever a crash left behind, so that we can append the next record.
     fn resume(&mut self) -> io::Result<()> {
+        // The previous process may have renamed an old segment just before it was killed. If we
+        // emptied that file first, a power cut could give it its old name back, without its records.
+        sync_dir(&self.dir)?;
         if let Some(segment) = self.segments.back_mut() {
             segment.resume().map_err(|error| explain(error, "write", &segment.path))?;
         }
-        sync_dir(&self.dir)?;
         self.delete_old_snapshots()
     }
 
@@ -142,9 +144,9 @@ impl<T, D> Wal<T, D> {
     fn write_snapshot(&mut self, content: &[u8]) -> io::Result<()> {
         let path = self.snapshot_path(self.next_record);
         let write = || {
-            let mut file = BufWriter::new(open_patiently(|| {
-                private_file().write(true).create(true).truncate(true).open(&path)
-            })?);
+            let file = open_patiently(|| files().open(&path, Access::WriteOrCreate))?;
+            file.set_len(0)?;
+            let mut file = BufWriter::new(file);
             write_record(&mut file, self.owner, self.next_record, content)?;
             file.into_inner()?.sync_all()
         };
@@ -155,7 +157,7 @@ impl<T, D> Wal<T, D> {
 
     fn read_snapshot(&self, number: u64) -> io::Result<Vec<u8>> {
         let path = self.snapshot_path(number);
-        let bytes = fs::read(&path).map_err(|error| explain(error, "read", &path))?;
+        let bytes = files().read(&path).map_err(|error| explain(error, "read", &path))?;
         match read_record(&bytes, 0, self.owner, number) {
             Ok(Some(record)) => Ok(record.content),
             Ok(None) => Err(corrupt(&path, 0)),
@@ -168,7 +170,7 @@ impl<T, D> Wal<T, D> {
         for number in numbered_files(&self.dir, "snapshot")? {
             if Some(number) != self.snapshot {
                 let path = self.snapshot_path(number);
-                fs::remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
+                files().remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
             }
         }
         Ok(())
@@ -260,6 +262,12 @@ impl<T: DeserializeOwned, D: DeserializeOwned> Wal<T, D> {
         if self.segments.is_empty() || snapshot.is_some_and(|number| number > self.next_record) {
             let dir = self.dir.display();
             let message = format!("{dir} has lost the end of its log: replace this replica");
+            return Err(io::Error::new(ErrorKind::InvalidData, message));
+        }
+        // We never delete the segment with the latest record, so only a new log has no records.
+        if latest.is_none() && self.next_record > 1 {
+            let dir = self.dir.display();
+            let message = format!("{dir} has lost a segment of its log: replace this replica");
             return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
         latest.map(|payload| self.complete(payload, entries, last)).transpose()

@@ -18,7 +18,8 @@
 //! | start, panic | a replica starts from what it has persisted, and no code panics |
 //!
 //! This package is for programs that implement the traits of `little_raft`. To test a struct with
-//! `#[replicated]` methods, use `little_raft_node_simulator` instead.
+//! `#[replicated]` methods, use `little_raft_node_simulator` instead. [`hosts`] is how we test
+//! `little_raft_cluster`, files and connections included.
 //!
 //! # Your own state machine and storage
 //!
@@ -54,6 +55,8 @@ mod durable;
 mod faults;
 mod host;
 mod hosted;
+#[cfg(not(target_arch = "wasm32"))]
+pub mod hosts;
 pub mod invariants;
 mod iteration;
 pub mod linearizability;

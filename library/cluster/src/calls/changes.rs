@@ -8,11 +8,13 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::pending::{Pending, Promise, Wakers, promise};
 use little_raft::Term;
+use little_raft_system as system;
+use little_raft_system::Limit;
 use std::time::{Duration, Instant};
 
 /// How many changes may be waiting at one replica, and how many calls for a snapshot. The value is
 /// arbitrary, and more than this would be a mistake.
-pub(super) const MAX_RARE_CALLS: usize = 256;
+pub(super) const MAX_RARE_CALLS: Limit = Limit::new("rare calls", 256, 1);
 
 pub(crate) struct Changes {
     waiting: Vec<Call>,
@@ -31,6 +33,9 @@ struct Call {
     deadline: Instant,
     /// When we last asked a leader, if we ever have.
     asked_at: Option<Instant>,
+    /// A refusal only speaks for its own term. An earlier leader may have made the change without
+    /// our hearing of it, and somebody else may have undone it since.
+    has_asked_earlier_leader: bool,
     /// When a leader first answered `NoQuorum`.
     refused_at: Option<Instant>,
 }
@@ -48,11 +53,12 @@ impl Changes {
     pub(crate) fn begin(
         &mut self, change: Change, deadline: Instant,
     ) -> Result<Pending<()>, Error> {
-        if self.waiting.len() >= MAX_RARE_CALLS {
+        if self.waiting.len() >= MAX_RARE_CALLS.get() {
             return Err(Error::Busy);
         }
+        MAX_RARE_CALLS.assert_room(|| self.waiting.len());
         let (promise, pending) = promise();
-        let id = ChangeID(rand::random());
+        let id = ChangeID(system::random());
         self.waiting.push(Call {
             id,
             term: 0,
@@ -60,6 +66,7 @@ impl Changes {
             promise,
             deadline,
             asked_at: None,
+            has_asked_earlier_leader: false,
             refused_at: None,
         });
         Ok(pending)
@@ -75,7 +82,8 @@ impl Changes {
             // A late refusal from the previous leader says nothing about what this one does.
             if call.term != term {
                 call.term = term;
-                call.id = ChangeID(rand::random());
+                call.has_asked_earlier_leader = call.asked_at.is_some();
+                call.id = ChangeID(system::random());
             }
             if call.asked_at.is_none_or(|at| now - at >= self.ask_interval) {
                 call.asked_at = Some(now);
@@ -94,18 +102,21 @@ impl Changes {
             // These are two changes, so that we don't add the replica again if somebody removes it
             // while it catches up.
             call.change = Change::Promote(*replica);
-            call.id = ChangeID(rand::random());
+            call.id = ChangeID(system::random());
             return;
         }
         if result == Err(ChangeError::NoQuorum) {
             let refused_at = *call.refused_at.get_or_insert(now);
             if now - refused_at < self.patience {
                 // The leader would only repeat its answer to the old ID.
-                call.id = ChangeID(rand::random());
+                call.id = ChangeID(system::random());
                 return;
             }
         }
         let result = result.map_err(|error| match error {
+            ChangeError::NoQuorum | ChangeError::Removed if call.has_asked_earlier_leader => {
+                Error::OutcomeUnknown
+            }
             ChangeError::NoQuorum => Error::NoQuorum,
             ChangeError::Removed => Error::Removed,
             ChangeError::NotVoter => Error::NotVoter,

@@ -5,11 +5,12 @@ use super::envelope::{Envelope, Forward, Gap, Output};
 use crate::entries::{StreamID, Transition};
 use crate::net::packet::BATCH_BYTES;
 use little_raft::{ReplicaID, Term};
+use little_raft_system::Limit;
 use std::collections::{HashMap, VecDeque};
 
 /// We ignore commands while this many bytes of them wait to be proposed, and ask for them again
 /// later. It takes the full windows of eight replicas to get there.
-const MAX_PROPOSAL_BYTES: usize = 32 << 20;
+const MAX_PROPOSAL_BYTES: Limit = Limit::new("bytes of proposals", 32 << 20, 256);
 
 pub(crate) struct Proposals {
     term: Term,
@@ -31,13 +32,14 @@ impl Proposals {
     /// Accepts those of the commands that continue their stream.
     pub(crate) fn on_forward(&mut self, from: ReplicaID, forward: Forward, output: &mut Output) {
         let Forward { term, stream, attempt, position, commands } = forward;
-        if term != self.term || self.bytes >= MAX_PROPOSAL_BYTES {
+        if term != self.term || self.bytes >= MAX_PROPOSAL_BYTES.get() {
             return;
         }
         let expected = self.streams.get(&stream).copied().unwrap_or(0);
         if position > expected {
             return output.send(from, Envelope::Gap(Gap { stream, attempt, position: expected }));
         }
+        MAX_PROPOSAL_BYTES.assert_room(|| self.queue.iter().map(Transition::size).sum());
         let repeated = expected - position;
         let new = commands.into_iter().skip(repeated as usize);
         self.streams.insert(stream, expected + new.len() as u64);
@@ -66,7 +68,7 @@ impl Proposals {
         let mut bytes = 0;
         for transition in &self.queue {
             bytes += transition.size();
-            if bytes > BATCH_BYTES && !batch.is_empty() {
+            if bytes > BATCH_BYTES.get() && !batch.is_empty() {
                 break;
             }
             batch.push(transition.clone());

@@ -12,6 +12,7 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::pending::{Pending, Promise, Wakers, promise};
 use little_raft::Index;
+use little_raft_system as system;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -43,7 +44,7 @@ impl Reads {
     pub(crate) fn new(config: &Config) -> Reads {
         Reads {
             waiting: VecDeque::new(),
-            next_question: QuestionID { incarnation: rand::random(), number: 0 },
+            next_question: QuestionID { incarnation: system::random(), number: 0 },
             asked: None,
             applied: 0,
             max_reads: config.max_pending_bytes.div_ceil(READ_BYTES),

@@ -22,9 +22,10 @@ struct Call {
 
 impl SnapshotCalls {
     pub(crate) fn begin(&mut self, deadline: Instant) -> Result<Pending<()>, Error> {
-        if self.waiting.len() >= MAX_RARE_CALLS {
+        if self.waiting.len() >= MAX_RARE_CALLS.get() {
             return Err(Error::Busy);
         }
+        MAX_RARE_CALLS.assert_room(|| self.waiting.len());
         let (promise, pending) = promise();
         self.waiting.push(Call { promise, deadline, goal: None });
         Ok(pending)

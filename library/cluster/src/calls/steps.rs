@@ -3,12 +3,13 @@
 
 use super::envelope::{Change, ChangeError, ChangeID, Envelope, Output};
 use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
+use little_raft_system::Limit;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::mem::take;
 
 /// How many changes we remember. A caller stops asking once it has its answer, so we only need
 /// those whose envelopes may still be in flight. The value is arbitrary.
-const MAX_RECORDS: usize = 4096;
+const MAX_RECORDS: Limit = Limit::new("remembered changes", 4096, 16);
 
 #[derive(Default)]
 pub(crate) struct Steps {
@@ -67,7 +68,7 @@ impl Steps {
                 self.take_step(asked, status, output);
             }
         }
-        while self.order.len() > MAX_RECORDS
+        while self.order.len() > MAX_RECORDS.get()
             && let Some(oldest) = self.order.pop_front()
         {
             self.records.remove(&oldest);

@@ -268,6 +268,25 @@ fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
 }
 
 #[test]
+fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
+    for (terms, expected) in [([1, 1], Error::Removed), ([1, 2], Error::OutcomeUnknown)] {
+        let mut now = Instant::now();
+        let mut changes = Changes::new(&Config::new(1..=3));
+        let mut pending = changes.begin(Change::Promote(4), now + 3 * TIMEOUT).unwrap();
+        let mut output = Output::default();
+        for term in terms {
+            now += TIMEOUT;
+            changes.send(Leadership { leader: LEADER, term }, now, &mut output);
+        }
+        let Some((_, Envelope::Change { id, .. })) = output.envelopes.pop() else {
+            panic!("it asks for the change")
+        };
+        changes.on_result(id, Err(ChangeError::Removed), now, &mut Wakers::default());
+        assert_eq!(result_of(&mut pending), Some(Err(expected)));
+    }
+}
+
+#[test]
 fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
     let mut raft = Protocol::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
     let mut steps = Steps::default();

@@ -23,13 +23,15 @@ use crate::net::packet::BATCH_BYTES;
 use crate::pending::{Pending, Promise, Wakers, promise};
 use bytes::Bytes;
 use little_raft::Term;
+use little_raft_system as system;
+use little_raft_system::Limit;
 use std::collections::VecDeque;
 use std::mem::{replace, take};
 use std::time::{Duration, Instant};
 
 /// A stream gets no more commands while this many bytes of it are unsettled. It is half of what a
 /// network queues, and about as much as TCP has in flight at most.
-const WINDOW_BYTES: usize = 4 << 20;
+const WINDOW_BYTES: Limit = Limit::new("unsettled bytes", 4 << 20, 128);
 
 pub(crate) struct Writes<O> {
     /// The commands that are in no stream, and so cannot be applied. Oldest first.
@@ -176,7 +178,7 @@ impl<O> Writes<O> {
 
 impl<O> Stream<O> {
     fn new(leadership: Leadership) -> Stream<O> {
-        let id = StreamID(rand::random());
+        let id = StreamID(system::random());
         Stream {
             id,
             leadership,
@@ -195,9 +197,11 @@ impl<O> Stream<O> {
             return;
         }
         let already_sent = self.unsettled.writes.len();
-        while self.unsettled.bytes < WINDOW_BYTES
+        while self.unsettled.bytes < WINDOW_BYTES.get()
             && let Some(write) = waiting.pop()
         {
+            let sizes = self.unsettled.writes.iter().map(|write| write.command.len());
+            WINDOW_BYTES.assert_room(|| sizes.sum());
             self.unsettled.push(write);
         }
         if self.unsettled.writes.len() > already_sent {
@@ -230,7 +234,7 @@ impl<O> Stream<O> {
         let mut commands = Vec::new();
         let mut bytes = 0;
         for write in self.unsettled.writes.range(skipped..) {
-            if bytes >= BATCH_BYTES {
+            if bytes >= BATCH_BYTES.get() {
                 send(take(&mut commands));
                 bytes = 0;
             }

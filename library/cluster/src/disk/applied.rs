@@ -5,8 +5,9 @@
 //! depends on the note being there or being recent, so we never fsync it.
 
 use little_raft::LogId;
-use little_raft_disk::{explain, private_file};
-use std::fs::File;
+use little_raft_disk::explain;
+use little_raft_system as system;
+use little_raft_system::files::{Access, File};
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -20,9 +21,9 @@ pub(crate) struct AppliedNote {
 impl AppliedNote {
     pub(crate) fn open(dir: &Path) -> io::Result<AppliedNote> {
         let path = dir.join("applied");
-        let file = private_file().read(true).write(true).create(true).truncate(false).open(&path);
+        let file = system::files().open(&path, Access::WriteOrCreate);
         let file = file.map_err(|error| explain(error, "open", &path))?;
-        Ok(AppliedNote { file, written: LogId::default(), written_at: Instant::now() })
+        Ok(AppliedNote { file, written: LogId::default(), written_at: system::now() })
     }
 
     /// `None` if there is no note, or it is damaged.

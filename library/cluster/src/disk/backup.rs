@@ -13,8 +13,8 @@ use bytes::Bytes;
 use little_raft::{LogId, LogUpdate, Snapshot};
 use little_raft_codec::encode;
 use little_raft_disk::{Paced, Wal, write_atomically};
+use little_raft_system::files;
 use serde::{Serialize, de::DeserializeOwned};
-use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, absolute};
 
@@ -62,7 +62,7 @@ pub fn write_backup<S: State>(file: impl AsRef<Path>, state: &S) -> io::Result<(
 /// [`ErrorKind::InvalidData`] if the file is damaged, or if `S` cannot hold its content exactly.
 pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     let path = file.as_ref();
-    let content = Bytes::from(fs::read(path).map_err(|error| explain(error, "read", path))?);
+    let content = Bytes::from(files().read(path).map_err(|error| explain(error, "read", path))?);
     let data = strip_format_line(&content, MAGIC, path).ok();
     let Some(data) = data.and_then(|data| SnapshotData::verify(content.slice_ref(data))) else {
         let path = path.display();

@@ -20,7 +20,7 @@ use crate::net::tcp::peers::Addresses;
 use little_raft::ReplicaID;
 use little_raft_disk::{ClusterID, Identity, Lock};
 use little_raft_disk::{create_dir, explain, lock_dir, read_identity, write_atomically};
-use parking_lot::Mutex;
+use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf, absolute};

@@ -11,8 +11,8 @@ use crate::entries::{Transition, contains};
 use crate::snapshot_data::{FileTail, SnapshotData, write_with_checksum};
 use bytes::Bytes;
 use little_raft::{LogId, LogUpdate, Snapshot};
-use little_raft_disk::{Paced, check_owner, explain, open_patiently, write_atomically};
-use std::fs::{self, File};
+use little_raft_disk::{Paced, check_owner, explain, list_dir, open_patiently, write_atomically};
+use little_raft_system::{files, files::Access};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::PathBuf;
 
@@ -70,7 +70,8 @@ impl SnapshotFiles {
 
     fn read(&self, last: LogId) -> io::Result<Snapshot<SnapshotData>> {
         let path = self.path(last);
-        let mut file = File::open(&path).map_err(|error| explain(error, "open", &path))?;
+        let file = files().open(&path, Access::Read);
+        let mut file = file.map_err(|error| explain(error, "open", &path))?;
         let mut content = Vec::new();
         file.read_to_end(&mut content).map_err(|error| explain(error, "read", &path))?;
         let content = Bytes::from(content);
@@ -85,7 +86,7 @@ impl SnapshotFiles {
 
     /// The last entry of each snapshot that has a file.
     fn list(&self) -> io::Result<Vec<LogId>> {
-        Ok(self.names()?.iter().filter_map(|name| parse_name(name)).collect())
+        Ok(list_dir(&self.dir.path)?.iter().filter_map(|name| parse_name(name)).collect())
     }
 
     /// Deletes the snapshots that end before `last`.
@@ -101,20 +102,11 @@ impl SnapshotFiles {
 
     fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
         check_owner(&self.dir.path, self.dir.identity)?;
-        for name in self.names()?.iter().filter(|name| is_unwanted(name)) {
+        for name in list_dir(&self.dir.path)?.iter().filter(|name| is_unwanted(name)) {
             let path = self.dir.path.join(name);
-            fs::remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
+            files().remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
         }
         Ok(())
-    }
-
-    fn names(&self) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        let files = open_patiently(|| fs::read_dir(&self.dir.path));
-        for file in files.map_err(|error| explain(error, "read", &self.dir.path))? {
-            names.push(file?.file_name().to_string_lossy().into_owned());
-        }
-        Ok(names)
     }
 
     fn path(&self, LogId { term, index }: LogId) -> PathBuf {

@@ -6,14 +6,15 @@ use crate::entries::Transition;
 use crate::snapshot_data::SnapshotData;
 use little_raft::{LogUpdate, Snapshot, Storage};
 use little_raft_disk::Wal;
+use little_raft_system::Limit;
 use std::io;
 use std::sync::Arc;
 
 /// Space is freed a segment at a time, so we make a segment as large as the log between two
 /// snapshots, within these limits. Each new segment costs an fsync of the directory, and is read
 /// into memory as a whole at a start.
-const MIN_SEGMENT_BYTES: usize = 64 << 10;
-const MAX_SEGMENT_BYTES: usize = 64 << 20;
+const MIN_SEGMENT_BYTES: Limit = Limit::new("smallest segment", 64 << 10, 512);
+const MAX_SEGMENT_BYTES: Limit = Limit::new("largest segment", 64 << 20, 2048);
 
 pub(crate) struct GroupStorage {
     /// It never gets a snapshot, so its type for their data is `()`.
@@ -35,7 +36,8 @@ impl GroupStorage {
 
     fn size_segments(&mut self, snapshot: Option<&Snapshot<SnapshotData>>) {
         let interval = snapshot.map_or(0, |one| one.data.size()).max(self.snapshot_bytes);
-        self.wal.set_segment_size(interval.clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES) as u64);
+        let size = interval.max(MIN_SEGMENT_BYTES.get()).min(MAX_SEGMENT_BYTES.get());
+        self.wal.set_segment_size(size as u64);
     }
 }
 

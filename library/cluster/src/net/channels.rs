@@ -5,7 +5,7 @@ use super::local::LocalReplica;
 use super::messenger::{Attachment, Dropped, Messenger};
 use super::packet::Packet;
 use little_raft::{Hint, ReplicaID};
-use parking_lot::Mutex;
+use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::mem::take;

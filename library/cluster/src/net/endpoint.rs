@@ -9,11 +9,12 @@ use super::packet::Packet;
 use crossbeam_channel::Receiver;
 use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Status, Term};
 use little_raft_codec::{decode, encode};
+use little_raft_system as system;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Tells our packets from those of a program that uses `State`.
 const MAGIC: u8 = 0xff;
@@ -164,7 +165,7 @@ where
     fn register_leader(&mut self, _leader_id: Option<ReplicaID>) {}
 
     fn register_status(&mut self, status: Status) {
-        self.messenger.replica.status.publish(status, Instant::now());
+        self.messenger.replica.status.publish(status, system::now());
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {

@@ -5,7 +5,7 @@ use super::status::StatusBoard;
 use crate::logger::Logger;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::{Hint, ReplicaID};
-use parking_lot::Mutex;
+use little_raft_system::sync::Mutex;
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

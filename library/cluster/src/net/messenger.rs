@@ -59,7 +59,7 @@ impl Messenger {
         self.leave_out_entries_after_gap(&mut message);
         let to = message.to_id;
         let last = last_entry_in(&message);
-        let mut parts = split_message(message, BATCH_BYTES, size_of).into_iter();
+        let mut parts = split_message(message, BATCH_BYTES.get(), size_of).into_iter();
         let sent = parts.try_for_each(|part| self.send_packet(to, to_packet(part)?));
         if let (Err(Dropped), Some(last)) = (sent, last) {
             self.missed.insert(to, last);

@@ -1,15 +1,16 @@
 //! The bytes that a network is given to send.
 
+use little_raft_system::Limit;
 use std::io::{self, Cursor, Read};
 
 /// We stop adding commands to an entry, and entries to a packet, at this many bytes. Heartbeats
 /// queue up behind a packet, and at 100 Mbit/s, one of this size takes a little less than the
 /// default heartbeat timeout.
-pub(crate) const BATCH_BYTES: usize = 1 << 20;
+pub(crate) const BATCH_BYTES: Limit = Limit::new("bytes in a batch", 1 << 20, 64);
 
 /// The hard limit for one packet, which matters for snapshots and for huge commands. It is
 /// arbitrary, and keeps a faulty peer from using up the memory of the receiver.
-pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + 2 * BATCH_BYTES;
+pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + (2 << 20);
 
 /// A packet on its way out. It is a reader, so that a snapshot can be sent straight from its file.
 pub(crate) struct Packet {

@@ -5,7 +5,8 @@
 
 use crate::error::Error;
 use little_raft::{Role, Status};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use little_raft_system as system;
+use little_raft_system::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 pub(crate) struct StatusBoard {
@@ -29,10 +30,10 @@ impl StatusBoard {
     pub(super) fn new() -> StatusBoard {
         let board = Board {
             stage: Stage::Loading,
-            updated_at: Instant::now(),
+            updated_at: system::now(),
             election_timeout: Duration::from_millis(500),
         };
-        StatusBoard { board: Mutex::new(board), changed: Condvar::new() }
+        StatusBoard { board: Mutex::new(board), changed: Condvar::default() }
     }
 
     pub(crate) fn set_election_timeout(&self, shortest: Duration) {
@@ -44,7 +45,7 @@ impl StatusBoard {
     }
 
     pub(super) fn publish_stop(&self) {
-        self.update(Stage::Stopped, Instant::now());
+        self.update(Stage::Stopped, system::now());
     }
 
     fn update(&self, stage: Stage, now: Instant) {
@@ -64,8 +65,8 @@ impl StatusBoard {
     }
 
     pub(crate) fn wait_while_loading(&self) {
-        let is_loading = |board: &mut Board| matches!(board.stage, Stage::Loading);
-        self.changed.wait_while(&mut self.board.lock(), is_loading);
+        let is_loading = |board: &Board| matches!(board.stage, Stage::Loading);
+        self.changed.wait_while(&mut self.board.lock(), None, is_loading);
     }
 
     /// Waits for a status that satisfies `condition`. No lock is held while `condition` runs.
@@ -75,18 +76,21 @@ impl StatusBoard {
         let mut board = self.board.lock();
         while !matches!(board.stage, Stage::Stopped) {
             let checked_update = board.updated_at;
-            if let Some(status) = board.status()
-                && MutexGuard::unlocked(&mut board, || condition(&status))
-            {
+            let status = board.status();
+            drop(board);
+            if let Some(status) = status.filter(&condition) {
                 return Ok(status);
             }
-            let time_left =
-                deadline.checked_duration_since(Instant::now()).ok_or(Error::Timeout)?;
+            board = self.board.lock();
+            let now = system::now();
+            if now >= deadline {
+                return Err(Error::Timeout);
+            }
             // The status also changes if the replica gets stuck, which nobody signals.
-            let timeout = time_left.min(board.election_timeout);
+            let timeout = (deadline - now).min(board.election_timeout);
             // If an update came while `condition` ran, we have missed its signal.
             if board.updated_at == checked_update {
-                self.changed.wait_for(&mut board, timeout);
+                self.changed.wait(&mut board, Some(now + timeout));
             }
         }
         Err(Error::Stopped)
@@ -101,7 +105,7 @@ impl Board {
     fn status(&self) -> Option<Status> {
         let Stage::Running(status) = &self.stage else { return None };
         let mut status = status.clone();
-        if self.is_stuck(Instant::now()) {
+        if self.is_stuck(system::now()) {
             status.leader = None;
             status.role = Role::Follower;
         }

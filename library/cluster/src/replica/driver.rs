@@ -23,6 +23,8 @@ use crate::subscription::Update;
 use little_raft::{Cluster, Hint, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
 use little_raft::{Request, Snapshot, StateMachine, Status};
 use little_raft::{TransitionAbandonedReason::NotLeader, TransitionState};
+use little_raft_system as system;
+use little_raft_system::simulator::simulator;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -130,7 +132,7 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
 
     fn receive_messages(&mut self) -> Vec<RaftMessage> {
         let messages = self.router.receive(&mut self.machine.founding);
-        self.router.schedule_work(Instant::now());
+        self.router.schedule_work(system::now());
         messages
     }
 
@@ -139,14 +141,15 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
     }
 
     fn halt(&self) -> bool {
-        self.shared.replica.should_halt()
+        // A simulator runs the iterations itself, so there `Replica::start` only has to load.
+        self.shared.replica.should_halt() || simulator().is_some()
     }
 
     fn register_leader(&mut self, _leader_id: Option<ReplicaID>) {}
 
     // The core calls this at the end of each iteration, when its log is durable.
     fn register_status(&mut self, status: Status) {
-        let now = Instant::now();
+        let now = system::now();
         let mut answers = Output::default();
         self.router.on_status(&status, &mut self.machine.founding);
         if let Some(leader) = &mut self.router.leader {
@@ -182,7 +185,7 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
 
 impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
     fn get_pending_transitions(&mut self) -> Vec<Transition> {
-        let now = Instant::now();
+        let now = system::now();
         // If we lead, this turns our own writes into proposals.
         self.router.send_calls(now);
         let Some(leader) = &mut self.router.leader else { return Vec::new() };
@@ -197,7 +200,7 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
                 leader.pacer.on_appended();
             }
             TransitionState::Abandoned(NotLeader) => {
-                let retry_at = Instant::now() + self.shared.config.heartbeat_timeout / 4;
+                let retry_at = system::now() + self.shared.config.heartbeat_timeout / 4;
                 leader.pacer.on_turned_down(retry_at);
             }
             TransitionState::Applied => leader.pacer.on_applied(),
@@ -219,7 +222,7 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
         self.machine.finish_entry(LogId { term, index });
         self.snapshotter.count_entry();
         self.settle_calls();
-        self.begin_work(Instant::now());
+        self.begin_work(system::now());
     }
 
     fn get_applied_index(&mut self) -> usize {
@@ -263,7 +266,7 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
 impl<S: State> Drop for Driver<S> {
     fn drop(&mut self) {
         if let Some(note) = &mut self.note {
-            note.update(self.machine.applied(), Instant::now(), Duration::ZERO);
+            note.update(self.machine.applied(), system::now(), Duration::ZERO);
         }
         self.settle_calls();
         self.shared.update_calls(|calls, wakers| calls.set_admission(Admission::Nothing, wakers));

@@ -12,6 +12,7 @@
 //!
 //! Begin with `state_lock` and `shared`, which are all that other threads see. Then read `machine`,
 //! `snapshotter`, `pacer`, `leader`, `router`, `driver`, and `start`, which puts them together.
+//! Only the simulator needs `simulated`.
 
 mod driver;
 mod leader;
@@ -19,6 +20,7 @@ mod machine;
 mod pacer;
 mod router;
 pub(crate) mod shared;
+mod simulated;
 mod snapshotter;
 pub(crate) mod start;
 mod state_lock;

@@ -12,6 +12,8 @@ use crate::net::messenger::{Dropped, Messenger};
 use crate::net::packet::Packet;
 use crate::state::State;
 use little_raft::{Body, Entry, Hint, Index, ReadState, ReplicaID, Status, Term};
+use little_raft_system as system;
+use little_raft_system::Limit;
 use std::collections::VecDeque;
 use std::mem::take;
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use std::time::Instant;
 
 /// Limits the memory of a leader that hears from no quorum. Beyond it, we drop questions and
 /// changes, which their senders repeat. The value is arbitrary.
-const MAX_UNCONFIRMED: usize = 1 << 16;
+const MAX_UNCONFIRMED: Limit = Limit::new("unconfirmed reads", 1 << 16, 4);
 
 pub(super) struct Router<S: State> {
     shared: Arc<Shared<S>>,
@@ -202,14 +204,15 @@ impl<S: State> Router<S> {
                 self.confirm(Unconfirmed::Change { term, asked });
             }
             Envelope::Changed { id, result } => {
-                calls.lock().changes.on_result(id, result, Instant::now(), &mut output.wakers);
+                calls.lock().changes.on_result(id, result, system::now(), &mut output.wakers);
             }
         }
     }
 
     fn confirm(&mut self, unconfirmed: Unconfirmed) {
-        let has_room = self.to_confirm.len() + self.confirming.len() < MAX_UNCONFIRMED;
+        let has_room = self.to_confirm.len() + self.confirming.len() < MAX_UNCONFIRMED.get();
         if self.leader.is_some() && has_room {
+            MAX_UNCONFIRMED.assert_room(|| self.to_confirm.len() + self.confirming.len());
             self.to_confirm.push_back(unconfirmed);
         }
     }

@@ -9,9 +9,9 @@ use crate::pending::Wakers;
 use crate::state::State;
 use crate::subscription::Publisher;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use parking_lot::Mutex;
+use little_raft_system::sync::{Latch, Mutex};
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 pub(crate) struct Shared<S: State> {
@@ -23,7 +23,7 @@ pub(crate) struct Shared<S: State> {
     pub(crate) publisher: Publisher,
     /// Why the replica stopped. It is set once it has let go of its network and its storage.
     /// It has an `Arc` of its own, so that the replica's thread can let go of `Shared` first.
-    pub(crate) ending: Arc<OnceLock<io::Result<()>>>,
+    pub(crate) ending: Arc<Latch<io::Result<()>>>,
     /// The two ends of the channel that the core calls `recv_transition`.
     notify_transition: Sender<()>,
     pub(super) recv_transition: Receiver<()>,

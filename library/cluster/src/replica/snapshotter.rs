@@ -10,6 +10,7 @@
 //! cost of snapshots proportional to the cost of the log.
 
 use super::shared::Shared;
+use super::state_lock::Condition;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::error::Error;
 use crate::snapshot_data::SnapshotData;
@@ -18,9 +19,10 @@ use crate::state::State;
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
 use little_raft::{LogId, Snapshot};
 use little_raft_codec::{encode, encode_and_drop};
+use little_raft_system::sync::Latch;
+use little_raft_system::thread::{self, JoinHandle};
 use std::io::{self, Cursor, Read, Seek, Write};
-use std::sync::{Arc, Barrier};
-use std::thread::{self, JoinHandle};
+use std::sync::Arc;
 
 /// What we count for an entry besides its commands. On disk, each takes at least a sector.
 const ENTRY_BYTES: usize = 512;
@@ -49,7 +51,7 @@ enum Encoder {
 /// A snapshot that is being taken.
 struct Job {
     result: Receiver<io::Result<Snapshot<SnapshotData>>>,
-    thread: JoinHandle<()>,
+    thread: JoinHandle,
 }
 
 impl<S: State> Snapshotter<S> {
@@ -87,8 +89,12 @@ impl<S: State> Snapshotter<S> {
             return;
         }
         let is_due = self.log_bytes >= self.shared.config.snapshot_bytes.max(self.latest_size);
+        // After a restart, a caller may have seen commands that we have yet to apply again.
+        let is_current = self.shared.state.condition() == Condition::Current;
         let is_wanted = self.shared.update_calls(|calls, wakers| {
-            calls.snapshots.set_goals(applied.index, wakers);
+            if is_current {
+                calls.snapshots.set_goals(applied.index, wakers);
+            }
             calls.snapshots.has_goal_after(self.latest.index)
         });
         if is_due || is_wanted {
@@ -104,16 +110,15 @@ impl<S: State> Snapshotter<S> {
     /// thread has its clone.
     fn spawn(&self, last: LogId) -> io::Result<Job> {
         let (send_result, result) = bounded(1);
-        let locked = Arc::new(Barrier::new(2));
-        let builder = thread::Builder::new().name("raft snapshot".into()).stack_size(STACK_BYTES);
-        let thread = builder.spawn({
+        let locked = Arc::new(Latch::default());
+        let thread = thread::spawn_with_stack("raft snapshot", STACK_BYTES, {
             let locked = locked.clone();
             let shared = self.shared.clone();
             let files = self.files.clone();
             let encoder = self.encoder;
             move || {
                 let state = shared.state.inspect();
-                locked.wait();
+                locked.set(());
                 let clone = S::clone(&state);
                 drop(state);
                 let _ = send_result.send(take_snapshot(clone, last, encoder, files));
@@ -163,7 +168,7 @@ impl<S: State> Snapshotter<S> {
 impl<S: State> Drop for Snapshotter<S> {
     fn drop(&mut self) {
         if let Some(job) = self.job.take() {
-            let _ = job.thread.join();
+            job.thread.join();
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::driver::Driver;
 use super::shared::Shared;
+use super::simulated::Simulated;
 use crate::clock::{self, Timed};
 use crate::config::Config;
 use crate::disk::applied::AppliedNote;
@@ -12,11 +13,12 @@ use crate::snapshot_data::SnapshotData;
 use crate::stack::STACK_BYTES;
 use crate::state::State;
 use little_raft::{LogId, LogUpdate, Replica, Storage};
+use little_raft_system::simulator::simulator;
+use little_raft_system::thread;
 use std::any::Any;
 use std::io::{self, ErrorKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread;
 
 type Stored = LogUpdate<Transition, SnapshotData>;
 
@@ -36,12 +38,13 @@ pub(crate) fn start<S: State>(
     let name = replica.logger.name().to_string();
     let shared = Arc::new(Shared::new(config, replica, initial_state));
     clock::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
-    thread::Builder::new().name(name.clone()).stack_size(STACK_BYTES).spawn({
+    thread::spawn_with_stack(&name, STACK_BYTES, {
+        let name = name.clone();
         let shared = shared.clone();
         let ending = shared.ending.clone();
         move || {
             let result = catch_unwind(AssertUnwindSafe(|| run(shared, resources)));
-            let _ = ending.set(result.unwrap_or_else(|panic| Err(report_panic(&name, &*panic))));
+            ending.set(result.unwrap_or_else(|panic| Err(report_panic(&name, &*panic))));
         }
     })?;
     Ok(shared)
@@ -69,7 +72,11 @@ fn run<S: State>(shared: Arc<Shared<S>>, resources: Resources) -> io::Result<()>
     core.raft.name = shared.replica.logger.name().to_string();
     let core = core.with_storage(storage);
     let mut core = if config.founders.contains(&id) { core } else { core.joining() };
-    core.start(shared.replica.recv_msg.clone(), shared.recv_transition.clone())
+    core.start(shared.replica.recv_msg.clone(), shared.recv_transition.clone())?;
+    match simulator() {
+        Some(simulator) => simulator.run_replica(&mut Simulated::new(core, &shared)),
+        None => Ok(()),
+    }
 }
 
 /// Returns a driver that has loaded the stored snapshot, and applied the log as far as the

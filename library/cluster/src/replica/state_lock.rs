@@ -1,7 +1,8 @@
 //! The user's state, which the replica's thread modifies and any thread or task may read.
 
 use crate::error::Error;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use little_raft_system as system;
+use little_raft_system::sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::task::{Poll, Waker};
@@ -61,7 +62,7 @@ impl<S> StateLock<S> {
         let mut waiting_tasks = self.waiting_tasks.lock();
         match self.state.try_read() {
             Some(state) => Poll::Ready(self.check_current().map(|()| state)),
-            None if Instant::now() >= deadline => Poll::Ready(Err(Error::Timeout)),
+            None if system::now() >= deadline => Poll::Ready(Err(Error::Timeout)),
             None => {
                 waiting_tasks.push(waker.clone());
                 Poll::Pending

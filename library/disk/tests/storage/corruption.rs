@@ -109,6 +109,15 @@ fn a_missing_file_is_an_error() {
 }
 
 #[test]
+fn a_log_of_which_only_an_empty_later_segment_is_left_is_not_taken_for_a_new_one() {
+    let dir = new_dir();
+    drop(open(dir.path()));
+    let segment = |number: u64| dir.path().join(format!("{number:012}.segment"));
+    fs::rename(segment(1), segment(5)).expect("renamed");
+    assert_eq!(load(dir.path()).expect_err("records are missing").kind(), ErrorKind::InvalidData);
+}
+
+#[test]
 fn a_record_of_another_type_is_an_error() {
     let dir = new_dir();
     let mut storage = open(dir.path());

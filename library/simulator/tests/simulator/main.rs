@@ -1,5 +1,6 @@
 //! The simulator and the checkers that come with it.
 
+mod hosts;
 mod linearizability;
 mod record;
 mod simulation;

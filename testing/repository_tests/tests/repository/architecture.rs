@@ -106,3 +106,32 @@ fn no_files_import_each_other_in_a_cycle() {
     }
     assert!(found.is_empty(), "{found:#?}");
 }
+
+/// A call that bypasses `little_raft_system` would make a seed unrepeatable, or hang the simulator.
+#[test]
+fn the_library_only_reaches_the_operating_system_through_one_package() {
+    const FORBIDDEN: [&str; 11] = [
+        "Instant::now",
+        "SystemTime",
+        ".elapsed()",
+        "rand::",
+        "std::thread",
+        "fs::",
+        ".exists()",
+        "TcpStream",
+        "TcpListener",
+        "OnceLock",
+        ".recv()",
+    ];
+    // No host runs these.
+    const EXEMPT: [&str; 3] = ["test_cluster.rs", "channels.rs", "tests.rs"];
+    for dir in ["library/cluster/src", "library/disk/src"] {
+        for file in files(&root().join(dir), ".rs") {
+            let text = std::fs::read_to_string(&file).unwrap().replace("fs::TryLockError", "");
+            let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            let found = FORBIDDEN.iter().find(|call| code.contains(**call));
+            let is_exempt = EXEMPT.iter().any(|name| file.ends_with(name));
+            assert!(is_exempt || found.is_none(), "{} uses {found:?}", file.display());
+        }
+    }
+}

@@ -10,17 +10,20 @@ use super::security::{TIMEOUT, Wire};
 use crate::net::packet::MAX_PACKET_BYTES;
 use little_raft::{Hint, ReplicaID};
 use little_raft_disk::Identity;
+use little_raft_system as system;
+use little_raft_system::Limit;
+use little_raft_system::streams::{Port, Stream};
+use little_raft_system::thread::{self, JoinHandle};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, BufReader, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// At most this many connections may be in their handshake. Beyond that we close the oldest, so
 /// that idle connections can neither use up our threads nor keep the real peers out.
-const MAX_HANDSHAKES: usize = 32;
+const MAX_HANDSHAKES: Limit = Limit::new("handshakes", 32, 2);
 /// How often we report that a long packet is still arriving. Election timeouts are much longer.
 const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
 /// How long we pause after `accept` fails. The value is arbitrary, and only keeps us from spinning.
@@ -32,22 +35,21 @@ const READ_BUFFER_BYTES: usize = 128 << 10;
 pub(super) struct Listener {
     address: SocketAddr,
     is_closing: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<JoinHandle>,
 }
 
 /// A connection that we have accepted, for as long as its thread lives.
 struct Accepted {
-    socket: Weak<TcpStream>,
+    socket: Weak<dyn Stream>,
     is_in_handshake: Arc<AtomicBool>,
 }
 
 impl Listener {
-    pub(super) fn start(socket: TcpListener, peers: Arc<Peers>) -> io::Result<Listener> {
+    pub(super) fn start(socket: Box<dyn Port>, peers: Arc<Peers>) -> io::Result<Listener> {
         let address = socket.local_addr()?;
         let is_closing = Arc::new(AtomicBool::new(false));
         let should_close = is_closing.clone();
-        let thread = thread::Builder::new().name("raft listener".into());
-        let thread = thread.spawn(move || listen(socket, &peers, &should_close))?;
+        let thread = thread::spawn("raft listener", move || listen(socket, &peers, &should_close))?;
         Ok(Listener { address, is_closing, thread: Some(thread) })
     }
 }
@@ -62,19 +64,19 @@ impl Drop for Listener {
         } else if address.ip().is_unspecified() {
             address.set_ip(Ipv6Addr::LOCALHOST.into());
         }
-        let woken = TcpStream::connect_timeout(&address, TIMEOUT);
+        let woken = system::network().connect(address, TIMEOUT);
         if woken.is_ok()
             && let Some(thread) = self.thread.take()
         {
-            let _ = thread.join();
+            thread.join();
         }
     }
 }
 
-fn listen(port: TcpListener, peers: &Arc<Peers>, should_close: &AtomicBool) {
+fn listen(port: Box<dyn Port>, peers: &Arc<Peers>, should_close: &AtomicBool) {
     let mut connections: VecDeque<Accepted> = VecDeque::new();
     while !should_close.load(Ordering::Acquire) {
-        match accept(&port, peers) {
+        match accept(&*port, peers) {
             Ok(accepted) => connections.push_back(accepted),
             Err(error) => {
                 // We have probably run out of file descriptors or threads. The peer will dial
@@ -86,7 +88,7 @@ fn listen(port: TcpListener, peers: &Arc<Peers>, should_close: &AtomicBool) {
         connections.retain(|connection| connection.socket.strong_count() > 0);
         let handshakes =
             connections.iter().filter(|one| one.is_in_handshake.load(Ordering::Relaxed));
-        for connection in handshakes.rev().skip(MAX_HANDSHAKES) {
+        for connection in handshakes.rev().skip(MAX_HANDSHAKES.get()) {
             connection.close();
         }
     }
@@ -98,14 +100,13 @@ fn listen(port: TcpListener, peers: &Arc<Peers>, should_close: &AtomicBool) {
     }
 }
 
-fn accept(port: &TcpListener, peers: &Arc<Peers>) -> io::Result<Accepted> {
+fn accept(port: &dyn Port, peers: &Arc<Peers>) -> io::Result<Accepted> {
     let (socket, sender) = port.accept()?;
-    let socket = Arc::new(socket);
     let is_in_handshake = Arc::new(AtomicBool::new(true));
     let accepted =
         Accepted { socket: Arc::downgrade(&socket), is_in_handshake: is_in_handshake.clone() };
     let peers = peers.clone();
-    thread::Builder::new().name("raft reader".into()).spawn(move || {
+    thread::spawn("raft reader", move || {
         if let Err(error) = serve(&peers, &socket, sender.ip(), &is_in_handshake)
             && error.kind() == ErrorKind::InvalidData
         {
@@ -118,16 +119,16 @@ fn accept(port: &TcpListener, peers: &Arc<Peers>) -> io::Result<Accepted> {
 impl Accepted {
     fn close(&self) {
         if let Some(socket) = self.socket.upgrade() {
-            let _ = socket.shutdown(Shutdown::Both);
+            socket.shut_down();
         }
     }
 }
 
 /// Answers the handshake, and then delivers packets until the connection ends.
 fn serve(
-    peers: &Arc<Peers>, socket: &Arc<TcpStream>, sender_ip: IpAddr, is_in_handshake: &AtomicBool,
+    peers: &Arc<Peers>, socket: &Arc<dyn Stream>, sender_ip: IpAddr, is_in_handshake: &AtomicBool,
 ) -> io::Result<()> {
-    let mut wire = peers.security.accept(socket)?;
+    let mut wire = peers.security.accept(&**socket)?;
     let hello = read_hello(&mut wire)?;
     let Hello { from, connection, .. } = hello;
     let version = hello.newest_version.min(NEWEST_VERSION);
@@ -170,7 +171,7 @@ fn answer(wire: &mut impl Write, frame: &Frame<'_>) -> io::Result<()> {
 }
 
 /// Returns the link to a peer, or why we refuse it, in words that suit the logs of both sides.
-fn admit(peers: &Peers, hello: &Hello, socket: &Arc<TcpStream>) -> Result<Arc<Link>, String> {
+fn admit(peers: &Peers, hello: &Hello, socket: &Arc<dyn Stream>) -> Result<Arc<Link>, String> {
     let own = peers.identity;
     let Hello { oldest_version, newest_version, from, to, .. } = *hello;
     let sender = Identity { cluster: hello.cluster.into(), replica: from };
@@ -216,7 +217,7 @@ impl Partial {
     fn new(first: &Piece<'_>) -> Partial {
         // We are not told the length, so if more pieces follow, we make room for a few of them.
         let capacity = if first.is_last { 0 } else { READ_BUFFER_BYTES / 2 };
-        Partial { bytes: Vec::with_capacity(capacity), reported_at: Instant::now() }
+        Partial { bytes: Vec::with_capacity(capacity), reported_at: system::now() }
     }
 }
 
@@ -279,8 +280,8 @@ impl Reader<'_> {
             group.replica.deliver(self.from, partial.bytes);
             return Ok(());
         }
-        if partial.reported_at.elapsed() >= STREAMING_INTERVAL {
-            partial.reported_at = Instant::now();
+        if system::now() - partial.reported_at >= STREAMING_INTERVAL {
+            partial.reported_at = system::now();
             self.report_streaming(&group);
         }
         self.partial.insert(group.name.clone(), partial);

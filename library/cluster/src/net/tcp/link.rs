@@ -7,14 +7,15 @@
 use super::frame::ConnectionID;
 use crate::net::local::LocalReplica;
 use crate::net::packet::Packet;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use little_raft_system::Limit;
+use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
 /// We drop a group's packets while this many bytes of them are waiting, and Raft sends their
 /// content again. At 1 Gbit/s, it takes 70 ms to send this much.
-const MAX_QUEUED_BYTES: usize = 8 << 20;
+const MAX_QUEUED_BYTES: Limit = Limit::new("queued bytes", 8 << 20, 512);
 /// What we count for each packet besides its bytes. It is about what its allocations cost.
 const PACKET_OVERHEAD: usize = 64;
 
@@ -82,8 +83,8 @@ impl Link {
         &self, deadline: Instant, is_ready: impl Fn(&LinkState) -> bool,
     ) -> MutexGuard<'_, LinkState> {
         let mut state = self.state.lock();
-        let should_wait = |state: &mut LinkState| !state.is_closed && !is_ready(state);
-        self.changed.wait_while_until(&mut state, should_wait, deadline);
+        let should_wait = |state: &LinkState| !state.is_closed && !is_ready(state);
+        self.changed.wait_while(&mut state, Some(deadline), should_wait);
         state
     }
 }
@@ -93,9 +94,10 @@ impl LinkState {
     pub(super) fn push(&mut self, group: &Arc<Group>, packet: Packet) -> bool {
         let new_queue = || Queue { group: group.clone(), packets: VecDeque::new(), bytes: 0 };
         let queue = self.queues.entry(group.name.clone()).or_insert_with(new_queue);
-        if queue.bytes >= MAX_QUEUED_BYTES {
+        if queue.bytes >= MAX_QUEUED_BYTES.get() {
             return false;
         }
+        MAX_QUEUED_BYTES.assert_room(|| queue.packets.iter().map(Packet::remaining).sum());
         queue.bytes += packet.remaining() + PACKET_OVERHEAD;
         queue.packets.push_back(packet);
         true
@@ -130,10 +132,10 @@ impl LinkState {
     /// Arranges to tell the peer that a group is not running here.
     pub(super) fn report_not_running(&mut self, group: &str) {
         /// A faulty peer can name any number of groups. It will ask again about those we skip.
-        const MAX_NOT_RUNNING: usize = 1024;
+        const MAX_NOT_RUNNING: Limit = Limit::new("groups reported as not running", 1024, 1);
         // A heartbeat that came after the news would make the group look alive again.
         self.queues.remove(group);
-        if self.not_running.len() < MAX_NOT_RUNNING {
+        if self.not_running.len() < MAX_NOT_RUNNING.get() {
             self.not_running.insert(group.into());
         }
     }

@@ -42,7 +42,7 @@ use security::Security;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// A process's connections to its peers over TCP. A [`Host`](crate::Host) has one, so you only need
@@ -109,7 +109,7 @@ impl TcpNetwork {
         store: StoreAddresses,
     ) -> io::Result<TcpNetwork> {
         let id = identity.replica;
-        let socket = TcpListener::bind(address).map_err(|error| {
+        let socket = little_raft_system::network().listen(address).map_err(|error| {
             let text = format!("replica {id} cannot listen at {address}: {error}");
             io::Error::new(error.kind(), text)
         })?;

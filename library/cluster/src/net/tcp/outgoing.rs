@@ -6,12 +6,14 @@ use super::peers::Peers;
 use super::security::{TIMEOUT, Wire};
 use crate::logger::LASTING;
 use little_raft::{Hint, ReplicaID};
+use little_raft_system as system;
+use little_raft_system::Limit;
+use little_raft_system::streams::Stream;
+use little_raft_system::thread;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::mem::{replace, take};
-use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 /// The first retry comes quickly, because a refused connection is how we learn that a leader is
@@ -28,9 +30,9 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const CLOSE_DELAY: Duration = Duration::from_millis(10);
 /// Groups take turns in pieces of this size. A piece is also the unit in which the peer sees
 /// progress, and even at 256 kbit/s one arrives within the default election timeout.
-const PIECE_BYTES: usize = 16_000;
+const PIECE_BYTES: Limit = Limit::new("bytes in a piece", 16_000, 64);
 /// We collect frames until we have this many bytes, and write them with one system call.
-const WRITE_BYTES: usize = 64 << 10;
+const WRITE_BYTES: Limit = Limit::new("bytes in a write", 64 << 10, 256);
 
 /// Makes sure that a thread is serving this link. If none can be started, the next packet for that
 /// peer or the next report from it makes us try again.
@@ -40,8 +42,7 @@ pub(super) fn ensure_dialer(peers: &Arc<Peers>, to: ReplicaID, link: &Arc<Link>)
         return;
     }
     let dialer = Dialer { to, peers: peers.clone(), link: link.clone() };
-    let thread = thread::Builder::new().name(format!("raft to {to}"));
-    if let Err(error) = thread.spawn(move || dialer.run()) {
+    if let Err(error) = thread::spawn(&format!("raft to {to}"), move || dialer.run()) {
         peers
             .logger
             .warn(&format!("cannot start a thread to reach {to}, and will try again: {error}"));
@@ -70,7 +71,7 @@ struct Outage {
 
 impl Outage {
     fn begin() -> Outage {
-        Outage { since: Instant::now(), backoff: MIN_BACKOFF, is_logged: false }
+        Outage { since: system::now(), backoff: MIN_BACKOFF, is_logged: false }
     }
 }
 
@@ -82,7 +83,7 @@ impl Dialer {
                 Ok(()) => outage = Outage::begin(),
                 Err(error) => self.on_failure(&error, &mut outage),
             }
-            let retry_at = Instant::now() + outage.backoff;
+            let retry_at = system::now() + outage.backoff;
             let mut state = self.link.wait(retry_at, |state| state.has_incoming_changed);
             if state.is_closed {
                 return;
@@ -96,7 +97,7 @@ impl Dialer {
     fn on_failure(&self, error: &io::Error, outage: &mut Outage) {
         let Dialer { to, peers, .. } = self;
         outage.backoff = MAX_BACKOFF.min(2 * outage.backoff);
-        if outage.since.elapsed() < LASTING {
+        if system::now() - outage.since < LASTING {
             return;
         }
         // Forgetting a peer closes its link, which ends this thread.
@@ -114,7 +115,7 @@ impl Dialer {
     fn dial_and_serve(&self) -> io::Result<()> {
         let mut last_error = io::Error::other("it has no address");
         for address in self.peers.addresses_of(self.to) {
-            match dial(&address).and_then(|socket| self.serve(&socket)) {
+            match dial(&address).and_then(|socket| self.serve(&*socket)) {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error,
             }
@@ -128,12 +129,12 @@ impl Dialer {
     }
 
     /// Uses the connection until it closes. Returns an error only if the handshake fails.
-    fn serve(&self, socket: &TcpStream) -> io::Result<()> {
-        let id = ConnectionID(rand::random());
+    fn serve(&self, socket: &dyn Stream) -> io::Result<()> {
+        let id = ConnectionID(system::random());
         let mut wire = self.peers.security.connect(socket)?;
         self.handshake(&mut wire, id)?;
         self.peers.hint_all_groups(Hint::Reconnected(self.to));
-        let now = Instant::now();
+        let now = system::now();
         let mut writer = Writer {
             id,
             link: &self.link,
@@ -181,10 +182,10 @@ impl Dialer {
     }
 }
 
-fn dial(address: &str) -> io::Result<TcpStream> {
+fn dial(address: &str) -> io::Result<Arc<dyn Stream>> {
     let mut last_error = io::Error::other("the host name does not resolve to any address");
-    for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+    for address in system::network().resolve(address)? {
+        match system::network().connect(address, CONNECT_TIMEOUT) {
             Ok(socket) => return Ok(socket),
             Err(error) => last_error = error,
         }
@@ -212,7 +213,7 @@ impl Writer<'_> {
     ///
     /// Each round adds one piece per group to the buffer. We write the buffer when it is full or
     /// there is nothing more to add, and only sleep once everything is written.
-    fn run(&mut self, socket: &TcpStream, wire: &mut impl Wire) -> io::Result<()> {
+    fn run(&mut self, socket: &dyn Stream, wire: &mut impl Wire) -> io::Result<()> {
         loop {
             let is_busy = !self.sending.is_empty() || !self.buffer.is_empty();
             let is_ready =
@@ -231,7 +232,7 @@ impl Writer<'_> {
             }
             self.add_pieces()?;
             let is_all_buffered = !has_more && self.sending.is_empty();
-            if is_all_buffered || self.buffer.len() >= WRITE_BYTES {
+            if is_all_buffered || self.buffer.len() >= WRITE_BYTES.get() {
                 wire.write_all(&self.buffer)?;
                 wire.flush()?;
                 self.buffer.clear();
@@ -242,7 +243,7 @@ impl Writer<'_> {
     /// Adds the frames that are about the connections rather than for a replica. Fails if the
     /// peer's own reports show that this connection has stopped delivering.
     fn exchange_reports(&mut self, state: &mut LinkState) -> io::Result<()> {
-        let now = Instant::now();
+        let now = system::now();
         if state.heard_by_peer.take() == Some(self.id) {
             self.confirmed_at = now;
         }
@@ -266,7 +267,7 @@ impl Writer<'_> {
     fn add_pieces(&mut self) -> io::Result<()> {
         let mut finished = Vec::new();
         for (name, Sending { group, packet, has_begun }) in &mut self.sending {
-            if let Err(error) = packet.read_piece(PIECE_BYTES, &mut self.piece) {
+            if let Err(error) = packet.read_piece(PIECE_BYTES.get(), &mut self.piece) {
                 group.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
                 finished.push(name.clone());
                 continue;
@@ -291,8 +292,8 @@ impl Writer<'_> {
 
 /// Whether the peer has closed our connection. It sends nothing on it after the handshake, so any
 /// sign of activity means that.
-fn has_closed(socket: &TcpStream) -> io::Result<bool> {
-    socket.set_read_timeout(Some(CLOSE_DELAY))?;
+fn has_closed(socket: &dyn Stream) -> io::Result<bool> {
+    socket.set_timeouts(CLOSE_DELAY, TIMEOUT)?;
     let is_quiet = |error: io::Error| {
         matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
     };

@@ -15,14 +15,16 @@ use super::security::Security;
 use crate::logger::Logger;
 use little_raft::{Hint, ReplicaID};
 use little_raft_disk::Identity;
-use parking_lot::{Mutex, RwLock};
+use little_raft_system::Limit;
+use little_raft_system::streams::Stream;
+use little_raft_system::sync::{Mutex, RwLock};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 /// We stop learning addresses at this many replicas, because each one can cost us two threads. No
 /// real cluster comes close.
-const MAX_PEERS: usize = 128;
+const MAX_PEERS: Limit = Limit::new("peers", 128, 8);
 /// The longest host name, a colon and a port.
 const MAX_ADDRESS_BYTES: usize = 260;
 
@@ -56,7 +58,13 @@ struct Peer {
     learned: Option<String>,
     link: Arc<Link>,
     /// The peer's connection to us, for as long as it is open.
-    incoming: Weak<TcpStream>,
+    incoming: Option<Weak<dyn Stream>>,
+}
+
+impl Peer {
+    fn incoming(&self) -> Option<Arc<dyn Stream>> {
+        self.incoming.as_ref()?.upgrade()
+    }
 }
 
 impl Drop for Peer {
@@ -143,13 +151,13 @@ impl Peers {
 
     /// Records a peer's new connection, and closes its previous one. Returns the link to that peer,
     /// or `None` if we cannot take any more peers.
-    pub(super) fn admit(&self, id: ReplicaID, socket: &Arc<TcpStream>) -> Option<Arc<Link>> {
+    pub(super) fn admit(&self, id: ReplicaID, socket: &Arc<dyn Stream>) -> Option<Arc<Link>> {
         let mut table = self.table.lock();
         let peer = table.find_or_add(id)?;
-        if let Some(previous) = peer.incoming.upgrade() {
-            let _ = previous.shutdown(Shutdown::Both);
+        if let Some(previous) = peer.incoming() {
+            previous.shut_down();
         }
-        peer.incoming = Arc::downgrade(socket);
+        peer.incoming = Some(Arc::downgrade(socket));
         Some(peer.link.clone())
     }
 
@@ -184,7 +192,7 @@ impl Peers {
             return false;
         }
         let mut table = self.table.lock();
-        let is_used = |peer: &Peer| peer.configured.is_some() || peer.incoming.strong_count() > 0;
+        let is_used = |peer: &Peer| peer.configured.is_some() || peer.incoming().is_some();
         if table.peers.get(&id).is_none_or(is_used) {
             return false;
         }
@@ -220,7 +228,7 @@ impl Peers {
 
 impl Table {
     fn find_or_add(&mut self, id: ReplicaID) -> Option<&mut Peer> {
-        let has_room = self.peers.len() < MAX_PEERS || self.peers.contains_key(&id);
+        let has_room = self.peers.len() < MAX_PEERS.get() || self.peers.contains_key(&id);
         if has_room && !self.is_closed { Some(self.peers.entry(id).or_default()) } else { None }
     }
 

@@ -2,8 +2,8 @@
 
 #[cfg(feature = "tls")]
 use super::tls::Tls;
+use little_raft_system::streams::Stream;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
 /// We give up on a connection that delivers nothing for this long. It is ten times the interval
@@ -25,12 +25,8 @@ pub(crate) enum Security {
 
 impl Security {
     /// Prepares a connection that we have dialed.
-    pub(super) fn connect<'a>(&self, socket: &'a TcpStream) -> io::Result<Box<dyn Wire + 'a>> {
+    pub(super) fn connect<'a>(&self, socket: &'a dyn Stream) -> io::Result<Box<dyn Wire + 'a>> {
         configure(socket)?;
-        // On a slow link, the kernel would otherwise take megabytes from one group, and the other
-        // groups' heartbeats would have to wait behind them. This is a few of our writes.
-        #[cfg(target_os = "linux")]
-        let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(128 << 10);
         match self {
             Security::None => Ok(Box::new(socket)),
             #[cfg(feature = "tls")]
@@ -39,7 +35,7 @@ impl Security {
     }
 
     /// Prepares a connection that we have accepted.
-    pub(super) fn accept<'a>(&self, socket: &'a TcpStream) -> io::Result<Box<dyn Wire + 'a>> {
+    pub(super) fn accept<'a>(&self, socket: &'a dyn Stream) -> io::Result<Box<dyn Wire + 'a>> {
         configure(socket)?;
         match self {
             Security::None => Ok(Box::new(socket)),
@@ -49,8 +45,9 @@ impl Security {
     }
 }
 
-fn configure(socket: &TcpStream) -> io::Result<()> {
-    socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.set_write_timeout(Some(TIMEOUT))
+fn configure(socket: &dyn Stream) -> io::Result<()> {
+    // On a slow link, the kernel would otherwise take megabytes from one group, and the other
+    // groups' heartbeats would have to wait behind them. This is a few of our writes.
+    socket.keep_latency_low(128 << 10)?;
+    socket.set_timeouts(TIMEOUT, TIMEOUT)
 }

@@ -1,6 +1,7 @@
 //! Mutual TLS: connections are encrypted, and both sides present a certificate.
 
 use super::frame::invalid;
+use little_raft_system::streams::Stream;
 use rustls::StreamOwned;
 use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -10,7 +11,6 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 use std::error::Error;
 use std::io::{self, ErrorKind};
-use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -83,15 +83,15 @@ impl Tls {
     }
 
     pub(super) fn connect<'a>(
-        &self, socket: &'a TcpStream,
-    ) -> io::Result<StreamOwned<ClientConnection, &'a TcpStream>> {
+        &self, socket: &'a dyn Stream,
+    ) -> io::Result<StreamOwned<ClientConnection, &'a dyn Stream>> {
         let connection = ClientConnection::new(self.client.clone(), self.name.clone());
         Ok(StreamOwned::new(connection.map_err(io::Error::other)?, socket))
     }
 
     pub(super) fn accept<'a>(
-        &self, mut socket: &'a TcpStream,
-    ) -> io::Result<StreamOwned<ServerConnection, &'a TcpStream>> {
+        &self, mut socket: &'a dyn Stream,
+    ) -> io::Result<StreamOwned<ServerConnection, &'a dyn Stream>> {
         let mut connection =
             ServerConnection::new(self.server.clone()).map_err(io::Error::other)?;
         connection.complete_io(&mut socket)?;

@@ -1,0 +1,49 @@
+//! Lets a simulator run the core's iterations, in place of the loop in `Replica::start`.
+
+use super::driver::Driver;
+use super::shared::Shared;
+use crate::entries::Transition;
+use crate::snapshot_data::SnapshotData;
+use crate::state::State;
+use crossbeam_channel::Receiver;
+use little_raft::Replica;
+use little_raft_system::simulator::LoadedReplica;
+use std::any::Any;
+use std::io;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+type Core<S> = Replica<Driver<S>, Transition, Driver<S>, SnapshotData>;
+
+pub(super) struct Simulated<'a, S: State> {
+    core: Core<S>,
+    shared: &'a Shared<S>,
+    recv_msg: Receiver<()>,
+    recv_transition: Receiver<()>,
+}
+
+impl<'a, S: State> Simulated<'a, S> {
+    pub(super) fn new(core: Core<S>, shared: &'a Shared<S>) -> Self {
+        let recv_msg = shared.replica.recv_msg.clone();
+        let recv_transition = shared.recv_transition.clone();
+        Simulated { core, shared, recv_msg, recv_transition }
+    }
+}
+
+impl<S: State> LoadedReplica for Simulated<'_, S> {
+    fn raft(&mut self) -> &mut dyn Any {
+        &mut self.core.raft
+    }
+
+    fn is_notified(&self) -> bool {
+        !self.recv_msg.is_empty() || !self.recv_transition.is_empty()
+    }
+
+    fn should_halt(&self) -> bool {
+        self.shared.replica.should_halt()
+    }
+
+    fn iterate(&mut self, alarm: &AtomicBool) -> io::Result<Duration> {
+        self.core.iterate(&mut self.recv_msg, &mut self.recv_transition, alarm)
+    }
+}

@@ -1,0 +1,289 @@
+//! The threads that call a replica, and check what they are told.
+
+use super::history::{self, CommandID, HEALTHY, Summary};
+use super::ledger::{Item, Release, dawdle};
+use super::logs;
+use super::members::{self, Change};
+use super::os::dice::{self, chance};
+use super::os::scheduler::{self, ProcessID, Time, check, count, is_alive, now, trace};
+use super::scenario::{GroupID, is_stormy, scenario};
+use little_raft::Index;
+use little_raft_cluster::{Error, Handle, Pending, write_backup};
+use little_raft_system::thread::block_on;
+use std::cell::Cell;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+const OWN_OUTCOME: &str = "callers get their own outcome";
+const TRUE_STATUS: &str = "the status is true";
+/// The library looks for expired calls every 25 ms.
+const TIMEOUT_SLACK: Duration = Duration::from_millis(50);
+
+/// A running replica, with its clients' view of it.
+pub(super) struct Client<S: Release> {
+    pub(super) handle: Handle<S>,
+    group: GroupID,
+    process: ProcessID,
+    /// Set before a successor starts, which may show later states than this replica has.
+    pub(super) is_retired: Cell<bool>,
+    pub(super) is_backing_up: Cell<bool>,
+}
+
+/// A [`Client`] of either release. Only threads of its own process may make calls.
+pub(super) trait AnyClient {
+    fn process(&self) -> ProcessID;
+
+    fn change(&self, change: &Change);
+
+    /// Whether a write and a read succeed.
+    fn is_served(&self) -> bool;
+
+    fn stop(&self);
+}
+
+pub(super) fn backup_path(group: GroupID) -> String {
+    format!("/backup-{group}")
+}
+
+/// The time, less all that we have held the caller's process up for.
+struct Stopwatch {
+    began_at: Time,
+    delays: Duration,
+}
+
+impl Stopwatch {
+    fn start() -> Stopwatch {
+        let delays = scheduler::with_process(scheduler::process(), |process| process.delays);
+        Stopwatch { began_at: now(), delays }
+    }
+
+    fn check(&self, timeouts: u32) {
+        let delays = Stopwatch::start().delays - self.delays;
+        let taken = (now() - self.began_at).saturating_sub(delays);
+        let is_in_time = taken <= (scenario().config.call_timeout + TIMEOUT_SLACK) * timeouts;
+        check!(is_in_time, "calls end in time", "a call has taken {taken:?}");
+    }
+}
+
+struct Write {
+    id: CommandID,
+    pending: Pending<Summary>,
+    stopwatch: Stopwatch,
+}
+
+impl<S: Release> Client<S> {
+    pub(super) fn new(handle: Handle<S>, group: GroupID) -> Client<S> {
+        let process = scheduler::process();
+        Client { handle, group, process, is_retired: false.into(), is_backing_up: false.into() }
+    }
+
+    /// Makes random calls until the replica is gone.
+    pub(super) fn run(&self) {
+        while is_alive() && !self.is_retired.get() {
+            match dice::within(0..100) {
+                0..45 => _ = self.write(dice::within(1..=scenario().longest_burst)),
+                45..78 => _ = self.read(),
+                78..93 => _ = self.read_stale(self.handle.status().map_or(0, |it| it.applied)),
+                93..96 => self.snapshot(),
+                96..99 => self.back_up(),
+                _ => self.flood(),
+            }
+            // Once the faults are over, we only need enough load to show that it does no harm.
+            let think_time = scenario().think_time;
+            scheduler::sleep(if is_stormy() { dice::up_to(think_time) } else { 2 * think_time });
+        }
+    }
+
+    /// Reads the local state whenever it changes, until the replica stops.
+    pub(super) fn subscribe(&self) {
+        let mut subscription = self.handle.subscribe();
+        while let Ok(update) = subscription.changed().wait() {
+            let is_early = self.read_stale(update.applied) == Err(Error::NotCurrent);
+            // An old release may have become outdated since, and then have loaded a snapshot.
+            let is_wrong = is_early && update.applied > 0 && S::IS_NEW;
+            check!(!is_wrong, TRUE_STATUS, "there is nothing to read after {update:?}");
+        }
+    }
+
+    fn submit(&self) -> Write {
+        let has_bonus = S::IS_NEW && chance(scenario().new_commands);
+        let bonus = if has_bonus { dice::within(1..=2) } else { 0 };
+        let id = history::with(self.group, |history| history.submit(bonus));
+        trace!("submits command {id} to g{}", self.group);
+        let stopwatch = Stopwatch::start();
+        let pending = self.handle.submit(S::command(Item::new(self.group, id), bonus));
+        Write { id, pending, stopwatch }
+    }
+
+    /// Submits several commands without waiting in between. Returns whether any has succeeded.
+    fn write(&self, commands: usize) -> bool {
+        let mut writes = Vec::new();
+        let longest_gap = scenario().config.call_timeout / commands as u32;
+        for position in 0..commands {
+            if position > 0 && chance(0.2) {
+                scheduler::sleep(dice::up_to(longest_gap));
+            }
+            writes.push(self.submit());
+        }
+        let mut previous = 0;
+        for Write { id, pending, stopwatch } in writes {
+            let result = pending.wait();
+            stopwatch.check(1);
+            if let Some(Summary { count, .. }) = self.settle(id, result) {
+                check!(count > previous, OWN_OUTCOME, "command {id} has overtaken an earlier one");
+                previous = count;
+            }
+        }
+        previous > 0
+    }
+
+    fn settle(&self, id: CommandID, result: Result<Summary, Error>) -> Option<Summary> {
+        trace!("command {id} of g{}: {result:?}", self.group);
+        match self.accept(result, "writes")? {
+            Ok(outcome) => history::with(self.group, |history| {
+                let own = history.outcome_of(id);
+                check!(own == Some(outcome), OWN_OUTCOME, "{id} led to {own:?}, not {outcome:?}");
+                history.show(outcome);
+                Some(outcome)
+            }),
+            Err(error) if error.is_definite() => {
+                history::with(self.group, |history| history.refuse(id));
+                None
+            }
+            Err(_) => None,
+        }
+    }
+
+    /// Counts a result, and returns it unless our process has died.
+    fn accept<V>(&self, result: Result<V, Error>, kind: &'static str) -> Option<Result<V, Error>> {
+        if !is_alive() {
+            return None;
+        }
+        count(match &result {
+            Ok(_) => kind,
+            Err(Error::OutcomeUnknown) => "errors: outcome unknown",
+            Err(Error::Timeout) => "errors: timeout",
+            Err(Error::Busy) => "errors: busy",
+            Err(Error::NotMember) => "errors: not a member",
+            Err(Error::Outdated(_)) => "errors: outdated",
+            Err(_) => "errors: other",
+        });
+        if let Err(Error::Outdated(reason)) = &result {
+            let has_cause = !S::IS_NEW && history::with(self.group, |it| it.has_bonuses());
+            check!(has_cause, HEALTHY, "the replica is outdated: {reason}");
+        }
+        Some(result)
+    }
+
+    fn read(&self) -> bool {
+        let floor = history::with(self.group, |history| history.applied);
+        let stopwatch = Stopwatch::start();
+        let pending = self.handle.read(|state| {
+            stopwatch.check(2);
+            dawdle();
+            state.summary()
+        });
+        // Threads and tasks wait for the state's lock in different ways.
+        let result = if chance(0.5) { pending.wait() } else { block_on(pending) };
+        trace!("read of g{} since {:.6?}: {result:?}", self.group, stopwatch.began_at);
+        let Some(Ok(state)) = self.accept(result, "reads") else {
+            stopwatch.check(2);
+            return false;
+        };
+        let is_recent = state.count >= floor;
+        check!(is_recent, "reads are linearizable", "{floor} were applied, but we read {state:?}");
+        history::with(self.group, |history| history.show(state));
+        true
+    }
+
+    /// `applied` is an index that the replica has claimed to have applied.
+    pub(super) fn read_stale(&self, applied: Index) -> Result<Summary, Error> {
+        let shown = if self.is_retired.get() { 0 } else { history::floors(self.group).shown };
+        let result = self.handle.read_stale(S::summary);
+        let state = self.accept(result, "local reads").ok_or(Error::Stopped)??;
+        let is_recent = state.count >= shown;
+        check!(is_recent, "local reads never go back", "{shown} were shown, and now {state:?}");
+        let is_applied = state.count >= logs::with(self.group, |it| it.commands_up_to(applied));
+        check!(is_applied, TRUE_STATUS, "index {applied} is applied, but we read {state:?}");
+        history::with(self.group, |history| history.show(state));
+        Ok(state)
+    }
+
+    fn snapshot(&self) {
+        let shown = history::floors(self.group).shown;
+        let stopwatch = Stopwatch::start();
+        let result = self.handle.snapshot().wait();
+        stopwatch.check(1);
+        trace!("snapshot of g{}: {result:?}", self.group);
+        if self.accept(result, "snapshots on request") == Some(Ok(())) {
+            history::with(self.group, |history| {
+                let floors = history.own_floors();
+                floors.in_snapshot = floors.in_snapshot.max(shown);
+            });
+        }
+    }
+
+    fn back_up(&self) {
+        // Two backups to one path must not overlap.
+        if self.is_backing_up.replace(true) {
+            return;
+        }
+        if let Ok(state) = self.handle.read_stale(S::clone)
+            && write_backup(backup_path(self.group), &state).is_ok()
+            && is_alive()
+        {
+            count("backups");
+            history::with(self.group, |it| it.own_floors().in_backup = Some(state.summary().count));
+        }
+        self.is_backing_up.set(false);
+    }
+
+    /// Submits more than `max_pending_bytes` allows, and does not wait for those that are taken.
+    fn flood(&self) {
+        /// No command is smaller than this.
+        const SMALLEST_BYTES: usize = 32;
+        let allowed = scenario().config.max_pending_bytes.div_ceil(SMALLEST_BYTES);
+        let writes = Vec::from_iter((0..=allowed.min(20)).map(|_| self.submit()));
+        let mut waiting = 0;
+        for Write { id, mut pending, .. } in writes {
+            match Pin::new(&mut pending).poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(result) => _ = self.settle(id, result),
+                Poll::Pending => waiting += 1,
+            }
+        }
+        check!(waiting <= allowed, "queues are bounded", "{waiting} writes are waiting");
+    }
+}
+
+impl<S: Release> AnyClient for Client<S> {
+    fn process(&self) -> ProcessID {
+        self.process
+    }
+
+    fn change(&self, change: &Change) {
+        trace!("asks g{} for {change:?}", self.group);
+        members::record(self.group, change, || {
+            let stopwatch = Stopwatch::start();
+            let pending = match change.clone() {
+                Change::Add(id) => self.handle.add_voter(id),
+                Change::Remove(id) => self.handle.remove_member(id),
+                Change::Set { voters, learners } => self.handle.change_members(voters, learners),
+                Change::Transfer(id) => self.handle.transfer_leadership(id),
+            };
+            let result = pending.wait();
+            stopwatch.check(1);
+            trace!("{change:?} of g{}: {result:?}", self.group);
+            self.accept(result, "changes")
+        });
+    }
+
+    fn is_served(&self) -> bool {
+        self.write(1) && self.read()
+    }
+
+    fn stop(&self) {
+        // The thread that has started the replica looks at its error.
+        let _ = self.handle.stop();
+    }
+}

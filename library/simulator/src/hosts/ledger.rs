@@ -1,0 +1,193 @@
+//! The state that we replicate, in an old and a new release. It reports each command to the
+//! history, and sometimes takes its time.
+
+use super::history::{self, CommandID, FOLLOWS_LOG, Summary};
+use super::os::dice;
+use super::os::scheduler::{self, ThreadID, check, count, is_alive, machine};
+use super::scenario::{GroupID, is_stormy, scenario};
+use little_raft_cluster::State;
+use serde::{Deserialize, Serialize};
+use std::cell::Cell;
+
+thread_local! {
+    /// The thread whose next command panics halfway.
+    pub(super) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
+}
+
+/// What it panics with.
+pub(super) struct PlannedPanic;
+
+pub(super) trait Release: State<Outcome = Summary> {
+    const IS_NEW: bool;
+
+    fn new(ledger: Ledger) -> Self;
+
+    /// In the old release, `bonus` must be 0.
+    fn command(item: Item, bonus: u64) -> Self::Command;
+
+    fn summary(&self) -> Summary;
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Ledger {
+    group: GroupID,
+    count: usize,
+    hash: u64,
+    padding: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Item {
+    group: GroupID,
+    pub(super) id: CommandID,
+    padding: String,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Old {
+    ledger: Ledger,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum OldCommand {
+    Add { item: Item },
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct New {
+    #[serde(default)]
+    bonuses: u64,
+    ledger: Ledger,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum NewCommand {
+    /// Has a bonus of 1.
+    Reward { item: Item },
+    Add {
+        #[serde(default)]
+        bonus: u64,
+        item: Item,
+    },
+}
+
+/// Now and then, takes longer than a time slice or even an election timeout.
+pub(super) fn dawdle() {
+    if dice::chance(scenario().slow_code) && is_stormy() {
+        count("slow applies, reads and clones");
+        scheduler::sleep(dice::up_to(dice::up_to(8 * scenario().election_timeout())));
+    }
+}
+
+fn check_padding(padding: &str) {
+    let is_intact = padding.as_bytes().chunks(256).all(|part| [b'x'; 256].starts_with(part));
+    check!(is_intact, FOLLOWS_LOG, "a state or a command has been corrupted");
+}
+
+impl Item {
+    pub(super) fn new(group: GroupID, id: CommandID) -> Item {
+        Item { group, id, padding: "x".repeat(dice::within(0..=scenario().command_bytes)) }
+    }
+}
+
+impl Ledger {
+    pub(super) fn initial(group: GroupID) -> Ledger {
+        let Summary { count, hash, .. } = Summary::initial(group);
+        Ledger { group, count, hash, padding: "x".repeat(scenario().state_bytes) }
+    }
+
+    /// An initial state that nobody must ever see.
+    pub(super) fn wrong(group: GroupID) -> Ledger {
+        Ledger { hash: 0, ..Ledger::initial(group) }
+    }
+
+    fn summary(&self, bonuses: u64) -> Summary {
+        check_padding(&self.padding);
+        Summary { count: self.count, hash: self.hash, bonuses }
+    }
+
+    fn add(&mut self, item: &Item, bonuses: u64, bonus: u64) -> Summary {
+        check!(item.group == self.group, FOLLOWS_LOG, "a command has reached another group");
+        check_padding(&item.padding);
+        let before = Summary { count: self.count, hash: self.hash, bonuses };
+        let after = before.after(item.id, bonus);
+        // Whoever looks at the state between these two assignments sees one that no log gives.
+        self.count = after.count;
+        dawdle();
+        if DOOMED.get() == Some(scheduler::thread()) {
+            std::panic::resume_unwind(Box::new(PlannedPanic));
+        }
+        self.hash = after.hash;
+        // An audit runs `recover` on another machine, which also applies what is not committed.
+        if is_alive() && scenario().machines().contains(&machine()) {
+            history::with(self.group, |history| {
+                history.place(before, item.id);
+                history.check_state(after);
+                history.applied = history.applied.max(after.count);
+            });
+        }
+        after
+    }
+}
+
+impl Clone for Ledger {
+    fn clone(&self) -> Ledger {
+        dawdle();
+        Ledger { padding: self.padding.clone(), ..*self }
+    }
+}
+
+impl State for Old {
+    type Command = OldCommand;
+    type Outcome = Summary;
+
+    fn apply(&mut self, OldCommand::Add { item }: OldCommand) -> Summary {
+        self.ledger.add(&item, 0, 0)
+    }
+}
+
+impl Release for Old {
+    const IS_NEW: bool = false;
+
+    fn new(ledger: Ledger) -> Old {
+        Old { ledger }
+    }
+
+    fn command(item: Item, _bonus: u64) -> OldCommand {
+        OldCommand::Add { item }
+    }
+
+    fn summary(&self) -> Summary {
+        self.ledger.summary(0)
+    }
+}
+
+impl State for New {
+    type Command = NewCommand;
+    type Outcome = Summary;
+
+    fn apply(&mut self, command: NewCommand) -> Summary {
+        let after = match command {
+            NewCommand::Reward { item } => self.ledger.add(&item, self.bonuses, 1),
+            NewCommand::Add { item, bonus } => self.ledger.add(&item, self.bonuses, bonus),
+        };
+        self.bonuses = after.bonuses;
+        after
+    }
+}
+
+impl Release for New {
+    const IS_NEW: bool = true;
+
+    fn new(ledger: Ledger) -> New {
+        New { bonuses: 0, ledger }
+    }
+
+    fn command(item: Item, bonus: u64) -> NewCommand {
+        if bonus == 1 { NewCommand::Reward { item } } else { NewCommand::Add { item, bonus } }
+    }
+
+    fn summary(&self) -> Summary {
+        self.ledger.summary(self.bonuses)
+    }
+}

@@ -1,0 +1,226 @@
+//! What the replicas' cores hold, as we see them at a start and after each iteration.
+//!
+//! From their entries we work out by ourselves which state each log gives, without the library's
+//! code for applying, snapshots or restarts.
+
+use super::history::{self, CommandID, DONE, DURABLE, FOLLOWS_LOG, Summary};
+use super::ledger::NewCommand;
+use super::os::scheduler::{self, MachineID, ThreadID, Time, check, count, machine, now};
+use super::scenario::GroupID;
+use crate::violation::{ELECTION_SAFETY, LOG_MATCHING, STATE_MACHINE_SAFETY};
+use little_raft::{Index, LogId, Membership, ReplicaID, Term};
+use little_raft_cluster::{SnapshotData, Transition};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+pub(super) type Raft = little_raft::raft::Raft<Transition, SnapshotData>;
+
+/// Every log begins with a snapshot of the initial state, which ends here.
+const ORIGIN: LogId = LogId { term: 0, index: 1 };
+
+#[derive(Default)]
+pub(super) struct Logs {
+    group: GroupID,
+    /// Every entry that any replica has ever had.
+    entries: BTreeMap<LogId, Entry>,
+    /// By index.
+    committed: Vec<LogId>,
+    /// Each committed membership that differs from the one before it.
+    pub(super) memberships: Vec<CommittedMembership>,
+    pub(super) leaders: BTreeMap<Term, ReplicaID>,
+    pub(super) persisted: BTreeMap<MachineID, Persisted>,
+    /// A thread that wants to hear of the next election, installed snapshot or new membership.
+    pub(super) onlooker: Option<ThreadID>,
+    /// Where the last of those happened.
+    pub(super) scene: Option<MachineID>,
+}
+
+#[derive(Default)]
+struct Entry {
+    previous: LogId,
+    commands: Vec<CommandID>,
+    membership: Option<Arc<Membership>>,
+    state: Summary,
+}
+
+pub(super) struct CommittedMembership {
+    index: Index,
+    pub(super) membership: Arc<Membership>,
+    /// It was committed between these two times.
+    pub(super) earliest: Time,
+    pub(super) latest: Time,
+}
+
+/// What was on a replica's disk after its last complete iteration.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Persisted {
+    pub(super) term: Term,
+    pub(super) voted_for: Option<ReplicaID>,
+    pub(super) last: LogId,
+    pub(super) applied: Index,
+    pub(super) snapshot: Index,
+}
+
+thread_local! {
+    static LOGS: RefCell<BTreeMap<GroupID, Logs>> = RefCell::default();
+}
+
+pub(super) fn with<R>(group: GroupID, use_it: impl FnOnce(&mut Logs) -> R) -> R {
+    let new = || Logs {
+        group,
+        entries: [(ORIGIN, Entry { state: Summary::initial(group), ..Entry::default() })].into(),
+        committed: vec![LogId::default(), ORIGIN],
+        ..Logs::default()
+    };
+    LOGS.with_borrow_mut(|all| use_it(all.entry(group).or_insert_with(new)))
+}
+
+impl Logs {
+    /// `None` if no replica has finished an iteration with this entry yet.
+    pub(super) fn state_after(&self, id: LogId) -> Option<Summary> {
+        self.entries.get(&id).map(|entry| entry.state)
+    }
+
+    /// How many commands there are up to this index, as far as we know that it is committed.
+    pub(super) fn commands_up_to(&self, index: Index) -> usize {
+        let id = self.committed.get(index).copied().unwrap_or(self.last_committed());
+        self.state_after(id).unwrap_or_default().count
+    }
+
+    pub(super) fn last_committed(&self) -> LogId {
+        self.committed[self.committed.len() - 1]
+    }
+
+    pub(super) fn membership(&self) -> Option<Arc<Membership>> {
+        self.memberships.last().map(|committed| committed.membership.clone())
+    }
+
+    pub(super) fn latest_leader(&self) -> Option<ReplicaID> {
+        self.leaders.values().next_back().copied()
+    }
+
+    /// The entry and those before it, newest first.
+    fn ancestry(&self, id: LogId) -> impl Iterator<Item = LogId> {
+        std::iter::successors(Some(id), |id| Some(self.entries.get(id)?.previous))
+    }
+
+    /// Checks what a replica has loaded. It may have persisted one more update than we have seen,
+    /// which can replace entries, but never just remove them.
+    pub(super) fn check_loaded(&mut self, raft: &Raft) {
+        self.add_entries(raft, raft.log.base.index);
+        let before = self.persisted.get(&machine()).copied().unwrap_or_default();
+        let loaded = Persisted::of(raft);
+        let has_vote = before.voted_for.is_none() || before.voted_for == loaded.voted_for;
+        let has_term = loaded.term > before.term || (loaded.term == before.term && has_vote);
+        let is_shorter = self.ancestry(before.last).skip(1).any(|id| id == loaded.last);
+        let has_entries = !is_shorter && loaded.last.index >= before.applied;
+        check!(has_term && has_entries, DURABLE, "{} had {before}, but now {loaded}", raft.name);
+
+        let snapshot = raft.log.snapshot_last();
+        let floor = history::floors(self.group).in_snapshot;
+        let is_recent = self.state_after(snapshot).unwrap_or_default().count >= floor;
+        check!(is_recent, DONE, "the snapshot at {snapshot:?} has fewer than {floor} commands");
+    }
+
+    /// Call this after each iteration, even if it has failed. It may have sent entries by then.
+    pub(super) fn observe(&mut self, raft: &Raft, earlier_commit: Index, began_at: Time) {
+        if raft.leader == Some(raft.id) {
+            match self.leaders.insert(raft.term, raft.id) {
+                None => self.announce("elections"),
+                Some(other) => {
+                    check!(other == raft.id, ELECTION_SAFETY, "{other} led {} too", raft.term);
+                }
+            }
+        }
+        if raft.log.base.index > earlier_commit.max(ORIGIN.index) {
+            self.announce("installed snapshots");
+        }
+        self.add_entries(raft, earlier_commit.max(raft.log.base.index));
+        let commit = raft.log.id(raft.commit).unwrap_or_default();
+        let known = self.last_committed().index;
+        let new = Vec::from_iter(self.ancestry(commit).take_while(|id| id.index > known));
+        for id in new.into_iter().rev() {
+            self.commit(id);
+        }
+        let agreed = self.committed.get(commit.index);
+        check!(agreed == Some(&commit), STATE_MACHINE_SAFETY, "{commit:?} replaces {agreed:?}");
+        for committed in self.memberships.iter_mut().filter(|it| it.index <= commit.index) {
+            committed.earliest = committed.earliest.min(began_at);
+        }
+    }
+
+    fn announce(&mut self, event: &'static str) {
+        count(event);
+        self.scene = Some(machine());
+        if let Some(thread) = self.onlooker.take() {
+            scheduler::unpark_at(thread, now());
+        }
+    }
+
+    fn add_entries(&mut self, raft: &Raft, after: Index) {
+        let mut previous = raft.log.id(after).unwrap_or_default();
+        while let Some(entry) = raft.log.entry(previous.index + 1) {
+            let id = LogId { term: entry.term, index: previous.index + 1 };
+            if let Some(known) = self.entries.get(&id) {
+                check!(known.previous == previous, LOG_MATCHING, "{id:?} has two predecessors");
+            } else {
+                let commands = Vec::from_iter(entry.transitions.iter().filter_map(command_in));
+                let before = self.state_after(previous).unwrap_or_default();
+                let state = history::with(self.group, |history| {
+                    commands.iter().fold(before, |state, id| history.after(state, *id))
+                });
+                let membership = entry.membership.clone();
+                self.entries.insert(id, Entry { previous, commands, membership, state });
+            }
+            previous = id;
+        }
+    }
+
+    fn commit(&mut self, id: LogId) {
+        let last = self.last_committed();
+        let Some(entry) = self.entries.get(&id).filter(|entry| entry.previous == last) else {
+            let text = format!("{id:?} is committed, but does not follow {last:?}");
+            return scheduler::violate(STATE_MACHINE_SAFETY, text);
+        };
+        let mut state = self.entries[&last].state;
+        for command in &entry.commands {
+            state = history::with(self.group, |history| history.place(state, *command));
+        }
+        self.committed.push(id);
+        if entry.membership != self.membership()
+            && let Some(membership) = entry.membership.clone()
+        {
+            let LogId { index, .. } = id;
+            let committed =
+                CommittedMembership { index, membership, earliest: now(), latest: now() };
+            self.memberships.push(committed);
+            self.announce("committed memberships");
+        }
+    }
+}
+
+impl Persisted {
+    pub(super) fn of(raft: &Raft) -> Persisted {
+        let Raft { term, voted_for, applied, .. } = *raft;
+        let last = raft.log.id(raft.log.durable).unwrap_or_default();
+        Persisted { term, voted_for, last, applied, snapshot: raft.log.snapshot_last().index }
+    }
+}
+
+impl fmt::Display for Persisted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Persisted { term, voted_for, last, applied, snapshot } = self;
+        write!(f, "term {term}, vote {voted_for:?}, log {}@{}, ", last.index, last.term)?;
+        write!(f, "snapshot {snapshot}, applied {applied}")
+    }
+}
+
+fn command_in(transition: &Transition) -> Option<CommandID> {
+    let Transition::Command { command, .. } = transition else { return None };
+    let decoded = little_raft_codec::decode(command, &[]);
+    check!(decoded.is_ok(), FOLLOWS_LOG, "the log has a command that nobody can read");
+    let (NewCommand::Reward { item } | NewCommand::Add { item, .. }) = decoded.ok()?;
+    Some(item.id)
+}

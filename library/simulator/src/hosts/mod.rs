@@ -1,0 +1,90 @@
+//! Simulates whole [`Host`](little_raft_cluster::Host)s, with their threads, files and connections.
+//!
+//! Each machine runs a small program that uses `little_raft_cluster` as you would. Beneath the
+//! library, `little_raft_system` sends every call for the operating system to our models. So all
+//! code that ships runs here, except for TLS and the few lines in which `Replica::start` sleeps.
+//!
+//! ```
+//! use little_raft_simulator::hosts::Run;
+//!
+//! let report = Run::new(7).finish();
+//! assert_eq!(report.violation, None);
+//! ```
+//!
+//! | invariant | |
+//! | --- | --- |
+//! | replicas follow the log | every state that is changed, read, loaded, backed up or recovered is exactly one that the log gives |
+//! | at most once | no command is applied at two places in the log |
+//! | callers get their own outcome | and one caller's commands succeed in the order of its calls |
+//! | definite errors are definite | such a command is never applied, and such a change never made |
+//! | reads are linearizable | a read sees every command that was applied anywhere before it began |
+//! | local reads never go back | not after a restart either |
+//! | the status is true | neither it nor a subscription is ahead of the state |
+//! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
+//! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
+//! | mistakes are noticed | other founders, another cluster and a second process get nowhere |
+//! | healthy replicas run | a replica only stops, fails to start or is outdated for a reason that we gave it |
+//! | calls end in time | whatever their replica is doing |
+//! | queues are bounded | nothing is added to a queue that has reached its limit |
+//! | a healthy quorum serves | after the faults, and while a minority stays faulty, every healthy member answers writes and reads, and compacts its log |
+//! | nothing panics, threads come to rest | |
+//!
+//! We also check Election Safety, Log Matching and State Machine Safety (Figure 3).
+
+// Read the modules in this order:
+//
+// 1. `os` models threads, disks and the network, and `scenario` says what kind of run this is.
+// 2. `history` checks the order of commands, and `ledger` is the state that reports to it.
+// 3. `logs` and `members` check the rest. `clients` make calls, and `program` runs them on a host.
+// 4. `system` and `replica_loop` connect the library to the models.
+// 5. `operator`, `audit` and `nemesis` make trouble, and `phases` directs them.
+mod audit;
+mod clients;
+mod history;
+mod ledger;
+mod logs;
+mod members;
+mod nemesis;
+mod operator;
+mod os;
+mod phases;
+mod program;
+mod replica_loop;
+mod scenario;
+mod system;
+
+pub use os::scheduler::Report;
+pub use scenario::KnownFault;
+
+use std::panic::resume_unwind;
+
+/// One run of a cluster. The same settings always give the same [`Report`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Run {
+    /// Determines the cluster, its settings, its load and its faults.
+    pub seed: u64,
+    /// Whether to fill [`Report::trace`]. It includes the library's own log, unless the process
+    /// has a logger already.
+    pub is_traced: bool,
+    /// Adds a situation that the library does not survive yet.
+    pub known_fault: Option<KnownFault>,
+}
+
+impl Run {
+    /// A run without a trace or a known fault.
+    pub fn new(seed: u64) -> Run {
+        Run { seed, is_traced: false, known_fault: None }
+    }
+
+    /// Runs to the end, or to the first violation. In that case, it leaks a few megabytes.
+    pub fn finish(self) -> Report {
+        let thread = std::thread::spawn(move || {
+            os::dice::seed(self.seed);
+            scenario::draw(self.known_fault);
+            system::take_over(self.is_traced);
+            os::scheduler::run(self.is_traced, phases::run)
+        });
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    }
+}

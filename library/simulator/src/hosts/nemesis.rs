@@ -1,0 +1,223 @@
+//! The faults of processes, disks and the network. Each knows from the start when it will end.
+
+use super::audit;
+use super::history::{self, MISTAKES};
+use super::logs;
+use super::os::dice::{self, chance, one_of};
+use super::os::disk::{self, Call, Trap};
+use super::os::network::{self, Link};
+use super::os::scheduler::{self, MachineID, Time, check, count, now, trace};
+use super::os::{self, volume::Volume};
+use super::program::{self, DATA};
+use super::replica_loop::APPLY_PANICS_ON;
+use super::scenario::{Fault, STRANGER, is_stormy, scenario};
+use little_raft_cluster::{Host, create};
+use std::io::ErrorKind;
+use std::time::Duration;
+
+pub(super) fn run() {
+    let scenario = scenario();
+    while let Some(fault) = dice::any(scenario.faults.iter().copied()) {
+        let victim = await_victim();
+        if !is_stormy() {
+            return;
+        }
+        let length = scenario.election_timeout() * one_of([8, 8, 64]);
+        let until = scenario.faults_end.min(now() + dice::up_to(length));
+        if matches!(fault, Fault::Kill | Fault::PowerCut | Fault::DiskError) && chance(0.7) {
+            set_trap(victim, move || inject(fault, victim, until));
+        } else {
+            inject(fault, victim, until);
+        }
+    }
+}
+
+/// Waits for a while, or until something interesting happens, and returns whom to hit.
+fn await_victim() -> MachineID {
+    let group = dice::within(0..scenario().groups);
+    logs::with(group, |logs| {
+        logs.onlooker = chance(0.3).then(scheduler::thread);
+        logs.scene = None;
+    });
+    scheduler::park(now() + dice::up_to(scenario().fault_interval));
+    scheduler::sleep(dice::up_to(scenario().config.heartbeat_timeout));
+    let favourite = logs::with(group, |logs| logs.scene.or(logs.latest_leader()));
+    favourite.filter(|_| chance(0.5)).unwrap_or_else(|| dice::within(scenario().machines()))
+}
+
+/// Starts an audit every so often.
+pub(super) fn run_audits() {
+    while is_stormy() {
+        let machine = dice::within(scenario().machines());
+        set_trap(machine, move || audit::begin(machine));
+        // The first moments, in which the directories are created, get more than their share.
+        scheduler::sleep(dice::up_to(scenario().faults_end / 3).min(now()));
+    }
+}
+
+/// Runs `action` in the middle of a machine's work on its files.
+fn set_trap(machine: MachineID, action: impl FnOnce() + 'static) {
+    let after = one_of([Call::Write, Call::Sync, Call::Create, Call::Rename, Call::Remove]);
+    let skip = dice::within(0..one_of([1, 4, 16]));
+    let trap = Trap { after: Some(after), skip, action: Box::new(action) };
+    disk::with(machine, |disk| disk.traps.push(trap));
+}
+
+pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
+    trace!("FAULT: {fault:?} at m{victim} until {until:.3?}");
+    let scenario = scenario();
+    let processes = scheduler::processes_on(victim).into_iter();
+    let group = dice::within(0..scenario.groups);
+    let cut = |link: &mut Link| extend(&mut link.cut_until, until);
+    let keep_off = || program::with(victim, |machine| extend(&mut machine.off_until, until));
+    match fault {
+        Fault::Kill => {
+            count("kills");
+            keep_off();
+            processes.for_each(os::kill);
+        }
+        Fault::PowerCut => {
+            count("power cuts");
+            keep_off();
+            os::cut_power(victim);
+            each_link(|from, to| from == victim || to == victim, cut);
+        }
+        Fault::Blackout => scenario.machines().for_each(os::cut_power),
+        Fault::CrashLoop => set_trap(victim, move || crash_repeatedly(victim)),
+        Fault::Shutdown => {
+            keep_off();
+            program::shut_down(victim);
+        }
+        Fault::GroupStops => program::call(victim, group, "nemesis", |client| client.stop()),
+        Fault::OtherRelease => {
+            program::with(victim, |machine| machine.has_new_release = !machine.has_new_release);
+            program::shut_down(victim);
+        }
+        Fault::Pause => processes.for_each(|process| scheduler::pause(process, until)),
+        Fault::OutOfThreads => {
+            for process in processes {
+                scheduler::with_process(process, |it| extend(&mut it.out_of_threads_until, until));
+            }
+        }
+        Fault::ApplyPanics => APPLY_PANICS_ON.set(Some(victim)),
+        Fault::SecondProcess => {
+            program::call(victim, group, "nemesis", move |_| open_again(victim))
+        }
+        Fault::SlowDisk => disk::with(victim, |disk| {
+            disk.slowdown = dice::up_to(2 * scenario.election_timeout());
+            extend(&mut disk.slow_until, until);
+        }),
+        Fault::HungDisk => disk::with(victim, |disk| extend(&mut disk.hung_until, until)),
+        Fault::FullDisk => disk::with(victim, |disk| extend(&mut disk.full_until, until)),
+        Fault::DiskError => disk::with(victim, |disk| disk.fails_next = true),
+        Fault::MountOver => mount_over(victim),
+        Fault::Isolation => each_link(|from, to| from == victim || to == victim, cut),
+        Fault::Partition => {
+            // A machine on neither side can still reach both.
+            let sides = Vec::from_iter(scenario.machines().map(|_| one_of([-1, -1, 0, 1, 1])));
+            each_link(|from, to| sides[from - 1] * sides[to - 1] < 0, cut);
+        }
+        Fault::Deaf => each_link(|_, to| to == victim, cut),
+        Fault::Mute => each_link(|from, _| from == victim, cut),
+        Fault::SlowLinks => each_link(
+            |from, to| from == victim || to == victim,
+            |link| {
+                link.time_per_byte = dice::up_to(Duration::from_millis(1));
+                extend(&mut link.slow_until, until);
+            },
+        ),
+        Fault::Corruption => {
+            each_link(|from, _| from == victim, |link| extend(&mut link.corrupts_until, until));
+        }
+        Fault::Resets => network::with(|wires| wires.reset_some(victim)),
+        Fault::BlackHole => network::with(|wires| wires.swallow_one(victim)),
+        Fault::StaleName => network::with(|wires| {
+            let other = one_of([STRANGER, dice::within(scenario.machines())]);
+            wires.stale_names.insert(victim, (other, until));
+            wires.reset_some(victim);
+        }),
+        Fault::Wipe => replace_disk(Volume::default()),
+        Fault::RollBack => {
+            let copy = disk::with(FORGETFUL, |disk| disk.volume.after_power_cut());
+            scheduler::spawn("nemesis", move || {
+                scheduler::sleep_until(until);
+                replace_disk(copy);
+            });
+        }
+    }
+}
+
+fn extend(end: &mut Time, until: Time) {
+    *end = until.max(*end);
+}
+
+fn each_link(is_hit: impl Fn(MachineID, MachineID) -> bool, harm: impl Fn(&mut Link)) {
+    for from in scenario().machines() {
+        for to in scenario().machines().filter(|to| *to != from && is_hit(from, *to)) {
+            network::with(|wires| harm(wires.link(from, to)));
+        }
+    }
+}
+
+/// Crashes a machine now, and probably again while it recovers.
+fn crash_repeatedly(machine: MachineID) {
+    inject(
+        one_of([Fault::Kill, Fault::PowerCut, Fault::PowerCut, Fault::DiskError]),
+        machine,
+        now(),
+    );
+    let again = move || {
+        count("faults during recovery");
+        if chance(0.6) { crash_repeatedly(machine) } else { audit::begin(machine) }
+    };
+    // A replica that starts cuts its log to size before it writes anything.
+    let after = one_of([None, Some(Call::Resize)]);
+    let trap = Trap { after, skip: dice::within(0..20), action: Box::new(again) };
+    disk::with(machine, |disk| disk.traps.push(trap));
+}
+
+/// Moves a running machine to a copy of its disk. Whatever it still writes to its open files is lost.
+fn mount_over(machine: MachineID) {
+    // A copy that is taken in the middle of a write is an old copy, which is a known fault.
+    if disk::with(machine, |disk| disk.waiting == 0) {
+        count("disks that were mounted over");
+        disk::with(machine, |disk| disk.volume.mount_copy());
+        for process in scheduler::processes_on(machine) {
+            scheduler::with_process(process, |process| process.errors += 1);
+        }
+    }
+}
+
+/// Creates and opens a directory that is in use.
+fn open_again(machine: MachineID) {
+    check!(create(DATA, 0.into(), machine).is_err(), MISTAKES, "a directory was created twice");
+    // The port is taken too, but a host must not even get that far.
+    let error = Host::open(DATA, [(machine, network::name_of(machine))]).err();
+    let has_got_far = error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse);
+    let is_shutting_down = program::with(machine, |machine| machine.is_shutting_down);
+    // If the disk was mounted over, the lock has stayed with the original.
+    let is_troubled = scheduler::with_process(scheduler::process(), |process| process.errors > 0);
+    check!(
+        !has_got_far || is_shutting_down || is_troubled,
+        MISTAKES,
+        "a directory was opened twice"
+    );
+}
+
+/// The only machine that ever loses data.
+const FORGETFUL: MachineID = 2;
+
+/// We no longer hold the machine to what it has promised, so only harm to the group counts.
+fn replace_disk(volume: Volume) {
+    trace!("m{FORGETFUL} gets another disk");
+    os::cut_power(FORGETFUL);
+    disk::with(FORGETFUL, |disk| disk.volume = volume);
+    program::with(FORGETFUL, |machine| {
+        machine.is_created = false;
+        machine.groups.clear();
+    });
+    for group in 0..scenario().groups {
+        logs::with(group, |logs| logs.persisted.remove(&FORGETFUL));
+        history::with(group, |history| history.floors.remove(&FORGETFUL));
+    }
+}

@@ -1,0 +1,341 @@
+//! A machine's disk as its processes use it: calls take time, and can hang or fail.
+
+use super::dice;
+use super::scheduler::{self, MachineID, ProcessID, Time, count, now, trace};
+use super::volume::{Inode, SECTOR, Volume};
+use little_raft_system::files::{Access, File, FileSystem, Metadata, OpenFile};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs::TryLockError;
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+thread_local! {
+    static DISKS: RefCell<BTreeMap<MachineID, Disk>> = RefCell::default();
+}
+
+#[derive(Default)]
+pub(crate) struct Disk {
+    pub(crate) volume: Volume,
+    /// The disk does one fsync at a time, and each takes about this long.
+    pub(crate) fsync: Duration,
+    busy_until: Time,
+    /// Until `slow_until`, they take this much longer.
+    pub(crate) slowdown: Duration,
+    pub(crate) slow_until: Time,
+    pub(crate) hung_until: Time,
+    pub(crate) full_until: Time,
+    /// Makes the next call fail. A trap can set this for the call that has sprung it.
+    pub(crate) fails_next: bool,
+    pub(crate) traps: Vec<Trap>,
+    /// How many threads are blocked in a call.
+    pub(crate) waiting: usize,
+    locks: Vec<Lock>,
+}
+
+/// Something that happens just before a certain call takes effect. The moments that matter are so
+/// short that a fault at a random time would hardly ever hit one.
+pub(crate) struct Trap {
+    /// We wait for a call of this kind, and then let `skip` calls of any kind pass.
+    pub(crate) after: Option<Call>,
+    pub(crate) skip: usize,
+    pub(crate) action: Box<dyn FnOnce()>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Call {
+    Read,
+    Write,
+    Resize,
+    Sync,
+    Create,
+    Rename,
+    Remove,
+}
+
+struct Lock {
+    holder: Weak<Description>,
+    process: ProcessID,
+    is_shared: bool,
+}
+
+pub(crate) fn with<R>(machine: MachineID, use_it: impl FnOnce(&mut Disk) -> R) -> R {
+    DISKS.with_borrow_mut(|disks| use_it(disks.entry(machine).or_default()))
+}
+
+/// Uses the caller's disk, unless its process is dead.
+fn with_own<R>(use_it: impl FnOnce(&mut Disk) -> io::Result<R>) -> io::Result<R> {
+    if !scheduler::is_alive() {
+        return Err(io::Error::other("the process is dead"));
+    }
+    with(scheduler::machine(), use_it)
+}
+
+fn injected(kind: ErrorKind) -> io::Error {
+    scheduler::with_process(scheduler::process(), |process| process.errors += 1);
+    trace!("the disk reports: {kind}");
+    kind.into()
+}
+
+fn wait_until(time: Time) {
+    with(scheduler::machine(), |disk| disk.waiting += 1);
+    scheduler::sleep_until(time);
+    with(scheduler::machine(), |disk| disk.waiting -= 1);
+}
+
+/// Blocks, springs traps and fails as the faults demand, and otherwise carries the call out.
+fn perform<R>(call: Call, effect: impl FnOnce(&mut Disk) -> io::Result<R>) -> io::Result<R> {
+    // Only an fsync always needs the disk. The page cache can often do the rest.
+    if call == Call::Sync || dice::chance(0.1) {
+        let hung_until = with_own(|disk| Ok(disk.hung_until))?;
+        wait_until(hung_until.max(now() + Duration::from_micros(1)));
+    }
+    for trap in with_own(|disk| Ok(disk.spring_traps(call)))? {
+        (trap.action)();
+    }
+    with_own(|disk| {
+        if std::mem::take(&mut disk.fails_next) {
+            return Err(injected(ErrorKind::Other));
+        }
+        effect(disk)
+    })
+}
+
+fn sync(inode: Inode, path: &Path) -> io::Result<()> {
+    let last = with_own(|disk| Ok(disk.volume.begin_sync(inode)))?;
+    wait_until(with_own(|disk| Ok(disk.queue_fsync()))?);
+    let result = perform(Call::Sync, |_| Ok(()));
+    with_own(|disk| {
+        if result.is_ok() {
+            trace!("fsynced {}", path.display());
+            disk.volume.finish_sync(inode, last);
+        } else {
+            count("failed fsyncs");
+            disk.volume.fail_sync(inode);
+        }
+        result
+    })
+}
+
+impl Disk {
+    fn spring_traps(&mut self, call: Call) -> Vec<Trap> {
+        for trap in &mut self.traps {
+            trap.after.take_if(|after| *after == call);
+        }
+        let sprung = self.traps.extract_if(.., |it| it.after.is_none() && it.skip == 0).collect();
+        for trap in self.traps.iter_mut().filter(|trap| trap.after.is_none()) {
+            trap.skip -= 1;
+        }
+        sprung
+    }
+
+    /// Returns when it will be done.
+    fn queue_fsync(&mut self) -> Time {
+        let start = self.busy_until.max(now());
+        let slowdown = if start < self.slow_until { self.slowdown } else { Duration::ZERO };
+        self.busy_until = start + dice::around(self.fsync + slowdown);
+        self.busy_until
+    }
+
+    /// Even a full disk has a little room now and then.
+    fn allocate(&self) -> io::Result<()> {
+        if now() < self.full_until && dice::chance(0.7) {
+            count("writes to a full disk");
+            return Err(injected(ErrorKind::StorageFull));
+        }
+        Ok(())
+    }
+
+    fn metadata(&self, inode: Inode) -> Metadata {
+        Metadata { len: self.volume.bytes(inode).len() as u64, id: inode as u128 }
+    }
+}
+
+fn create(path: &Path, is_dir: bool) -> io::Result<Inode> {
+    perform(Call::Create, |disk| {
+        // Another thread may have been quicker.
+        disk.volume.find(path).or_else(|_| {
+            disk.allocate()?;
+            trace!("created {}", path.display());
+            disk.volume.create(path, is_dir)
+        })
+    })
+}
+
+pub(crate) struct Files;
+
+impl FileSystem for Files {
+    fn open(&self, path: &Path, access: Access) -> io::Result<File> {
+        let inode = match (with_own(|disk| disk.volume.find(path)), access) {
+            (Ok(_), Access::Create) => return Err(ErrorKind::AlreadyExists.into()),
+            (Err(_), Access::Create | Access::WriteOrCreate) => create(path, false)?,
+            (found, _) => found?,
+        };
+        let description = Description { path: path.into(), inode, access, position: 0.into() };
+        Ok(Box::new(Descriptor { file: Arc::new(description) }))
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        with_own(|disk| Ok(disk.metadata(disk.volume.find(path)?)))
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let mut names = perform(Call::Read, |disk| disk.volume.list(dir))?;
+        names.sort_by_cached_key(|_| dice::number());
+        Ok(names)
+    }
+
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        create(dir, true).map(drop)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        perform(Call::Rename, |disk| disk.volume.rename(from, to))?;
+        trace!("renamed {} to {}", from.display(), to.display());
+        Ok(())
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.metadata(path)?;
+        perform(Call::Remove, |disk| disk.volume.remove(path))?;
+        trace!("deleted {}", path.display());
+        Ok(())
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        sync(with_own(|disk| disk.volume.find(dir))?, dir)
+    }
+}
+
+#[derive(Debug)]
+struct Descriptor {
+    file: Arc<Description>,
+}
+
+/// What the clones of a descriptor share.
+#[derive(Debug)]
+struct Description {
+    path: PathBuf,
+    inode: Inode,
+    access: Access,
+    position: AtomicUsize,
+}
+
+impl Descriptor {
+    fn lock(&self, is_shared: bool) -> Result<(), TryLockError> {
+        let is_in_the_way = |lock: &Lock| {
+            let is_same_file = lock.holder.upgrade().is_some_and(|it| it.inode == self.file.inode);
+            is_same_file && scheduler::is_running(lock.process) && !(is_shared && lock.is_shared)
+        };
+        let holder = Arc::downgrade(&self.file);
+        let result = with_own(|disk| {
+            if disk.locks.iter().any(is_in_the_way) {
+                return Ok(Err(TryLockError::WouldBlock));
+            }
+            disk.locks.push(Lock { holder, process: scheduler::process(), is_shared });
+            Ok(Ok(()))
+        });
+        result.map_err(TryLockError::Error)?
+    }
+}
+
+impl Read for Descriptor {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Description { inode, position, .. } = &*self.file;
+        perform(Call::Read, |disk| {
+            let rest = disk.volume.bytes(*inode).get(position.load(Relaxed)..);
+            let count = rest.unwrap_or_default().read(buffer)?;
+            position.fetch_add(count, Relaxed);
+            Ok(count)
+        })
+    }
+
+    /// The default would make a dozen calls, and use up the traps that wait for what comes next.
+    fn read_to_end(&mut self, buffer: &mut Vec<u8>) -> io::Result<usize> {
+        let mut rest = vec![0; self.metadata()?.len as usize];
+        let count = self.read(&mut rest)?;
+        buffer.extend(&rest[..count]);
+        Ok(count)
+    }
+}
+
+impl Write for Descriptor {
+    fn write(&mut self, mut bytes: &[u8]) -> io::Result<usize> {
+        let Description { inode, position, access, .. } = &*self.file;
+        assert_ne!(*access, Access::Read, "the file is not open for writing");
+        perform(Call::Write, |disk| {
+            let offset = position.load(Relaxed);
+            // A write may be short, so a kill or a full disk can leave a part of it behind.
+            if dice::chance(0.2) {
+                bytes = &bytes[..bytes.len().min(SECTOR * dice::within(1..4) - offset % SECTOR)];
+            }
+            if offset + bytes.len() > disk.volume.bytes(*inode).len() {
+                disk.allocate()?;
+            }
+            disk.volume.write(*inode, offset, bytes);
+            position.fetch_add(bytes.len(), Relaxed);
+            Ok(bytes.len())
+        })
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Seek for Descriptor {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let current = self.file.position.load(Relaxed) as u64;
+        let position = match to {
+            SeekFrom::Start(offset) => Some(offset),
+            SeekFrom::End(offset) => self.metadata()?.len.checked_add_signed(offset),
+            SeekFrom::Current(offset) => current.checked_add_signed(offset),
+        };
+        let position = position.ok_or(ErrorKind::InvalidInput)?;
+        self.file.position.store(position as usize, Relaxed);
+        Ok(position)
+    }
+}
+
+impl OpenFile for Descriptor {
+    fn metadata(&self) -> io::Result<Metadata> {
+        with_own(|disk| Ok(disk.metadata(self.file.inode)))
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        perform(Call::Resize, |disk| {
+            disk.volume.resize(self.file.inode, len as usize);
+            Ok(())
+        })
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        sync(self.file.inode, &self.file.path)
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.sync_data()
+    }
+
+    fn try_clone(&self) -> io::Result<File> {
+        Ok(Box::new(Descriptor { file: self.file.clone() }))
+    }
+
+    fn try_lock(&self) -> Result<(), TryLockError> {
+        self.lock(false)
+    }
+
+    fn try_lock_shared(&self) -> Result<(), TryLockError> {
+        self.lock(true)
+    }
+
+    fn unlock(&self) -> io::Result<()> {
+        with_own(|disk| {
+            disk.locks.retain(|lock| !lock.holder.ptr_eq(&Arc::downgrade(&self.file)));
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,369 @@
+//! A model of TCP and DNS. Each machine has one name and one port.
+//!
+//! A connection delivers its bytes in order. While its link is cut, they wait, as they would be
+//! sent again and again. So an old connection can deliver them long after a new one has overtaken
+//! it. Buffers are limited, and a writer blocks if they are full.
+
+use super::dice;
+use super::scheduler::{self, MachineID, NEVER, ProcessID, ThreadID, Time, count, now, trace};
+use little_raft_system::streams::{Network, Port, Stream};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, ErrorKind, Read};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+const PORT: u16 = 7000;
+const FIRST_IP: u32 = Ipv4Addr::new(10, 0, 0, 0).to_bits();
+/// After a cut, TCP takes up to this long to try again.
+const RETRANSMISSION: Duration = Duration::from_millis(400);
+
+thread_local! {
+    static NETWORK: RefCell<Wires> = RefCell::default();
+}
+
+#[derive(Default)]
+pub(crate) struct Wires {
+    pub(crate) latency: Duration,
+    /// How many bytes can be on their way in one direction of a connection.
+    pub(crate) buffer_bytes: usize,
+    /// The names that point at another machine than their own, and until when.
+    pub(crate) stale_names: BTreeMap<MachineID, (MachineID, Time)>,
+    /// By sender and receiver.
+    links: BTreeMap<(MachineID, MachineID), Link>,
+    listeners: BTreeMap<MachineID, Listener>,
+    ends: Vec<End>,
+}
+
+/// One direction between two machines.
+#[derive(Default)]
+pub(crate) struct Link {
+    pub(crate) cut_until: Time,
+    /// Until `slow_until`, each byte takes this long to send.
+    pub(crate) time_per_byte: Duration,
+    pub(crate) slow_until: Time,
+    /// Until then, it flips bits that TCP does not notice.
+    pub(crate) corrupts_until: Time,
+}
+
+struct Listener {
+    process: ProcessID,
+    backlog: VecDeque<EndID>,
+    thread: Option<ThreadID>,
+}
+
+/// The two ends of a connection only differ in the lowest bit.
+type EndID = usize;
+
+#[derive(Default)]
+struct End {
+    machine: MachineID,
+    process: ProcessID,
+    /// What was sent to this end and has not been read. An empty segment ends the stream.
+    segments: VecDeque<Segment>,
+    unread_bytes: usize,
+    is_closed: bool,
+    /// When this end learns that the connection is gone.
+    reset_at: Option<Time>,
+    /// Nothing that it sends arrives any more.
+    is_muted: bool,
+    read_timeout: Option<Duration>,
+    write_timeout: Option<Duration>,
+    /// The thread that is blocked on it.
+    thread: Option<ThreadID>,
+}
+
+struct Segment {
+    arrives_at: Time,
+    bytes: Vec<u8>,
+}
+
+pub(crate) fn with<R>(use_it: impl FnOnce(&mut Wires) -> R) -> R {
+    NETWORK.with_borrow_mut(use_it)
+}
+
+pub(crate) fn name_of(machine: MachineID) -> String {
+    format!("m{machine}:{PORT}")
+}
+
+fn address_of(machine: MachineID) -> SocketAddr {
+    SocketAddr::new(Ipv4Addr::from_bits(FIRST_IP + machine as u32).into(), PORT)
+}
+
+pub(super) fn close_all(process: ProcessID) {
+    with(|wires| {
+        wires.listeners.retain(|_, listener| listener.process != process);
+        for end in wires.open_ends(|end| end.process == process) {
+            wires.close(end);
+        }
+    });
+}
+
+pub(super) fn fall_silent(machine: MachineID) {
+    with(|wires| {
+        for end in wires.open_ends(|end| end.machine == machine) {
+            wires.ends[end].is_muted = true;
+        }
+    });
+}
+
+impl Wires {
+    pub(crate) fn link(&mut self, from: MachineID, to: MachineID) -> &mut Link {
+        self.links.entry((from, to)).or_default()
+    }
+
+    /// Resets some of a machine's connections, which loses what is on its way.
+    pub(crate) fn reset_some(&mut self, machine: MachineID) {
+        for end in self.open_ends(|end| end.machine == machine && dice::chance(0.5)) {
+            self.reset(end, now());
+            self.reset(end ^ 1, now() + dice::up_to(RETRANSMISSION));
+        }
+    }
+
+    /// Lets one of a machine's connections swallow everything, like a firewall that has forgotten it.
+    pub(crate) fn swallow_one(&mut self, machine: MachineID) {
+        if let Some(end) = dice::any(self.open_ends(|end| end.machine == machine)) {
+            self.ends[end].is_muted = true;
+            self.ends[end ^ 1].is_muted = true;
+        }
+    }
+
+    fn open_ends(&self, is_wanted: impl Fn(&End) -> bool) -> Vec<EndID> {
+        let all = 0..self.ends.len();
+        all.filter(|id| !self.ends[*id].is_closed && is_wanted(&self.ends[*id])).collect()
+    }
+
+    fn wake(&self, end: EndID, at: Time) {
+        if let Some(thread) = self.ends[end].thread {
+            scheduler::unpark_at(thread, at);
+        }
+    }
+
+    fn reset(&mut self, end: EndID, at: Time) {
+        self.ends[end].reset_at.get_or_insert(at);
+        self.wake(end, at);
+    }
+
+    fn close(&mut self, end: EndID) {
+        if !self.ends[end].is_closed {
+            self.ends[end].is_closed = true;
+            self.ends[end].segments.clear();
+            self.ends[end].unread_bytes = 0;
+            self.wake(end, now());
+            self.transmit(end, Vec::new());
+        }
+    }
+
+    /// When a small packet would arrive that is sent at `start`.
+    fn arrival(&mut self, from: MachineID, to: MachineID, start: Time) -> Time {
+        let cut_until = self.link(from, to).cut_until;
+        let start = if start < cut_until { cut_until + dice::up_to(RETRANSMISSION) } else { start };
+        start + dice::around(self.latency)
+    }
+
+    fn transmit(&mut self, sender: EndID, mut bytes: Vec<u8>) {
+        if self.ends[sender].is_muted {
+            return;
+        }
+        let receiver = sender ^ 1;
+        let from = self.ends[sender].machine;
+        let to = self.ends[receiver].machine;
+        let previous = self.ends[receiver].segments.back().map(|segment| segment.arrives_at);
+        let mut arrives_at = self.arrival(from, to, now()).max(previous.unwrap_or_default());
+        if self.ends[receiver].is_closed {
+            let reset_at = self.arrival(to, from, arrives_at);
+            return self.reset(sender, reset_at);
+        }
+        let link = self.link(from, to);
+        let slow_for = link.slow_until.saturating_sub(arrives_at);
+        arrives_at += slow_for.min(link.time_per_byte * bytes.len() as u32);
+        if now() < link.corrupts_until && !bytes.is_empty() && dice::chance(0.2) {
+            count("bits flipped on the wire");
+            let position = dice::within(0..bytes.len());
+            bytes[position] ^= 1 << dice::within(0..8);
+        }
+        self.ends[receiver].unread_bytes += bytes.len();
+        self.ends[receiver].segments.push_back(Segment { arrives_at, bytes });
+        self.wake(receiver, arrives_at);
+    }
+}
+
+pub(crate) struct Tcp;
+
+impl Network for Tcp {
+    fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(address) = address.parse() {
+            return Ok(vec![address]);
+        }
+        let number = address.strip_prefix('m').and_then(|rest| rest.split(':').next());
+        let named = number.and_then(|number| number.parse().ok()).ok_or(ErrorKind::NotFound)?;
+        match with(|wires| wires.stale_names.get(&named).copied()) {
+            Some((other, until)) if now() < until => Ok(vec![address_of(other)]),
+            _ => Ok(vec![address_of(named)]),
+        }
+    }
+
+    fn listen(&self, _address: &str) -> io::Result<Box<dyn Port>> {
+        let machine = scheduler::machine();
+        if !scheduler::is_alive() || with(|wires| wires.listeners.contains_key(&machine)) {
+            return Err(ErrorKind::AddrInUse.into());
+        }
+        let process = scheduler::process();
+        let listener = Listener { process, backlog: VecDeque::new(), thread: None };
+        with(|wires| wires.listeners.insert(machine, listener));
+        Ok(Box::new(OpenPort { machine }))
+    }
+
+    fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Arc<dyn Stream>> {
+        let IpAddr::V4(ip) = address.ip() else { return Err(ErrorKind::Unsupported.into()) };
+        let from = scheduler::machine();
+        let to = ip.to_bits().wrapping_sub(FIRST_IP) as MachineID;
+        let asked_at = with(|wires| wires.arrival(from, to, now()));
+        let answered_at = with(|wires| wires.arrival(to, from, asked_at));
+        let deadline = now() + timeout;
+        scheduler::sleep_until(answered_at.min(deadline));
+        if answered_at > deadline || !scheduler::is_alive() {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        with(|wires| {
+            let listener = wires.listeners.get_mut(&to).ok_or(ErrorKind::ConnectionRefused)?;
+            let end = wires.ends.len();
+            wires.ends.push(End { machine: from, process: scheduler::process(), ..End::default() });
+            wires.ends.push(End { machine: to, process: listener.process, ..End::default() });
+            listener.backlog.push_back(end ^ 1);
+            if let Some(thread) = listener.thread {
+                scheduler::unpark_at(thread, now());
+            }
+            trace!("connected to m{to}");
+            Ok(Arc::new(Socket { end }) as Arc<dyn Stream>)
+        })
+    }
+}
+
+struct OpenPort {
+    machine: MachineID,
+}
+
+impl Port for OpenPort {
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(address_of(self.machine))
+    }
+
+    fn accept(&self) -> io::Result<(Arc<dyn Stream>, SocketAddr)> {
+        while scheduler::is_alive() {
+            let next = with(|wires| {
+                let listener = wires.listeners.get_mut(&self.machine)?;
+                listener.thread = Some(scheduler::thread());
+                listener.backlog.pop_front()
+            });
+            if let Some(end) = next {
+                let sender = with(|wires| wires.ends[end ^ 1].machine);
+                return Ok((Arc::new(Socket { end }), address_of(sender)));
+            }
+            scheduler::park(NEVER);
+        }
+        Err(ErrorKind::ConnectionAborted.into())
+    }
+}
+
+impl Drop for OpenPort {
+    fn drop(&mut self) {
+        // The port of a dead process is closed already, and may belong to its successor.
+        if scheduler::is_alive()
+            && let Some(listener) = with(|wires| wires.listeners.remove(&self.machine))
+        {
+            with(|wires| listener.backlog.into_iter().for_each(|end| wires.close(end)));
+        }
+    }
+}
+
+struct Socket {
+    end: EndID,
+}
+
+impl Socket {
+    /// Blocks until the time that `ready_at` returns, or until our end is closed.
+    fn wait(&self, timeout: Option<Duration>, ready_at: impl Fn(&Wires) -> Time) -> io::Result<()> {
+        let deadline = timeout.map_or(NEVER, |timeout| now() + timeout);
+        loop {
+            let reset_at = self.with_end(|end| end.reset_at).unwrap_or(NEVER);
+            let ready_at = with(|wires| ready_at(wires));
+            if now() >= reset_at {
+                return Err(ErrorKind::ConnectionReset.into());
+            } else if now() >= ready_at || self.with_end(|end| end.is_closed) {
+                return Ok(());
+            } else if now() >= deadline {
+                return Err(ErrorKind::WouldBlock.into());
+            }
+            self.with_end(|end| end.thread = Some(scheduler::thread()));
+            scheduler::park(deadline.min(ready_at).min(reset_at));
+            self.with_end(|end| end.thread = None);
+        }
+    }
+
+    fn with_end<R>(&self, use_it: impl FnOnce(&mut End) -> R) -> R {
+        with(|wires| use_it(&mut wires.ends[self.end]))
+    }
+}
+
+impl Stream for Socket {
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.peek(buffer)?;
+        if count > 0 {
+            self.with_end(|end| {
+                end.unread_bytes -= count;
+                end.segments[0].bytes.drain(..count);
+                if end.segments[0].bytes.is_empty() {
+                    end.segments.pop_front();
+                }
+            });
+            with(|wires| wires.wake(self.end ^ 1, now()));
+        }
+        Ok(count)
+    }
+
+    fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.wait(self.with_end(|end| end.read_timeout), |wires| {
+            wires.ends[self.end].segments.front().map_or(NEVER, |segment| segment.arrives_at)
+        })?;
+        self.with_end(|end| end.segments.front().map_or(Ok(0), |it| (&*it.bytes).read(buffer)))
+    }
+
+    fn send(&self, bytes: &[u8]) -> io::Result<usize> {
+        let room = |wires: &Wires| wires.buffer_bytes - wires.ends[self.end ^ 1].unread_bytes;
+        let timeout = self.with_end(|end| end.write_timeout);
+        self.wait(timeout, |wires| if room(wires) > 0 { now() } else { NEVER })?;
+        with(|wires| {
+            if wires.ends[self.end].is_closed {
+                return Err(ErrorKind::BrokenPipe.into());
+            }
+            let count = bytes.len().min(room(wires));
+            for segment in bytes[..count].chunks(dice::within(500..9000)) {
+                wires.transmit(self.end, segment.to_vec());
+            }
+            Ok(count)
+        })
+    }
+
+    fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {
+        self.with_end(|end| end.read_timeout = Some(read));
+        self.with_end(|end| end.write_timeout = Some(write));
+        Ok(())
+    }
+
+    /// Our sockets never hold a write back, and their buffers are small anyway.
+    fn keep_latency_low(&self, _max_unsent: u32) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn shut_down(&self) {
+        with(|wires| wires.close(self.end));
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        self.shut_down();
+    }
+}

@@ -1,0 +1,79 @@
+//! Whole hosts in the simulator. `simulate_hosts --seed N` shows what happens in a seed that fails.
+
+use clap::ValueEnum;
+use little_raft_simulator::hosts::{KnownFault, Report, Run};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Returns the kinds of events that have happened.
+fn pass(seeds: Range<u64>) -> BTreeSet<&'static str> {
+    let mut events = BTreeSet::new();
+    for seed in seeds {
+        let report = Run::new(seed).finish();
+        assert_eq!(report.violation, None, "seed {seed}");
+        events.extend(report.counts.keys());
+    }
+    events
+}
+
+#[test]
+fn hosts_keep_their_promises() {
+    let events = pass(0..25);
+    for event in ["writes", "reads", "changes", "installed snapshots", "power cuts", "audits"] {
+        assert!(events.contains(event), "there were no {event}");
+    }
+}
+
+#[test]
+#[ignore = "scripts/long-tests runs it"]
+fn hosts_keep_their_promises_under_rare_faults() {
+    let events = pass(25..150);
+    for event in [
+        "audits of damaged disks",
+        "bits flipped on the wire",
+        "disks that were mounted over",
+        "errors: busy",
+        "errors: outdated",
+        "failed fsyncs",
+        "faults during recovery",
+        "lasting faults",
+        "panics in apply",
+        "threads that could not start",
+        "writes to a full disk",
+    ] {
+        assert!(events.contains(event), "there were no {event}");
+    }
+}
+
+#[test]
+fn a_seed_repeats_exactly_with_or_without_a_trace() {
+    for seed in 0..3 {
+        let mut traced = Run::new(seed);
+        traced.is_traced = true;
+        let mut report = traced.finish();
+        assert!(report.trace.iter().any(|line| line.contains("is the leader for term")));
+        assert!(report == traced.finish(), "seed {seed}");
+        report.trace.clear();
+        assert_eq!(report, Run::new(seed).finish());
+    }
+}
+
+fn run_with(fault: KnownFault, seed: u64) -> Report {
+    let mut run = Run::new(seed);
+    run.known_fault = Some(fault);
+    run.finish()
+}
+
+/// If this fails because you have fixed a fault, make its situation a part of the usual runs.
+#[test]
+#[ignore = "scripts/long-tests runs it"]
+fn each_known_fault_is_still_found() {
+    for &fault in KnownFault::value_variants() {
+        let expected = match fault {
+            KnownFault::WipedReplica | KnownFault::RolledBackReplica => "replicas follow the log",
+            _ => "a healthy quorum serves",
+        };
+        let mut violations = (0..100).filter_map(|seed| run_with(fault, seed).violation);
+        assert!(violations.any(|violation| violation.invariant == expected), "{fault:?}");
+    }
+}

@@ -1,0 +1,189 @@
+//! Files and directories. The methods do what their namesakes in `std::fs` do, and fail with the
+//! errors of the operating system.
+//!
+//! Only its owner can read what we create. A log contains all of a program's data, so anybody who
+//! can read it bypasses the program's own access control.
+
+use std::fmt::Debug;
+use std::fs::{self, DirBuilder, OpenOptions, TryLockError};
+use std::io::{self, Read, Seek, Write};
+use std::path::Path;
+
+/// An open file.
+pub type File = Box<dyn OpenFile>;
+
+/// How to open a file. It can always be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// The file must exist, and cannot be written.
+    Read,
+    /// The file must exist.
+    Write,
+    /// The file is created if it is missing, and keeps its content otherwise.
+    WriteOrCreate,
+    /// The file must not exist yet.
+    Create,
+}
+
+/// What we know about a file or a directory without reading it.
+#[derive(Clone, Copy, Debug)]
+pub struct Metadata {
+    /// Its length in bytes.
+    pub len: u64,
+    /// Identifies it, wherever it is moved. This is always 0 on Windows, which does not let anybody
+    /// replace a directory that has open files.
+    pub id: u128,
+}
+
+/// The files of one machine.
+pub trait FileSystem {
+    /// Opens a file at its beginning.
+    fn open(&self, path: &Path, access: Access) -> io::Result<File>;
+
+    /// Looks a file or a directory up.
+    fn metadata(&self, path: &Path) -> io::Result<Metadata>;
+
+    /// The names in a directory, in no particular order.
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
+
+    /// Creates a directory whose parent exists. Does nothing if somebody else has been quicker.
+    fn create_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Atomically gives a file another name in its directory, replacing any file of that name.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+
+    /// Deletes a name. Whoever has the file open can go on using it.
+    fn remove_file(&self, path: &Path) -> io::Result<()>;
+
+    /// Makes the creation, renaming and deletion of a directory's files durable.
+    fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Reads a whole file.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let mut content = Vec::new();
+        self.open(path, Access::Read)?.read_to_end(&mut content)?;
+        Ok(content)
+    }
+}
+
+/// What can be done with a [`File`].
+pub trait OpenFile: Read + Write + Seek + Debug + Send + Sync {
+    /// Works even if the file no longer has a name.
+    fn metadata(&self) -> io::Result<Metadata>;
+
+    /// Cuts the file off after `len` bytes, or fills it up with zeros.
+    fn set_len(&self, len: u64) -> io::Result<()>;
+
+    /// Makes the content and the length durable, but not the name.
+    fn sync_data(&self) -> io::Result<()>;
+
+    /// Also makes the times and permissions durable.
+    fn sync_all(&self) -> io::Result<()>;
+
+    /// Returns a second handle, which shares this one's position and lock.
+    fn try_clone(&self) -> io::Result<File>;
+
+    /// Takes an exclusive advisory lock, without waiting for it.
+    fn try_lock(&self) -> Result<(), TryLockError>;
+
+    /// Takes a shared advisory lock, without waiting for it.
+    fn try_lock_shared(&self) -> Result<(), TryLockError>;
+
+    /// Releases either kind of lock.
+    fn unlock(&self) -> io::Result<()>;
+}
+
+/// Returns options that make a newly created real file readable only by its owner.
+pub fn private_file() -> OpenOptions {
+    #[allow(unused_mut)] // On Windows, a file inherits the permissions of its directory.
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+pub(crate) struct RealFiles;
+
+impl FileSystem for RealFiles {
+    fn open(&self, path: &Path, access: Access) -> io::Result<File> {
+        let mut options = private_file();
+        options.read(true).write(access != Access::Read);
+        options.create(access == Access::WriteOrCreate).create_new(access == Access::Create);
+        Ok(Box::new(options.open(path)?))
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        fs::metadata(path).map(Metadata::from)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        fs::read_dir(dir)?.map(|file| Ok(file?.file_name().to_string_lossy().into())).collect()
+    }
+
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        let mut builder = DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+        builder.recursive(true).create(dir)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        // `File::open` cannot open a directory on Windows, which needs no such fsync.
+        if cfg!(windows) { Ok(()) } else { fs::File::open(dir)?.sync_all() }
+    }
+}
+
+impl OpenFile for fs::File {
+    fn metadata(&self) -> io::Result<Metadata> {
+        fs::File::metadata(self).map(Metadata::from)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        fs::File::set_len(self, len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        fs::File::sync_data(self)
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        fs::File::sync_all(self)
+    }
+
+    fn try_clone(&self) -> io::Result<File> {
+        Ok(Box::new(fs::File::try_clone(self)?))
+    }
+
+    fn try_lock(&self) -> Result<(), TryLockError> {
+        fs::File::try_lock(self)
+    }
+
+    fn try_lock_shared(&self) -> Result<(), TryLockError> {
+        fs::File::try_lock_shared(self)
+    }
+
+    fn unlock(&self) -> io::Result<()> {
+        fs::File::unlock(self)
+    }
+}
+
+impl From<fs::Metadata> for Metadata {
+    #[cfg(unix)]
+    fn from(real: fs::Metadata) -> Metadata {
+        use std::os::unix::fs::MetadataExt;
+        Metadata { len: real.len(), id: u128::from(real.dev()) << 64 | u128::from(real.ino()) }
+    }
+
+    #[cfg(not(unix))]
+    fn from(real: fs::Metadata) -> Metadata {
+        Metadata { len: real.len(), id: 0 }
+    }
+}

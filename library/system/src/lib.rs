@@ -1,0 +1,68 @@
+#![doc = include_str!("../README.md")]
+
+pub mod files;
+pub mod simulator;
+pub mod streams;
+pub mod sync;
+pub mod thread;
+
+use files::{FileSystem, RealFiles};
+use simulator::simulator;
+use std::time::Instant;
+use streams::{Network, Tcp};
+
+/// The time on the monotonic clock.
+#[inline]
+pub fn now() -> Instant {
+    simulator().map_or_else(Instant::now, |simulator| simulator.now())
+}
+
+/// A number that is good enough to serve as a unique ID.
+pub fn random() -> u64 {
+    simulator().map_or_else(rand::random, |simulator| simulator.random())
+}
+
+/// This machine's files.
+pub fn files() -> &'static dyn FileSystem {
+    simulator().map_or(&RealFiles, |simulator| simulator.files())
+}
+
+/// This machine's network.
+pub fn network() -> &'static dyn Network {
+    simulator().map_or(&Tcp, |simulator| simulator.network())
+}
+
+/// A constant that the simulator may lower. Otherwise, its short runs would never fill a queue or
+/// split a batch, and the code for that would go untested.
+#[derive(Clone, Copy, Debug)]
+pub struct Limit {
+    name: &'static str,
+    usual: usize,
+    smallest: usize,
+}
+
+impl Limit {
+    /// `name` must be unique. The library has to work with any value from `smallest` to `usual`.
+    pub const fn new(name: &'static str, usual: usize, smallest: usize) -> Limit {
+        Limit { name, usual, smallest }
+    }
+
+    /// The value, which never changes while a process runs.
+    #[inline]
+    pub fn get(self) -> usize {
+        let Some(simulator) = simulator() else { return self.usual };
+        simulator.limit(self.name, self.smallest..=self.usual)
+    }
+
+    /// Call this just before you add to a queue. If the simulator has lowered the limit, it checks
+    /// that the queue is below it. `measure` should go through the items rather than trust a
+    /// counter, so that a mistake in the accounting shows too. It never runs in a real process.
+    #[inline]
+    pub fn assert_room(self, measure: impl FnOnce() -> usize) {
+        if let Some(simulator) = simulator()
+            && self.get() < self.usual
+        {
+            simulator.check_queue(self.name, measure(), self.get());
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! What a simulator has to provide, and how it takes over.
+//!
+//! It runs all threads of all its processes on one real thread, and switches between them only
+//! within the methods below. So code that it runs must never block in any other way.
+
+use crate::files::FileSystem;
+use crate::streams::Network;
+use std::any::Any;
+use std::cell::Cell;
+use std::io;
+use std::ops::RangeInclusive;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+thread_local! {
+    static SIMULATOR: Cell<Option<&'static dyn Simulator>> = const { Cell::new(None) };
+}
+
+/// Sends all further calls from this thread to `simulator`.
+pub fn take_over(simulator: &'static dyn Simulator) {
+    SIMULATOR.set(Some(simulator));
+}
+
+/// The simulator that has taken this thread over. `None` in a real process.
+#[inline]
+pub fn simulator() -> Option<&'static dyn Simulator> {
+    SIMULATOR.get()
+}
+
+/// Where a simulated process keeps what a real one has in a `static`.
+pub type Static = Arc<OnceLock<Arc<dyn Any + Send + Sync>>>;
+
+/// A model of the operating system. Each method acts for the simulated thread that calls it.
+pub trait Simulator {
+    /// The virtual time.
+    fn now(&self) -> Instant;
+
+    /// The next number that follows from the seed.
+    fn random(&self) -> u64;
+
+    /// The disk of the caller's machine.
+    fn files(&self) -> &'static dyn FileSystem;
+
+    /// The network, as the caller's machine sees it.
+    fn network(&self) -> &'static dyn Network;
+
+    /// Starts a thread in the caller's process.
+    ///
+    /// # Errors
+    /// If the process cannot have another thread at the moment.
+    fn spawn(&self, name: String, run: Box<dyn FnOnce() + Send>) -> io::Result<()>;
+
+    /// May let other threads run first, as a real scheduler could.
+    fn preempt(&self);
+
+    /// Blocks until `is_ready` or the deadline, and returns whether it was the former. `is_ready`
+    /// must neither block nor change anything, and only a thread of the same process may make it
+    /// true.
+    fn block_until(&self, deadline: Option<Instant>, is_ready: &mut dyn FnMut() -> bool) -> bool;
+
+    /// The process's own copy of the `static` at this address.
+    fn static_at(&self, address: usize) -> Static;
+
+    /// The value that a [`Limit`](crate::Limit) has in this run.
+    fn limit(&self, name: &'static str, range: RangeInclusive<usize>) -> usize;
+
+    /// Fails the run unless `size` is below `limit`.
+    fn check_queue(&self, name: &'static str, size: usize, limit: usize);
+
+    /// Takes the place of the loop in `Replica::start`, which sleeps and reads the real clock.
+    ///
+    /// # Errors
+    /// If an iteration fails.
+    fn run_replica(&self, replica: &mut dyn LoadedReplica) -> io::Result<()>;
+}
+
+/// A `Replica` of the core that has loaded its storage, along with its two notification channels.
+pub trait LoadedReplica {
+    /// Its `Raft`, whose types this package does not know.
+    fn raft(&mut self) -> &mut dyn Any;
+
+    /// Whether either channel has a notification.
+    fn is_notified(&self) -> bool;
+
+    /// Whether it has been told to stop.
+    fn should_halt(&self) -> bool;
+
+    /// Calls `Replica::iterate`.
+    ///
+    /// # Errors
+    /// If the storage fails.
+    fn iterate(&mut self, alarm: &AtomicBool) -> io::Result<Duration>;
+}

@@ -1,0 +1,130 @@
+//! Connections between machines. The methods block, and fail with the errors of `std::net`.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A network that behaves like TCP.
+pub trait Network {
+    /// Looks up `host:port`.
+    fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>>;
+
+    /// Opens a port at `host:port`.
+    fn listen(&self, address: &str) -> io::Result<Box<dyn Port>>;
+
+    /// Fails with `ConnectionRefused` if the machine answers, but nobody listens at that port.
+    fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Arc<dyn Stream>>;
+}
+
+/// An open port. Dropping it closes it.
+pub trait Port: Send {
+    /// Where it listens.
+    fn local_addr(&self) -> io::Result<SocketAddr>;
+
+    /// Returns the next connection, and where it comes from.
+    fn accept(&self) -> io::Result<(Arc<dyn Stream>, SocketAddr)>;
+}
+
+/// One end of a connection. Dropping it closes the connection.
+pub trait Stream: Send + Sync {
+    /// Reads some bytes, and returns how many. 0 means that the connection is closed.
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<usize>;
+
+    /// Like [`receive`](Self::receive), but leaves the bytes for the next call.
+    fn peek(&self, buffer: &mut [u8]) -> io::Result<usize>;
+
+    /// Writes some of the bytes, and returns how many.
+    fn send(&self, bytes: &[u8]) -> io::Result<usize>;
+
+    /// From now on, reads and writes fail with `WouldBlock` or `TimedOut` after these times.
+    fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()>;
+
+    /// Sends each write at once. Where the system allows it, a write also blocks while about
+    /// `max_unsent` bytes have yet to leave the machine.
+    fn keep_latency_low(&self, max_unsent: u32) -> io::Result<()>;
+
+    /// Closes both directions, which also wakes any thread that is blocked on them.
+    fn shut_down(&self);
+}
+
+impl Read for &dyn Stream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.receive(buffer)
+    }
+}
+
+impl Write for &dyn Stream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.send(bytes)
+    }
+
+    /// TLS hands us several records at once. With the default, each would take a system call.
+    fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        match parts {
+            [only] => self.send(only),
+            _ => self.send(&Vec::from_iter(parts.iter().map(|part| &**part)).concat()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(crate) struct Tcp;
+
+impl Network for Tcp {
+    fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
+        Ok(address.to_socket_addrs()?.collect())
+    }
+
+    fn listen(&self, address: &str) -> io::Result<Box<dyn Port>> {
+        Ok(Box::new(TcpListener::bind(address)?))
+    }
+
+    fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Arc<dyn Stream>> {
+        Ok(Arc::new(TcpStream::connect_timeout(&address, timeout)?))
+    }
+}
+
+impl Port for TcpListener {
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        TcpListener::local_addr(self)
+    }
+
+    fn accept(&self) -> io::Result<(Arc<dyn Stream>, SocketAddr)> {
+        let (stream, sender) = TcpListener::accept(self)?;
+        Ok((Arc::new(stream), sender))
+    }
+}
+
+impl Stream for TcpStream {
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        (&*self).read(buffer)
+    }
+
+    fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        TcpStream::peek(self, buffer)
+    }
+
+    fn send(&self, bytes: &[u8]) -> io::Result<usize> {
+        (&*self).write(bytes)
+    }
+
+    fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {
+        self.set_read_timeout(Some(read))?;
+        self.set_write_timeout(Some(write))
+    }
+
+    #[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+    fn keep_latency_low(&self, max_unsent: u32) -> io::Result<()> {
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(self).set_tcp_notsent_lowat(max_unsent);
+        self.set_nodelay(true)
+    }
+
+    fn shut_down(&self) {
+        let _ = self.shutdown(Shutdown::Both);
+    }
+}
