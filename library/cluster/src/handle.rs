@@ -183,7 +183,8 @@ impl<S: State> Handle<S> {
     /// Stop it afterwards, and never use its ID again.
     ///
     /// # Errors
-    /// [`Error::NoQuorum`] if too few voters would be left. The call is always safe to repeat.
+    /// [`Error::NoQuorum`] if too few voters would be left, or [`Error::OutcomeUnknown`] if that
+    /// only turns out after a handover. The call is always safe to repeat.
     pub fn remove_member(&self, id: ReplicaID) -> Pending<()> {
         self.change(Change::Remove(id))
     }
@@ -213,7 +214,8 @@ impl<S: State> Handle<S> {
     /// it again. After a start, this waits until the replica has caught up with what it had shown.
     ///
     /// # Errors
-    /// [`Error::SnapshotFailed`]. The call is always safe to repeat.
+    /// [`Error::SnapshotFailed`], or [`Error::OutcomeUnknown`] if it takes too long. The call is
+    /// always safe to repeat.
     pub fn snapshot(&self) -> Pending<()> {
         self.call(|calls, deadline| {
             calls.admit_use_of_state()?;

@@ -35,9 +35,12 @@ pub fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
 pub fn create_dir(dir: &Path) -> io::Result<()> {
     let dir = absolute(dir)?;
     let Some(parent) = dir.parent() else { return Ok(()) };
-    if files().metadata(&dir).is_err() {
+    let is_new = files().metadata(&dir).is_err();
+    if is_new {
         create_dir(parent)?;
-        files().create_dir(&dir).map_err(|error| explain(error, "create", &dir))?;
+    }
+    files().create_dir(&dir).map_err(|error| explain(error, "create", &dir))?;
+    if is_new {
         return sync_dir(parent);
     }
     // An earlier attempt may have been killed before its fsync. We create one level at a time, so

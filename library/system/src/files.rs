@@ -46,7 +46,7 @@ pub trait FileSystem {
     /// The names in a directory, in no particular order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Creates a directory whose parent exists. Does nothing if somebody else has been quicker.
+    /// Creates a directory whose parent exists. Does nothing if it is there already.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Atomically gives a file another name in its directory, replacing any file of that name.

@@ -18,6 +18,7 @@ pub(super) const MAX_RARE_CALLS: Limit = Limit::new("rare calls", 256, 1);
 
 pub(crate) struct Changes {
     waiting: Vec<Call>,
+    next_id: ChangeID,
     ask_interval: Duration,
     /// How long we keep asking a leader that sees too few replicas for a quorum. Right after an
     /// election, it just hasn't heard from all of them yet.
@@ -44,6 +45,7 @@ impl Changes {
     pub(crate) fn new(config: &Config) -> Changes {
         Changes {
             waiting: Vec::new(),
+            next_id: ChangeID { incarnation: system::random(), number: 0 },
             ask_interval: config.heartbeat_timeout / 4,
             patience: config.shortest_election_timeout(),
         }
@@ -58,7 +60,7 @@ impl Changes {
         }
         MAX_RARE_CALLS.assert_room(|| self.waiting.len());
         let (promise, pending) = promise();
-        let id = ChangeID(system::random());
+        let id = take_id(&mut self.next_id);
         self.waiting.push(Call {
             id,
             term: 0,
@@ -78,17 +80,18 @@ impl Changes {
 
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
         let Leadership { leader, term } = leadership;
+        let Some(oldest) = self.waiting.iter().map(|call| call.id.number).min() else { return };
         for call in &mut self.waiting {
             // A late refusal from the previous leader says nothing about what this one does.
             if call.term != term {
                 call.term = term;
                 call.has_asked_earlier_leader = call.asked_at.is_some();
-                call.id = ChangeID(system::random());
+                call.id = take_id(&mut self.next_id);
             }
             if call.asked_at.is_none_or(|at| now - at >= self.ask_interval) {
                 call.asked_at = Some(now);
                 let change = call.change.clone();
-                output.send(leader, Envelope::Change { id: call.id, term, change });
+                output.send(leader, Envelope::Change { id: call.id, oldest, term, change });
             }
         }
     }
@@ -102,14 +105,15 @@ impl Changes {
             // These are two changes, so that we don't add the replica again if somebody removes it
             // while it catches up.
             call.change = Change::Promote(*replica);
-            call.id = ChangeID(system::random());
+            call.has_asked_earlier_leader = false;
+            call.id = take_id(&mut self.next_id);
             return;
         }
         if result == Err(ChangeError::NoQuorum) {
             let refused_at = *call.refused_at.get_or_insert(now);
             if now - refused_at < self.patience {
                 // The leader would only repeat its answer to the old ID.
-                call.id = ChangeID(system::random());
+                call.id = take_id(&mut self.next_id);
                 return;
             }
         }
@@ -136,6 +140,12 @@ impl Changes {
             call.give_up(error.clone(), wakers);
         }
     }
+}
+
+fn take_id(next: &mut ChangeID) -> ChangeID {
+    let id = *next;
+    next.number = id.number + 1;
+    id
 }
 
 impl Call {

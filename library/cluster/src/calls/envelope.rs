@@ -27,7 +27,8 @@ pub(crate) enum Envelope {
     /// The leader's answer to a `Question`.
     ReadIndex { question: QuestionID, index: Index },
     /// Asks the leader of `term` to take the next step of a change. It is repeated until answered.
-    Change { id: ChangeID, term: Term, change: Change },
+    /// The sender has stopped asking for all changes whose numbers are below `oldest`.
+    Change { id: ChangeID, oldest: u64, term: Term, change: Change },
     /// The leader's answer to a `Change`, once there is nothing more that it can do.
     Changed { id: ChangeID, result: Result<(), ChangeError> },
     /// The core's request for a vote, from a founder that has not seen the winning nomination.
@@ -62,9 +63,13 @@ pub(crate) struct QuestionID {
     pub(crate) number: u64,
 }
 
-/// Lets the leader recognize a change that it has heard of before. It is random.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct ChangeID(pub(crate) u64);
+/// Lets the leader recognize a change that it has heard of before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChangeID {
+    /// Random, because a replica numbers its changes anew after a restart.
+    pub(crate) incarnation: u64,
+    pub(crate) number: u64,
+}
 
 /// How a caller wants the group to be. It describes the goal rather than a step, so any leader can
 /// continue where the previous one left off.

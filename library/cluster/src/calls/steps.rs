@@ -3,19 +3,13 @@
 
 use super::envelope::{Change, ChangeError, ChangeID, Envelope, Output};
 use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
-use little_raft_system::Limit;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
-
-/// How many changes we remember. A caller stops asking once it has its answer, so we only need
-/// those whose envelopes may still be in flight. The value is arbitrary.
-const MAX_RECORDS: Limit = Limit::new("remembered changes", 4096, 16);
 
 #[derive(Default)]
 pub(crate) struct Steps {
-    records: HashMap<ChangeID, Record>,
-    /// The keys of `records`, oldest first.
-    order: VecDeque<ChangeID>,
+    /// By the incarnation of the replica that asks.
+    sessions: HashMap<u64, Session>,
     /// The changes that callers have asked for since the last status.
     asked: Vec<Asked>,
     /// What we want the core to do, until it has accepted or rejected that.
@@ -25,7 +19,19 @@ pub(crate) struct Steps {
 pub(crate) struct Asked {
     pub(crate) caller: ReplicaID,
     pub(crate) id: ChangeID,
+    /// As in [`Envelope::Change`].
+    pub(crate) oldest: u64,
     pub(crate) change: Change,
+}
+
+/// If we forgot a change while its caller still asks for it, we could make it twice, or make it and
+/// also refuse it. So the caller tells us which ones we may forget (thesis §6.3).
+#[derive(Default)]
+struct Session {
+    /// The lowest number that the caller may still ask for. We ignore late envelopes below it.
+    oldest: u64,
+    /// By their numbers.
+    records: BTreeMap<u64, Record>,
 }
 
 /// What we remember about a change, so that a repeated envelope does not repeat a step.
@@ -68,20 +74,18 @@ impl Steps {
                 self.take_step(asked, status, output);
             }
         }
-        while self.order.len() > MAX_RECORDS.get()
-            && let Some(oldest) = self.order.pop_front()
-        {
-            self.records.remove(&oldest);
-        }
     }
 
     fn take_step(&mut self, asked: Asked, status: &Status, output: &mut Output) {
-        let Asked { caller, id, change } = asked;
-        if !self.records.contains_key(&id) {
-            self.order.push_back(id);
+        let Asked { caller, id, oldest, change } = asked;
+        let session = self.sessions.entry(id.incarnation).or_default();
+        session.oldest = session.oldest.max(oldest);
+        session.records = session.records.split_off(&session.oldest);
+        if id.number < session.oldest {
+            return;
         }
         let new = Record { caller, first_commit: status.commit, stage: Stage::Begun };
-        let record = self.records.entry(id).or_insert(new);
+        let record = session.records.entry(id.number).or_insert(new);
         match next_step(&change, record, status) {
             Step::Wait => {}
             Step::Transfer(to) => {
@@ -103,7 +107,7 @@ impl Steps {
         &mut self, result: Result<(), RejectionReason>, output: &mut Output,
     ) {
         let Some((id, request)) = self.request.take() else { return };
-        let Some(record) = self.records.get_mut(&id) else { return };
+        let Some(record) = self.record(id) else { return };
         match (result, request) {
             (Ok(()), Request::ChangeMembers { .. }) => record.stage = Stage::Appended,
             (Err(RejectionReason::NoQuorum), _) => {
@@ -114,8 +118,12 @@ impl Steps {
         }
     }
 
+    fn record(&mut self, id: ChangeID) -> Option<&mut Record> {
+        self.sessions.get_mut(&id.incarnation)?.records.get_mut(&id.number)
+    }
+
     fn finish(&mut self, id: ChangeID, result: Result<(), ChangeError>, output: &mut Output) {
-        if let Some(record) = self.records.get_mut(&id) {
+        if let Some(record) = self.record(id) {
             record.stage = Stage::Finished(result);
             output.send(record.caller, Envelope::Changed { id, result });
         }

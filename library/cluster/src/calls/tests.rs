@@ -286,22 +286,42 @@ fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
     }
 }
 
-#[test]
-fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
+/// Asks a lone leader for changes, each with its number and the oldest open one. Returns its
+/// answers, after checking that no learner is left.
+fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
     let mut raft = Protocol::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
     let mut steps = Steps::default();
     let mut output = Output::default();
-    for (id, change) in [(1, Change::Add(4)), (2, Change::Remove(4)), (1, Change::Add(4))] {
+    for (number, oldest, change) in changes {
         while raft.status().leader.is_none() || raft.status().is_changing {
             raft.ready(raft.deadline());
             raft.persisted();
         }
-        steps.on_asked(Asked { caller: FOLLOWER, id: ChangeID(id), change });
+        let id = ChangeID { incarnation: 7, number };
+        steps.on_asked(Asked { caller: FOLLOWER, id, oldest, change });
         steps.on_status(&raft.status(), &mut output);
         if let Some(request) = steps.request() {
             steps.on_request_result(raft.request(request), &mut output);
         }
     }
     assert!(raft.status().membership.learners.is_empty());
-    assert!(matches!(output.envelopes[..], [(_, Envelope::Changed { result: Ok(()), .. })]));
+    output
+}
+
+#[test]
+fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
+    let add = [(1, 1, Change::Add(4))];
+    let removals = (2..5000).map(|number| (number, 1, Change::Remove(4)));
+    let output = ask_leader(add.clone().into_iter().chain(removals).chain(add));
+    let Some((_, Envelope::Changed { id, result })) = output.envelopes.last() else {
+        panic!("it only answers changes")
+    };
+    assert_eq!((id.number, *result), (1, Ok(())));
+}
+
+#[test]
+fn a_late_envelope_for_a_forgotten_change_is_ignored() {
+    let output =
+        ask_leader([(1, 1, Change::Add(4)), (2, 2, Change::Remove(4)), (1, 1, Change::Add(4))]);
+    assert!(output.envelopes.is_empty());
 }

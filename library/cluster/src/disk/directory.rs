@@ -19,7 +19,7 @@ use super::format::{corrupt, strip_format_line};
 use crate::net::tcp::peers::Addresses;
 use little_raft::ReplicaID;
 use little_raft_disk::{ClusterID, Identity, Lock};
-use little_raft_disk::{create_dir, explain, lock_dir, read_identity, write_atomically};
+use little_raft_disk::{create_dir, explain, lock_dir, read_identity, sync_dir, write_atomically};
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Write};
@@ -109,7 +109,8 @@ impl Directory {
     ) -> io::Result<GroupDir> {
         let recorded = self.manifest.lock().groups.get(name).cloned();
         match recorded {
-            Some(recorded) if recorded == *founders => {}
+            // The process that recorded it may have been killed before the manifest was durable.
+            Some(recorded) if recorded == *founders => sync_dir(&self.path)?,
             Some(recorded) => {
                 let text = format!(
                     "the group {name} was first started with the founders {recorded:?}, not \
@@ -130,6 +131,8 @@ impl Directory {
             create_dir(&self.path.join("groups"))?;
             little_raft_disk::create(&path, identity.cluster, identity.replica)?;
         }
+        // It may even have been killed just before its last fsync.
+        sync_dir(&path)?;
         self.edit(|manifest| {
             manifest.groups.insert(name.into(), founders.clone());
         })

@@ -199,8 +199,8 @@ impl<S: State> Router<S> {
             Envelope::ReadIndex { question, index } => {
                 calls.lock().reads.on_read_index(question, index, &mut output.wakers);
             }
-            Envelope::Change { id, term, change } => {
-                let asked = Asked { caller: from, id, change };
+            Envelope::Change { id, oldest, term, change } => {
+                let asked = Asked { caller: from, id, oldest, change };
                 self.confirm(Unconfirmed::Change { term, asked });
             }
             Envelope::Changed { id, result } => {

@@ -77,6 +77,7 @@ impl Audit {
         for result in [self.read_backup(), self.recover(), self.start()] {
             if let Err(error) = result {
                 trace!("refuses: {error}");
+                program::check_no_panic(&error);
                 check!(is_damaged, DURABLE, "{error}");
             }
         }

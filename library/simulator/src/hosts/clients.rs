@@ -11,7 +11,7 @@ use little_raft::Index;
 use little_raft_cluster::{Error, Handle, Pending, write_backup};
 use little_raft_system::thread::block_on;
 use std::cell::Cell;
-use std::pin::Pin;
+use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -39,6 +39,9 @@ pub(super) trait AnyClient {
     /// Whether a write and a read succeed.
     fn is_served(&self) -> bool;
 
+    /// Makes a single call.
+    fn write_or_read(&self);
+
     fn stop(&self);
 }
 
@@ -64,6 +67,10 @@ impl Stopwatch {
         let is_in_time = taken <= (scenario().config.call_timeout + TIMEOUT_SLACK) * timeouts;
         check!(is_in_time, "calls end in time", "a call has taken {taken:?}");
     }
+}
+
+fn poll<F: Future>(future: F) -> Poll<F::Output> {
+    pin!(future).poll(&mut Context::from_waker(Waker::noop()))
 }
 
 struct Write {
@@ -239,20 +246,30 @@ impl<S: Release> Client<S> {
         self.is_backing_up.set(false);
     }
 
-    /// Submits more than `max_pending_bytes` allows, and does not wait for those that are taken.
+    /// Makes more calls than a small `max_pending_bytes` allows, and waits for none of them.
     fn flood(&self) {
-        /// No command is smaller than this.
+        /// No call takes less memory than this.
         const SMALLEST_BYTES: usize = 32;
         let allowed = scenario().config.max_pending_bytes.div_ceil(SMALLEST_BYTES);
         let writes = Vec::from_iter((0..=allowed.min(20)).map(|_| self.submit()));
         let mut waiting = 0;
-        for Write { id, mut pending, .. } in writes {
-            match Pin::new(&mut pending).poll(&mut Context::from_waker(Waker::noop())) {
+        for Write { id, pending, .. } in writes {
+            match poll(pending) {
                 Poll::Ready(result) => _ = self.settle(id, result),
                 Poll::Pending => waiting += 1,
             }
         }
         check!(waiting <= allowed, "queues are bounded", "{waiting} writes are waiting");
+
+        let began_at = now();
+        let reads = Vec::from_iter((0..=allowed.min(20)).map(|_| self.handle.read(|_| ())));
+        let taken = reads.into_iter().map(poll).filter(Poll::is_pending).count();
+        // If we were preempted, some have left the queue, and may only be waiting for the state.
+        check!(
+            taken <= allowed || now() > began_at,
+            "queues are bounded",
+            "{taken} reads are waiting"
+        );
     }
 }
 
@@ -280,6 +297,14 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn is_served(&self) -> bool {
         self.write(1) && self.read()
+    }
+
+    fn write_or_read(&self) {
+        if chance(0.7) {
+            self.write(1);
+        } else {
+            self.read();
+        }
     }
 
     fn stop(&self) {

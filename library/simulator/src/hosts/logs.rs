@@ -40,6 +40,7 @@ pub(super) struct Logs {
 #[derive(Default)]
 struct Entry {
     previous: LogId,
+    transitions: Arc<Vec<Transition>>,
     commands: Vec<CommandID>,
     membership: Option<Arc<Membership>>,
     state: Summary,
@@ -164,15 +165,21 @@ impl Logs {
         while let Some(entry) = raft.log.entry(previous.index + 1) {
             let id = LogId { term: entry.term, index: previous.index + 1 };
             if let Some(known) = self.entries.get(&id) {
-                check!(known.previous == previous, LOG_MATCHING, "{id:?} has two predecessors");
+                let is_same = known.previous == previous
+                    && known.membership == entry.membership
+                    && encoded_commands(&known.transitions)
+                        .eq(encoded_commands(&entry.transitions));
+                check!(is_same, LOG_MATCHING, "two logs differ at or before {id:?}");
             } else {
-                let commands = Vec::from_iter(entry.transitions.iter().filter_map(command_in));
+                let commands =
+                    Vec::from_iter(encoded_commands(&entry.transitions).filter_map(id_of));
                 let before = self.state_after(previous).unwrap_or_default();
                 let state = history::with(self.group, |history| {
                     commands.iter().fold(before, |state, id| history.after(state, *id))
                 });
-                let membership = entry.membership.clone();
-                self.entries.insert(id, Entry { previous, commands, membership, state });
+                let little_raft::Entry { transitions, membership, .. } = entry.clone();
+                self.entries
+                    .insert(id, Entry { previous, transitions, commands, membership, state });
             }
             previous = id;
         }
@@ -217,8 +224,14 @@ impl fmt::Display for Persisted {
     }
 }
 
-fn command_in(transition: &Transition) -> Option<CommandID> {
-    let Transition::Command { command, .. } = transition else { return None };
+fn encoded_commands(transitions: &[Transition]) -> impl Iterator<Item = &[u8]> {
+    transitions.iter().filter_map(|transition| match transition {
+        Transition::Command { command, .. } => Some(&**command),
+        _ => None,
+    })
+}
+
+fn id_of(command: &[u8]) -> Option<CommandID> {
     let decoded = little_raft_codec::decode(command, &[]);
     check!(decoded.is_ok(), FOLLOWS_LOG, "the log has a command that nobody can read");
     let (NewCommand::Reward { item } | NewCommand::Add { item, .. }) = decoded.ok()?;

@@ -1,8 +1,8 @@
 //! Simulates whole [`Host`](little_raft_cluster::Host)s, with their threads, files and connections.
 //!
 //! Each machine runs a small program that uses `little_raft_cluster` as you would. Beneath the
-//! library, `little_raft_system` sends every call for the operating system to our models. So all
-//! code that ships runs here, except for TLS and the few lines in which `Replica::start` sleeps.
+//! library, `little_raft_system` sends every call for the operating system to our models. So all of
+//! a host's code runs here, except for TLS and the short loop around the core's iterations.
 //!
 //! ```
 //! use little_raft_simulator::hosts::Run;
@@ -15,7 +15,7 @@
 //! | --- | --- |
 //! | replicas follow the log | every state that is changed, read, loaded, backed up or recovered is exactly one that the log gives |
 //! | at most once | no command is applied at two places in the log |
-//! | callers get their own outcome | and one caller's commands succeed in the order of its calls |
+//! | callers get their own outcome | it is that of their command, and one caller's commands succeed in the order of its calls |
 //! | definite errors are definite | such a command is never applied, and such a change never made |
 //! | reads are linearizable | a read sees every command that was applied anywhere before it began |
 //! | local reads never go back | not after a restart either |
@@ -25,9 +25,10 @@
 //! | mistakes are noticed | other founders, another cluster and a second process get nowhere |
 //! | healthy replicas run | a replica only stops, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
-//! | queues are bounded | nothing is added to a queue that has reached its limit |
+//! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |
 //! | a healthy quorum serves | after the faults, and while a minority stays faulty, every healthy member answers writes and reads, and compacts its log |
-//! | nothing panics, threads come to rest | |
+//! | nothing panics | not even on damaged files |
+//! | threads come to rest | none spins, and all end once their host has stopped |
 //!
 //! We also check Election Safety, Log Matching and State Machine Safety (Figure 3).
 

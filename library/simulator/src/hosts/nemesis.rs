@@ -17,8 +17,16 @@ use std::time::Duration;
 
 pub(super) fn run() {
     let scenario = scenario();
+    // A machine has only one first start, which a random fault would seldom hit.
+    for machine in scenario.machines() {
+        if scenario.faults.contains(&Fault::CrashLoop) && chance(0.5) {
+            let action = Box::new(move || crash_repeatedly(machine));
+            let trap = Trap { after: None, skip: dice::within(0..90), action };
+            disk::with(machine, |disk| disk.traps.push(trap));
+        }
+    }
+    let mut victim = await_victim();
     while let Some(fault) = dice::any(scenario.faults.iter().copied()) {
-        let victim = await_victim();
         if !is_stormy() {
             return;
         }
@@ -28,6 +36,15 @@ pub(super) fn run() {
             set_trap(victim, move || inject(fault, victim, until));
         } else {
             inject(fault, victim, until);
+        }
+        if chance(0.2) {
+            scheduler::spawn("surge", move || surge(victim));
+        }
+        // Many bugs need a second fault at the same machine, before the first is over.
+        if chance(0.25) {
+            scheduler::sleep(dice::up_to(2 * scenario.election_timeout()));
+        } else {
+            victim = await_victim();
         }
     }
 }
@@ -45,8 +62,31 @@ fn await_victim() -> MachineID {
     favourite.filter(|_| chance(0.5)).unwrap_or_else(|| dice::within(scenario().machines()))
 }
 
+/// Keeps new callers coming. The usual clients soon all wait for a replica that is in trouble.
+fn surge(machine: MachineID) {
+    let group = dice::within(0..scenario().groups);
+    let interval = dice::up_to(scenario().config.heartbeat_timeout);
+    for _ in (0..dice::within(1..40)).take_while(|_| is_stormy()) {
+        program::call(machine, group, "client", |client| client.write_or_read());
+        scheduler::sleep(interval);
+    }
+}
+
+/// A rename is how the library commits to a new file, so the moments after one deserve more audits.
+fn audit_rare_renames(machine: MachineID) {
+    let action = Box::new(move || {
+        if chance(0.3) {
+            audit::begin(machine);
+        }
+        audit_rare_renames(machine);
+    });
+    let trap = Trap { after: Some(Call::RareRename), skip: dice::within(1..6), action };
+    disk::with(machine, |disk| disk.traps.push(trap));
+}
+
 /// Starts an audit every so often.
 pub(super) fn run_audits() {
+    scenario().machines().for_each(audit_rare_renames);
     while is_stormy() {
         let machine = dice::within(scenario().machines());
         set_trap(machine, move || audit::begin(machine));
@@ -57,7 +97,8 @@ pub(super) fn run_audits() {
 
 /// Runs `action` in the middle of a machine's work on its files.
 fn set_trap(machine: MachineID, action: impl FnOnce() + 'static) {
-    let after = one_of([Call::Write, Call::Sync, Call::Create, Call::Rename, Call::Remove]);
+    use Call::*;
+    let after = one_of([Write, Sync, Create, Rename, RareRename, Remove]);
     let skip = dice::within(0..one_of([1, 4, 16]));
     let trap = Trap { after: Some(after), skip, action: Box::new(action) };
     disk::with(machine, |disk| disk.traps.push(trap));
@@ -170,7 +211,7 @@ fn crash_repeatedly(machine: MachineID) {
         count("faults during recovery");
         if chance(0.6) { crash_repeatedly(machine) } else { audit::begin(machine) }
     };
-    // A replica that starts cuts its log to size before it writes anything.
+    // A replica begins its repairs by cutting its log to size, so that is a good moment to wait for.
     let after = one_of([None, Some(Call::Resize)]);
     let trap = Trap { after, skip: dice::within(0..20), action: Box::new(again) };
     disk::with(machine, |disk| disk.traps.push(trap));
@@ -196,7 +237,7 @@ fn open_again(machine: MachineID) {
     let has_got_far = error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse);
     let is_shutting_down = program::with(machine, |machine| machine.is_shutting_down);
     // If the disk was mounted over, the lock has stayed with the original.
-    let is_troubled = scheduler::with_process(scheduler::process(), |process| process.errors > 0);
+    let is_troubled = scheduler::errors() > 0;
     check!(
         !has_got_far || is_shutting_down || is_troubled,
         MISTAKES,

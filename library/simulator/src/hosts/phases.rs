@@ -34,6 +34,7 @@ pub(super) fn run() {
     match scenario.known_fault {
         Some(KnownFault::ElectionStorm) => fail_over_on_slow_disks(Duration::from_millis(40)),
         Some(KnownFault::SlowDisks) => fail_over_on_slow_disks(Duration::from_secs(1)),
+        Some(KnownFault::SlowLeaderDisk) => slow_leader_down(),
         _ if chance(0.25) => harm_minority_for_good(),
         _ => {}
     }
@@ -106,7 +107,12 @@ fn expect_service(faulty: &BTreeSet<MachineID>) {
             return trace!("all healthy members serve");
         }
         let has_time = now() < deadline;
-        check!(has_time, "a healthy quorum serves", "we still wait for {}", missing.join(", "));
+        check!(
+            has_time,
+            "a healthy quorum serves",
+            "these fail their calls or do not compact: {}",
+            missing.join(", ")
+        );
         scheduler::sleep(scenario.config.heartbeat_timeout);
     }
 }
@@ -148,7 +154,13 @@ fn harm_minority_for_good() {
             use Fault::*;
             count("lasting faults");
             let faults = [Kill, PowerCut, Pause, HungDisk, FullDisk, Isolation, Deaf, Mute];
-            inject(one_of(faults), victim, NEVER);
+            // A slow leader is a known fault, so we only slow down a replica that will not lead.
+            let leads = (0..scenario.groups)
+                .any(|it| logs::with(it, |it| it.latest_leader()) == Some(victim));
+            let is_slow = leader.is_none() && !leads && chance(0.7);
+            let fault =
+                if is_slow { one_of([SlowDisk, SlowLinks, Corruption]) } else { one_of(faults) };
+            inject(fault, victim, NEVER);
             faulty.insert(victim);
         }
     }
@@ -168,6 +180,14 @@ fn fail_over_on_slow_disks(fsync: Duration) {
     for id in scenario().machines() {
         disk::with(id, |disk| disk.fsync = fsync);
     }
+    count("slow disks for good");
     inject(Fault::Kill, 1, NEVER);
     expect_service(&[1].into());
+}
+
+fn slow_leader_down() {
+    let leader = logs::with(0, |logs| logs.latest_leader()).expect("the group has served");
+    count("slow disks for good");
+    disk::with(leader, |disk| disk.fsync = Duration::from_millis(300));
+    expect_service(&[leader].into());
 }

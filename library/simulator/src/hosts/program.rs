@@ -90,7 +90,7 @@ fn main<S: Release>() {
             }
         }
         Err(error) => {
-            check_excused(&error);
+            check_excused(&error, 0);
             os::kill(scheduler::process());
         }
     }
@@ -117,8 +117,9 @@ fn addresses(id: ReplicaID) -> impl Iterator<Item = (ReplicaID, String)> {
 /// Starts a group again whenever it has stopped, or else ends the process.
 fn keep_running<S: Release>(host: Rc<Host>, group: GroupID) {
     while is_alive() && !with(machine(), |machine| machine.is_shutting_down) {
+        let earlier_errors = scheduler::errors();
         if let Err(error) = run_replica::<S>(&host, group) {
-            check_excused(&error);
+            check_excused(&error, earlier_errors);
             if chance(0.5) {
                 os::kill(scheduler::process());
             }
@@ -165,11 +166,16 @@ fn run_replica<S: Release>(host: &Host, group: GroupID) -> io::Result<()> {
     result
 }
 
-fn check_excused(error: &io::Error) {
+/// The library catches a panic on a replica's thread, and only the text of its error says so.
+pub(super) fn check_no_panic(error: &io::Error) {
+    check!(!error.to_string().contains("panicked: "), "nothing panics", "{error}");
+}
+
+fn check_excused(error: &io::Error, earlier_errors: usize) {
     trace!("fails: {error}");
-    let errors = scheduler::with_process(scheduler::process(), |process| process.errors);
+    check_no_panic(error);
     // None of our faults damages the files of a live machine.
-    let is_excused = errors > 0 && error.kind() != ErrorKind::InvalidData;
+    let is_excused = scheduler::errors() > earlier_errors && error.kind() != ErrorKind::InvalidData;
     check!(is_excused, HEALTHY, "{error}");
 }
 

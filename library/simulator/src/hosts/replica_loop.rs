@@ -43,6 +43,7 @@ pub(super) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
 
     let began = now();
     let mut alarm = Rc::new(AtomicBool::new(true));
+    let mut slice_ends_at = Time::ZERO;
     let mut wake_at = Time::ZERO;
     while !replica.should_halt() {
         // Even a replica that never sleeps has to let time pass.
@@ -56,8 +57,9 @@ pub(super) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
         }
         let raft = raft_of(replica);
         raft.now = raft.now.max(now() - began);
-        if alarm.load(Relaxed) && raft.applied < raft.log.last().index {
-            alarm = begin_slice(now() + raft.heartbeat_timeout / 4);
+        if now() >= slice_ends_at && raft.applied < raft.log.last().index {
+            slice_ends_at = now() + raft.heartbeat_timeout / 4;
+            alarm = begin_slice(slice_ends_at);
         }
         wake_at = iterate(replica, group, &alarm)?;
     }

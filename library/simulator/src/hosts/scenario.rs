@@ -29,6 +29,8 @@ pub enum KnownFault {
     ElectionStorm,
     /// Every fsync takes about a second, which is too long for any election.
     SlowDisks,
+    /// Only the leader's fsyncs take 300 ms. It stays in office, so no write is done in 100 ms.
+    SlowLeaderDisk,
 }
 
 /// `nemesis` shows what each does.
@@ -145,6 +147,10 @@ pub(super) fn draw(known_fault: Option<KnownFault>) {
         Some(KnownFault::RolledBackReplica) => scenario.add_loss(Fault::RollBack),
         Some(KnownFault::ElectionStorm) => scenario.make_plain(40),
         Some(KnownFault::SlowDisks) => scenario.make_plain(1),
+        Some(KnownFault::SlowLeaderDisk) => {
+            scenario.make_plain(1);
+            scenario.config.call_timeout = Duration::from_millis(100);
+        }
     }
     SCENARIO.with(|cell| cell.set(Rc::new(scenario))).expect("each run has its own thread");
 }
@@ -185,7 +191,7 @@ impl Scenario {
             locks_per_preemption: one_of([50, 1000, 1_000_000]),
             small_limits: one_of([0.0, 0.3, 0.7]),
             faults,
-            fault_interval: election * one_of([2, 6, 12]),
+            fault_interval: election * one_of([3, 8, 16]),
             faults_end: election * one_of([5, 15, 30, 50]),
         }
     }

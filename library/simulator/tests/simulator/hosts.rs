@@ -47,14 +47,16 @@ fn hosts_keep_their_promises_under_rare_faults() {
 
 #[test]
 fn a_seed_repeats_exactly_with_or_without_a_trace() {
-    for seed in 0..3 {
+    // The first trace switches logging on for the whole process, so these have to run before it.
+    let untraced = [0, 1, 2].map(|seed| Run::new(seed).finish());
+    for (seed, untraced) in (0..).zip(untraced) {
         let mut traced = Run::new(seed);
         traced.is_traced = true;
         let mut report = traced.finish();
         assert!(report.trace.iter().any(|line| line.contains("is the leader for term")));
         assert!(report == traced.finish(), "seed {seed}");
         report.trace.clear();
-        assert_eq!(report, Run::new(seed).finish());
+        assert_eq!(report, untraced);
     }
 }
 
@@ -69,11 +71,18 @@ fn run_with(fault: KnownFault, seed: u64) -> Report {
 #[ignore = "scripts/long-tests runs it"]
 fn each_known_fault_is_still_found() {
     for &fault in KnownFault::value_variants() {
-        let expected = match fault {
-            KnownFault::WipedReplica | KnownFault::RolledBackReplica => "replicas follow the log",
-            _ => "a healthy quorum serves",
+        let shows_fault = |report: Report| {
+            let invariant = report.violation.map(|violation| violation.invariant);
+            match fault {
+                KnownFault::WipedReplica | KnownFault::RolledBackReplica => {
+                    invariant == Some("replicas follow the log")
+                }
+                _ => {
+                    let has_served_before = report.counts.contains_key("slow disks for good");
+                    has_served_before && invariant == Some("a healthy quorum serves")
+                }
+            }
         };
-        let mut violations = (0..100).filter_map(|seed| run_with(fault, seed).violation);
-        assert!(violations.any(|violation| violation.invariant == expected), "{fault:?}");
+        assert!((0..100).any(|seed| shows_fault(run_with(fault, seed))), "{fault:?}");
     }
 }

@@ -110,7 +110,7 @@ fn no_files_import_each_other_in_a_cycle() {
 /// A call that bypasses `little_raft_system` would make a seed unrepeatable, or hang the simulator.
 #[test]
 fn the_library_only_reaches_the_operating_system_through_one_package() {
-    const FORBIDDEN: [&str; 11] = [
+    const FORBIDDEN: [&str; 15] = [
         "Instant::now",
         "SystemTime",
         ".elapsed()",
@@ -122,6 +122,10 @@ fn the_library_only_reaches_the_operating_system_through_one_package() {
         "TcpListener",
         "OnceLock",
         ".recv()",
+        ".recv_timeout(",
+        "Barrier",
+        "std::sync::Mutex",
+        "std::sync::Condvar",
     ];
     // No host runs these.
     const EXEMPT: [&str; 3] = ["test_cluster.rs", "channels.rs", "tests.rs"];

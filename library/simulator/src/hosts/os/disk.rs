@@ -33,6 +33,8 @@ pub(crate) struct Disk {
     pub(crate) traps: Vec<Trap>,
     /// How many threads are blocked in a call.
     pub(crate) waiting: usize,
+    /// How many there have been, by thread and extension.
+    renames: BTreeMap<String, usize>,
     locks: Vec<Lock>,
 }
 
@@ -53,6 +55,9 @@ pub(crate) enum Call {
     Sync,
     Create,
     Rename,
+    /// One of the first few for its thread and kind of file. Otherwise, routine work would spring
+    /// nearly all traps.
+    RareRename,
     Remove,
 }
 
@@ -169,7 +174,8 @@ pub(crate) struct Files;
 
 impl FileSystem for Files {
     fn open(&self, path: &Path, access: Access) -> io::Result<File> {
-        let inode = match (with_own(|disk| disk.volume.find(path)), access) {
+        let found = perform(Call::Read, |disk| Ok(disk.volume.find(path)))?;
+        let inode = match (found, access) {
             (Ok(_), Access::Create) => return Err(ErrorKind::AlreadyExists.into()),
             (Err(_), Access::Create | Access::WriteOrCreate) => create(path, false)?,
             (found, _) => found?,
@@ -193,7 +199,13 @@ impl FileSystem for Files {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        perform(Call::Rename, |disk| disk.volume.rename(from, to))?;
+        let kind = format!("{} {:?}", scheduler::thread_name(), to.extension());
+        let call = with_own(|disk| {
+            let count = disk.renames.entry(kind).or_default();
+            *count += 1;
+            Ok(if *count <= 4 { Call::RareRename } else { Call::Rename })
+        })?;
+        perform(call, |disk| disk.volume.rename(from, to))?;
         trace!("renamed {} to {}", from.display(), to.display());
         Ok(())
     }

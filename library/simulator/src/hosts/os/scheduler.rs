@@ -10,7 +10,7 @@
 //! does nothing else.
 //!
 //! We cannot free the threads of a killed process without running their destructors, which may
-//! block. So we let them run to their end, but all their I/O fails, and no check listens to them.
+//! block. So we let them run to their end, but all their I/O fails, and `check!` ignores them.
 
 use super::dice;
 use crate::violation::Violation;
@@ -101,7 +101,7 @@ pub(crate) struct Process {
     watchers: Vec<ThreadID>,
     /// The sum of its pauses and preemptions, by which its timeouts may be late.
     pub(crate) delays: Duration,
-    /// How many errors we have made it see. Each excuses a replica that stops.
+    /// How many errors we have made it see. They excuse the replicas that were running then.
     pub(crate) errors: usize,
     /// The library cannot start a thread until then.
     pub(crate) out_of_threads_until: Time,
@@ -224,6 +224,10 @@ pub(crate) fn thread() -> ThreadID {
     with(|scheduler| scheduler.current)
 }
 
+pub(crate) fn thread_name() -> String {
+    with(|scheduler| scheduler.threads[scheduler.current].name.clone())
+}
+
 pub(crate) fn process() -> ProcessID {
     with(|scheduler| scheduler.threads[scheduler.current].process)
 }
@@ -234,6 +238,11 @@ pub(crate) fn machine() -> MachineID {
 
 pub(crate) fn with_process<R>(id: ProcessID, use_it: impl FnOnce(&mut Process) -> R) -> R {
     with(|scheduler| use_it(&mut scheduler.processes[id]))
+}
+
+/// How many errors we have made the caller's process see.
+pub(crate) fn errors() -> usize {
+    with_process(process(), |process| process.errors)
 }
 
 pub(crate) fn is_running(id: ProcessID) -> bool {
@@ -361,7 +370,7 @@ pub(crate) fn count(event: &'static str) {
 
 pub(crate) fn add_to_trace(text: Arguments<'_>) {
     if with(|scheduler| scheduler.is_tracing) && is_alive() {
-        let name = with(|scheduler| scheduler.threads[scheduler.current].name.clone());
+        let name = thread_name();
         let line = format!("{:10.6} m{:<3} {name:<16} {text}", now().as_secs_f64(), machine());
         with(|scheduler| scheduler.report.trace.push(line));
     }
