@@ -7,9 +7,7 @@ use crate::disk::storage::GroupStorage;
 use crate::handle::Handle;
 use crate::net::tcp::TcpNetwork;
 use crate::net::tcp::peers::Addresses;
-use crate::net::tcp::security::Security;
-#[cfg(feature = "tls")]
-use crate::net::tcp::tls::Tls;
+use crate::net::tcp::transport::Transport;
 use crate::replica::start::Resources;
 use crate::state::State;
 use little_raft::ReplicaID;
@@ -66,22 +64,19 @@ impl Host {
     pub fn open(
         dir: impl AsRef<Path>, addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>,
     ) -> io::Result<Host> {
-        Host::open_with(dir.as_ref(), collect(addresses), Security::None)
+        Host::open_with(dir, addresses, Transport::tcp())
     }
 
-    /// Like [`open`](Self::open), but all connections use mutual TLS.
+    /// Like [`open`](Self::open), but with TLS or with streams of your own.
     ///
     /// # Errors
     /// The same as for [`open`](Self::open).
-    #[cfg(feature = "tls")]
-    pub fn open_with_tls(
+    pub fn open_with(
         dir: impl AsRef<Path>, addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>,
-        tls: Tls,
+        transport: Transport,
     ) -> io::Result<Host> {
-        Host::open_with(dir.as_ref(), collect(addresses), Security::Tls(tls))
-    }
-
-    fn open_with(dir: &Path, addresses: Addresses, security: Security) -> io::Result<Host> {
+        let dir = dir.as_ref();
+        let addresses = collect(addresses);
         let directory = Arc::new(Directory::open(dir)?);
         let identity = directory.identity();
         let Some(own_address) = addresses.get(&identity.replica) else {
@@ -102,7 +97,7 @@ impl Host {
             }
         });
         let learned = directory.addresses();
-        let network = TcpNetwork::start(identity, own_address, security, learned, store)?;
+        let network = TcpNetwork::start(identity, own_address, transport, learned, store)?;
         for (id, address) in addresses {
             network.set_peer(id, address);
         }
@@ -133,7 +128,7 @@ impl Host {
         Handle::new(config, resources, initial_state)
     }
 
-    /// The network, for example to set the address of a peer that has moved.
+    /// The network, for example to tell it where a peer has moved, or to give it a stream.
     pub fn network(&self) -> &TcpNetwork {
         &self.network
     }

@@ -46,10 +46,12 @@ pub use host::Host;
 pub use little_raft::{LogId, ReplicaID, Role, Status};
 pub use little_raft_codec::Error as CodecError;
 pub use little_raft_disk::ClusterID;
+pub use little_raft_system::streams::Stream;
 pub use net::channels::ChannelNetwork;
 pub use net::tcp::TcpNetwork;
 #[cfg(feature = "tls")]
 pub use net::tcp::tls::Tls;
+pub use net::tcp::transport::Transport;
 pub use pending::Pending;
 pub use state::State;
 pub use subscription::{PendingUpdate, Subscription, Update};

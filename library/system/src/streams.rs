@@ -26,26 +26,47 @@ pub trait Port: Send {
     fn accept(&self) -> io::Result<(Arc<dyn Stream>, SocketAddr)>;
 }
 
-/// One end of a connection. Dropping it closes the connection.
+/// One end of a connection, which delivers bytes in order and without gaps. `TcpStream` is one.
+///
+/// Each stream gets a thread of its own, so its methods may block. Only
+/// [`shut_down`](Self::shut_down) is ever called from other threads. When a stream is dropped, it
+/// should send what it has taken, and then close the connection.
 pub trait Stream: Send + Sync {
-    /// Reads some bytes, and returns how many. 0 means that the connection is closed.
+    /// Waits for some bytes, and returns how many it has read. 0 means that the peer has closed the
+    /// connection.
+    ///
+    /// # Errors
+    /// `TimedOut` or `WouldBlock` after the read timeout, and the stream must stay usable then.
+    /// After any other error, we drop it.
     fn receive(&self, buffer: &mut [u8]) -> io::Result<usize>;
 
-    /// Like [`receive`](Self::receive), but leaves the bytes for the next call.
-    fn peek(&self, buffer: &mut [u8]) -> io::Result<usize>;
-
-    /// Writes some of the bytes, and returns how many.
+    /// Takes at least one of the bytes, and returns how many. Nothing is ever flushed, so don't
+    /// hold them back. Block rather than buffer a lot, because heartbeats wait behind your buffer.
+    ///
+    /// # Errors
+    /// `TimedOut` or `WouldBlock` after the write timeout, or any error of the connection.
     fn send(&self, bytes: &[u8]) -> io::Result<usize>;
 
-    /// From now on, reads and writes fail with `WouldBlock` or `TimedOut` after these times.
+    /// Sets how long each later `receive` and `send` may block. It is called before the first one,
+    /// and may be called again. Neither time is zero.
+    ///
+    /// # Errors
+    /// If the connection is broken.
     fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()>;
 
-    /// Sends each write at once. Where the system allows it, a write also blocks while about
-    /// `max_unsent` bytes have yet to leave the machine.
-    fn keep_latency_low(&self, max_unsent: u32) -> io::Result<()>;
-
-    /// Closes both directions, which also wakes any thread that is blocked on them.
+    /// Makes the current and all later calls of `receive` and `send` return at once, with an error
+    /// or the end of the stream. This must not block, and may be called more than once.
     fn shut_down(&self);
+
+    /// Asks the stream to send each write at once, and to block while about `max_unsent` bytes have
+    /// yet to leave the machine. If you wrap a `TcpStream`, pass this call on.
+    ///
+    /// # Errors
+    /// If the connection is broken.
+    fn keep_latency_low(&self, max_unsent: u32) -> io::Result<()> {
+        let _ = max_unsent;
+        Ok(())
+    }
 }
 
 impl Read for &dyn Stream {
@@ -104,15 +125,13 @@ impl Stream for TcpStream {
         (&*self).read(buffer)
     }
 
-    fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        TcpStream::peek(self, buffer)
-    }
-
     fn send(&self, bytes: &[u8]) -> io::Result<usize> {
         (&*self).write(bytes)
     }
 
     fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {
+        // A socket from an async runtime would ignore the timeouts, and fail at once.
+        self.set_nonblocking(false)?;
         self.set_read_timeout(Some(read))?;
         self.set_write_timeout(Some(write))
     }

@@ -11,8 +11,7 @@ use std::{fmt, io};
 ///
 /// A connection is a two-way byte stream, in which bytes arrive in order and without gaps until the
 /// stream ends. The node takes care of reconnecting, and of closing connections that go silent.
-/// None of the methods may block. `examples/node/grpc_store` in the repository implements this with
-/// gRPC.
+/// None of the methods may block.
 ///
 /// This transport connects nodes that run in the same process:
 ///

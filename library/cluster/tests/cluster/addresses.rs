@@ -66,7 +66,7 @@ fn the_address_of_a_replica_that_is_down_is_kept_until_it_is_removed() {
     keep_warnings();
     let (network, leader) = start(1);
     let (learner_network, learner) = start(4713);
-    learner_network.set_peer(1, network.local_addr().to_string());
+    learner_network.set_peer(1, network.local_addr().unwrap().to_string());
     insist(|| leader.change_members([1], [4713]).wait());
     learner.wait_for(|status| status.commit > 0).unwrap();
     drop((learner, learner_network));
@@ -82,7 +82,7 @@ fn the_address_of_a_replica_that_reaches_us_is_kept_even_if_we_cannot_reach_it_y
     keep_warnings();
     let (network, _replica) = start(1);
     let hello = hello(4714, 1, [(4714, free_address())].into());
-    let (stream, _) = connect(network.local_addr(), &postcard::to_stdvec(&hello).unwrap());
+    let (stream, _) = connect(network.local_addr().unwrap(), &postcard::to_stdvec(&hello).unwrap());
     wait_for_warning("replica 1 cannot reach 4714");
     assert!(passes_on(&network, 4714));
 
@@ -103,14 +103,14 @@ fn an_address_that_the_user_has_set_is_kept_even_if_nobody_answers_there() {
 fn a_host_on_port_0_advertises_the_port_that_it_got() {
     let disks = Disks::new(1, 0);
     let host = Host::open(disks.dir(1), [(1, "127.0.0.1:0")]).unwrap();
-    assert_eq!(advertised_by(host.network())[&1], host.network().local_addr().to_string());
+    assert_eq!(advertised_by(host.network())[&1], host.network().local_addr().unwrap().to_string());
 }
 
 #[test]
 fn a_stale_learned_address_does_not_hide_that_a_peer_is_down() {
     let [mut peer, new_tenant] = [1, 3].map(Peer::new);
     let hello = hello(2, 1, [(2, new_tenant.address())].into());
-    connect(peer.network.local_addr(), &postcard::to_stdvec(&hello).unwrap());
+    connect(peer.network.local_addr().unwrap(), &postcard::to_stdvec(&hello).unwrap());
     peer.network.set_peer(2, free_address());
     peer.wait_for_hint(Hint::Down(2));
 }

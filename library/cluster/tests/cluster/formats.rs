@@ -59,8 +59,11 @@ fn write_connection(dir: &Path) {
     let record = sent.clone();
     let record = std::sync::Arc::new(move |_, bytes: &mut Vec<u8>| record.lock().extend(&*bytes));
     network.set_peer(2, "127.0.0.1:1");
-    learner_network.set_peer(1, network.local_addr().to_string());
-    network.set_peer(2, crate::proxy::proxy(learner_network.local_addr().to_string(), record));
+    learner_network.set_peer(1, network.local_addr().unwrap().to_string());
+    network.set_peer(
+        2,
+        crate::proxy::proxy(learner_network.local_addr().unwrap().to_string(), record),
+    );
     leader.submit(2).wait().unwrap();
     leader.change_members([1], [2]).wait().unwrap();
     wait_until("the learner", || learner.read_stale(|sum| sum.value) == Ok(42));
@@ -72,7 +75,7 @@ fn write_connection(dir: &Path) {
 fn a_connection_from_every_release_is_understood() {
     for dir in fixtures("tcp", write_connection) {
         let (network, learner) = start(2);
-        let mut stream = TcpStream::connect(network.local_addr()).unwrap();
+        let mut stream = TcpStream::connect(network.local_addr().unwrap()).unwrap();
         stream.write_all(&fs::read(dir.path().join("sent")).unwrap()).unwrap();
         wait_until("the state", || learner.read_stale(|sum| sum.value) == Ok(42));
     }
@@ -88,7 +91,7 @@ fn newer_hello(oldest: u8, newest: u8) -> Vec<u8> {
 #[test]
 fn a_newer_release_is_told_to_use_our_version() {
     let peer = Peer::new(2);
-    let (_, answer) = connect(peer.network.local_addr(), &newer_hello(1, 2));
+    let (_, answer) = connect(peer.network.local_addr().unwrap(), &newer_hello(1, 2));
     assert_eq!(answer, WELCOME);
 }
 
@@ -96,7 +99,7 @@ fn a_newer_release_is_told_to_use_our_version() {
 fn without_a_common_version_both_sides_say_so() {
     keep_warnings();
     let peer = Peer::new(2);
-    let (_, refusal) = connect(peer.network.local_addr(), &newer_hello(2, 3));
+    let (_, refusal) = connect(peer.network.local_addr().unwrap(), &newer_hello(2, 3));
     assert_eq!(refusal[0], REFUSAL);
     wait_for_warning("protocol versions 2 to 3");
 

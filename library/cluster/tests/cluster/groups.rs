@@ -31,7 +31,7 @@ fn a_group_whose_disk_hangs_does_not_hold_up_the_others() {
     let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
     for (id, peer) in (1..).zip(&networks) {
         for network in &networks {
-            network.set_peer(id, peer.local_addr().to_string());
+            network.set_peer(id, peer.local_addr().unwrap().to_string());
         }
     }
     let start = |name, index: usize, storage| {

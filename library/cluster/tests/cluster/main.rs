@@ -9,6 +9,7 @@ mod groups;
 mod members;
 mod proxy;
 mod restarts;
+mod streams;
 mod support;
 mod tcp;
 mod tls;

@@ -28,7 +28,8 @@ fn pair(filter: Arc<Filter>) -> [Peer; 2] {
 /// Starts three replicas. What the others send to the first goes through the filter.
 fn cluster(filter: Arc<Filter>) -> [Handle<Text>; 3] {
     let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
-    let mut addresses = networks.each_ref().map(|network| network.local_addr().to_string());
+    let mut addresses =
+        networks.each_ref().map(|network| network.local_addr().unwrap().to_string());
     addresses[0] = proxy(addresses[0].clone(), filter);
     for (own, network) in (1..).zip(&networks) {
         network.set_peer(own, &addresses[own - 1]);
@@ -89,7 +90,7 @@ fn any_flipped_bit_in_a_frame_closes_the_connection() {
     let hello = postcard::to_stdvec(&hello(1, 2, Addresses::new())).unwrap();
     let report = frame(&[4, 0]);
     for bit in 0..report.len() * 8 {
-        let (mut stream, _) = connect(peer.network.local_addr(), &hello);
+        let (mut stream, _) = connect(peer.network.local_addr().unwrap(), &hello);
         let mut damaged = report.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
         stream.write_all(&damaged).unwrap();
@@ -298,7 +299,7 @@ fn a_handle_ignores_packets_that_make_no_sense() {
     let replica = Handle::start(calm(1), endpoint, Memory::default(), Sum::default()).unwrap();
     assert_eq!(replica.submit(1).wait(), Ok(1));
     let hello = postcard::to_stdvec(&hello(9, 1, Addresses::new())).unwrap();
-    let (mut stream, _) = connect(network.local_addr(), &hello);
+    let (mut stream, _) = connect(network.local_addr().unwrap(), &hello);
     for kind in 1..9 {
         for filler in [0, 1, 2, 0x7f, 0xff] {
             let packet = [vec![kind], vec![filler; 40]].concat();

@@ -1,9 +1,10 @@
 //! Mutual TLS.
 
 use crate::proxy::proxy;
+use crate::streams::Switchboard;
 use crate::support::*;
 use crate::wire::Peer;
-use little_raft_cluster::{Host, TcpNetwork, Tls};
+use little_raft_cluster::{Host, TcpNetwork, Tls, Transport};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject;
@@ -11,9 +12,22 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
+
+const NAME: &str = "little-raft-node";
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+fn over_tcp(tls: Tls) -> Transport {
+    Transport::tcp().with_tls(tls)
+}
+
+fn peer_with(id: usize, tls: Tls) -> Peer {
+    Peer::on(TcpNetwork::bind_with(identity(id), "127.0.0.1:0", over_tcp(tls)).unwrap(), "test")
+}
 
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -34,19 +48,42 @@ impl Authority {
         self.dir.path().join(name)
     }
 
-    /// Writes a certificate and its key, and opens them. They trust the CA of `trusted`.
-    fn issue(&self, name: &str, trusted: &Authority) -> io::Result<Tls> {
+    /// Writes a certificate and its key.
+    fn sign(&self, name: &str, lifetime: Range<SystemTime>) {
         let key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new([name.to_string()]).unwrap();
+        let mut params = CertificateParams::new([name.to_string()]).unwrap();
+        let date = |time: SystemTime| {
+            rcgen::date_time_ymd(1970, 1, 1) + time.duration_since(SystemTime::UNIX_EPOCH).unwrap()
+        };
+        params.not_before = date(lifetime.start);
+        params.not_after = date(lifetime.end);
         fs::write(self.path("cert"), params.signed_by(&key, &self.issuer).unwrap().pem()).unwrap();
         fs::write(self.path("key"), key.serialize_pem()).unwrap();
-        Tls::open(trusted.path("ca"), self.path("cert"), self.path("key"))
+    }
+
+    fn open(&self) -> io::Result<Tls> {
+        Tls::open(self.path("ca"), self.path("cert"), self.path("key"))
+    }
+
+    /// Opens a new certificate, which also trusts the CA of `trusted`.
+    fn issue(&self, name: &str, trusted: &Authority) -> io::Result<Tls> {
+        fs::write(self.path("ca"), self.issuer.pem() + &trusted.issuer.pem()).unwrap();
+        self.sign(name, days(1, 365));
+        self.open()
     }
 
     fn peer(&self, id: usize, trusted: &Authority) -> Peer {
-        let tls = self.issue("little-raft-node", trusted).unwrap();
-        Peer::on(TcpNetwork::bind_with_tls(identity(id), "127.0.0.1:0", tls).unwrap(), "test")
+        peer_with(id, self.issue(NAME, trusted).unwrap())
     }
+
+    /// A log line about our certificate.
+    fn line(&self, text: &str) -> String {
+        format!("{} {text}", self.path("cert").display())
+    }
+}
+
+fn days(past: u32, left: u32) -> Range<SystemTime> {
+    SystemTime::now() - past * DAY..SystemTime::now() + left * DAY
 }
 
 #[test]
@@ -58,8 +95,9 @@ fn a_cluster_works_over_tls_and_nothing_travels_in_the_clear() {
     let tapped =
         proxy(disks.addresses[&2].clone(), Arc::new(move |_, bytes| record.lock().extend(&*bytes)));
     let replicas = [1, 2].map(|id| {
-        let tls = authority.issue("little-raft-node", &authority).unwrap();
-        let host = Host::open_with_tls(disks.dir(id), [(id, &disks.addresses[&id])], tls).unwrap();
+        let tls = authority.issue(NAME, &authority).unwrap();
+        let host =
+            Host::open_with(disks.dir(id), [(id, &disks.addresses[&id])], over_tcp(tls)).unwrap();
         if id == 1 {
             host.network().set_peer(2, &tapped);
         }
@@ -109,9 +147,104 @@ fn a_certificate_that_our_ca_has_signed_for_another_name_is_refused() {
     let config =
         config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     let config = Arc::new(config.with_client_auth_cert(chain, key).unwrap());
-    let client = rustls::ClientConnection::new(config, "little-raft-node".try_into().unwrap());
+    let client = rustls::ClientConnection::new(config, NAME.try_into().unwrap());
     let mut stream =
         rustls::StreamOwned::new(client.unwrap(), TcpStream::connect(ours.address()).unwrap());
     let _ = stream.write_all(b"LRAFT\n").and_then(|()| stream.read(&mut [0]));
     wait_for_warning("replica 74 closed a connection from 127.0.0.1: the certificate is not valid");
+}
+
+#[test]
+fn tls_also_guards_the_streams_of_a_program() {
+    keep_warnings();
+    let authority = Authority::new();
+    let board = Switchboard::default();
+    let secure = board.transport().with_tls(authority.issue(NAME, &authority).unwrap());
+    let mut ours = board.peer(75, "ours", secure.clone());
+    let mut friend = board.peer(76, "friend", secure);
+    friend.network.set_peer(75, "ours");
+    friend.reach(&mut ours);
+    let stranger = board.peer(77, "stranger", board.transport());
+    stranger.network.set_peer(75, "ours");
+    wait_for_warning("replica 77 cannot reach 75");
+}
+
+#[test]
+fn certificates_are_renewed_without_a_restart_once_their_files_fit_together() {
+    keep_warnings();
+    let old = Authority::new();
+    let mut ours = old.peer(171, &old);
+    let friend = Authority::new();
+    let replace = |from: &Authority, to: &Authority, file| {
+        let time = fs::metadata(to.path("ca")).unwrap().modified().unwrap();
+        fs::copy(from.path(file), to.path(file)).unwrap();
+        fs::File::options().write(true).open(to.path(file)).unwrap().set_modified(time).unwrap();
+    };
+    for file in ["ca", "cert", "key"] {
+        replace(&old, &friend, file);
+    }
+    let new = Authority::new();
+    let mut renewed = new.peer(172, &new);
+    for (id, file, reason) in [(173, "ca", "the certificate was signed"), (174, "cert", "the key")]
+    {
+        replace(&new, &old, file);
+        wait_for_warning(&format!("{}: {reason}", old.path("cert").display()));
+        let mut friend = peer_with(id, friend.open().unwrap());
+        friend.network.set_peer(171, ours.address());
+        friend.reach(&mut ours);
+    }
+    replace(&new, &old, "key");
+    renewed.network.set_peer(171, ours.address());
+    renewed.reach(&mut ours);
+    ours.reach(&mut renewed);
+}
+
+#[test]
+fn there_is_a_warning_in_the_last_quarter_of_a_certificate_but_at_most_30_days_early() {
+    keep_warnings();
+    for (past, left, warnings) in [(70, 20, 1), (65, 25, 0), (900, 29, 1), (900, 35, 0)] {
+        let authority = Authority::new();
+        authority.sign(NAME, days(past, left));
+        let tls = authority.open().unwrap();
+        // The watcher looks at the dates of one certificate before it loads the next.
+        authority.sign(NAME, days(1, 365));
+        wait_until("the renewal", || tls.expires_at() > Some(SystemTime::now() + 300 * DAY));
+        let warning = authority.line(&format!("expires in less than {left} days"));
+        assert_eq!(warnings_with(&warning), warnings, "after {past} days");
+    }
+}
+
+#[test]
+fn a_certificate_that_expires_in_use_is_reported_and_can_still_be_renewed() {
+    keep_warnings();
+    let authority = Authority::new();
+    let mut tls = None;
+    // On a busy machine, the certificate may expire before we have opened it.
+    wait_until("a certificate", || {
+        authority.sign(NAME, SystemTime::now() - DAY..SystemTime::now() + Duration::from_secs(3));
+        tls = authority.open().ok().filter(|tls| tls.expires_at().is_some());
+        tls.is_some()
+    });
+    let mut ours = peer_with(175, tls.unwrap());
+    wait_for_warning(&authority.line("has expired"));
+    wait_until("a refusal", || authority.open().is_err());
+    let mut restarted = authority.peer(176, &authority);
+    restarted.network.set_peer(175, ours.address());
+    restarted.reach(&mut ours);
+    ours.reach(&mut restarted);
+}
+
+#[cfg(unix)]
+#[test]
+fn a_certificate_file_that_hangs_holds_up_no_connection() {
+    let authority = Authority::new();
+    let tls = authority.issue(NAME, &authority).unwrap();
+    let key = authority.path("key");
+    fs::remove_file(&key).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&key).status().unwrap().success());
+    // This returns when the watcher has opened the file. It then waits for bytes that never come.
+    let _writer = fs::File::options().write(true).open(&key).unwrap();
+    let [mut one, mut two] = [177, 178].map(|id| peer_with(id, tls.clone()));
+    one.network.set_peer(178, two.address());
+    one.reach(&mut two);
 }

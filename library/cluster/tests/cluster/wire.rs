@@ -92,7 +92,7 @@ impl Peer {
     }
 
     pub(crate) fn address(&self) -> String {
-        self.network.local_addr().to_string()
+        self.network.local_addr().unwrap().to_string()
     }
 
     pub(crate) fn send(&mut self, to: usize, prev: usize, texts: Vec<String>) {

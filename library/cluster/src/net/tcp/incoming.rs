@@ -1,20 +1,21 @@
-//! The receiving side: one thread accepts connections, and each connection gets a thread that reads
-//! from it. That thread never waits for a replica, so a stuck group does not hold up the others.
+//! The receiving side: our listener or the program accepts connections, and each gets a thread that
+//! reads from it. That thread never waits for a replica, so a stuck group holds up no other.
 
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
 use super::frame::{invalid, read_array};
 use super::link::{Group, Link};
 use super::outgoing::ensure_dialer;
 use super::peers::Peers;
-use super::security::{TIMEOUT, Wire};
+use super::transport::{TIMEOUT, Wire};
 use crate::net::packet::MAX_PACKET_BYTES;
 use little_raft::{Hint, ReplicaID};
 use little_raft_disk::Identity;
 use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::streams::{Port, Stream};
+use little_raft_system::sync::Mutex;
 use little_raft_system::thread::{self, JoinHandle};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,11 +32,18 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Arbitrary, but large enough to fetch one of the sender's writes with one system call.
 const READ_BUFFER_BYTES: usize = 128 << 10;
 
-/// An open port. Dropping it closes the port and its connections.
+/// An open port. Dropping it closes the port.
 pub(super) struct Listener {
     address: SocketAddr,
     is_closing: Arc<AtomicBool>,
     thread: Option<JoinHandle>,
+}
+
+/// The connections that we have accepted.
+pub(super) struct Incoming {
+    peers: Arc<Peers>,
+    /// Oldest first.
+    connections: Mutex<Vec<Accepted>>,
 }
 
 /// A connection that we have accepted, for as long as its thread lives.
@@ -45,11 +53,12 @@ struct Accepted {
 }
 
 impl Listener {
-    pub(super) fn start(socket: Box<dyn Port>, peers: Arc<Peers>) -> io::Result<Listener> {
+    pub(super) fn start(socket: Box<dyn Port>, incoming: Arc<Incoming>) -> io::Result<Listener> {
         let address = socket.local_addr()?;
         let is_closing = Arc::new(AtomicBool::new(false));
         let should_close = is_closing.clone();
-        let thread = thread::spawn("raft listener", move || listen(socket, &peers, &should_close))?;
+        let thread =
+            thread::spawn("raft listener", move || listen(&*socket, &incoming, &should_close))?;
         Ok(Listener { address, is_closing, thread: Some(thread) })
     }
 }
@@ -73,47 +82,53 @@ impl Drop for Listener {
     }
 }
 
-fn listen(port: Box<dyn Port>, peers: &Arc<Peers>, should_close: &AtomicBool) {
-    let mut connections: VecDeque<Accepted> = VecDeque::new();
+fn listen(port: &dyn Port, incoming: &Incoming, should_close: &AtomicBool) {
     while !should_close.load(Ordering::Acquire) {
-        match accept(&*port, peers) {
-            Ok(accepted) => connections.push_back(accepted),
-            Err(error) => {
-                // We have probably run out of file descriptors or threads. The peer will dial
-                // again.
-                peers.logger.warn(&format!("cannot accept a connection at the moment: {error}"));
-                thread::sleep(ACCEPT_RETRY_DELAY);
-            }
+        let added = port.accept().and_then(|(socket, from)| incoming.add(socket, Some(from.ip())));
+        if let Err(error) = added {
+            // We have probably run out of file descriptors or threads. The peer will dial again.
+            let text = format!("cannot accept a connection at the moment: {error}");
+            incoming.peers.logger.warn(&text);
+            thread::sleep(ACCEPT_RETRY_DELAY);
         }
-        connections.retain(|connection| connection.socket.strong_count() > 0);
-        let handshakes =
-            connections.iter().filter(|one| one.is_in_handshake.load(Ordering::Relaxed));
-        for connection in handshakes.rev().skip(MAX_HANDSHAKES.get()) {
-            connection.close();
-        }
-    }
-    // Close the port first. A peer that sees its connection drop reconnects at once, and it has to
-    // be refused in order to learn that we are down.
-    drop(port);
-    for connection in connections {
-        connection.close();
     }
 }
 
-fn accept(port: &dyn Port, peers: &Arc<Peers>) -> io::Result<Accepted> {
-    let (socket, sender) = port.accept()?;
-    let is_in_handshake = Arc::new(AtomicBool::new(true));
-    let accepted =
-        Accepted { socket: Arc::downgrade(&socket), is_in_handshake: is_in_handshake.clone() };
-    let peers = peers.clone();
-    thread::spawn("raft reader", move || {
-        if let Err(error) = serve(&peers, &socket, sender.ip(), &is_in_handshake)
-            && error.kind() == ErrorKind::InvalidData
-        {
-            peers.logger.warn(&format!("closed a connection from {}: {error}", sender.ip()));
-        }
-    })?;
-    Ok(accepted)
+impl Incoming {
+    pub(super) fn new(peers: Arc<Peers>) -> Incoming {
+        Incoming { peers, connections: Mutex::default() }
+    }
+
+    /// Starts the thread for a new connection.
+    pub(super) fn add(&self, socket: Arc<dyn Stream>, sender: Option<IpAddr>) -> io::Result<()> {
+        let is_in_handshake = Arc::new(AtomicBool::new(true));
+        let accepted =
+            Accepted { socket: Arc::downgrade(&socket), is_in_handshake: is_in_handshake.clone() };
+        self.track(accepted);
+        let peers = self.peers.clone();
+        thread::spawn("raft reader", move || {
+            if let Err(error) = serve(&peers, &socket, sender, &is_in_handshake)
+                && error.kind() == ErrorKind::InvalidData
+            {
+                let from = sender.map(|ip| format!(" from {ip}")).unwrap_or_default();
+                peers.logger.warn(&format!("closed a connection{from}: {error}"));
+            }
+        })?;
+        Ok(())
+    }
+
+    fn track(&self, accepted: Accepted) {
+        let mut connections = self.connections.lock();
+        connections.retain(|connection| connection.socket.strong_count() > 0);
+        connections.push(accepted);
+        let handshakes =
+            connections.iter().filter(|one| one.is_in_handshake.load(Ordering::Relaxed));
+        handshakes.rev().skip(MAX_HANDSHAKES.get()).for_each(Accepted::close);
+    }
+
+    pub(super) fn close_all(&self) {
+        self.connections.lock().iter().for_each(Accepted::close);
+    }
 }
 
 impl Accepted {
@@ -126,9 +141,10 @@ impl Accepted {
 
 /// Answers the handshake, and then delivers packets until the connection ends.
 fn serve(
-    peers: &Arc<Peers>, socket: &Arc<dyn Stream>, sender_ip: IpAddr, is_in_handshake: &AtomicBool,
+    peers: &Arc<Peers>, socket: &Arc<dyn Stream>, sender_ip: Option<IpAddr>,
+    is_in_handshake: &AtomicBool,
 ) -> io::Result<()> {
-    let mut wire = peers.security.accept(&**socket)?;
+    let mut wire = peers.transport.prepare_accepted(&**socket)?;
     let hello = read_hello(&mut wire)?;
     let Hello { from, connection, .. } = hello;
     let version = hello.newest_version.min(NEWEST_VERSION);

@@ -16,37 +16,41 @@
 //! write. So each side reports twice a second whether it has received anything, and a connection
 //! that the reports stop confirming is replaced.
 //!
-//! Read `frame`, `tls`, `security`, `link`, `peers`, `outgoing` and `incoming`, and then the rest
-//! of this file.
+//! Read `frame`, `certificates`, `tls`, `transport`, `link`, `peers`, `outgoing` and `incoming`,
+//! and then the rest of this file.
 
+#[cfg(feature = "tls")]
+mod certificates;
 mod frame;
 mod incoming;
 mod link;
 mod outgoing;
 pub(crate) mod peers;
-pub(crate) mod security;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
+pub(crate) mod transport;
 
 use super::endpoint::Endpoint;
 use super::local::LocalReplica;
 use super::messenger::{Attachment, Dropped, Messenger};
 use super::packet::Packet;
-use incoming::Listener;
+use incoming::{Incoming, Listener};
 use link::Group;
 use little_raft::ReplicaID;
 use little_raft_disk::Identity;
+use little_raft_system::streams::{self, Stream};
 use outgoing::ensure_dialer;
-use peers::{Addresses, Peers, StoreAddresses};
-use security::Security;
+use peers::{Addresses, Peers, StoreAddresses, is_plausible};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use transport::Transport;
 
-/// A process's connections to its peers over TCP. A [`Host`](crate::Host) has one, so you only need
-/// this for a [`Replica`](little_raft::Replica) of your own.
+/// A process's connections to its peers, over TCP unless you choose another [`Transport`]. A
+/// [`Host`](crate::Host) has one, so you only have to create this for a
+/// [`Replica`](little_raft::Replica) of your own.
 ///
 /// ```
 /// use little_raft_cluster::{ClusterID, Identity, TcpNetwork};
@@ -75,7 +79,9 @@ pub struct TcpNetwork {
 }
 
 struct Port {
-    address: SocketAddr,
+    /// `None` if the program supplies the streams, and so is `listener`.
+    address: Option<SocketAddr>,
+    incoming: Arc<Incoming>,
     peers: Arc<Peers>,
     listener: Option<Listener>,
 }
@@ -91,40 +97,54 @@ impl TcpNetwork {
     /// # Errors
     /// If the address cannot be bound, or a thread cannot be started.
     pub fn bind(identity: Identity, address: &str) -> io::Result<TcpNetwork> {
-        TcpNetwork::start(identity, address, Security::None, Addresses::new(), Box::new(|_| {}))
+        TcpNetwork::bind_with(identity, address, Transport::tcp())
     }
 
-    /// Like [`bind`](Self::bind), but all connections use mutual TLS.
+    /// Like [`bind`](Self::bind), but with TLS or with streams of your own.
     ///
     /// # Errors
     /// The same as for [`bind`](Self::bind).
-    #[cfg(feature = "tls")]
-    pub fn bind_with_tls(identity: Identity, address: &str, tls: tls::Tls) -> io::Result<Self> {
-        TcpNetwork::start(identity, address, Security::Tls(tls), Addresses::new(), Box::new(|_| {}))
+    pub fn bind_with(identity: Identity, address: &str, transport: Transport) -> io::Result<Self> {
+        TcpNetwork::start(identity, address, transport, Addresses::new(), Box::new(|_| {}))
     }
 
     /// `learned` are the addresses that `store` was last called with, before the restart.
     pub(crate) fn start(
-        identity: Identity, address: &str, security: Security, learned: Addresses,
+        identity: Identity, address: &str, transport: Transport, learned: Addresses,
         store: StoreAddresses,
     ) -> io::Result<TcpNetwork> {
         let id = identity.replica;
-        let socket = little_raft_system::network().listen(address).map_err(|error| {
-            let text = format!("replica {id} cannot listen at {address}: {error}");
-            io::Error::new(error.kind(), text)
-        })?;
-        let address = socket.local_addr()?;
-        log::info!("replica {id} is listening at {address}");
-        let peers = Arc::new(Peers::new(identity, security, address, learned, store));
-        let listener = Some(Listener::start(socket, peers.clone())?);
+        if !is_plausible(address) {
+            let text = format!(
+                "{address:?} cannot be an address: use 1 to 260 ASCII characters without spaces"
+            );
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        let socket = transport.has_own_port().then(|| listen(id, address)).transpose()?;
+        let bound = socket.as_ref().map(|socket| socket.local_addr()).transpose()?;
+        let advertised = bound.map_or(address.into(), |bound| bound.to_string());
+        let peers = Arc::new(Peers::new(identity, transport, advertised, learned, store));
+        let incoming = Arc::new(Incoming::new(peers.clone()));
+        let listener =
+            socket.map(|socket| Listener::start(socket, incoming.clone())).transpose()?;
         for (id, link) in peers.links() {
             ensure_dialer(&peers, id, &link);
         }
-        Ok(TcpNetwork { port: Arc::new(Port { address, peers, listener }) })
+        Ok(TcpNetwork { port: Arc::new(Port { address: bound, incoming, peers, listener }) })
     }
 
-    /// The address at which this process listens.
-    pub fn local_addr(&self) -> SocketAddr {
+    /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
+    /// and returns at once. We use the `sender` in warnings, and to reach a peer whose own address
+    /// is one like `0.0.0.0:7000`.
+    ///
+    /// # Errors
+    /// If no thread can be started for the stream. It is dropped then, and the peer dials again.
+    pub fn accept(&self, stream: impl Stream + 'static, sender: Option<IpAddr>) -> io::Result<()> {
+        self.port.incoming.add(Arc::new(stream), sender)
+    }
+
+    /// The address at which we listen, or `None` with a [custom](Transport::custom) transport.
+    pub fn local_addr(&self) -> Option<SocketAddr> {
         self.port.address
     }
 
@@ -137,8 +157,8 @@ impl TcpNetwork {
         if id != peers.identity.replica {
             let link = peers.configure(id, address);
             ensure_dialer(peers, id, &link);
-        } else if let Some(host) = address.strip_suffix(":0") {
-            peers.set_own_address(format!("{host}:{}", self.local_addr().port()));
+        } else if let Some((host, bound)) = address.strip_suffix(":0").zip(self.local_addr()) {
+            peers.set_own_address(format!("{host}:{}", bound.port()));
         } else {
             peers.set_own_address(address);
         }
@@ -174,6 +194,16 @@ impl TcpNetwork {
         groups.insert(group.name.clone(), group.clone());
         Ok(Messenger::new(replica, Box::new(TcpAttachment { port: self.port.clone(), group })))
     }
+}
+
+fn listen(id: ReplicaID, address: &str) -> io::Result<Box<dyn streams::Port>> {
+    let socket = little_raft_system::network().listen(address).map_err(|error| {
+        let text = format!("replica {id} cannot listen at {address}: {error}");
+        io::Error::new(error.kind(), text)
+    })?;
+    let address = socket.local_addr()?;
+    log::info!("replica {id} is listening at {address}");
+    Ok(socket)
 }
 
 /// A group's name is also that of its directory, on file systems that may ignore case.
@@ -223,6 +253,7 @@ impl Drop for Port {
     fn drop(&mut self) {
         // The peers dial us when our connections close, and must find the port closed by then.
         self.listener = None;
+        self.incoming.close_all();
         self.peers.close();
     }
 }

@@ -3,7 +3,7 @@
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
 use super::link::{Link, LinkState, Sending};
 use super::peers::Peers;
-use super::security::{TIMEOUT, Wire};
+use super::transport::{TIMEOUT, Wire};
 use crate::logger::LASTING;
 use little_raft::{Hint, ReplicaID};
 use little_raft_system as system;
@@ -21,9 +21,6 @@ use std::time::{Duration, Instant};
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// Shorter than an election timeout, so that a peer that comes back hears its leader in time.
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
-/// Enough for TCP to send its first segment twice. It waits ever longer after that, so we would be
-/// slow to notice that a partition has healed.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long we wait for our connection to close, once the peer's has. A process that ends closes
 /// both at nearly the same time.
@@ -115,7 +112,7 @@ impl Dialer {
     fn dial_and_serve(&self) -> io::Result<()> {
         let mut last_error = io::Error::other("it has no address");
         for address in self.peers.addresses_of(self.to) {
-            match dial(&address).and_then(|socket| self.serve(&*socket)) {
+            match self.peers.transport.dial(&address).and_then(|socket| self.serve(&*socket)) {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error,
             }
@@ -131,7 +128,7 @@ impl Dialer {
     /// Uses the connection until it closes. Returns an error only if the handshake fails.
     fn serve(&self, socket: &dyn Stream) -> io::Result<()> {
         let id = ConnectionID(system::random());
-        let mut wire = self.peers.security.connect(socket)?;
+        let mut wire = self.peers.transport.prepare_dialed(socket)?;
         self.handshake(&mut wire, id)?;
         self.peers.hint_all_groups(Hint::Reconnected(self.to));
         let now = system::now();
@@ -180,17 +177,6 @@ impl Dialer {
         };
         Err(io::Error::other(reason))
     }
-}
-
-fn dial(address: &str) -> io::Result<Arc<dyn Stream>> {
-    let mut last_error = io::Error::other("the host name does not resolve to any address");
-    for address in system::network().resolve(address)? {
-        match system::network().connect(address, CONNECT_TIMEOUT) {
-            Ok(socket) => return Ok(socket),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
 }
 
 /// Writes to one connection.
@@ -297,5 +283,5 @@ fn has_closed(socket: &dyn Stream) -> io::Result<bool> {
     let is_quiet = |error: io::Error| {
         matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
     };
-    Ok(!socket.peek(&mut [0]).is_err_and(is_quiet))
+    Ok(!socket.receive(&mut [0]).is_err_and(is_quiet))
 }

@@ -11,7 +11,7 @@
 
 use super::frame::Hello;
 use super::link::{Group, Link};
-use super::security::Security;
+use super::transport::Transport;
 use crate::logger::Logger;
 use little_raft::{Hint, ReplicaID};
 use little_raft_disk::Identity;
@@ -35,7 +35,7 @@ pub(crate) type StoreAddresses = Box<dyn FnMut(Addresses) + Send>;
 
 pub(super) struct Peers {
     pub(super) identity: Identity,
-    pub(super) security: Security,
+    pub(super) transport: Transport,
     pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
     pub(super) logger: Logger,
     table: Mutex<Table>,
@@ -75,7 +75,7 @@ impl Drop for Peer {
 
 impl Peers {
     pub(super) fn new(
-        identity: Identity, security: Security, address: SocketAddr, learned: Addresses,
+        identity: Identity, transport: Transport, own_address: String, learned: Addresses,
         store_addresses: StoreAddresses,
     ) -> Peers {
         let mut peers: BTreeMap<ReplicaID, Peer> = BTreeMap::new();
@@ -84,10 +84,10 @@ impl Peers {
         }
         Peers {
             identity,
-            security,
+            transport,
             groups: RwLock::default(),
             logger: Logger::new(format!("replica {}", identity.replica)),
-            table: Mutex::new(Table { own_address: address.to_string(), peers, is_closed: false }),
+            table: Mutex::new(Table { own_address, peers, is_closed: false }),
             store_addresses: Mutex::new(store_addresses),
         }
     }
@@ -161,7 +161,7 @@ impl Peers {
         Some(peer.link.clone())
     }
 
-    pub(super) fn learn_addresses(&self, hello: Hello, sender_ip: IpAddr) {
+    pub(super) fn learn_addresses(&self, hello: Hello, sender_ip: Option<IpAddr>) {
         let mut table = self.table.lock();
         let before = table.learned();
         for (id, address) in hello.addresses {
@@ -237,16 +237,16 @@ impl Table {
     }
 }
 
-fn is_plausible(address: &str) -> bool {
+pub(super) fn is_plausible(address: &str) -> bool {
     (1..=MAX_ADDRESS_BYTES).contains(&address.len())
         && address.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// A replica that listens on all interfaces announces an address such as `0.0.0.0:7001`. We can
 /// reach it at the IP address that its connection came from.
-fn reachable(announced: String, sender_ip: IpAddr) -> String {
-    match announced.parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_unspecified() => {
+fn reachable(announced: String, sender_ip: Option<IpAddr>) -> String {
+    match (announced.parse::<SocketAddr>(), sender_ip) {
+        (Ok(address), Some(sender_ip)) if address.ip().is_unspecified() => {
             SocketAddr::new(sender_ip.to_canonical(), address.port()).to_string()
         }
         _ => announced,

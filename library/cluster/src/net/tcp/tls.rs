@@ -1,121 +1,158 @@
 //! Mutual TLS: connections are encrypted, and both sides present a certificate.
+//!
+//! An open connection outlives its certificates. If we read them only once, all would look well
+//! until some replica restarts months later, and finds that nobody can reach it. So a thread watches
+//! the files. They may be on a mount that hangs, which is why no connection ever touches them.
 
+use super::certificates::{Content, Credentials, Paths, check_name, explain, name};
 use super::frame::invalid;
+use crate::logger::Logger;
 use little_raft_system::streams::Stream;
-use rustls::StreamOwned;
-use rustls::client::verify_server_name;
-use rustls::crypto::aws_lc_rs::default_provider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
-use std::error::Error;
-use std::io::{self, ErrorKind};
-use std::path::Path;
-use std::sync::Arc;
+use little_raft_system::sync::Mutex;
+use little_raft_system::thread;
+use rustls::{ClientConnection, ServerConnection, StreamOwned};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, absolute};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
 
-/// The name for which a replica's certificate must be valid.
-const NAME: &str = "little-raft-node";
+/// How often we read the files. It is short enough that an operator sees the effect right away.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The CA, certificate and key with which a process encrypts its connections and proves that it
 /// belongs to the cluster. This needs the feature `tls`.
 ///
 /// We don't check host names, because replicas move. Instead, a peer is accepted if the CA has
 /// signed its certificate for the DNS name `little-raft-node`, and for both server and client
-/// authentication. Any such peer can claim any replica ID. The files are read once, so restart the
-/// process when you renew them.
+/// authentication. Any such peer can claim any replica ID.
 ///
 /// ```no_run
-/// use little_raft_cluster::{Host, Tls};
+/// use little_raft_cluster::{Host, Tls, Transport};
 ///
 /// let tls = Tls::open("ca.pem", "replica.pem", "replica.key")?;
-/// let host = Host::open_with_tls("data", [(1, "10.0.0.1:7000"), (2, "10.0.0.2:7000")], tls)?;
+/// let addresses = [(1, "10.0.0.1:7000"), (2, "10.0.0.2:7000")];
+/// let host = Host::open_with("data", addresses, Transport::tcp().with_tls(tls))?;
 /// # Ok::<(), std::io::Error>(())
 /// ```
+///
+/// # Renewal
+///
+/// Just replace the files. We read them once a second, and new connections use them as soon as all
+/// three fit together. Until then, we keep the previous ones and warn. We also warn during the last
+/// quarter of a certificate's life, beginning at most 30 days before its end.
+///
+/// To replace the CA, first put both CAs into that file on every machine, then replace the
+/// certificates, and finally remove the old CA. Connections that are open stay open, so if a key
+/// was stolen, restart the processes afterwards.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    client: Arc<ClientConfig>,
-    server: Arc<ServerConfig>,
-    name: ServerName<'static>,
+    current: Arc<Mutex<Credentials>>,
 }
 
 impl Tls {
-    /// Reads three PEM files: the CA's certificate, this process's certificate, and its private
-    /// key.
+    /// Reads three PEM files: the CA's certificate, this process's certificate with any
+    /// intermediate ones after it, and its private key.
     ///
     /// # Errors
-    /// If a file cannot be read or has the wrong content, or the key is not that of the
-    /// certificate.
+    /// [`InvalidInput`](io::ErrorKind::InvalidInput) if a file cannot be read or has the wrong
+    /// content, or if a peer with the same CA would refuse the certificate. It also fails if it
+    /// cannot start a thread.
     pub fn open(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
-        let authorities = read_all(ca.as_ref())?;
-        let chain = read_all(certificate.as_ref())?;
-        let key = read_all(key.as_ref())?.remove(0);
-        Tls::new(authorities, chain, key).map_err(|error| {
-            let text = format!("cannot use {}: {error}", certificate.as_ref().display());
-            io::Error::new(ErrorKind::InvalidInput, text)
-        })
+        let paths =
+            Paths { ca: absolute(ca)?, certificate: absolute(certificate)?, key: absolute(key)? };
+        let content = paths.read()?;
+        let current = Arc::new(Mutex::new(paths.verify(&content)?));
+        let logger = Logger::new(format!("the certificate {}", paths.certificate.display()));
+        let watcher = Watcher { paths, content, logger, days_left: None };
+        let watched = Arc::downgrade(&current);
+        thread::spawn("raft certificates", move || watcher.run(&watched))?;
+        Ok(Tls { current })
     }
 
-    fn new(
-        authorities: Vec<CertificateDer<'static>>, chain: Vec<CertificateDer<'static>>,
-        key: PrivateKeyDer<'static>,
-    ) -> Result<Tls, Box<dyn Error>> {
-        let name = ServerName::try_from(NAME)?;
-        check_name(&chain, &name)?;
-        let mut roots = RootCertStore::empty();
-        for authority in authorities {
-            roots.add(authority)?;
-        }
-        let roots = Arc::new(roots);
-        let provider = Arc::new(default_provider());
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let server = ServerConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(verifier.build()?)
-            .with_single_cert(chain.clone(), key.clone_key())?;
-        let client = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key)?;
-        Ok(Tls { client: Arc::new(client), server: Arc::new(server), name })
+    /// When the certificate that new connections use expires, or an intermediate one if that is
+    /// sooner. `None` if we cannot parse their dates.
+    pub fn expires_at(&self) -> Option<SystemTime> {
+        Some(self.current.lock().lifetime.as_ref()?.end)
     }
 
     pub(super) fn connect<'a>(
-        &self, socket: &'a dyn Stream,
+        &self, mut socket: &'a dyn Stream,
     ) -> io::Result<StreamOwned<ClientConnection, &'a dyn Stream>> {
-        let connection = ClientConnection::new(self.client.clone(), self.name.clone());
-        Ok(StreamOwned::new(connection.map_err(io::Error::other)?, socket))
+        let config = self.current.lock().client.clone();
+        let mut connection = ClientConnection::new(config, name()).map_err(io::Error::other)?;
+        connection.complete_io(&mut socket).map_err(explain_handshake)?;
+        Ok(StreamOwned::new(connection, socket))
     }
 
     pub(super) fn accept<'a>(
         &self, mut socket: &'a dyn Stream,
     ) -> io::Result<StreamOwned<ServerConnection, &'a dyn Stream>> {
-        let mut connection =
-            ServerConnection::new(self.server.clone()).map_err(io::Error::other)?;
-        connection.complete_io(&mut socket)?;
+        let config = self.current.lock().server.clone();
+        let mut connection = ServerConnection::new(config).map_err(io::Error::other)?;
+        connection.complete_io(&mut socket).map_err(explain_handshake)?;
         // The CA may also sign certificates for programs that are not replicas.
-        check_name(connection.peer_certificates().unwrap_or_default(), &self.name)?;
+        check_name(connection.peer_certificates().unwrap_or_default())?;
         Ok(StreamOwned::new(connection, socket))
     }
 }
 
-fn check_name(chain: &[CertificateDer<'_>], name: &ServerName<'_>) -> io::Result<()> {
-    let certificate = chain.first().and_then(|first| ParsedCertificate::try_from(first).ok());
-    if certificate.is_some_and(|certificate| verify_server_name(&certificate, name).is_ok()) {
-        return Ok(());
-    }
-    Err(invalid(format!("the certificate is not valid for the DNS name {NAME}")))
+fn explain_handshake(error: io::Error) -> io::Error {
+    error.downcast().map_or_else(|other| other, |tls| invalid(explain(tls)))
 }
 
-/// Reads all items of one kind from a PEM file, of which there must be at least one.
-fn read_all<T: PemObject>(path: &Path) -> io::Result<Vec<T>> {
-    let items = T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<T>, _>>);
-    let reason = match items {
-        Ok(items) if !items.is_empty() => return Ok(items),
-        Ok(_) => "it does not contain what is expected there, in PEM format".to_string(),
-        Err(error) => error.to_string(),
-    };
-    Err(io::Error::new(ErrorKind::InvalidInput, format!("cannot use {}: {reason}", path.display())))
+struct Watcher {
+    paths: Paths,
+    /// What the current credentials were made from. We compare that rather than the files' times,
+    /// which many tools preserve or set to a constant.
+    content: Content,
+    logger: Logger,
+    /// What our last warning said, so that there is one each day.
+    days_left: Option<u64>,
+}
+
+impl Watcher {
+    /// Runs until the last clone of the [`Tls`] is dropped.
+    fn run(mut self, watched: &Weak<Mutex<Credentials>>) {
+        while let Some(current) = watched.upgrade() {
+            let lifetime = current.lock().lifetime.clone();
+            if let Some(lifetime) = lifetime {
+                self.warn_of_expiry(&lifetime);
+            }
+            if let Err(error) = self.reload(&current) {
+                self.logger.warn_if_lasting(&format!("stays as it was, because we {error}"));
+            }
+            drop(current);
+            thread::sleep(RELOAD_INTERVAL);
+        }
+    }
+
+    fn reload(&mut self, current: &Mutex<Credentials>) -> io::Result<()> {
+        let content = self.paths.read()?;
+        if content != self.content {
+            *current.lock() = self.paths.verify(&content)?;
+            self.content = content;
+            self.days_left = None;
+            log::info!("{} was loaded again", self.logger.name());
+        }
+        Ok(())
+    }
+
+    fn warn_of_expiry(&mut self, lifetime: &Range<SystemTime>) {
+        const ADVICE: &str = "replace the file. No restart is needed";
+        let Ok(left) = lifetime.end.duration_since(SystemTime::now()) else {
+            return self.logger.warn(&format!("has expired, so new connections fail: {ADVICE}"));
+        };
+        // Tools usually renew a certificate after two thirds of its life, and we give them time.
+        let length = lifetime.end.duration_since(lifetime.start).unwrap_or_default();
+        let days = left.as_secs() / DAY.as_secs() + 1;
+        if left < (length / 4).min(30 * DAY) && self.days_left != Some(days) {
+            self.days_left = Some(days);
+            let time = if days == 1 { "a day".into() } else { format!("{days} days") };
+            self.logger.warn(&format!("expires in less than {time}: {ADVICE}"));
+        }
+    }
 }

@@ -302,6 +302,13 @@ impl Socket {
         }
     }
 
+    fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.wait(self.with_end(|end| end.read_timeout), |wires| {
+            wires.ends[self.end].segments.front().map_or(NEVER, |segment| segment.arrives_at)
+        })?;
+        self.with_end(|end| end.segments.front().map_or(Ok(0), |it| (&*it.bytes).read(buffer)))
+    }
+
     fn with_end<R>(&self, use_it: impl FnOnce(&mut End) -> R) -> R {
         with(|wires| use_it(&mut wires.ends[self.end]))
     }
@@ -323,13 +330,6 @@ impl Stream for Socket {
         Ok(count)
     }
 
-    fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.wait(self.with_end(|end| end.read_timeout), |wires| {
-            wires.ends[self.end].segments.front().map_or(NEVER, |segment| segment.arrives_at)
-        })?;
-        self.with_end(|end| end.segments.front().map_or(Ok(0), |it| (&*it.bytes).read(buffer)))
-    }
-
     fn send(&self, bytes: &[u8]) -> io::Result<usize> {
         let room = |wires: &Wires| wires.buffer_bytes - wires.ends[self.end ^ 1].unread_bytes;
         let timeout = self.with_end(|end| end.write_timeout);
@@ -349,11 +349,6 @@ impl Stream for Socket {
     fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {
         self.with_end(|end| end.read_timeout = Some(read));
         self.with_end(|end| end.write_timeout = Some(write));
-        Ok(())
-    }
-
-    /// Our sockets never hold a write back, and their buffers are small anyway.
-    fn keep_latency_low(&self, _max_unsent: u32) -> io::Result<()> {
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use test_support::free_address;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_grpc_store");
 
-/// A node, which is killed when this is dropped.
+/// A replica, which is killed when this is dropped.
 struct Process(Child);
 
 impl Drop for Process {
@@ -17,22 +17,22 @@ impl Drop for Process {
     }
 }
 
-/// Starts node `id`. The first three addresses are those of the founders.
+/// Starts replica `id`. The first three addresses are those of the founders.
 fn start(dir: &Path, addresses: &[String], id: usize) -> Process {
     let mut command = Command::new(PROGRAM);
-    command.args([&addresses[id - 1], "serve", &id.to_string()]).arg(dir.join(id.to_string()));
-    for other in (1..=3).filter(|other| *other != id) {
-        command.arg(format!("{other}={}", addresses[other - 1]));
+    command.arg("serve").arg(dir.join(id.to_string()));
+    for known in 1..=id.max(3) {
+        command.arg(format!("{known}={}", addresses[known - 1]));
     }
     Process(command.env("RUST_LOG", "error").spawn().unwrap())
 }
 
-/// Repeats a command until it succeeds with output that `is_wanted`, and returns that output. Nodes
-/// need a moment to start, and a busy machine may cause an election at any time.
+/// Repeats a command until it succeeds with output that `is_wanted`, and returns that output.
+/// Replicas need a moment to start, and a busy machine may cause an election at any time.
 fn until(address: &str, words: &[&str], is_wanted: impl Fn(&str) -> bool) -> String {
     let began = Instant::now();
     loop {
-        let output = Command::new(PROGRAM).arg(address).args(words).output().unwrap();
+        let output = Command::new(PROGRAM).args(["ask", address]).args(words).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).trim().to_string();
         if output.status.success() && is_wanted(&text) {
             return text;
@@ -47,34 +47,34 @@ fn run(address: &str, words: &[&str]) -> String {
 }
 
 #[test]
-fn the_data_survives_a_new_member_a_new_leader_and_a_crash_of_all_nodes() {
+fn the_data_survives_a_new_member_a_new_leader_and_a_crash_of_all_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let addresses: Vec<_> = (0..4).map(|_| free_address()).collect();
     let [one, two, three, four] = &addresses[..] else { unreachable!() };
-    let start = |id| start(dir.path(), &addresses, id);
-    let nodes = [1, 2, 3, 4].map(start);
-    for address in [two, three] {
-        run(address, &["status"]);
+    for id in ["1", "2", "3", "4"] {
+        let mut create = Command::new(PROGRAM);
+        create.arg("create").arg(dir.path().join(id)).args(["0123456789abcdef", id]);
+        assert!(create.status().unwrap().success());
     }
-    run(one, &["bootstrap"]);
-    // This takes several gRPC messages between the nodes.
+    let start = |id| start(dir.path(), &addresses, id);
+    let replicas = [1, 2, 3, 4].map(start);
+    // This takes several gRPC messages between the replicas.
     let large = "0123456789".repeat(10_000);
     run(two, &["put", "large", &large]);
     run(two, &["put", "fruit", "apple"]);
     run(two, &["put", "tea", "green"]);
     assert_eq!(run(three, &["get", "fruit"]), "apple");
 
-    run(one, &["add", "4", four]);
+    run(one, &["add", "4"]);
     run(one, &["make-leader", "4"]);
-    let leads = |line: &str| line.starts_with('4') && line.ends_with("leader");
-    until(two, &["status"], |table| table.lines().any(leads));
+    until(two, &["status"], |status| status.starts_with("leader 4,"));
     run(four, &["remove", "1"]);
-    until(four, &["status"], |table| !table.contains(one));
+    until(four, &["status"], |status| status.contains("voters [2, 3, 4]"));
     run(four, &["delete", "tea"]);
 
-    drop(nodes);
-    // These two are only a quorum if the cluster remembers that node 4 has replaced node 1.
-    let _nodes = [2, 4].map(start);
+    drop(replicas);
+    // These two are only a quorum if the cluster remembers that replica 4 has replaced replica 1.
+    let _replicas = [2, 4].map(start);
     assert_eq!(run(four, &["get", "fruit"]), "apple");
     assert_eq!(run(four, &["get", "tea"]), "");
     assert!(run(two, &["get", "large"]) == large);

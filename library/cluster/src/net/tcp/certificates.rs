@@ -1,0 +1,148 @@
+//! Reads and checks the files for TLS.
+
+use super::frame::invalid;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
+use std::error::Error;
+use std::fmt::Display;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+use x509_cert::der::Decode;
+
+/// The name for which a replica's certificate must be valid.
+const NAME: &str = "little-raft-node";
+
+pub(super) struct Paths {
+    pub(super) ca: PathBuf,
+    pub(super) certificate: PathBuf,
+    pub(super) key: PathBuf,
+}
+
+/// What the three files hold. Neither list is empty.
+#[derive(PartialEq, Eq)]
+pub(super) struct Content {
+    authorities: Vec<CertificateDer<'static>>,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+}
+
+/// What new connections use.
+#[derive(Debug)]
+pub(super) struct Credentials {
+    pub(super) client: Arc<ClientConfig>,
+    pub(super) server: Arc<ServerConfig>,
+    /// The lifetime of the certificate in our chain that expires first.
+    pub(super) lifetime: Option<Range<SystemTime>>,
+}
+
+impl Paths {
+    pub(super) fn read(&self) -> io::Result<Content> {
+        Ok(Content {
+            authorities: read_all(&self.ca)?,
+            chain: read_all(&self.certificate)?,
+            key: read_all(&self.key)?.remove(0),
+        })
+    }
+
+    /// Fails unless a peer with the same CA would accept us. The files are replaced one after the
+    /// other, so they may not belong together at the moment.
+    pub(super) fn verify(&self, content: &Content) -> io::Result<Credentials> {
+        credentials(content).map_err(|error| unusable(&self.certificate, error))
+    }
+}
+
+fn credentials(
+    Content { authorities, chain, key }: &Content,
+) -> Result<Credentials, Box<dyn Error>> {
+    check_name(chain)?;
+    let mut roots = RootCertStore::empty();
+    for authority in authorities {
+        roots.add(authority.clone())?;
+    }
+    let roots = Arc::new(roots);
+    let provider = Arc::new(default_provider());
+    let of_clients =
+        WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
+    let of_servers =
+        WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?;
+    let now = UnixTime::now();
+    of_clients.verify_client_cert(&chain[0], &chain[1..], now).map_err(explain)?;
+    of_servers.verify_server_cert(&chain[0], &chain[1..], &name(), &[], now).map_err(explain)?;
+
+    let server = ServerConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(of_clients)
+        .with_single_cert(chain.clone(), key.clone_key())
+        .map_err(explain)?;
+    let client = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_webpki_verifier(of_servers)
+        .with_client_auth_cert(chain.clone(), key.clone_key())?;
+    // The chain has just passed, so it does not depend on any certificate that has expired.
+    let lifetimes = chain.iter().filter_map(lifetime_of).filter(|it| it.end >= SystemTime::now());
+    let lifetime = lifetimes.min_by_key(|lifetime| lifetime.end);
+    Ok(Credentials { client: Arc::new(client), server: Arc::new(server), lifetime })
+}
+
+pub(super) fn name() -> ServerName<'static> {
+    ServerName::try_from(NAME).expect("the constant is a DNS name")
+}
+
+pub(super) fn check_name(chain: &[CertificateDer<'_>]) -> io::Result<()> {
+    let certificate = chain.first().and_then(|first| ParsedCertificate::try_from(first).ok());
+    if certificate.is_some_and(|certificate| verify_server_name(&certificate, &name()).is_ok()) {
+        return Ok(());
+    }
+    Err(invalid(format!("the certificate is not valid for the DNS name {NAME}")))
+}
+
+/// `None` if we cannot parse the certificate. We only need the dates for a warning, so that is no
+/// reason to refuse what rustls accepts.
+fn lifetime_of(certificate: &CertificateDer<'_>) -> Option<Range<SystemTime>> {
+    let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
+    let validity = certificate.tbs_certificate().validity();
+    let start = SystemTime::UNIX_EPOCH.checked_add(validity.not_before.to_unix_duration())?;
+    let end = SystemTime::UNIX_EPOCH.checked_add(validity.not_after.to_unix_duration())?;
+    Some(start..end)
+}
+
+/// Puts the usual mistakes into plain words. Those of rustls also contain the current time, so the
+/// logger would not recognize that they repeat.
+pub(super) fn explain(error: rustls::Error) -> String {
+    use CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
+    use rustls::Error::{InconsistentKeys, InvalidCertificate};
+    let text = match error {
+        InvalidCertificate(ExpiredContext { .. }) => "the certificate has expired: renew it",
+        InvalidCertificate(NotValidYetContext { .. }) => {
+            "the certificate is not valid yet: check the clocks"
+        }
+        // We get `BadSignature` if the other CA happens to have the same name.
+        InvalidCertificate(UnknownIssuer | BadSignature) => {
+            "the certificate was signed by another CA: check the CA's file"
+        }
+        InconsistentKeys(_) => "the key belongs to another certificate",
+        other => return other.to_string(),
+    };
+    text.into()
+}
+
+/// Reads all items of one kind from a PEM file, of which there must be at least one.
+fn read_all<T: PemObject>(path: &Path) -> io::Result<Vec<T>> {
+    match T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<T>, _>>) {
+        Ok(items) if !items.is_empty() => Ok(items),
+        Ok(_) => Err(unusable(path, "it does not contain what is expected there, in PEM format")),
+        Err(error) => Err(unusable(path, error)),
+    }
+}
+
+fn unusable(path: &Path, reason: impl Display) -> io::Error {
+    io::Error::new(ErrorKind::InvalidInput, format!("cannot use {}: {reason}", path.display()))
+}

@@ -1,0 +1,128 @@
+//! Streams that the program supplies.
+
+use crate::support::*;
+use crate::wire::{Peer, wait_until_closed};
+use little_raft::Hint;
+use little_raft_cluster::{Host, TcpNetwork, Transport};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, mpsc};
+
+/// Connects networks by names that TCP knows nothing of.
+#[derive(Clone, Default)]
+pub(crate) struct Switchboard {
+    networks: Arc<Mutex<BTreeMap<String, TcpNetwork>>>,
+    connections: Arc<AtomicUsize>,
+}
+
+/// Both ends are non-blocking, as they are when they come from an async runtime.
+fn socket_pair() -> io::Result<[TcpStream; 2]> {
+    let port = TcpListener::bind("127.0.0.1:0")?;
+    let dialed = TcpStream::connect(port.local_addr()?)?;
+    let (accepted, _) = port.accept()?;
+    dialed.set_nonblocking(true)?;
+    accepted.set_nonblocking(true)?;
+    Ok([dialed, accepted])
+}
+
+impl Switchboard {
+    fn dial(&self, name: &str) -> io::Result<TcpStream> {
+        let networks = self.networks.lock();
+        let network = networks.get(name).ok_or(ErrorKind::ConnectionRefused)?;
+        let [dialed, accepted] = socket_pair()?;
+        network.accept(accepted, None)?;
+        self.connections.fetch_add(1, SeqCst);
+        Ok(dialed)
+    }
+
+    pub(crate) fn transport(&self) -> Transport {
+        let board = self.clone();
+        Transport::custom(move |name| board.dial(name))
+    }
+
+    pub(crate) fn peer(&self, id: usize, name: &str, transport: Transport) -> Peer {
+        let network = TcpNetwork::bind_with(identity(id), name, transport).unwrap();
+        self.networks.lock().insert(name.into(), network.clone());
+        Peer::on(network, "test")
+    }
+}
+
+#[test]
+fn hosts_without_a_port_replicate_and_learn_the_address_of_a_new_member() {
+    let disks = Disks::new(1, 1);
+    let board = Switchboard::default();
+    let names = [(1, "left"), (2, "/right:0")];
+    let [one, two] = names.map(|(id, name)| {
+        let known = names.into_iter().take(id);
+        let host = Host::open_with(disks.dir(id), known, board.transport()).unwrap();
+        assert_eq!(host.network().local_addr(), None);
+        board.networks.lock().insert(name.into(), host.network().clone());
+        host.start("main", disks.config.clone(), Text::default()).unwrap()
+    });
+    let text = "long".repeat(100_000);
+    insist(|| one.submit(text.clone()).wait());
+    insist(|| one.add_voter(2).wait());
+    assert!(insist(|| two.read(|read| read.0 == text).wait()));
+    assert!(board.connections.load(SeqCst) < 10, "the connections do not last");
+}
+
+#[test]
+fn a_refusal_means_that_the_peer_is_down() {
+    let board = Switchboard::default();
+    let mut one = board.peer(1, "one", board.transport());
+    let mut two = board.peer(2, "two", board.transport());
+    one.network.set_peer(2, "two");
+    one.reach(&mut two);
+    one.network.set_peer(3, "three");
+    one.wait_for_hint(Hint::Down(3));
+}
+
+#[test]
+fn a_dial_that_hangs_holds_up_no_other_peer() {
+    let board = Switchboard::default();
+    let mut two = board.peer(2, "two", board.transport());
+    let (hanging, has_hung) = mpsc::channel();
+    let gate = Arc::new(Mutex::new(()));
+    let _closed = gate.lock();
+    let transport = Transport::custom({
+        let board = board.clone();
+        let gate = gate.clone();
+        move |name| {
+            if name == "tar-pit" && hanging.send(()).is_ok() {
+                drop(gate.lock());
+            }
+            board.dial(name)
+        }
+    });
+    let mut one = board.peer(1, "one", transport);
+    one.network.set_peer(3, "tar-pit");
+    has_hung.recv_timeout(DEADLINE).unwrap();
+    one.network.set_peer(2, "two");
+    one.reach(&mut two);
+}
+
+#[test]
+fn an_accepted_stream_does_not_keep_its_network_open() {
+    let transport = Switchboard::default().transport();
+    let network = TcpNetwork::bind_with(identity(1), "one", transport).unwrap();
+    let [dialed, accepted] = socket_pair().unwrap();
+    let same_socket = accepted.try_clone().unwrap();
+    network.accept(accepted, None).unwrap();
+    drop(network);
+    dialed.set_nonblocking(false).unwrap();
+    // Our clone keeps the socket open, so only a shutdown ends this wait.
+    wait_until_closed(&dialed);
+    drop(same_socket);
+}
+
+#[test]
+fn an_own_address_that_no_peer_would_learn_is_refused() {
+    for address in ["", "two words", &"long".repeat(100)] {
+        let opened =
+            TcpNetwork::bind_with(identity(1), address, Switchboard::default().transport());
+        assert_eq!(opened.unwrap_err().kind(), ErrorKind::InvalidInput);
+    }
+}
