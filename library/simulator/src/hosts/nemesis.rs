@@ -3,6 +3,7 @@
 use super::audit;
 use super::history::{self, MISTAKES};
 use super::logs;
+use super::operator;
 use super::os::dice::{self, chance, one_of};
 use super::os::disk::{self, Call, Trap};
 use super::os::network::{self, Link};
@@ -10,7 +11,7 @@ use super::os::scheduler::{self, MachineID, Time, check, count, now, trace};
 use super::os::{self, volume::Volume};
 use super::program::{self, DATA};
 use super::replica_loop::APPLY_PANICS_ON;
-use super::scenario::{Fault, STRANGER, is_stormy, scenario};
+use super::scenario::{Fault, GroupID, STRANGER, is_stormy, scenario};
 use little_raft_cluster::{Host, create};
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -20,9 +21,9 @@ pub(super) fn run() {
     // A machine has only one first start, which a random fault would seldom hit.
     for machine in scenario.machines() {
         if scenario.faults.contains(&Fault::CrashLoop) && chance(0.5) {
-            let action = Box::new(move || crash_repeatedly(machine));
-            let trap = Trap { after: None, skip: dice::within(0..90), action };
-            disk::with(machine, |disk| disk.traps.push(trap));
+            trap(machine, None, dice::within(0..90), move || crash_repeatedly(machine));
+        } else if scenario.faults.contains(&Fault::Kill) && chance(0.5) {
+            kill_after_rename(machine, dice::within(0..8));
         }
     }
     let mut victim = await_victim();
@@ -32,13 +33,16 @@ pub(super) fn run() {
         }
         let length = scenario.election_timeout() * one_of([8, 8, 64]);
         let until = scenario.faults_end.min(now() + dice::up_to(length));
-        if matches!(fault, Fault::Kill | Fault::PowerCut | Fault::DiskError) && chance(0.7) {
-            set_trap(victim, move || inject(fault, victim, until));
+        if fault == Fault::DiskError && chance(0.5) {
+            fail_an_fsync(victim);
+        } else if matches!(fault, Fault::Kill | Fault::PowerCut | Fault::DiskError) && chance(0.7) {
+            trap_anywhere(victim, move || inject(fault, victim, until));
         } else {
             inject(fault, victim, until);
         }
         if chance(0.2) {
-            scheduler::spawn("surge", move || surge(victim));
+            let end = now() + dice::up_to(8 * scenario.election_timeout());
+            surge(victim, dice::within(0..scenario.groups), end);
         }
         // Many bugs need a second fault at the same machine, before the first is over.
         if chance(0.25) {
@@ -63,25 +67,56 @@ fn await_victim() -> MachineID {
 }
 
 /// Keeps new callers coming. The usual clients soon all wait for a replica that is in trouble.
-fn surge(machine: MachineID) {
-    let group = dice::within(0..scenario().groups);
-    let interval = dice::up_to(scenario().config.heartbeat_timeout);
-    for _ in (0..dice::within(1..40)).take_while(|_| is_stormy()) {
-        program::call(machine, group, "client", |client| client.write_or_read());
-        scheduler::sleep(interval);
-    }
+fn surge(machine: MachineID, group: GroupID, until: Time) {
+    let calls = dice::within(1..60);
+    let interval = until.saturating_sub(now()) / calls;
+    scheduler::spawn("surge", move || {
+        for _ in (0..calls).take_while(|_| is_stormy()) {
+            if scenario().operators > 0 && chance(0.1) {
+                operator::ask(machine, group);
+            } else {
+                program::call(machine, group, "client", |client| client.write_or_read());
+            }
+            scheduler::sleep(interval);
+        }
+    });
+}
+
+/// Cuts a busy leader off until it has been replaced. It returns with many entries that have to go.
+fn strand_leader(group: GroupID) {
+    let Some(leader) = logs::with(group, |logs| logs.latest_leader()) else { return };
+    let until = scenario().faults_end.min(now() + dice::around(5 * scenario().election_timeout()));
+    inject(Fault::Isolation, leader, until);
+    surge(leader, group, until);
+    scheduler::spawn("nemesis", move || {
+        scheduler::sleep_until(until);
+        disk::with(leader, |disk| disk.renames.clear());
+        for skip in 1..4 {
+            trap(leader, Some(Call::RareRename), skip, move || audit::begin(leader));
+        }
+    });
+}
+
+/// Restarts a busy replica while nothing reaches its machine, so that its successor gets its mail.
+fn restart_in_the_dark(machine: MachineID, group: GroupID) {
+    let timeout = scenario().election_timeout();
+    let until = scenario().faults_end.min(now() + dice::around(2 * timeout));
+    inject(Fault::Deaf, machine, until);
+    surge(machine, group, until);
+    scheduler::spawn("nemesis", move || {
+        scheduler::sleep(dice::around(timeout / 2));
+        program::call(machine, group, "nemesis", |client| client.stop());
+    });
 }
 
 /// A rename is how the library commits to a new file, so the moments after one deserve more audits.
 fn audit_rare_renames(machine: MachineID) {
-    let action = Box::new(move || {
+    trap(machine, Some(Call::RareRename), dice::within(1..6), move || {
         if chance(0.3) {
             audit::begin(machine);
         }
         audit_rare_renames(machine);
     });
-    let trap = Trap { after: Some(Call::RareRename), skip: dice::within(1..6), action };
-    disk::with(machine, |disk| disk.traps.push(trap));
 }
 
 /// Starts an audit every so often.
@@ -89,19 +124,36 @@ pub(super) fn run_audits() {
     scenario().machines().for_each(audit_rare_renames);
     while is_stormy() {
         let machine = dice::within(scenario().machines());
-        set_trap(machine, move || audit::begin(machine));
+        trap_anywhere(machine, move || audit::begin(machine));
         // The first moments, in which the directories are created, get more than their share.
         scheduler::sleep(dice::up_to(scenario().faults_end / 3).min(now()));
     }
 }
 
+/// Fails the first fsync after a file is created, which is often that file's own.
+fn fail_an_fsync(machine: MachineID) {
+    let fail = move || inject(Fault::DiskError, machine, now());
+    trap(machine, Some(Call::Create), 0, move || trap(machine, Some(Call::Sync), 0, fail));
+}
+
+/// Kills a process between a rename and its fsync, after `skip` other renames.
+fn kill_after_rename(machine: MachineID, skip: usize) {
+    trap(machine, Some(Call::RareRename), 1, move || match skip {
+        0 => inject(Fault::Kill, machine, now()),
+        _ => kill_after_rename(machine, skip - 1),
+    });
+}
+
+fn trap(machine: MachineID, after: Option<Call>, skip: usize, action: impl FnOnce() + 'static) {
+    disk::with(machine, |disk| disk.traps.push(Trap { after, skip, action: Box::new(action) }));
+}
+
 /// Runs `action` in the middle of a machine's work on its files.
-fn set_trap(machine: MachineID, action: impl FnOnce() + 'static) {
+fn trap_anywhere(machine: MachineID, action: impl FnOnce() + 'static) {
     use Call::*;
     let after = one_of([Write, Sync, Create, Rename, RareRename, Remove]);
     let skip = dice::within(0..one_of([1, 4, 16]));
-    let trap = Trap { after: Some(after), skip, action: Box::new(action) };
-    disk::with(machine, |disk| disk.traps.push(trap));
+    trap(machine, Some(after), skip, action);
 }
 
 pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
@@ -124,7 +176,7 @@ pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
             each_link(|from, to| from == victim || to == victim, cut);
         }
         Fault::Blackout => scenario.machines().for_each(os::cut_power),
-        Fault::CrashLoop => set_trap(victim, move || crash_repeatedly(victim)),
+        Fault::CrashLoop => trap_anywhere(victim, move || crash_repeatedly(victim)),
         Fault::Shutdown => {
             keep_off();
             program::shut_down(victim);
@@ -177,6 +229,8 @@ pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
             wires.stale_names.insert(victim, (other, until));
             wires.reset_some(victim);
         }),
+        Fault::StrandedLeader => strand_leader(group),
+        Fault::RestartInTheDark => restart_in_the_dark(victim, group),
         Fault::Wipe => replace_disk(Volume::default()),
         Fault::RollBack => {
             let copy = disk::with(FORGETFUL, |disk| disk.volume.after_power_cut());
@@ -213,8 +267,7 @@ fn crash_repeatedly(machine: MachineID) {
     };
     // A replica begins its repairs by cutting its log to size, so that is a good moment to wait for.
     let after = one_of([None, Some(Call::Resize)]);
-    let trap = Trap { after, skip: dice::within(0..20), action: Box::new(again) };
-    disk::with(machine, |disk| disk.traps.push(trap));
+    trap(machine, after, dice::within(0..20), again);
 }
 
 /// Moves a running machine to a copy of its disk. Whatever it still writes to its open files is lost.

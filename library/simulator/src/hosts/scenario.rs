@@ -61,11 +61,13 @@ pub(super) enum Fault {
     Resets,
     BlackHole,
     StaleName,
+    StrandedLeader,
+    RestartInTheDark,
     Wipe,
     RollBack,
 }
 
-const USUAL_FAULTS: [Fault; 25] = {
+const USUAL_FAULTS: [Fault; 27] = {
     use Fault::*;
     [
         Kill,
@@ -93,6 +95,8 @@ const USUAL_FAULTS: [Fault; 25] = {
         Resets,
         BlackHole,
         StaleName,
+        StrandedLeader,
+        RestartInTheDark,
     ]
 };
 

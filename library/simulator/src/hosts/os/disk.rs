@@ -34,7 +34,7 @@ pub(crate) struct Disk {
     /// How many threads are blocked in a call.
     pub(crate) waiting: usize,
     /// How many there have been, by thread and extension.
-    renames: BTreeMap<String, usize>,
+    pub(crate) renames: BTreeMap<String, usize>,
     locks: Vec<Lock>,
 }
 
