@@ -1,5 +1,6 @@
-//! A durable key-value store whose replicas and clients talk gRPC, all through one port per process.
-//! `transport.rs` is the part to copy if you want to connect replicas in some other way than TCP.
+//! A durable key-value store whose replicas and clients talk gRPC, all through one port per
+//! process. `transport.rs` is the part to copy if you want to connect replicas in some other way
+//! than TCP.
 
 #![allow(unreachable_pub)] // The generated code is public.
 
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use store::{Map, StoreService};
 use tonic::Response;
 use tonic::transport::{Endpoint, Server};
-use transport::{PATIENCE, PeerService, transport};
+use transport::{PATIENCE, PeerService, root_cause, transport};
 
 #[derive(Parser)]
 enum Command {
@@ -67,7 +68,8 @@ enum Request {
 }
 
 fn parse_member(text: &str) -> Result<(ReplicaID, String), String> {
-    let (id, address) = text.split_once('=').ok_or("write ID=HOST:PORT")?;
+    let (id, address) =
+        text.split_once('=').filter(|_| text.contains(':')).ok_or("write ID=HOST:PORT")?;
     Ok((id.parse().map_err(|_| "the ID must be a number")?, address.to_string()))
 }
 
@@ -102,10 +104,11 @@ async fn serve(dir: PathBuf, addresses: BTreeMap<ReplicaID, String>) -> Result<(
         .add_service(PeerServer::new(PeerService { network: host.network().clone() }))
         .add_service(StoreServer::new(StoreService { replica: replica.clone() }))
         .serve(own);
+    let cannot_serve = |error| format!("cannot serve at {own}: {}", root_cause(&error));
     // If the disk fails, the replica stops, and so should this process.
     let stopping = tokio::task::spawn_blocking(move || replica.wait_until_stopped());
     tokio::select! {
-        served = serving => served.map_err(|error| format!("cannot serve at {own}: {error:?}"))?,
+        served = serving => served.map_err(cannot_serve)?,
         stopped = stopping => stopped??,
     }
     Ok(())
@@ -113,7 +116,8 @@ async fn serve(dir: PathBuf, addresses: BTreeMap<ReplicaID, String>) -> Result<(
 
 async fn ask(address: &str, request: Request) -> Result<(), Box<dyn Error>> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    let mut store = StoreClient::new(endpoint.connect_lazy());
+    let unreachable = |error| format!("cannot reach {address}: {}", root_cause(&error));
+    let mut store = StoreClient::new(endpoint.connect().await.map_err(unreachable)?);
     match request {
         Request::Get { key } => print(store.get(Key { key }).await?),
         Request::Put { key, value } => print(store.put(Entry { key, value }).await?),

@@ -33,7 +33,8 @@ impl State for Map {
     }
 }
 
-/// Passes each request to the replica in this process, which forwards it to the leader if necessary.
+/// Passes each request to the replica in this process, which forwards it to the leader if
+/// necessary.
 pub(crate) struct StoreService {
     pub(crate) replica: Arc<Handle<Map>>,
 }

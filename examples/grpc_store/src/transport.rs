@@ -46,7 +46,7 @@ async fn dial(address: &str) -> io::Result<GrpcStream> {
 
 /// Digs out the I/O error beneath tonic's. The library needs its kind: if a connection is refused,
 /// it knows that the leader is down, and need not wait for an election timeout.
-fn root_cause(error: &(dyn Error + 'static)) -> io::Error {
+pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> io::Error {
     if let Some(source) = error.source() {
         return root_cause(source);
     }

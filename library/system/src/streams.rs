@@ -29,8 +29,8 @@ pub trait Port: Send {
 /// One end of a connection, which delivers bytes in order and without gaps. `TcpStream` is one.
 ///
 /// Each stream gets a thread of its own, so its methods may block. Only
-/// [`shut_down`](Self::shut_down) is ever called from other threads. When a stream is dropped, it
-/// should send what it has taken, and then close the connection.
+/// [`shut_down`](Self::shut_down) is ever called from other threads. Dropping a stream must not
+/// block. It should close the connection once it has sent what it has taken.
 pub trait Stream: Send + Sync {
     /// Waits for some bytes, and returns how many it has read. 0 means that the peer has closed the
     /// connection.

@@ -82,6 +82,20 @@ impl Authority {
     }
 }
 
+/// For a client of our own, with the certificate that was signed last.
+fn client_config(authority: &Authority) -> Arc<rustls::ClientConfig> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(authority.issuer.der().clone()).unwrap();
+    let chain = vec![CertificateDer::from_pem_file(authority.path("cert")).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(authority.path("key")).unwrap();
+    let config = rustls::ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::aws_lc_rs::default_provider(),
+    ));
+    let config =
+        config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    Arc::new(config.with_client_auth_cert(chain, key).unwrap())
+}
+
 fn days(past: u32, left: u32) -> Range<SystemTime> {
     SystemTime::now() - past * DAY..SystemTime::now() + left * DAY
 }
@@ -137,16 +151,7 @@ fn a_certificate_that_our_ca_has_signed_for_another_name_is_refused() {
         io::ErrorKind::InvalidInput
     );
 
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(authority.issuer.der().clone()).unwrap();
-    let chain = vec![CertificateDer::from_pem_file(authority.path("cert")).unwrap()];
-    let key = PrivateKeyDer::from_pem_file(authority.path("key")).unwrap();
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(
-        rustls::crypto::aws_lc_rs::default_provider(),
-    ));
-    let config =
-        config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-    let config = Arc::new(config.with_client_auth_cert(chain, key).unwrap());
+    let config = client_config(&authority);
     let client = rustls::ClientConnection::new(config, NAME.try_into().unwrap());
     let mut stream =
         rustls::StreamOwned::new(client.unwrap(), TcpStream::connect(ours.address()).unwrap());
@@ -185,8 +190,7 @@ fn certificates_are_renewed_without_a_restart_once_their_files_fit_together() {
     }
     let new = Authority::new();
     let mut renewed = new.peer(172, &new);
-    for (id, file, reason) in [(173, "ca", "the certificate was signed"), (174, "cert", "the key")]
-    {
+    for (id, file, reason) in [(173, "ca", "it was signed"), (174, "cert", "the key")] {
         replace(&new, &old, file);
         wait_for_warning(&format!("{}: {reason}", old.path("cert").display()));
         let mut friend = peer_with(id, friend.open().unwrap());
@@ -247,4 +251,19 @@ fn a_certificate_file_that_hangs_holds_up_no_connection() {
     let [mut one, mut two] = [177, 178].map(|id| peer_with(id, tls.clone()));
     one.network.set_peer(178, two.address());
     one.reach(&mut two);
+}
+
+#[test]
+fn every_connection_gets_a_full_handshake() {
+    let authority = Authority::new();
+    let ours = authority.peer(179, &authority);
+    let config = client_config(&authority);
+    for _ in 0..2 {
+        let client = rustls::ClientConnection::new(config.clone(), NAME.try_into().unwrap());
+        let mut stream =
+            rustls::StreamOwned::new(client.unwrap(), TcpStream::connect(ours.address()).unwrap());
+        stream.write_all(b"hello!").unwrap();
+        let _ = stream.read_to_end(&mut Vec::new());
+        assert_eq!(stream.conn.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    }
 }

@@ -2,11 +2,11 @@
 
 use super::frame::invalid;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::aws_lc_rs::default_provider;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use std::error::Error;
 use std::fmt::Display;
@@ -29,7 +29,7 @@ pub(super) struct Paths {
 /// What the three files hold. Neither list is empty.
 #[derive(PartialEq, Eq)]
 pub(super) struct Content {
-    authorities: Vec<CertificateDer<'static>>,
+    pub(super) authorities: Vec<CertificateDer<'static>>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 }
@@ -55,19 +55,20 @@ impl Paths {
     /// Fails unless a peer with the same CA would accept us. The files are replaced one after the
     /// other, so they may not belong together at the moment.
     pub(super) fn verify(&self, content: &Content) -> io::Result<Credentials> {
-        credentials(content).map_err(|error| unusable(&self.certificate, error))
+        let mut roots = RootCertStore::empty();
+        for authority in &content.authorities {
+            roots
+                .add(authority.clone())
+                .map_err(|_| unusable(&self.ca, "it has a damaged certificate"))?;
+        }
+        credentials(content, Arc::new(roots)).map_err(|error| unusable(&self.certificate, error))
     }
 }
 
 fn credentials(
-    Content { authorities, chain, key }: &Content,
+    Content { authorities, chain, key }: &Content, roots: Arc<RootCertStore>,
 ) -> Result<Credentials, Box<dyn Error>> {
     check_name(chain)?;
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority.clone())?;
-    }
-    let roots = Arc::new(roots);
     let provider = Arc::new(default_provider());
     let of_clients =
         WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
@@ -77,17 +78,26 @@ fn credentials(
     of_clients.verify_client_cert(&chain[0], &chain[1..], now).map_err(explain)?;
     of_servers.verify_server_cert(&chain[0], &chain[1..], &name(), &[], now).map_err(explain)?;
 
-    let server = ServerConfig::builder_with_provider(provider.clone())
+    let mut server = ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(of_clients)
         .with_single_cert(chain.clone(), key.clone_key())
         .map_err(explain)?;
-    let client = ClientConfig::builder_with_provider(provider)
+    let mut client = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_webpki_verifier(of_servers)
         .with_client_auth_cert(chain.clone(), key.clone_key())?;
-    // The chain has just passed, so it does not depend on any certificate that has expired.
-    let lifetimes = chain.iter().filter_map(lifetime_of).filter(|it| it.end >= SystemTime::now());
+    // Our connections are few and last long, so each can afford to check the certificates in full.
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    client.resumption = Resumption::disabled();
+
+    // The dates of a CA are never checked. And the chain has just passed, so it does not depend on
+    // any certificate that has expired.
+    let intermediates = chain[1..].iter().filter(|it| !authorities.contains(it));
+    let lifetimes = intermediates
+        .chain(&chain[..1])
+        .filter_map(lifetime_of)
+        .filter(|it| it.end >= SystemTime::now());
     let lifetime = lifetimes.min_by_key(|lifetime| lifetime.end);
     Ok(Credentials { client: Arc::new(client), server: Arc::new(server), lifetime })
 }
@@ -114,19 +124,17 @@ fn lifetime_of(certificate: &CertificateDer<'_>) -> Option<Range<SystemTime>> {
     Some(start..end)
 }
 
-/// Puts the usual mistakes into plain words. Those of rustls also contain the current time, so the
-/// logger would not recognize that they repeat.
+/// Says in plain words what is wrong with a certificate. Those of rustls also contain the current
+/// time, so the logger would not recognize that they repeat.
 pub(super) fn explain(error: rustls::Error) -> String {
     use CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
     use rustls::Error::{InconsistentKeys, InvalidCertificate};
     let text = match error {
-        InvalidCertificate(ExpiredContext { .. }) => "the certificate has expired: renew it",
-        InvalidCertificate(NotValidYetContext { .. }) => {
-            "the certificate is not valid yet: check the clocks"
-        }
+        InvalidCertificate(ExpiredContext { .. }) => "it has expired: renew it",
+        InvalidCertificate(NotValidYetContext { .. }) => "it is not valid yet: check the clocks",
         // We get `BadSignature` if the other CA happens to have the same name.
         InvalidCertificate(UnknownIssuer | BadSignature) => {
-            "the certificate was signed by another CA: check the CA's file"
+            "it was signed by another CA, or comes without its intermediate certificates"
         }
         InconsistentKeys(_) => "the key belongs to another certificate",
         other => return other.to_string(),
@@ -138,8 +146,10 @@ pub(super) fn explain(error: rustls::Error) -> String {
 fn read_all<T: PemObject>(path: &Path) -> io::Result<Vec<T>> {
     match T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<T>, _>>) {
         Ok(items) if !items.is_empty() => Ok(items),
-        Ok(_) => Err(unusable(path, "it does not contain what is expected there, in PEM format")),
-        Err(error) => Err(unusable(path, error)),
+        Err(pem::Error::Io(error)) => Err(unusable(path, error)),
+        _ => {
+            Err(unusable(path, "it is incomplete, or not the kind of PEM file that belongs there"))
+        }
     }
 }
 

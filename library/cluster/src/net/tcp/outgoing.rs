@@ -171,8 +171,8 @@ impl Dialer {
             Ok(Frame::Refusal { reason }) => format!("it refuses the connection: {reason}"),
             Ok(_) => "it does not speak our protocol".to_string(),
             Err(error) => format!(
-                "it does not answer the handshake ({error}): check that it is a replica, and that \
-                 either both sides use TLS or neither"
+                "it does not answer the handshake ({error}): check that it is a replica, that \
+                 either both sides use TLS or neither, and what its own log says"
             ),
         };
         Err(io::Error::other(reason))

@@ -1,8 +1,9 @@
 //! Mutual TLS: connections are encrypted, and both sides present a certificate.
 //!
 //! An open connection outlives its certificates. If we read them only once, all would look well
-//! until some replica restarts months later, and finds that nobody can reach it. So a thread watches
-//! the files. They may be on a mount that hangs, which is why no connection ever touches them.
+//! until some replica restarts months later, and finds that nobody can reach it. So a thread
+//! watches the files. They may be on a mount that hangs, which is why no connection ever touches
+//! them.
 
 use super::certificates::{Content, Credentials, Paths, check_name, explain, name};
 use super::frame::invalid;
@@ -25,8 +26,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// belongs to the cluster. This needs the feature `tls`.
 ///
 /// We don't check host names, because replicas move. Instead, a peer is accepted if the CA has
-/// signed its certificate for the DNS name `little-raft-node`, and for both server and client
-/// authentication. Any such peer can claim any replica ID.
+/// signed its certificate with the subject alternative name `DNS:little-raft-node`, and has not
+/// limited it to only servers or only clients. Any such peer can claim any replica ID.
 ///
 /// ```no_run
 /// use little_raft_cluster::{Host, Tls, Transport};
@@ -42,6 +43,9 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Just replace the files. We read them once a second, and new connections use them as soon as all
 /// three fit together. Until then, we keep the previous ones and warn. We also warn during the last
 /// quarter of a certificate's life, beginning at most 30 days before its end.
+///
+/// We neither check nor warn of the CA's own expiry. Replace its file with a rename, because half a
+/// list of CAs looks like a shorter list.
 ///
 /// To replace the CA, first put both CAs into that file on every machine, then replace the
 /// certificates, and finally remove the old CA. Connections that are open stay open, so if a key
@@ -101,7 +105,16 @@ impl Tls {
 }
 
 fn explain_handshake(error: io::Error) -> io::Error {
-    error.downcast().map_or_else(|other| other, |tls| invalid(explain(tls)))
+    match error.downcast() {
+        Ok(error @ rustls::Error::InvalidCertificate(_)) => {
+            invalid(format!("we refuse the peer's certificate, because {}", explain(error)))
+        }
+        Ok(rustls::Error::InvalidMessage(_)) => invalid("the peer does not use TLS"),
+        Ok(error) => invalid(format!("the TLS handshake has failed: {error}")),
+        Err(error) => {
+            io::Error::new(error.kind(), format!("the TLS handshake has broken off: {error}"))
+        }
+    }
 }
 
 struct Watcher {
@@ -136,7 +149,8 @@ impl Watcher {
             *current.lock() = self.paths.verify(&content)?;
             self.content = content;
             self.days_left = None;
-            log::info!("{} was loaded again", self.logger.name());
+            let trusted = self.content.authorities.len();
+            log::info!("{} was loaded again (trusted CAs: {trusted})", self.logger.name());
         }
         Ok(())
     }

@@ -32,12 +32,12 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 /// ```no_run
 /// use little_raft_cluster::{Host, Transport};
 /// use std::io::{self, Read, Write};
-/// use std::net::{TcpListener, TcpStream};
+/// use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 /// use std::{thread, time::Duration};
 /// # fn serve_client(_: TcpStream) -> io::Result<()> { Ok(()) }
 ///
 /// let transport = Transport::custom(|address| {
-///     let address = address.parse().map_err(io::Error::other)?;
+///     let address = address.to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound)?;
 ///     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(2))?;
 ///     stream.write_all(&[0])?;
 ///     Ok(stream)
@@ -45,17 +45,17 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 /// let host = Host::open_with("data", [(1, "10.0.0.1:80"), (2, "10.0.0.2:80")], transport)?;
 ///
 /// // Start your groups, and then:
-/// let port = TcpListener::bind("10.0.0.1:80")?;
-/// loop {
-///     let (mut stream, sender) = port.accept()?;
+/// for mut stream in TcpListener::bind("10.0.0.1:80")?.incoming().flatten() {
 ///     let network = host.network().clone();
 ///     thread::spawn(move || {
 ///         let mut first = [1];
+///         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
 ///         stream.peek(&mut first)?;
 ///         if first != [0] {
 ///             return serve_client(stream);
 ///         }
 ///         stream.read_exact(&mut first)?;
+///         let sender = stream.peer_addr()?;
 ///         network.accept(stream, Some(sender.ip()))
 ///     });
 /// }
