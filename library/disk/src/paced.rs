@@ -7,7 +7,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 /// a tenth of a second. If we synced the whole file at once, the log's fsyncs would be stuck behind
 /// it.
 pub const STEP: u64 = 8 << 20;
-const STEP_BYTES: Limit = Limit::new("bytes between fsyncs", STEP as usize, 4096);
+const STEP_BYTES: Limit = Limit::new("bytes between fsyncs", STEP as usize, 512);
 
 /// Called before each [`STEP`] of a file is written. If it fails, so does the write.
 pub type BeforeStep<'a> = &'a dyn Fn() -> io::Result<()>;

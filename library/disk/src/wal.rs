@@ -108,7 +108,8 @@ impl<T, D> Wal<T, D> {
     /// Cleans up whatever a crash left behind, so that we can append the next record.
     fn resume(&mut self) -> io::Result<()> {
         // The previous process may have renamed an old segment just before it was killed. If we
-        // emptied that file first, a power cut could give it its old name back, without its records.
+        // emptied that file first, a power cut could give it its old name back, without its
+        // records.
         sync_dir(&self.dir)?;
         if let Some(segment) = self.segments.back_mut() {
             segment.resume().map_err(|error| explain(error, "write", &segment.path))?;

@@ -5,8 +5,8 @@
 //!
 //! The simulator runs the code that you use, not a model of it: either the
 //! [`Protocol`](little_raft_sans_io::Protocol), or with [`Simulation::of_replicas`] the whole
-//! [`Replica`](little_raft::Replica). After each event it checks the [`invariants`] of Raft. It also
-//! checks these properties:
+//! [`Replica`](little_raft::Replica). After each event it checks the [`invariants`] of Raft. It
+//! also checks these properties:
 //!
 //! | property | |
 //! | --- | --- |

@@ -1,14 +1,14 @@
 //! What if the power were cut right now?
 //!
-//! A real power cut costs a cluster seconds, so a run can only have a few. An *audit* instead copies
-//! what one would leave of a disk to a spare machine. There, the library has to start, recover and
-//! read its backups with all that the original had promised by then.
+//! A real power cut costs a cluster seconds, so a run can only have a few. An *audit* instead
+//! copies what one would leave of a disk to a spare machine. There, the library has to start,
+//! recover and read its backups with all that the original had promised by then.
 //!
 //! Some audits also damage the copy. Then the library may refuse it, but must not take it for less.
 
 use super::clients::{Client, backup_path};
 use super::history::{self, DONE, DURABLE, FOLLOWS_LOG, Floors, MISTAKES};
-use super::ledger::{Ledger, New, Release};
+use super::ledger::{Ledger, New, Old, Release};
 use super::logs::{self, Persisted};
 use super::os::dice::{self, chance};
 use super::os::scheduler::{self, MachineID, NEVER, check, count, machine, trace};
@@ -74,26 +74,35 @@ impl Audit {
         disk::with(machine(), |disk| disk.volume = std::mem::take(&mut self.volume));
         logs::with(self.group, |logs| logs.persisted.insert(machine(), self.persisted));
         history::with(self.group, |history| *history.own_floors() = self.floors);
-        for result in [self.read_backup(), self.recover(), self.start()] {
+        // The old release may refuse what only the new one can read, but must not guess.
+        if chance(0.25) {
+            self.check::<Old>(is_damaged || history::with(self.group, |it| it.has_bonuses()));
+        } else {
+            self.check::<New>(is_damaged);
+        }
+    }
+
+    fn check<S: Release>(&self, may_refuse: bool) {
+        for result in [self.read_backup::<S>(), self.recover::<S>(), self.start::<S>()] {
             if let Err(error) = result {
                 trace!("refuses: {error}");
                 program::check_no_panic(&error);
-                check!(is_damaged, DURABLE, "{error}");
+                check!(may_refuse, DURABLE, "{error}");
             }
         }
     }
 
-    fn read_backup(&self) -> io::Result<()> {
+    fn read_backup<S: Release>(&self) -> io::Result<()> {
         let Some(floor) = self.floors.in_backup else { return Ok(()) };
-        let state = read_backup::<New>(backup_path(self.group))?.summary();
+        let state = read_backup::<S>(backup_path(self.group))?.summary();
         history::with(self.group, |history| history.check_state(state));
         let is_recent = state.count >= floor;
         check!(is_recent, DONE, "{floor} were backed up, but we read {state:?}");
         Ok(())
     }
 
-    fn recover(&self) -> io::Result<()> {
-        let recovered = match recover::<New>(DATA, &group_name(self.group)) {
+    fn recover<S: Release>(&self) -> io::Result<()> {
+        let recovered = match recover::<S>(DATA, &group_name(self.group)) {
             Err(it) if it.kind() == ErrorKind::NotFound && self.floors.shown == 0 => return Ok(()),
             result => result?,
         };
@@ -107,10 +116,14 @@ impl Audit {
         Ok(())
     }
 
-    fn start(&self) -> io::Result<()> {
+    fn start<S: Release>(&self) -> io::Result<()> {
         let host = Host::open(DATA, [(self.original, network::name_of(machine()))])?;
+        let typo = dice::one_of(["", ".", "..", "../g0", "g0/", "g 0", "g0\n", "G0"]);
+        let result = host.start(typo, scenario().config.clone(), S::new(Ledger::wrong(0)));
+        let is_refused = result.is_err_and(|error| error.kind() == ErrorKind::InvalidInput);
+        check!(is_refused, MISTAKES, "{typo:?} was taken for the name of a group");
         let name = group_name(self.group);
-        let start = |config| host.start(&name, config, New::new(Ledger::wrong(self.group)));
+        let start = |config| host.start(&name, config, S::new(Ledger::wrong(self.group)));
         if self.has_group && chance(0.2) {
             let mut config = scenario().config.clone();
             let id = dice::within(1..=config.founders.len() + 1);

@@ -1,7 +1,7 @@
 //! The one true order of each group's commands, and what callers have been told about it.
 //!
-//! Our state counts its commands and hashes them in order. So any outcome or read says exactly where
-//! in that order it took effect, and we need no search to check linearizability.
+//! Our state counts its commands and hashes them in order. So any outcome or read says exactly
+//! where in that order it took effect, and we need no search to check linearizability.
 
 use super::os::scheduler::{MachineID, check, machine};
 use super::scenario::GroupID;

@@ -22,7 +22,7 @@
 //! | the status is true | neither it nor a subscription is ahead of the state |
 //! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
 //! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
-//! | mistakes are noticed | other founders, another cluster and a second process get nowhere |
+//! | mistakes are noticed | a bad name, other founders, another cluster and a second process get nowhere |
 //! | healthy replicas run | a replica only stops, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
 //! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |

@@ -33,9 +33,7 @@ pub(super) fn run() {
         }
         let length = scenario.election_timeout() * one_of([8, 8, 64]);
         let until = scenario.faults_end.min(now() + dice::up_to(length));
-        if fault == Fault::DiskError && chance(0.5) {
-            fail_an_fsync(victim);
-        } else if matches!(fault, Fault::Kill | Fault::PowerCut | Fault::DiskError) && chance(0.7) {
+        if matches!(fault, Fault::Kill | Fault::PowerCut | Fault::DiskError) && chance(0.7) {
             trap_anywhere(victim, move || inject(fault, victim, until));
         } else {
             inject(fault, victim, until);
@@ -66,102 +64,17 @@ fn await_victim() -> MachineID {
     favourite.filter(|_| chance(0.5)).unwrap_or_else(|| dice::within(scenario().machines()))
 }
 
-/// Keeps new callers coming. The usual clients soon all wait for a replica that is in trouble.
-fn surge(machine: MachineID, group: GroupID, until: Time) {
-    let calls = dice::within(1..60);
-    let interval = until.saturating_sub(now()) / calls;
-    scheduler::spawn("surge", move || {
-        for _ in (0..calls).take_while(|_| is_stormy()) {
-            if scenario().operators > 0 && chance(0.1) {
-                operator::ask(machine, group);
-            } else {
-                program::call(machine, group, "client", |client| client.write_or_read());
-            }
-            scheduler::sleep(interval);
-        }
-    });
-}
-
-/// Cuts a busy leader off until it has been replaced. It returns with many entries that have to go.
-fn strand_leader(group: GroupID) {
-    let Some(leader) = logs::with(group, |logs| logs.latest_leader()) else { return };
-    let until = scenario().faults_end.min(now() + dice::around(5 * scenario().election_timeout()));
-    inject(Fault::Isolation, leader, until);
-    surge(leader, group, until);
-    scheduler::spawn("nemesis", move || {
-        scheduler::sleep_until(until);
-        disk::with(leader, |disk| disk.renames.clear());
-        for skip in 1..4 {
-            trap(leader, Some(Call::RareRename), skip, move || audit::begin(leader));
-        }
-    });
-}
-
-/// Restarts a busy replica while nothing reaches its machine, so that its successor gets its mail.
-fn restart_in_the_dark(machine: MachineID, group: GroupID) {
-    let timeout = scenario().election_timeout();
-    let until = scenario().faults_end.min(now() + dice::around(2 * timeout));
-    inject(Fault::Deaf, machine, until);
-    surge(machine, group, until);
-    scheduler::spawn("nemesis", move || {
-        scheduler::sleep(dice::around(timeout / 2));
-        program::call(machine, group, "nemesis", |client| client.stop());
-    });
-}
-
-/// A rename is how the library commits to a new file, so the moments after one deserve more audits.
-fn audit_rare_renames(machine: MachineID) {
-    trap(machine, Some(Call::RareRename), dice::within(1..6), move || {
-        if chance(0.3) {
-            audit::begin(machine);
-        }
-        audit_rare_renames(machine);
-    });
-}
-
-/// Starts an audit every so often.
-pub(super) fn run_audits() {
-    scenario().machines().for_each(audit_rare_renames);
-    while is_stormy() {
-        let machine = dice::within(scenario().machines());
-        trap_anywhere(machine, move || audit::begin(machine));
-        // The first moments, in which the directories are created, get more than their share.
-        scheduler::sleep(dice::up_to(scenario().faults_end / 3).min(now()));
-    }
-}
-
-/// Fails the first fsync after a file is created, which is often that file's own.
-fn fail_an_fsync(machine: MachineID) {
-    let fail = move || inject(Fault::DiskError, machine, now());
-    trap(machine, Some(Call::Create), 0, move || trap(machine, Some(Call::Sync), 0, fail));
-}
-
-/// Kills a process between a rename and its fsync, after `skip` other renames.
-fn kill_after_rename(machine: MachineID, skip: usize) {
-    trap(machine, Some(Call::RareRename), 1, move || match skip {
-        0 => inject(Fault::Kill, machine, now()),
-        _ => kill_after_rename(machine, skip - 1),
-    });
-}
-
-fn trap(machine: MachineID, after: Option<Call>, skip: usize, action: impl FnOnce() + 'static) {
-    disk::with(machine, |disk| disk.traps.push(Trap { after, skip, action: Box::new(action) }));
-}
-
-/// Runs `action` in the middle of a machine's work on its files.
-fn trap_anywhere(machine: MachineID, action: impl FnOnce() + 'static) {
-    use Call::*;
-    let after = one_of([Write, Sync, Create, Rename, RareRename, Remove]);
-    let skip = dice::within(0..one_of([1, 4, 16]));
-    trap(machine, Some(after), skip, action);
-}
-
+/// Begins a fault. Those that take any time end at `until`.
 pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
     trace!("FAULT: {fault:?} at m{victim} until {until:.3?}");
     let scenario = scenario();
     let processes = scheduler::processes_on(victim).into_iter();
     let group = dice::within(0..scenario.groups);
-    let cut = |link: &mut Link| extend(&mut link.cut_until, until);
+    let is_lossy = chance(0.5);
+    let cut = |link: &mut Link| {
+        extend(&mut link.cut_until, until);
+        link.is_lossy = is_lossy;
+    };
     let keep_off = || program::with(victim, |machine| extend(&mut machine.off_until, until));
     match fault {
         Fault::Kill => {
@@ -203,6 +116,7 @@ pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
         Fault::HungDisk => disk::with(victim, |disk| extend(&mut disk.hung_until, until)),
         Fault::FullDisk => disk::with(victim, |disk| extend(&mut disk.full_until, until)),
         Fault::DiskError => disk::with(victim, |disk| disk.fails_next = true),
+        Fault::FlakyFsyncs => fail_fsyncs(victim, until),
         Fault::MountOver => mount_over(victim),
         Fault::Isolation => each_link(|from, to| from == victim || to == victim, cut),
         Fault::Partition => {
@@ -217,6 +131,13 @@ pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
             |link| {
                 link.time_per_byte = dice::up_to(Duration::from_millis(1));
                 extend(&mut link.slow_until, until);
+            },
+        ),
+        Fault::Lag => each_link(
+            |from, to| from == victim || to == victim,
+            |link| {
+                link.lag = dice::up_to(4 * scenario.election_timeout());
+                extend(&mut link.lags_until, until);
             },
         ),
         Fault::Corruption => {
@@ -254,6 +175,105 @@ fn each_link(is_hit: impl Fn(MachineID, MachineID) -> bool, harm: impl Fn(&mut L
     }
 }
 
+/// Keeps new callers coming. The usual clients soon all wait for a replica that is in trouble.
+fn surge(machine: MachineID, group: GroupID, until: Time) {
+    let calls = dice::within(1..60);
+    let interval = until.saturating_sub(now()) / calls;
+    scheduler::spawn("surge", move || {
+        for _ in (0..calls).take_while(|_| is_stormy()) {
+            if scenario().operators > 0 && chance(0.1) {
+                operator::ask(machine, group);
+            } else {
+                program::call(machine, group, "client", |client| client.write_or_read());
+            }
+            scheduler::sleep(interval);
+        }
+    });
+}
+
+/// Cuts a busy leader off until it has been replaced. It returns with many entries that have to go.
+fn strand_leader(group: GroupID) {
+    let Some(leader) = logs::with(group, |logs| logs.latest_leader()) else { return };
+    let until = scenario().faults_end.min(now() + dice::around(5 * scenario().election_timeout()));
+    inject(Fault::Isolation, leader, until);
+    surge(leader, group, until);
+    scheduler::spawn("nemesis", move || {
+        scheduler::sleep_until(until);
+        disk::with(leader, |disk| disk.renames.clear());
+        for skip in 1..4 {
+            trap(leader, Some(Call::RareRename), skip, move || audit::begin(leader));
+        }
+    });
+}
+
+/// While nothing reaches a busy replica, restarts either it or its leader. So its successor gets
+/// the answers to its calls, or it has to find out in a later term what has become of them.
+fn restart_in_the_dark(machine: MachineID, group: GroupID) {
+    let timeout = scenario().election_timeout();
+    let until = scenario().faults_end.min(now() + dice::around(3 * timeout));
+    inject(Fault::Deaf, machine, until);
+    surge(machine, group, until);
+    scheduler::spawn("nemesis", move || {
+        scheduler::sleep(dice::around(timeout / 2));
+        let leader = logs::with(group, |logs| logs.latest_leader()).filter(|_| chance(0.5));
+        program::call(leader.unwrap_or(machine), group, "nemesis", |client| client.stop());
+    });
+}
+
+/// A rename is how the library commits to a new file, so the moments after one deserve more audits.
+fn audit_rare_renames(machine: MachineID) {
+    trap(machine, Some(Call::RareRename), dice::within(1..6), move || {
+        if chance(0.3) {
+            audit::begin(machine);
+        }
+        audit_rare_renames(machine);
+    });
+}
+
+/// Starts an audit every so often.
+pub(super) fn run_audits() {
+    scenario().machines().for_each(audit_rare_renames);
+    while is_stormy() {
+        let machine = dice::within(scenario().machines());
+        trap_anywhere(machine, move || audit::begin(machine));
+        // The first moments, in which the directories are created, get more than their share.
+        scheduler::sleep(dice::up_to(scenario().faults_end / 3).min(now()));
+    }
+}
+
+/// Makes one kind of fsync unreliable. Only a power cut shows what an ignored error has cost.
+fn fail_fsyncs(machine: MachineID, until: Time) {
+    disk::with(machine, |disk| {
+        // Most fsyncs are those of the log, so we also aim at new files and at a directory.
+        disk.flaky_suffix = one_of(["", ".new", ".new", "g0"]);
+        extend(&mut disk.flaky_until, until);
+    });
+    scheduler::spawn("auditor", move || {
+        scheduler::sleep_until(until);
+        audit::begin(machine);
+    });
+}
+
+/// Kills a process between a rename and its fsync, after `skip` other renames.
+fn kill_after_rename(machine: MachineID, skip: usize) {
+    trap(machine, Some(Call::RareRename), 1, move || match skip {
+        0 => inject(Fault::Kill, machine, now()),
+        _ => kill_after_rename(machine, skip - 1),
+    });
+}
+
+fn trap(machine: MachineID, after: Option<Call>, skip: usize, action: impl FnOnce() + 'static) {
+    disk::with(machine, |disk| disk.traps.push(Trap { after, skip, action: Box::new(action) }));
+}
+
+/// Runs `action` in the middle of a machine's work on its files.
+fn trap_anywhere(machine: MachineID, action: impl FnOnce() + 'static) {
+    use Call::*;
+    let after = one_of([Write, Sync, Create, Rename, RareRename, Remove]);
+    let skip = dice::within(0..one_of([1, 4, 16]));
+    trap(machine, Some(after), skip, action);
+}
+
 /// Crashes a machine now, and probably again while it recovers.
 fn crash_repeatedly(machine: MachineID) {
     inject(
@@ -265,12 +285,14 @@ fn crash_repeatedly(machine: MachineID) {
         count("faults during recovery");
         if chance(0.6) { crash_repeatedly(machine) } else { audit::begin(machine) }
     };
-    // A replica begins its repairs by cutting its log to size, so that is a good moment to wait for.
+    // A replica begins its repairs by cutting its log to size, so that is a good moment to wait
+    // for.
     let after = one_of([None, Some(Call::Resize)]);
     trap(machine, after, dice::within(0..20), again);
 }
 
-/// Moves a running machine to a copy of its disk. Whatever it still writes to its open files is lost.
+/// Moves a running machine to a copy of its disk. Whatever it still writes to its open files is
+/// lost.
 fn mount_over(machine: MachineID) {
     // A copy that is taken in the middle of a write is an old copy, which is a known fault.
     if disk::with(machine, |disk| disk.waiting == 0) {

@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long a cluster may take to serve. A dead connection is noticed after 5 s, and a lost snapshot
-/// is sent again after up to 10 s.
+/// How long a cluster may take to serve. A dead connection is noticed after 5 s, and a lost
+/// snapshot is sent again after up to 10 s.
 const PATIENCE: Duration = Duration::from_secs(45);
 /// Longer than any timeout of a connection or an election.
 const LASTING: Duration = Duration::from_secs(7);

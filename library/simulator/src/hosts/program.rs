@@ -106,7 +106,8 @@ fn open() -> io::Result<Host> {
             Err(error) => return Err(error),
         }
     }
-    Host::open(DATA, addresses(id))
+    let typo = (id == 1 && scenario().has_typo).then(|| (50, "m50 :7000".into()));
+    Host::open(DATA, addresses(id).chain(typo))
 }
 
 /// A machine is only told about those that were there before it, and has to learn about the rest.

@@ -1,4 +1,5 @@
-//! The loop of `Replica::run` in virtual time: it sleeps, begins a time slice, and runs an iteration.
+//! The loop of `Replica::run` in virtual time: it sleeps, begins a time slice, and runs an
+//! iteration.
 
 use super::history::MISTAKES;
 use super::ledger::{DOOMED, PlannedPanic};

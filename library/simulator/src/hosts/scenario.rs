@@ -51,6 +51,7 @@ pub(super) enum Fault {
     HungDisk,
     FullDisk,
     DiskError,
+    FlakyFsyncs,
     MountOver,
     Isolation,
     Partition,
@@ -63,11 +64,12 @@ pub(super) enum Fault {
     StaleName,
     StrandedLeader,
     RestartInTheDark,
+    Lag,
     Wipe,
     RollBack,
 }
 
-const USUAL_FAULTS: [Fault; 27] = {
+const USUAL_FAULTS: [Fault; 29] = {
     use Fault::*;
     [
         Kill,
@@ -85,6 +87,7 @@ const USUAL_FAULTS: [Fault; 27] = {
         HungDisk,
         FullDisk,
         DiskError,
+        FlakyFsyncs,
         MountOver,
         Isolation,
         Partition,
@@ -97,6 +100,7 @@ const USUAL_FAULTS: [Fault; 27] = {
         StaleName,
         StrandedLeader,
         RestartInTheDark,
+        Lag,
     ]
 };
 
@@ -108,6 +112,8 @@ pub(super) struct Scenario {
     /// How many machines wait to be added. A replica's ID is the number of its machine.
     pub(super) spares: usize,
     pub(super) has_stranger: bool,
+    /// Whether machine 1 is given a mistyped address for a replica that does not exist.
+    pub(super) has_typo: bool,
     /// A founder that is given another initial state than the rest.
     pub(super) odd_founder: Option<MachineID>,
     pub(super) state_bytes: usize,
@@ -181,6 +187,7 @@ impl Scenario {
             groups,
             spares: if operators > 0 { within(0..=2) } else { 0 },
             has_stranger: chance(0.1),
+            has_typo: chance(0.05),
             odd_founder: (founders >= 3 && chance(0.3)).then(|| within(1..=founders)),
             state_bytes: one_of([0, 0, 700, 5000, 20_000]),
             command_bytes: one_of([0, 0, 300, 2000]),

@@ -86,7 +86,7 @@ impl Simulator for System {
             if !dice::chance(scenario().small_limits) {
                 return usual;
             }
-            let value = dice::within(smallest..=smallest << dice::within(0..5)).min(usual);
+            let value = dice::within(smallest..=smallest << dice::within(0..6)).min(usual);
             trace!("the limit for {name} is {value}");
             value
         };

@@ -30,6 +30,9 @@ pub(crate) struct Disk {
     pub(crate) full_until: Time,
     /// Makes the next call fail. A trap can set this for the call that has sprung it.
     pub(crate) fails_next: bool,
+    /// Until then, the fsyncs of paths that end like this fail now and then.
+    pub(crate) flaky_until: Time,
+    pub(crate) flaky_suffix: &'static str,
     pub(crate) traps: Vec<Trap>,
     /// How many threads are blocked in a call.
     pub(crate) waiting: usize,
@@ -112,7 +115,11 @@ fn perform<R>(call: Call, effect: impl FnOnce(&mut Disk) -> io::Result<R>) -> io
 fn sync(inode: Inode, path: &Path) -> io::Result<()> {
     let last = with_own(|disk| Ok(disk.volume.begin_sync(inode)))?;
     wait_until(with_own(|disk| Ok(disk.queue_fsync()))?);
-    let result = perform(Call::Sync, |_| Ok(()));
+    let result = perform(Call::Sync, |disk| {
+        let is_flaky =
+            now() < disk.flaky_until && path.to_string_lossy().ends_with(disk.flaky_suffix);
+        if is_flaky && dice::chance(0.3) { Err(injected(ErrorKind::Other)) } else { Ok(()) }
+    });
     with_own(|disk| {
         if result.is_ok() {
             trace!("fsynced {}", path.display());

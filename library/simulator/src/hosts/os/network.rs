@@ -40,6 +40,11 @@ pub(crate) struct Wires {
 #[derive(Default)]
 pub(crate) struct Link {
     pub(crate) cut_until: Time,
+    /// Whether the connections that are used during that cut are reset at its end.
+    pub(crate) is_lossy: bool,
+    /// Until `lags_until`, everything takes this much longer to arrive.
+    pub(crate) lag: Duration,
+    pub(crate) lags_until: Time,
     /// Until `slow_until`, each byte takes this long to send.
     pub(crate) time_per_byte: Duration,
     pub(crate) slow_until: Time,
@@ -121,7 +126,8 @@ impl Wires {
         }
     }
 
-    /// Lets one of a machine's connections swallow everything, like a firewall that has forgotten it.
+    /// Lets one of a machine's connections swallow everything, like a firewall that has forgotten
+    /// it.
     pub(crate) fn swallow_one(&mut self, machine: MachineID) {
         if let Some(end) = dice::any(self.open_ends(|end| end.machine == machine)) {
             self.ends[end].is_muted = true;
@@ -157,9 +163,9 @@ impl Wires {
 
     /// When a small packet would arrive that is sent at `start`.
     fn arrival(&mut self, from: MachineID, to: MachineID, start: Time) -> Time {
-        let cut_until = self.link(from, to).cut_until;
+        let Link { cut_until, lag, lags_until, .. } = *self.link(from, to);
         let start = if start < cut_until { cut_until + dice::up_to(RETRANSMISSION) } else { start };
-        start + dice::around(self.latency)
+        start + dice::around(self.latency) + lag.min(lags_until.saturating_sub(start))
     }
 
     fn transmit(&mut self, sender: EndID, mut bytes: Vec<u8>) {
@@ -176,6 +182,10 @@ impl Wires {
             return self.reset(sender, reset_at);
         }
         let link = self.link(from, to);
+        if link.is_lossy && now() < link.cut_until {
+            self.ends[sender].is_muted = true;
+            return self.reset(sender, arrives_at);
+        }
         let slow_for = link.slow_until.saturating_sub(arrives_at);
         arrives_at += slow_for.min(link.time_per_byte * bytes.len() as u32);
         if now() < link.corrupts_until && !bytes.is_empty() && dice::chance(0.2) {

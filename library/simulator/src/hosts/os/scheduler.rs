@@ -1,8 +1,8 @@
 //! Virtual time, processes and threads.
 //!
-//! The library is blocking code on many threads. We give each of those a coroutine, and run them one
-//! at a time, in an order that only depends on the seed. Computing takes no time: the clock jumps to
-//! whichever thread is due next.
+//! The library is blocking code on many threads. We give each of those a coroutine, and run them
+//! one at a time, in an order that only depends on the seed. Computing takes no time: the clock
+//! jumps to whichever thread is due next.
 //!
 //! A thread can wait in two ways. It can *park* until somebody unparks it, which is what our own
 //! models do. Or it can *watch* a condition in its process's memory, such as a lock. Whenever
@@ -33,7 +33,7 @@ pub(crate) type MachineID = usize;
 pub(crate) type ProcessID = usize;
 pub(crate) type ThreadID = usize;
 
-/// An unoptimized build needs about a fifth of this.
+/// Plenty for our flat state, even in an unoptimized build. Only what is used takes memory.
 const STACK_WORDS: usize = 128 << 10;
 /// The longest time that a thread takes to wake up, unless it is preempted.
 const WAKE_UP: Duration = Duration::from_micros(100);

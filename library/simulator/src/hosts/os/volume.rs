@@ -1,9 +1,9 @@
 //! What a file system holds, and what a power cut leaves of it.
 //!
 //! Each file and directory exists twice: as processes see it, and as it is on the disk. In between
-//! are the changes that have not been fsynced. Any subset of those may survive a power cut. All that
-//! we promise is that a sector is written whole, and that a rename is atomic. In particular, the
-//! fsync of a file says nothing about its name.
+//! are the changes that have not been fsynced. Any subset of those may survive a power cut. All
+//! that we promise is that a sector is written whole, and that a rename is atomic. In particular,
+//! the fsync of a file says nothing about its name.
 
 use super::dice;
 use std::collections::BTreeMap;
