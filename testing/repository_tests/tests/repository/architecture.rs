@@ -134,6 +134,7 @@ fn the_library_only_reaches_the_operating_system_through_one_package() {
         for file in files(&root().join(dir), ".rs") {
             let text = std::fs::read_to_string(&file).unwrap().replace("fs::TryLockError", "");
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            let code = String::from_iter(code.lines().filter(|it| !it.trim().starts_with("//")));
             let found = FORBIDDEN.iter().find(|call| code.contains(**call));
             let is_exempt = EXEMPT.iter().any(|name| file.ends_with(name));
             assert!(is_exempt || found.is_none(), "{} uses {found:?}", file.display());
