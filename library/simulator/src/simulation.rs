@@ -9,7 +9,7 @@ use crate::node::{Driver, Node, Running, UpdateOf};
 use crate::record::Recording;
 use crate::subject::{ProposalOutcome, Subject};
 use crate::trace::Recorder;
-use crate::violation::{Violation, violation};
+use crate::violation::{Violation, panic_message, violation};
 use crate::{Faults, Random};
 use little_raft::{Hint, Index, LogId, LogUpdate, ReadState, ReplicaID, StateMachine, Storage};
 use little_raft_sans_io::{Protocol, founding_membership};
@@ -198,11 +198,8 @@ impl<S: Subject> Simulation<S> {
     /// # Errors
     /// The first invariant that was violated.
     pub fn run_caught(&mut self) -> Result<(), Violation> {
-        catch_unwind(AssertUnwindSafe(|| self.run())).unwrap_or_else(|panic| {
-            let text = panic.downcast_ref::<&str>().map(|text| text.to_string());
-            let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-            violation("panic", text.unwrap_or_default())
-        })
+        catch_unwind(AssertUnwindSafe(|| self.run()))
+            .unwrap_or_else(|panic| violation("panic", panic_message(&*panic)))
     }
 
     /// The time since the run began.

@@ -1,5 +1,6 @@
 //! How a check reports a failure, and the names of the invariants that it can cite.
 
+use std::any::Any;
 use std::fmt;
 
 /// A term has at most one leader, and that leader has the durable votes of a quorum (§5.2).
@@ -56,4 +57,11 @@ impl std::error::Error for Violation {}
 
 pub(crate) fn violation<V>(invariant: &'static str, detail: String) -> Result<V, Violation> {
     Err(Violation { invariant, detail })
+}
+
+/// The text of a caught panic, which is empty if it has none.
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let literal = panic.downcast_ref::<&str>().copied();
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    literal.or(formatted).unwrap_or_default().into()
 }

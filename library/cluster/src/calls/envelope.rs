@@ -66,7 +66,7 @@ pub(crate) struct QuestionID {
 /// Lets the leader recognize a change that it has heard of before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangeID {
-    /// Random, because a replica numbers its changes anew after a restart.
+    /// Each start of a replica draws a new one, because `number` begins at 0 again.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
 }

@@ -9,7 +9,8 @@ use std::io::{self, Cursor, Read};
 pub(crate) const BATCH_BYTES: Limit = Limit::new("bytes in a batch", 1 << 20, 64);
 
 /// The hard limit for one packet, which matters for snapshots and for huge commands. It is
-/// arbitrary, and keeps a faulty peer from using up the memory of the receiver.
+/// arbitrary, and keeps a faulty peer from using up the memory of the receiver. On top of 1 GiB,
+/// it leaves room for two batches.
 pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + (2 << 20);
 
 /// A packet on its way out. It is a reader, so that a snapshot can be sent straight from its file.

@@ -89,7 +89,7 @@ impl<S: Release> Client<S> {
     pub(super) fn run(&self) {
         while is_alive() && !self.is_retired.get() {
             match dice::within(0..100) {
-                0..45 => _ = self.write(dice::within(1..=scenario().longest_burst)),
+                0..45 => _ = self.write(dice::within(1..=scenario().max_burst)),
                 45..78 => _ = self.read(),
                 78..93 => _ = self.read_stale(self.handle.status().map_or(0, |it| it.applied)),
                 93..96 => self.snapshot(),
@@ -126,10 +126,10 @@ impl<S: Release> Client<S> {
     /// Submits several commands without waiting in between. Returns whether any has succeeded.
     fn write(&self, commands: usize) -> bool {
         let mut writes = Vec::new();
-        let longest_gap = scenario().config.call_timeout / commands as u32;
+        let max_gap = scenario().config.call_timeout / commands as u32;
         for position in 0..commands {
             if position > 0 && chance(0.2) {
-                scheduler::sleep(dice::up_to(longest_gap));
+                scheduler::sleep(dice::up_to(max_gap));
             }
             writes.push(self.submit());
         }

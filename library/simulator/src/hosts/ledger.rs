@@ -86,8 +86,8 @@ fn check_padding(padding: &str) {
 
 impl Item {
     pub(super) fn new(group: GroupID, id: CommandID) -> Item {
-        let longest = dice::one_of([0, scenario().command_bytes]);
-        Item { group, id, padding: "x".repeat(dice::within(0..=longest)) }
+        let max_bytes = dice::one_of([0, scenario().command_bytes]);
+        Item { group, id, padding: "x".repeat(dice::within(0..=max_bytes)) }
     }
 }
 

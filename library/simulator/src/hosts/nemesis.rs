@@ -61,7 +61,7 @@ fn await_victim() -> MachineID {
     scheduler::park(now() + dice::up_to(scenario().fault_interval));
     scheduler::sleep(dice::up_to(scenario().config.heartbeat_timeout));
     let favourite = logs::with(group, |logs| logs.scene.or(logs.latest_leader()));
-    favourite.filter(|_| chance(0.5)).unwrap_or_else(|| dice::within(scenario().machines()))
+    dice::maybe(favourite, 0.5).unwrap_or_else(|| dice::within(scenario().machines()))
 }
 
 /// Begins a fault. Those that take any time end at `until`.
@@ -215,7 +215,7 @@ fn restart_in_the_dark(machine: MachineID, group: GroupID) {
     surge(machine, group, until);
     scheduler::spawn("nemesis", move || {
         scheduler::sleep(dice::around(timeout / 2));
-        let leader = logs::with(group, |logs| logs.latest_leader()).filter(|_| chance(0.5));
+        let leader = dice::maybe(logs::with(group, |logs| logs.latest_leader()), 0.5);
         program::call(leader.unwrap_or(machine), group, "nemesis", |client| client.stop());
     });
 }

@@ -2,7 +2,7 @@
 //! previous change. The clients of a replica keep calling it while it comes and goes.
 
 use super::members::Change;
-use super::os::dice::{self, chance};
+use super::os::dice;
 use super::os::scheduler::{self, MachineID};
 use super::program;
 use super::scenario::{GroupID, is_stormy, scenario};
@@ -18,7 +18,7 @@ pub(super) fn run() {
 /// Asks a replica for a random change.
 pub(super) fn ask(machine: MachineID, group: GroupID) {
     let member = dice::within(scenario().machines());
-    let some_machines = |share| scenario().machines().filter(|_| chance(share)).collect();
+    let some_machines = |share| dice::sample(scenario().machines(), share).into_iter().collect();
     let change = match dice::within(0..10) {
         0..4 => Change::Add(member),
         4..6 => Change::Remove(member),

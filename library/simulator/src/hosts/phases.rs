@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// How long a cluster may take to serve. A dead connection is noticed after 5 s, and a lost
 /// snapshot is sent again after up to 10 s.
-const PATIENCE: Duration = Duration::from_secs(45);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Longer than any timeout of a connection or an election.
 const LASTING: Duration = Duration::from_secs(7);
 
@@ -89,7 +89,7 @@ fn end_faults() {
 /// Waits until all members but the faulty ones have served calls that began after this moment.
 fn expect_service(faulty: &BTreeSet<MachineID>) {
     let scenario = scenario();
-    let deadline = now() + PATIENCE;
+    let deadline = now() + RECOVERY_TIMEOUT;
     let mut served: BTreeMap<(GroupID, MachineID), Rc<Cell<bool>>> = BTreeMap::new();
     loop {
         let mut missing = Vec::new();
@@ -145,7 +145,7 @@ fn harm_minority_for_good() {
         expect_service(&BTreeSet::new());
     }
     let mut faulty = BTreeSet::new();
-    let leader = logs::with(0, |logs| logs.latest_leader()).filter(|_| chance(0.7));
+    let leader = dice::maybe(logs::with(0, |logs| logs.latest_leader()), 0.7);
     for victim in leader.into_iter().chain([dice::within(scenario.machines())]) {
         let is_healthy = |id| id != victim && !faulty.contains(&id);
         let mut memberships =

@@ -1,8 +1,9 @@
 //! The parameters of a run. Each seed leaves out different kinds of faults, so that the rest are
 //! explored more deeply (Groce et al., "Swarm testing", 2012).
 
-use super::os::dice::{chance, one_of, up_to, within};
+use super::os::dice::{chance, one_of, sample, up_to, within};
 use super::os::scheduler::MachineID;
+use clap::ValueEnum;
 use little_raft_cluster::Config;
 use std::cell::OnceCell;
 use std::ops::RangeInclusive;
@@ -17,7 +18,7 @@ pub(super) const STRANGER: MachineID = 99;
 
 /// Situations that the library does not survive yet, so that other runs leave them out. A test
 /// demands that each still fails. Once one is fixed, it has to become a part of every run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
 pub enum KnownFault {
     /// A replica loses its disk, and is created again with its old ID. Committed writes vanish.
@@ -34,7 +35,7 @@ pub enum KnownFault {
 }
 
 /// `nemesis` shows what each does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Fault {
     Kill,
     PowerCut,
@@ -69,40 +70,11 @@ pub(super) enum Fault {
     RollBack,
 }
 
-const USUAL_FAULTS: [Fault; 29] = {
-    use Fault::*;
-    [
-        Kill,
-        PowerCut,
-        Blackout,
-        CrashLoop,
-        Shutdown,
-        GroupStops,
-        OtherRelease,
-        Pause,
-        OutOfThreads,
-        ApplyPanics,
-        SecondProcess,
-        SlowDisk,
-        HungDisk,
-        FullDisk,
-        DiskError,
-        FlakyFsyncs,
-        MountOver,
-        Isolation,
-        Partition,
-        Deaf,
-        Mute,
-        SlowLinks,
-        Corruption,
-        Resets,
-        BlackHole,
-        StaleName,
-        StrandedLeader,
-        RestartInTheDark,
-        Lag,
-    ]
-};
+/// All faults but those that only a [`KnownFault`] adds.
+fn usual_faults() -> impl Iterator<Item = Fault> {
+    let all = Fault::value_variants().iter().copied();
+    all.filter(|fault| !matches!(fault, Fault::Wipe | Fault::RollBack))
+}
 
 #[derive(Debug)]
 pub(super) struct Scenario {
@@ -121,7 +93,7 @@ pub(super) struct Scenario {
 
     /// The clients at each replica, how many commands each submits at once, and how long it rests.
     pub(super) clients: usize,
-    pub(super) longest_burst: usize,
+    pub(super) max_burst: usize,
     pub(super) think_time: Duration,
     /// How likely it is that an `apply`, a read or a clone takes a while.
     pub(super) slow_code: f64,
@@ -177,7 +149,7 @@ impl Scenario {
         config.call_timeout = election * one_of([1, 3, 8, 20]);
         config.max_pending_bytes = one_of([256, 4 << 10, 64 << 20, 64 << 20]);
         let share = one_of([0.1, 0.2, 0.4, 1.0]);
-        let faults = Vec::from_iter(USUAL_FAULTS.into_iter().filter(|_| chance(share)));
+        let faults = sample(usual_faults(), share);
         let groups = one_of([1, 1, 1, 1, 2, 3]);
         let clients = within(1..=3);
         let operators = one_of([0, 0, 1, 3]);
@@ -192,7 +164,7 @@ impl Scenario {
             state_bytes: one_of([0, 0, 700, 5000, 20_000]),
             command_bytes: one_of([0, 0, 300, 2000]),
             clients,
-            longest_burst: one_of([1, 3, 8]),
+            max_burst: one_of([1, 3, 8]),
             think_time: heartbeat * (groups * clients * founders * one_of([1, 2, 8])) as u32,
             slow_code: one_of([0.0, 0.01, 0.1]),
             new_commands: one_of([0.0, 0.01, 0.2]),

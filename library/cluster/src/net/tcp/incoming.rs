@@ -34,7 +34,7 @@ const READ_BUFFER_BYTES: usize = 128 << 10;
 
 /// An open port. Dropping it closes the port.
 pub(super) struct Listener {
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     is_closing: Arc<AtomicBool>,
     thread: Option<JoinHandle>,
 }

@@ -79,10 +79,9 @@ pub struct TcpNetwork {
 }
 
 struct Port {
-    /// `None` if the program supplies the streams, and so is `listener`.
-    address: Option<SocketAddr>,
     incoming: Arc<Incoming>,
     peers: Arc<Peers>,
+    /// `None` if the program supplies the streams.
     listener: Option<Listener>,
 }
 
@@ -130,7 +129,7 @@ impl TcpNetwork {
         for (id, link) in peers.links() {
             ensure_dialer(&peers, id, &link);
         }
-        Ok(TcpNetwork { port: Arc::new(Port { address: bound, incoming, peers, listener }) })
+        Ok(TcpNetwork { port: Arc::new(Port { incoming, peers, listener }) })
     }
 
     /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
@@ -145,7 +144,7 @@ impl TcpNetwork {
 
     /// The address at which we listen, or `None` with a [custom](Transport::custom) transport.
     pub fn local_addr(&self) -> Option<SocketAddr> {
-        self.port.address
+        self.port.listener.as_ref().map(|listener| listener.address)
     }
 
     /// Sets the address of a replica, as `host:port`, and connects to it unless we are connected
@@ -261,7 +260,7 @@ impl Drop for Port {
 impl fmt::Debug for TcpNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("TcpNetwork");
-        fields.field("identity", &self.port.peers.identity).field("address", &self.port.address);
+        fields.field("identity", &self.port.peers.identity).field("address", &self.local_addr());
         fields.finish_non_exhaustive()
     }
 }

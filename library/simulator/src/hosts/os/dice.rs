@@ -26,6 +26,22 @@ pub(crate) fn chance(probability: f64) -> bool {
     probability > 0.0 && RANDOM.with_borrow_mut(|random| random.random_bool(probability))
 }
 
+/// Keeps each item with this probability.
+pub(crate) fn sample<T>(items: impl IntoIterator<Item = T>, probability: f64) -> Vec<T> {
+    let mut kept = Vec::new();
+    for item in items {
+        if chance(probability) {
+            kept.push(item);
+        }
+    }
+    kept
+}
+
+/// Keeps the item with this probability.
+pub(crate) fn maybe<T>(item: Option<T>, probability: f64) -> Option<T> {
+    sample(item, probability).pop()
+}
+
 /// `None` if there are no choices.
 pub(crate) fn any<T>(choices: impl IntoIterator<Item = T>) -> Option<T> {
     let mut choices = Vec::from_iter(choices);
@@ -36,10 +52,10 @@ pub(crate) fn one_of<T: Copy, const COUNT: usize>(choices: [T; COUNT]) -> T {
     choices[within(0..COUNT)]
 }
 
-/// A time of at most `longest`. Each of the eight halvings below that is about equally likely, so
+/// A time of at most `max`. Each of the eight halvings below that is about equally likely, so
 /// that we see both what is over in a moment and what outlasts a timeout.
-pub(crate) fn up_to(longest: Duration) -> Duration {
-    let nanos = longest.as_nanos() as u64 >> within(0..8);
+pub(crate) fn up_to(max: Duration) -> Duration {
+    let nanos = max.as_nanos() as u64 >> within(0..8);
     Duration::from_nanos(within(nanos / 2..=nanos))
 }
 

@@ -120,7 +120,7 @@ impl Wires {
 
     /// Resets some of a machine's connections, which loses what is on its way.
     pub(crate) fn reset_some(&mut self, machine: MachineID) {
-        for end in self.open_ends(|end| end.machine == machine && dice::chance(0.5)) {
+        for end in dice::sample(self.open_ends(|end| end.machine == machine), 0.5) {
             self.reset(end, now());
             self.reset(end ^ 1, now() + dice::up_to(RETRANSMISSION));
         }

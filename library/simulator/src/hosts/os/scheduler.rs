@@ -13,7 +13,7 @@
 //! block. So we let them run to their end, but all their I/O fails, and `check!` ignores them.
 
 use super::dice;
-use crate::violation::Violation;
+use crate::violation::{Violation, panic_message};
 use generator::{Generator, Gn};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -64,7 +64,7 @@ struct Scheduler {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
-    /// The first promise that was broken, which has ended the run.
+    /// A run stops at its first violation. This is `None` if all invariants held.
     pub violation: Option<Violation>,
     /// How often each kind of event has happened, so that you can tell what was really tested.
     pub counts: BTreeMap<&'static str, u64>,
@@ -205,9 +205,7 @@ fn run_jobs() {
 }
 
 pub(crate) fn report_panic(panic: &(dyn Any + Send)) {
-    let literal = panic.downcast_ref::<&str>().copied();
-    let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    violate("nothing panics", literal.or(formatted).unwrap_or_default().into());
+    violate("nothing panics", panic_message(panic));
 }
 
 // The replacement needs a handle to the coroutine, which we cannot pass down through the library.
