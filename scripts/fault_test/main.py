@@ -26,7 +26,7 @@ import traceback
 from pathlib import Path
 
 from . import tools
-from .nemesis import FAULTS
+from .nemesis import FAULTS, faults_for
 from .subjects import SUBJECTS
 
 # An empty history is linearizable, so a pass needs this many successful calls of each kind.
@@ -56,7 +56,13 @@ def parse_arguments():
            help="repeats the order of the faults, but not their timing")
     option("--binaries", type=Path, metavar="DIR",
            help="take the program from here, instead of making a release build")
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    possible = faults_for(SUBJECTS[arguments.subject])
+    arguments.fault = arguments.fault or possible
+    for name in arguments.fault:
+        if name not in possible:
+            parser.error(f"{name} cannot be injected into {arguments.subject}")
+    return arguments
 
 
 def run_in_namespaces(settings):
@@ -124,7 +130,7 @@ def test(arguments):
         "subject": arguments.subject,
         "program": str((binaries / package).resolve(strict=True)),
         "seconds": arguments.seconds,
-        "faults": arguments.fault or list(FAULTS),
+        "faults": arguments.fault,
         "stale_reads": arguments.stale_reads,
         "seed": arguments.seed,
         "output": str(output),

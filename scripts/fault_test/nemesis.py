@@ -29,6 +29,11 @@ def fault(method):
     return method
 
 
+def faults_for(subject):
+    """The names of the faults that we can inject into a subject."""
+    return [name for name in FAULTS if subject.can_be_wiped or not name.startswith("wipe-")]
+
+
 class Nemesis:
     def __init__(self, cluster, workload, seed):
         self.cluster = cluster
@@ -221,20 +226,68 @@ class Nemesis:
     @fault
     def replace_member(self):
         """Adds a node and removes another, while the leader is cut off at some point."""
-        cluster = self.cluster
         old = self.random.choice([self.leader, self.follower])
-        new = cluster.add_machine()
+        self.replace(old)
+        is_done = self.subject.may_be_switched_off
+        self.cluster.wait_until(f"node {old} knows that it was removed", lambda: is_done(old))
+        self.retire(old)
+
+    @fault
+    def wipe_member(self):
+        """A node loses its disk, and the operator adds it again at the same address."""
+        node = self.wipe()
+        self.disturb(self.add_again, node)
+
+    @fault
+    def wipe_and_replace_member(self):
+        """A node loses its disk, and keeps running while one at a new address takes its place."""
+        old = self.wipe()
+        self.replace(old)
+        self.retire(old)
+
+    def wipe(self):
+        """Restarts a node without its data, at the worst moment, and returns it.
+
+        The follower has missed some writes, and the only other node that has them is cut off. If
+        the wiped node voted, the follower would be elected, and those writes would be lost.
+        """
+        node, witness = self.random.sample(self.others(self.follower), 2)
+        self.log(f"node {node} is wiped")
+        self.isolate(self.follower)
+        self.hold()
+        self.cluster.kill(node)
+        self.subject.wipe(node)
+        # These rules replace the earlier ones, so the follower is back, but cannot catch up.
+        self.isolate(witness)
+        self.cluster.start(node)
+        self.hold()
+        self.repair_network()
+        return node
+
+    def replace(self, old):
+        new = self.cluster.add_machine()
         self.log(f"node {new} replaces node {old}")
-        cluster.start(new)
+        self.cluster.start(new)
+        self.disturb(self.change_members, old, new)
+
+    def retire(self, node):
+        self.cluster.kill(node)
+        self.cluster.machines.pop(node).remove()
+
+    def disturb(self, operation, *arguments):
+        """Runs one of the operator's tasks, and cuts the leader off at some point."""
         with ThreadPoolExecutor() as executor:
-            change = executor.submit(self.change_members, old, new)
+            change = executor.submit(operation, *arguments)
             time.sleep(self.random.uniform(0, 0.2))
             self.isolate(self.leader)
             time.sleep(self.random.uniform(*DURATION))
             self.repair_network()
             change.result()
-        cluster.kill(old)
-        cluster.machines.pop(old).remove()
+
+    def add_again(self, node):
+        others = self.others(node)
+        add = self.subject.add
+        self.cluster.wait_until(f"node {node} is added", lambda: add(node, random.choice(others)))
 
     def change_members(self, old, new):
         cluster = self.cluster

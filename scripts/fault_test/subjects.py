@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import re
+import shutil
 import subprocess
 from dataclasses import dataclass
 from urllib.parse import quote
@@ -101,6 +102,8 @@ class Subject:
     # Whether a compare-and-swap can also create and delete a key.
     swaps_missing_keys = False
     has_transactions = False
+    # Whether it has `wipe(node)`. A wiped node starts as usual, and `add` makes it a member again.
+    can_be_wiped = False
     # What a node logs when it has caught up from the leader's snapshot.
     snapshot_message = "fetched the snapshot"
     # This many writes of this size make the leader drop the entries that came before them.
@@ -128,6 +131,10 @@ class Subject:
         """Our best guess, which may be out of date or None."""
         _, node = max(self.elections(), default=(0, None))
         return node
+
+    def may_be_switched_off(self, node):
+        """Whether a node that we have removed has done all that we expect of it."""
+        return True
 
     def administer(self, *arguments):
         """Runs one of the program's commands, and returns whether it succeeded."""
@@ -165,24 +172,19 @@ class Library(Subject):
 
     package = "flags"
     path = "/flags"
+    can_be_wiped = True
     snapshot_message = "installed a snapshot"
     ballast_writes = 80
     ballast_bytes = 8_000
 
-    def __init__(self, program, data, output):
-        super().__init__(program, data, output)
-        self.cluster = subprocess.check_output([program, "new-cluster"], text=True).strip()
-
     def command(self, node, members):
-        directory = self.data / str(node)
-        # After a restart, a process has to find later members by itself.
-        known = {*FOUNDERS, node}
-        if not directory.exists():
-            subprocess.run([self.program, "create", directory, self.cluster, str(node)], check=True)
-            # A new one has to be told of a member, because the founders may all be gone.
-            known.update(members)
-        peers = [f"{peer}={raft_address(peer)}" for peer in sorted(known)]
-        return ["run", directory, http_address(node), *peers], {"SNAPSHOT_BYTES": "20000"}
+        # The founders may all be gone by now, so a process has to find the members by itself.
+        founders = map(raft_address, FOUNDERS)
+        arguments = [self.data / str(node), http_address(node), raft_address(node), *founders]
+        return arguments, {"SNAPSHOT_BYTES": "20000"}
+
+    def wipe(self, node):
+        shutil.rmtree(self.data / str(node))
 
     def bootstrap(self):
         return True
@@ -191,17 +193,28 @@ class Library(Subject):
         # Terms repeat across groups, but here only the winner logs an election.
         return re.findall(r"is the leader for term", self.logs())
 
-    def leader(self, members, random):
-        """The leader of one of the groups."""
+    def groups(self, node):
+        """The status of each group at a node, or None if the node does not answer."""
         try:
-            _, text = Connection(random.choice(members), OPERATOR_TIMEOUT).request("GET", "/status")
+            _, text = Connection(node, OPERATOR_TIMEOUT).request("GET", "/status")
         except Unanswered:
             return None
-        return random.choice(json.loads(text))["leader"]
+        return json.loads(text)
+
+    def leader(self, members, random):
+        """The leader of one of the groups."""
+        groups = self.groups(random.choice(members))
+        leader = groups and random.choice(groups).get("leader")
+        return next((node for node in members if raft_address(node) == leader), None)
+
+    def may_be_switched_off(self, node):
+        """Each of its replicas has to find out that it was removed."""
+        groups = self.groups(node)
+        return groups is not None and all(group.get("stopped") for group in groups)
 
     def change_members(self, method, node, via):
         try:
-            Connection(via, OPERATOR_TIMEOUT).request(method, f"/members/{node}")
+            Connection(via, OPERATOR_TIMEOUT).request(method, f"/members/{raft_address(node)}")
         except Unanswered:
             return False
         return True

@@ -1,16 +1,16 @@
 //! One process of the library as users deploy it, with TCP, a disk and the default settings. The
 //! library has no protocol for remote clients, so its clients are threads in this process.
 //!
-//! Usage: `library ID DIR GROUPS STATE_BYTES CONTROL_ADDRESS ADDRESS ADDRESS ADDRESS`
+//! Usage: `library DIR GROUPS STATE_BYTES CONTROL_ADDRESS LISTENING_ADDRESS ADDRESS FOUNDER...`
 //!
 //! `served` sends one line to the control address, and gets one back:
 //!
-//! * `leader`: the leader of the first group, once all groups have a state.
+//! * `leader`: which founder leads the first group, counting from 1, once all groups have a state.
 //! * `write CLIENTS IN_FLIGHT MILLISECONDS`, and the same with `read`: the elapsed time and the
 //!   latency of each call, in microseconds.
 //! * `snapshot`: an empty line, once this replica has taken one.
 
-use little_raft_cluster::{Config, Error, Handle, Host, State, create};
+use little_raft_cluster::{Config, Error, Handle, Host, State, Transport};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{BufRead, BufReader, Write};
@@ -44,24 +44,25 @@ impl State for Store {
 }
 
 fn main() -> Result<()> {
-    let [_, id, dir, groups, state_bytes, control, addresses @ ..] =
+    let [_, dir, groups, state_bytes, control, listening, address, founders @ ..] =
         &Vec::from_iter(env::args())[..]
     else {
         return Err("this program is started by `served`".into());
     };
-    create(dir, 1.into(), id.parse()?)?;
-    let host = Host::open(dir, (1..).zip(addresses))?;
+    let host = Host::open_with(dir, "benchmark", address, Transport::tcp_at(listening))?;
+    let config = Config::new(founders).founding();
     let rows = state_bytes.parse::<usize>()? / VALUE_BYTES;
     let mut replicas = Vec::new();
     for group in 0..groups.parse()? {
         let store = Store { latest: value(), rows: (0..rows).map(|row| (row, value())).collect() };
-        replicas.push(host.start(&format!("group-{group}"), Config::new(1..=3), store)?);
+        replicas.push(host.start(&format!("group-{group}"), config.clone(), store)?);
     }
     let listener = TcpListener::bind(control)?;
     thread::scope(|scope| {
         for stream in listener.incoming().flatten() {
-            scope
-                .spawn(|| answer(stream, &replicas).map_err(|error| eprintln!("library: {error}")));
+            scope.spawn(|| {
+                answer(stream, &replicas, founders).map_err(|error| eprintln!("library: {error}"))
+            });
         }
     });
     Ok(())
@@ -71,7 +72,7 @@ fn value() -> String {
     "7".repeat(VALUE_BYTES)
 }
 
-fn answer(mut stream: TcpStream, replicas: &[Handle<Store>]) -> Result<()> {
+fn answer(mut stream: TcpStream, replicas: &[Handle<Store>], founders: &[String]) -> Result<()> {
     let mut request = String::new();
     BufReader::new(&stream).read_line(&mut request)?;
     let replica = &replicas[0];
@@ -80,7 +81,10 @@ fn answer(mut stream: TcpStream, replicas: &[Handle<Store>]) -> Result<()> {
             for replica in replicas {
                 replica.read(|_| ()).wait()?;
             }
-            replica.status().and_then(|status| status.leader).unwrap_or(0).to_string()
+            let leader = replica.status().and_then(|status| status.leader);
+            let address = leader.and_then(|id| replica.members().remove(&id));
+            let position = founders.iter().position(|founder| Some(founder) == address.as_ref());
+            position.map_or(0, |position| position + 1).to_string()
         }
         ["snapshot"] => replica.snapshot().wait().map(|()| String::new())?,
         ["write", ref load @ ..] => {

@@ -54,19 +54,20 @@ impl Setup<'_> {
                 build(&workspace, "library").map(|()| workspace.join("target/release/library"))?
             }
         };
+        // With a delay, a server's peers know it by the address of its proxy.
+        let mut founders = Vec::new();
+        for address in ADDRESSES {
+            founders.push(match self.delay {
+                Some(delay) => delay::proxy(address, delay)?,
+                None => address.to_string(),
+            });
+        }
         let mut processes = Vec::new();
         for (index, control) in CONTROL_ADDRESSES.iter().enumerate() {
-            let id = (index + 1).to_string();
             let mut command = Command::new(&program);
-            command.arg(&id).arg(dir.join(&id));
+            command.arg(dir.join((index + 1).to_string()));
             command.args([1 + self.more_groups, self.state_bytes].map(|number| number.to_string()));
-            command.arg(control);
-            for (peer, address) in ADDRESSES.into_iter().enumerate() {
-                match self.delay {
-                    Some(delay) if peer != index => command.arg(delay::proxy(address, delay)?),
-                    _ => command.arg(address),
-                };
-            }
+            command.arg(control).arg(ADDRESSES[index]).arg(&founders[index]).args(&founders);
             command.envs(self.preload.map(|library| ("LD_PRELOAD", library)));
             processes.push(Process::spawn(command)?);
         }
@@ -137,7 +138,7 @@ fn snapshot(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
             writes
         })
     };
-    // The initial state stays in the log until the second snapshot.
+    // We measure a group that has been running for a while, and not what its founding has left.
     for _ in 0..2 {
         write_during_snapshot()?;
     }

@@ -22,16 +22,30 @@ fn no_seat_is_sold_twice() -> Result<()> {
 
 #[test]
 fn each_show_has_a_group_of_its_own() -> Result<()> {
-    use little_raft_cluster::{ClusterID, Config, Host, create};
+    use little_raft_cluster::{Config, Host};
 
     let dir = tempfile::tempdir()?;
-    create(&dir, ClusterID::random(), 1)?;
-    let host = Host::open(&dir, [(1, "127.0.0.1:0")])?;
-    let matinee = host.start("matinee", Config::new([1]), Show::new(0))?;
-    let evening = host.start("evening", Config::new([1]), Show::new(80))?;
+    let host = Host::open(&dir, "box-office", "127.0.0.1:0")?;
+    let config = Config::new([host.address()]).founding();
+    let matinee = host.start("matinee", config.clone(), Show::new(0))?;
+    let evening = host.start("evening", config, Show::new(80))?;
     assert_eq!(matinee.submit(buy("ann")).wait()?, None);
+    matinee.dissolve().wait()?;
+    drop(matinee);
+    host.erase("matinee")?;
     assert_eq!(evening.submit(buy("ann")).wait()?, Some(1));
     Ok(())
+}
+
+#[expect(dead_code, reason = "it takes Kubernetes to run this, so we only compile it")]
+fn start_in_a_pod() -> Result<little_raft_cluster::Handle<Show>> {
+    use little_raft_cluster::{Config, Host, Transport};
+
+    let address = format!("{}.office:7000", std::env::var("HOSTNAME")?);
+    let host = Host::open_with("/data", "box-office", &address, Transport::tcp_at("0.0.0.0:7000"))?;
+    let founders = (0..3).map(|number| format!("office-{number}.office:7000"));
+    let replica = host.start("show", Config::new(founders).founding().joining(), Show::new(80))?;
+    Ok(replica)
 }
 
 #[test]

@@ -2,7 +2,7 @@ use crate::show::{Command, Show};
 use axum::extract::{Path, State};
 use axum::routing::{get, put};
 use axum::{Router, http::StatusCode};
-use little_raft_cluster::{Error, Handle, ReplicaID, write_backup};
+use little_raft_cluster::{Error, Handle, write_backup};
 use std::sync::Arc;
 
 type Replica = State<Arc<Handle<Show>>>;
@@ -13,7 +13,7 @@ pub(crate) fn routes(replica: Arc<Handle<Show>>) -> Router {
         .route("/orders/{order}", put(buy))
         .route("/free", get(free_seats))
         .route("/sold-out", get(sold_out))
-        .route("/members/{id}", put(add_member).delete(remove_member))
+        .route("/members/{address}", put(add_member).delete(remove_member))
         .route("/backup", put(back_up))
         .with_state(replica)
 }
@@ -45,14 +45,14 @@ async fn sold_out(replica: Replica) -> Reply {
     Ok("sold out\n".into())
 }
 
-async fn add_member(replica: Replica, Path(id): Path<ReplicaID>) -> Reply {
-    replica.add_voter(id).await.map_err(failed)?;
-    Ok(format!("added {id}\n"))
+async fn add_member(replica: Replica, Path(address): Path<String>) -> Reply {
+    replica.add_voter(&address).await.map_err(failed)?;
+    Ok(format!("added {address}\n"))
 }
 
-async fn remove_member(replica: Replica, Path(id): Path<ReplicaID>) -> Reply {
-    replica.remove_member(id).await.map_err(failed)?;
-    Ok(format!("removed {id}\n"))
+async fn remove_member(replica: Replica, Path(address): Path<String>) -> Reply {
+    replica.remove_member(&address).await.map_err(failed)?;
+    Ok(format!("removed {address}\n"))
 }
 
 async fn back_up(replica: Replica) -> Reply {

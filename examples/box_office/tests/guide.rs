@@ -55,7 +55,10 @@ fn the_commands_print_what_the_guide_says() {
     }
     script = script.replace("target/debug/box_office", env!("CARGO_BIN_EXE_box_office"));
     for port in (7001..=7004).chain(8001..=8004) {
-        script = script.replace(&format!("127.0.0.1:{port}"), &free_address());
+        let written = format!("127.0.0.1:{port}");
+        let free = free_address();
+        script = script.replace(&written, &free);
+        expected = expected.replace(&written, &free);
     }
     let dir = tempfile::tempdir().unwrap();
     let output = Command::new("bash").args(["-c", &script]).current_dir(&dir).output().unwrap();

@@ -1,6 +1,6 @@
 //! The same counter with a process for each replica. It adds each number that you type.
 
-use little_raft_cluster::{ClusterID, Config, Handle, State, create};
+use little_raft_cluster::{Config, Host, State};
 use std::{env, error::Error, io::stdin};
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -16,11 +16,10 @@ impl State for Counter {
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let id: usize = env::args().nth(1).ok_or("say which replica this is: 1, 2 or 3")?.parse()?;
-    let dir = format!("data/{id}");
-    if env::args().any(|argument| argument == "--new") { create(&dir, ClusterID::from(1), id)?; }
-    let addresses = [(1, "127.0.0.1:7001"), (2, "127.0.0.1:7002"), (3, "127.0.0.1:7003")];
-    let replica = Handle::open(Config::new(1..=3), &dir, addresses, Counter::default())?;
+    let port = env::args().nth(1).ok_or("name a port: 7001, 7002 or 7003")?;
+    let host = Host::open(format!("data/{port}"), "counter", &format!("127.0.0.1:{port}"))?;
+    let founders = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
+    let replica = host.start("main", Config::new(founders).founding(), Counter::default())?;
     for line in stdin().lines() {
         if let Ok(amount) = line?.parse() { println!("{:?}", replica.submit(amount).wait()); }
     }

@@ -2,13 +2,11 @@
 //! same order, and they all go to the first one.
 
 use clap::Parser;
-use little_raft_cluster::{ClusterID, Config, Handle, State, create};
+use little_raft_cluster::{Config, Handle, Host, State};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, Write, stdin, stdout};
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 
@@ -52,38 +50,29 @@ fn main() -> Result<(), Box<dyn Error>> {
     env_logger::init();
     let arguments = Arguments::parse();
     if let (Some(own), Some(directory)) = (&arguments.listen, &arguments.directory) {
-        let mut addresses = BTreeSet::from_iter(arguments.peers);
-        addresses.insert(own.clone());
-        return Ok(talk(own, seat(own, &addresses, directory)?)?);
+        let host = Host::open(directory, "dinner", own)?;
+        let addresses = arguments.peers.iter().map(String::as_str).chain([host.address()]);
+        return Ok(talk(own, seat(&host, addresses)?)?);
     }
     agree(arguments.guests, &arguments.options)
 }
 
-/// Starts a guest's replica. Its id is the position of its address in the sorted list of addresses.
-fn seat(own: &str, addresses: &BTreeSet<String>, directory: &Path) -> io::Result<Handle<Table>> {
-    let id = 1 + addresses.iter().take_while(|address| *address != own).count();
-    // A real service makes this a command of its own, so that a lost directory does not go unnoticed.
-    if !directory.exists() {
-        // Guests with different lists would disagree about their ids, so they must not meet.
-        let list = Vec::from_iter(addresses.iter().cloned()).join(",");
-        create(directory, ClusterID::from(u64::from(crc32fast::hash(list.as_bytes()))), id)?;
-    }
-    Handle::open(
-        Config::new(1..=addresses.len()),
-        directory,
-        (1..).zip(addresses),
-        Table::default(),
-    )
+/// Starts a guest's replica. A dinner has no operator, so a guest who has lost its directory asks
+/// the others for its old place.
+fn seat<'a>(host: &Host, addresses: impl Iterator<Item = &'a str>) -> io::Result<Handle<Table>> {
+    host.start("table", Config::new(addresses).founding().replacing(), Table::default())
 }
 
 /// Seats all guests in this process. Each suggests a place, and hears everybody's suggestions.
 fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
     let directory = tempfile::tempdir()?;
-    let addresses = free_addresses(count)?;
+    let mut hosts = Vec::new();
+    for number in 1..=count {
+        hosts.push(Host::open(directory.path().join(number.to_string()), "dinner", "127.0.0.1:0")?);
+    }
     let mut guests = Vec::new();
-    for address in &addresses {
-        let own_directory = directory.path().join(guests.len().to_string());
-        guests.push(seat(address, &addresses, &own_directory)?);
+    for host in &hosts {
+        guests.push(seat(host, hosts.iter().map(Host::address))?);
     }
     let mut calls = Vec::new();
     for (number, (guest, place)) in (1..).zip(guests.iter().zip(options.iter().cycle())) {
@@ -103,13 +92,6 @@ fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
         )?;
     }
     Ok(())
-}
-
-/// Asks the system for unused ports. We hold on to each until we have them all, so that they differ.
-fn free_addresses(count: u8) -> io::Result<BTreeSet<String>> {
-    let listeners: io::Result<Vec<_>> =
-        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
-    listeners?.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect()
 }
 
 /// Broadcasts each line that the user types, and prints what everybody says.

@@ -61,7 +61,7 @@ impl Drop for Guest {
 }
 
 #[test]
-fn a_guest_that_was_killed_comes_back_and_hears_everything() {
+fn a_guest_that_was_killed_or_wiped_comes_back_and_hears_everything() {
     let addresses = [free_address(), free_address(), free_address()];
     let directory = tempfile::tempdir().unwrap();
     let mut guests = [0, 1, 2].map(|own| Guest::start(&addresses, own, directory.path()));
@@ -79,6 +79,10 @@ fn a_guest_that_was_killed_comes_back_and_hears_everything() {
         said.push(format!("{}. {}: one is gone", said.len() + 1, addresses[speaker]));
         for guest in [speaker, other] {
             assert_eq!(guests[guest].hear(), said[said.len() - 1]);
+        }
+        // Only the last one is wiped, because we cannot see when it has its vote back.
+        if killed == 2 {
+            std::fs::remove_dir_all(directory.path().join("2")).unwrap();
         }
         guests[killed] = Guest::start(&addresses, killed, directory.path());
         for line in &said {

@@ -3,7 +3,7 @@
 use crate::{shards, web};
 use env_logger::{Builder, Env, Target};
 use futures_util::future::try_join_all;
-use little_raft_cluster::{ClusterID, Config, Host, create};
+use little_raft_cluster::{Config, Host};
 use std::env;
 use std::error::Error;
 use std::num::NonZero;
@@ -11,9 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-const USAGE: &str = "usage: flags new-cluster
-       flags create DIR CLUSTER ID
-       flags run DIR HTTP_ADDRESS ID=ADDRESS...";
+const USAGE: &str = "usage: flags DIR HTTP_ADDRESS RAFT_ADDRESS FOUNDER...";
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -22,35 +20,22 @@ pub(crate) fn main() -> ExitCode {
     let (log, _guard) = tracing_appender::non_blocking(std::io::stderr());
     let mut logger = Builder::from_env(Env::new().default_filter_or("info"));
     logger.target(Target::Pipe(Box::new(log))).init();
-    if let Err(error) = run_command(&Vec::from_iter(env::args().skip(1))) {
+    if let Err(error) = run(&Vec::from_iter(env::args().skip(1))) {
         eprintln!("{error}");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
 }
 
-fn run_command(arguments: &[String]) -> Result<()> {
-    match arguments {
-        [verb] if verb == "new-cluster" => println!("{}", ClusterID::random()),
-        [verb, dir, cluster, id] if verb == "create" => create(dir, cluster.parse()?, id.parse()?)?,
-        [verb, dir, http, peers @ ..] if verb == "run" => run(dir, http, peers)?,
-        _ => return Err(USAGE.into()),
-    }
-    Ok(())
-}
-
-/// Serves until a shard fails. The processes 1 to 3 are the founders.
+/// Serves until a shard fails.
 #[tokio::main]
-async fn run(dir: &str, http: &str, peers: &[String]) -> Result<()> {
-    let mut addresses = Vec::new();
-    for peer in peers {
-        let (id, address) = peer.split_once('=').ok_or(USAGE)?;
-        addresses.push((id.parse()?, address));
-    }
-    let mut config = Config::new(1..=3);
+async fn run(arguments: &[String]) -> Result<()> {
+    let [dir, http, address, founders @ ..] = arguments else { return Err(USAGE.into()) };
+    let mut config = Config::new(founders).founding();
     config.call_timeout = Duration::from_secs(5);
     config.snapshot_bytes = setting("SNAPSHOT_BYTES", config.snapshot_bytes)?;
-    let shards = shards::start(&Host::open(dir, addresses)?, setting("GROUPS", 4)?, &config)?;
+    let host = Host::open(dir, "flags", address)?;
+    let shards = shards::start(&host, setting("GROUPS", 4)?, &config)?;
     let failure = try_join_all(shards.iter().cloned().map(shards::stopped));
     let server = axum::serve(TcpListener::bind(http).await?, web::routes(shards.into()));
     tokio::try_join!(server.into_future(), failure)?;

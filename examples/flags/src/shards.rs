@@ -2,7 +2,7 @@
 
 use crate::flags::{Change, Conflict, Flags};
 use futures_util::stream::{self, Stream};
-use little_raft_cluster::{Config, Handle, Host, State};
+use little_raft_cluster::{Config, End, Error, Handle, Host, State};
 use std::{io, sync::Arc};
 
 impl State for Flags {
@@ -42,9 +42,11 @@ pub(crate) fn watch(shard: Shard) -> impl Stream<Item = Flags> {
     })
 }
 
-/// Resolves when a shard has stopped, and says why.
+/// Resolves when a shard has stopped, and says why. A removal is no failure, because this process
+/// may still be a member of the other shards.
 pub(crate) async fn stopped(shard: Shard) -> io::Result<()> {
     let mut subscription = shard.subscribe();
     while subscription.changed().await.is_ok() {}
-    shard.wait_until_stopped()
+    let is_removed = subscription.changed().await == Err(Error::Ended(End::Removed));
+    if is_removed { Ok(()) } else { shard.wait_until_stopped() }
 }

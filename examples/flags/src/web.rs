@@ -10,9 +10,10 @@ use axum::routing::{get, put};
 use axum::{Json, Router};
 use futures_util::future::try_join_all;
 use futures_util::stream::{StreamExt, select_all};
-use little_raft_cluster::{Error, ReplicaID};
+use little_raft_cluster::Error;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 type Shards = State<Arc<[Shard]>>;
@@ -22,7 +23,7 @@ pub(crate) fn routes(shards: Arc<[Shard]>) -> Router {
         .route("/flags/{name}", get(get_flag).put(put_flag).post(change_flag))
         .route("/events", get(events))
         .route("/status", get(status))
-        .route("/members/{id}", put(add_member).delete(remove_member))
+        .route("/members/{address}", put(add_member).delete(remove_member))
         .with_state(shards)
 }
 
@@ -71,28 +72,34 @@ async fn events(State(shards): Shards) -> impl IntoResponse {
     Sse::new(select_all(streams)).keep_alive(KeepAlive::default())
 }
 
-async fn status(State(shards): Shards) -> Result<Json<Vec<Value>>, Failure> {
+async fn status(State(shards): Shards) -> Json<Vec<Value>> {
     let mut groups = Vec::new();
     for (number, shard) in shards.iter().enumerate() {
-        let status = shard.status().ok_or(Error::Stopped)?;
+        let Some(status) = shard.status() else {
+            groups.push(json!({ "group": group_name(number), "stopped": true }));
+            continue;
+        };
+        let addresses = shard.members();
+        let voters = status.membership.voters.iter().filter_map(|id| addresses.get(id));
         groups.push(json!({
             "group": group_name(number),
-            "leader": status.leader,
+            "leader": status.leader.and_then(|id| addresses.get(&id)),
             "term": status.term,
             "applied": status.applied,
-            "voters": status.membership.voters,
+            "voters": BTreeSet::from_iter(voters),
         }));
     }
-    Ok(Json(groups))
+    Json(groups)
 }
 
-async fn add_member(State(shards): Shards, Path(id): Path<ReplicaID>) -> Result<(), Failure> {
-    try_join_all(shards.iter().map(|shard| shard.add_voter(id))).await.map_err(Failure::partial)?;
+async fn add_member(State(shards): Shards, Path(address): Path<String>) -> Result<(), Failure> {
+    let additions = shards.iter().map(|shard| shard.add_voter(&address));
+    try_join_all(additions).await.map_err(Failure::partial)?;
     Ok(())
 }
 
-async fn remove_member(State(shards): Shards, Path(id): Path<ReplicaID>) -> Result<(), Failure> {
-    let removals = shards.iter().map(|shard| shard.remove_member(id));
+async fn remove_member(State(shards): Shards, Path(address): Path<String>) -> Result<(), Failure> {
+    let removals = shards.iter().map(|shard| shard.remove_member(&address));
     try_join_all(removals).await.map_err(Failure::partial)?;
     Ok(())
 }

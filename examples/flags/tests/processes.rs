@@ -27,7 +27,7 @@ impl Drop for Process {
 struct Cluster {
     running: BTreeMap<usize, Process>,
     dir: TempDir,
-    peers: [String; 3],
+    founders: [String; 3],
     web: Web,
 }
 
@@ -40,15 +40,10 @@ impl Cluster {
         let mut cluster = Cluster {
             running: BTreeMap::new(),
             dir: tempfile::tempdir().unwrap(),
-            peers: IDS.map(|id| format!("{id}={}", free_address())),
+            founders: IDS.map(|_| free_address()),
             web: Web(IDS.map(|_| free_address())),
         };
-        let id = Command::new(FIRST).arg("new-cluster").output().unwrap().stdout;
-        let cluster_id = String::from_utf8(id).unwrap();
         for id in IDS {
-            let mut create = Command::new(FIRST);
-            create.arg("create").arg(cluster.dir.path().join(id.to_string()));
-            assert!(create.args([cluster_id.trim(), &id.to_string()]).status().unwrap().success());
             cluster.restart(id, FIRST);
         }
         cluster
@@ -57,8 +52,9 @@ impl Cluster {
     fn restart(&mut self, id: usize, program: &str) {
         self.running.remove(&id);
         let mut command = Command::new(program);
-        command.arg("run").arg(self.dir.path().join(id.to_string())).arg(&self.web.0[id - 1]);
-        command.args(&self.peers).env("SNAPSHOT_BYTES", "4000").env("RUST_LOG", "error");
+        command.arg(self.dir.path().join(id.to_string())).arg(&self.web.0[id - 1]);
+        command.arg(&self.founders[id - 1]).args(&self.founders);
+        command.env("SNAPSHOT_BYTES", "4000").env("RUST_LOG", "error");
         self.running.insert(id, Process(command.spawn().unwrap()));
     }
 }

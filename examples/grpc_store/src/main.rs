@@ -12,12 +12,11 @@ mod proto {
 }
 
 use clap::{Parser, Subcommand};
-use little_raft_cluster::{ClusterID, Config, Host, ReplicaID, create};
+use little_raft_cluster::{Config, Host};
 use proto::peer_server::PeerServer;
 use proto::store_client::StoreClient;
 use proto::store_server::StoreServer;
-use proto::{Empty, Entry, Id, Key, Members, Value};
-use std::collections::BTreeMap;
+use proto::{Empty, Entry, Key, Member, Members, Value};
 use std::error::Error;
 use std::net::ToSocketAddrs;
 use std::path::PathBuf;
@@ -29,16 +28,15 @@ use transport::{PATIENCE, PeerService, root_cause, transport};
 
 #[derive(Parser)]
 enum Command {
-    /// Print the ID for a new cluster
-    NewCluster,
-    /// Create a data directory, once in the life of a replica. The founders are 1, 2 and 3
-    Create { dir: PathBuf, cluster: ClusterID, id: ReplicaID },
-    /// Run a replica
+    /// Run a replica, for the first time or again
     Serve {
         dir: PathBuf,
-        /// This replica and the other members
-        #[arg(value_name = "ID=HOST:PORT", value_parser = parse_member)]
-        addresses: Vec<(ReplicaID, String)>,
+        /// Where its peers and clients reach it
+        #[arg(value_name = "HOST:PORT")]
+        address: String,
+        /// The addresses of all founders. A replica that is not among them waits until it is added
+        #[arg(required = true)]
+        founders: Vec<String>,
     },
     /// Send a request to any member
     Ask {
@@ -57,20 +55,14 @@ enum Request {
     Put { key: String, value: String },
     /// Delete a key, and print its value
     Delete { key: String },
-    /// Add a running replica, which votes once it has caught up
-    Add { id: u64 },
+    /// Add a running replica that is new or has lost its disk. It votes once it has caught up
+    Add { address: String },
     /// Remove a member
-    Remove { id: u64 },
+    Remove { address: String },
     /// Transfer the leadership to a voter
-    MakeLeader { id: u64 },
+    MakeLeader { address: String },
     /// Print the leader and the members
     Status,
-}
-
-fn parse_member(text: &str) -> Result<(ReplicaID, String), String> {
-    let (id, address) =
-        text.split_once('=').filter(|_| text.contains(':')).ok_or("write ID=HOST:PORT")?;
-    Ok((id.parse().map_err(|_| "the ID must be a number")?, address.to_string()))
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -85,27 +77,24 @@ async fn main() {
 
 async fn run(command: Command) -> Result<(), Box<dyn Error>> {
     match command {
-        Command::NewCluster => println!("{}", ClusterID::random()),
-        Command::Create { dir, cluster, id } => create(dir, cluster, id)?,
-        Command::Serve { dir, addresses } => serve(dir, BTreeMap::from_iter(addresses)).await?,
+        Command::Serve { dir, address, founders } => serve(dir, &address, founders).await?,
         Command::Ask { address, request } => ask(&address, request).await?,
     }
     Ok(())
 }
 
-async fn serve(dir: PathBuf, addresses: BTreeMap<ReplicaID, String>) -> Result<(), Box<dyn Error>> {
+async fn serve(dir: PathBuf, address: &str, founders: Vec<String>) -> Result<(), Box<dyn Error>> {
+    let own = address.to_socket_addrs()?.next().ok_or("the host has no address")?;
+    let host = Host::open_with(dir, "store", address, transport())?;
     // This blocks while the state loads, but we have nothing else to do until then.
-    let host = Host::open_with(dir, addresses.clone(), transport())?;
-    let replica = Arc::new(host.start("main", Config::new(1..=3), Map::default())?);
-    let own =
-        addresses[&replica.id()].to_socket_addrs()?.next().ok_or("the host has no address")?;
+    let replica = Arc::new(host.start("main", Config::new(founders).founding(), Map::default())?);
     let serving = Server::builder()
         .http2_keepalive_interval(Some(PATIENCE))
-        .add_service(PeerServer::new(PeerService { network: host.network().clone() }))
+        .add_service(PeerServer::new(PeerService { host }))
         .add_service(StoreServer::new(StoreService { replica: replica.clone() }))
         .serve(own);
     let cannot_serve = |error| format!("cannot serve at {own}: {}", root_cause(&error));
-    // If the disk fails, the replica stops, and so should this process.
+    // If its disk fails or it is removed, the replica stops, and so should this process.
     let stopping = tokio::task::spawn_blocking(move || replica.wait_until_stopped());
     tokio::select! {
         served = serving => served.map_err(cannot_serve)?,
@@ -122,13 +111,14 @@ async fn ask(address: &str, request: Request) -> Result<(), Box<dyn Error>> {
         Request::Get { key } => print(store.get(Key { key }).await?),
         Request::Put { key, value } => print(store.put(Entry { key, value }).await?),
         Request::Delete { key } => print(store.delete(Key { key }).await?),
-        Request::Add { id } => drop(store.add(Id { id }).await?),
-        Request::Remove { id } => drop(store.remove(Id { id }).await?),
-        Request::MakeLeader { id } => drop(store.make_leader(Id { id }).await?),
+        Request::Add { address } => drop(store.add(Member { address }).await?),
+        Request::Remove { address } => drop(store.remove(Member { address }).await?),
+        Request::MakeLeader { address } => drop(store.make_leader(Member { address }).await?),
         Request::Status => {
             let Members { leader, voters, learners } = store.status(Empty {}).await?.into_inner();
-            let leader = leader.map_or("unknown".into(), |id| id.to_string());
-            println!("leader {leader}, voters {voters:?}, learners {learners:?}");
+            let leader = leader.as_deref().unwrap_or("unknown");
+            let voters = voters.join(", ");
+            println!("leader {leader}, voters [{voters}], learners [{}]", learners.join(", "));
         }
     }
     Ok(())

@@ -1,10 +1,10 @@
 //! The replicated map, and the gRPC service through which clients reach it.
 
 use crate::proto::store_server::Store;
-use crate::proto::{Empty, Entry, Id, Key, Members, Value};
+use crate::proto::{Empty, Entry, Key, Member, Members, Value};
 use little_raft_cluster::{Error, Handle, Pending, ReplicaID, State};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -73,24 +73,30 @@ impl Store for StoreService {
         value(self.replica.submit(Command::Delete { key }).await)
     }
 
-    async fn add(&self, request: Request<Id>) -> Reply<Empty> {
-        done(self.replica.add_voter(request.get_ref().id as ReplicaID)).await
+    async fn add(&self, request: Request<Member>) -> Reply<Empty> {
+        done(self.replica.add_voter(&request.get_ref().address)).await
     }
 
-    async fn remove(&self, request: Request<Id>) -> Reply<Empty> {
-        done(self.replica.remove_member(request.get_ref().id as ReplicaID)).await
+    async fn remove(&self, request: Request<Member>) -> Reply<Empty> {
+        done(self.replica.remove_member(&request.get_ref().address)).await
     }
 
-    async fn make_leader(&self, request: Request<Id>) -> Reply<Empty> {
-        done(self.replica.transfer_leadership(request.get_ref().id as ReplicaID)).await
+    async fn make_leader(&self, request: Request<Member>) -> Reply<Empty> {
+        done(self.replica.transfer_leadership(&request.get_ref().address)).await
     }
 
     async fn status(&self, _: Request<Empty>) -> Reply<Members> {
         let status = self.replica.status().ok_or_else(|| failed(Error::Stopped))?;
+        let addresses = self.replica.members();
+        let locate = |ids: &BTreeSet<ReplicaID>| {
+            let mut found = Vec::from_iter(ids.iter().filter_map(|id| addresses.get(id)).cloned());
+            found.sort();
+            found
+        };
         Ok(Response::new(Members {
-            leader: status.leader.map(|id| id as u64),
-            voters: status.membership.voters.iter().map(|id| *id as u64).collect(),
-            learners: status.membership.learners.iter().map(|id| *id as u64).collect(),
+            leader: status.leader.and_then(|id| addresses.get(&id)).cloned(),
+            voters: locate(&status.membership.voters),
+            learners: locate(&status.membership.learners),
         }))
     }
 }

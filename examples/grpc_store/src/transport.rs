@@ -7,7 +7,7 @@ use crate::proto::Chunk;
 use crate::proto::peer_client::PeerClient;
 use crate::proto::peer_server::Peer;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use little_raft_cluster::{Stream, TcpNetwork, Transport};
+use little_raft_cluster::{Host, Stream, Transport};
 use std::collections::VecDeque;
 use std::error::Error;
 use std::io::{self, ErrorKind, Read};
@@ -56,7 +56,7 @@ pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> io::Error {
 
 /// The side that accepts.
 pub(crate) struct PeerService {
-    pub(crate) network: TcpNetwork,
+    pub(crate) host: Host,
 }
 
 #[tonic::async_trait]
@@ -66,9 +66,8 @@ impl Peer for PeerService {
     async fn exchange(
         &self, request: Request<Streaming<Chunk>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let sender = request.remote_addr().map(|address| address.ip());
         let (queue, outgoing) = queue();
-        self.network.accept(GrpcStream::new(request.into_inner(), queue), sender)?;
+        self.host.accept(GrpcStream::new(request.into_inner(), queue))?;
         Ok(Response::new(outgoing.map(Ok).boxed()))
     }
 }

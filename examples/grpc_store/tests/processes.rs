@@ -1,5 +1,6 @@
 //! The story of the README, with real processes.
 
+use std::fs;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -17,13 +18,11 @@ impl Drop for Process {
     }
 }
 
-/// Starts replica `id`. The first three addresses are those of the founders.
-fn start(dir: &Path, addresses: &[String], id: usize) -> Process {
+/// Starts the replica with this number, counting from 1. The first three are the founders.
+fn start(dir: &Path, addresses: &[String], number: usize) -> Process {
     let mut command = Command::new(PROGRAM);
-    command.arg("serve").arg(dir.join(id.to_string()));
-    for known in 1..=id.max(3) {
-        command.arg(format!("{known}={}", addresses[known - 1]));
-    }
+    command.arg("serve").arg(dir.join(number.to_string()));
+    command.arg(&addresses[number - 1]).args(&addresses[..3]);
     Process(command.env("RUST_LOG", "error").spawn().unwrap())
 }
 
@@ -47,16 +46,11 @@ fn run(address: &str, words: &[&str]) -> String {
 }
 
 #[test]
-fn the_data_survives_a_new_member_a_new_leader_and_a_crash_of_all_replicas() {
+fn the_data_survives_a_new_member_a_new_leader_a_lost_disk_and_a_crash_of_all_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let addresses: Vec<_> = (0..4).map(|_| free_address()).collect();
     let [one, two, three, four] = &addresses[..] else { unreachable!() };
-    for id in ["1", "2", "3", "4"] {
-        let mut create = Command::new(PROGRAM);
-        create.arg("create").arg(dir.path().join(id)).args(["0123456789abcdef", id]);
-        assert!(create.status().unwrap().success());
-    }
-    let start = |id| start(dir.path(), &addresses, id);
+    let start = |number| start(dir.path(), &addresses, number);
     let replicas = [1, 2, 3, 4].map(start);
     // This takes several gRPC messages between the replicas.
     let large = "0123456789".repeat(10_000);
@@ -65,17 +59,22 @@ fn the_data_survives_a_new_member_a_new_leader_and_a_crash_of_all_replicas() {
     run(two, &["put", "tea", "green"]);
     assert_eq!(run(three, &["get", "fruit"]), "apple");
 
-    run(one, &["add", "4"]);
-    run(one, &["make-leader", "4"]);
-    until(two, &["status"], |status| status.starts_with("leader 4,"));
-    run(four, &["remove", "1"]);
-    until(four, &["status"], |status| status.contains("voters [2, 3, 4]"));
+    run(one, &["add", four]);
+    run(one, &["make-leader", four]);
+    until(two, &["status"], |status| status.starts_with(&format!("leader {four},")));
+    run(four, &["remove", one]);
+    let mut voters = [two, three, four].map(String::as_str);
+    voters.sort();
+    until(four, &["status"], |status| status.contains(&format!("voters [{}]", voters.join(", "))));
     run(four, &["delete", "tea"]);
 
     drop(replicas);
-    // These two are only a quorum if the cluster remembers that replica 4 has replaced replica 1.
-    let _replicas = [2, 4].map(start);
+    fs::remove_dir_all(dir.path().join("3")).unwrap();
+    // Replicas 2 and 4 are only a quorum if they remember that replica 4 has replaced replica 1.
+    let [second, _third, _fourth] = [2, 3, 4].map(start);
+    run(four, &["add", three]);
+    drop(second);
     assert_eq!(run(four, &["get", "fruit"]), "apple");
     assert_eq!(run(four, &["get", "tea"]), "");
-    assert!(run(two, &["get", "large"]) == large);
+    assert!(run(three, &["get", "large"]) == large);
 }

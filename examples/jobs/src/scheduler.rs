@@ -6,10 +6,9 @@ use std::fmt::{self, Display};
 use std::io::{self, BufRead};
 use std::thread;
 
-pub(crate) const USAGE: &str =
-    "usage: jobs new-cluster | jobs create DIR CLUSTER ID | jobs run DIR ADDRESS...";
+pub(crate) const USAGE: &str = "usage: jobs DIR ADDRESS FOUNDER...";
 
-const HELP: &str = "type one of: add JOB | claim WORKER | finish JOB | list | add-voter ID";
+const HELP: &str = "type one of: add JOB | claim WORKER | finish JOB | list | add-voter ADDRESS";
 
 /// The jobs by name, each with the worker that has claimed it.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -87,7 +86,7 @@ impl Display for Outcome {
 pub(crate) enum Request {
     Change(Change),
     List,
-    AddVoter(usize),
+    AddVoter(String),
 }
 
 /// Starts a thread that passes each request from standard input to `answer`, until the input ends.
@@ -108,7 +107,7 @@ fn parse(line: &str) -> Option<Request> {
         ["claim", worker] => Some(Request::Change(Change::Claim { worker: worker.into() })),
         ["finish", job] => Some(Request::Change(Change::Finish { job: job.into() })),
         ["list"] => Some(Request::List),
-        ["add-voter", id] => id.parse().ok().map(Request::AddVoter),
+        ["add-voter", address] => Some(Request::AddVoter(address.into())),
         _ => None,
     }
 }

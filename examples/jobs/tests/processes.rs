@@ -3,21 +3,13 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
-use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 use tempfile::TempDir;
 use test_support::free_address;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_jobs");
-
-fn jobs(arguments: &[&str]) -> Output {
-    Command::new(PROGRAM).args(arguments).output().unwrap()
-}
-
-fn new_cluster_id() -> String {
-    String::from_utf8(jobs(&["new-cluster"]).stdout).unwrap().trim().to_string()
-}
 
 fn wait_for<V>(what: &str, mut check: impl FnMut() -> Option<V>) -> V {
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -42,6 +34,11 @@ impl Process {
         self.answers.read_line(&mut answer).unwrap();
         answer.trim_end().to_string()
     }
+
+    /// Repeats a request until it succeeds.
+    fn insist(&mut self, request: &str) -> String {
+        wait_for(request, || Some(self.ask(request)).filter(|it| !it.starts_with("error: ")))
+    }
 }
 
 /// Dropping a process is a `kill -9`.
@@ -55,8 +52,9 @@ impl Drop for Process {
 struct Cluster {
     running: BTreeMap<usize, Process>,
     dir: TempDir,
-    id: String,
     addresses: [String; 4],
+    /// How many of the addresses are those of founders.
+    founders: usize,
 }
 
 impl Cluster {
@@ -64,12 +62,12 @@ impl Cluster {
         let mut cluster = Cluster {
             running: BTreeMap::new(),
             dir: tempfile::tempdir().unwrap(),
-            id: new_cluster_id(),
             addresses: [(); 4].map(|()| free_address()),
+            founders: 3,
         };
-        for id in 1..=3 {
-            cluster.create(id);
-            cluster.start(id);
+        (1..=3).for_each(|id| cluster.start(id));
+        for process in cluster.running.values_mut() {
+            process.insist("list");
         }
         cluster
     }
@@ -82,27 +80,23 @@ impl Cluster {
         self.dir.path().join(format!("{id}.log"))
     }
 
-    fn create(&self, id: usize) {
-        assert!(jobs(&["create", &self.data(id), &self.id, &id.to_string()]).status.success());
-    }
-
     /// The founders are never told the address of replica 4.
     fn start(&mut self, id: usize) {
         self.start_with(id, Command::new(PROGRAM));
     }
 
     fn start_with(&mut self, id: usize, mut command: Command) {
-        command.args(["run", &self.data(id)]).args(&self.addresses[..id.max(3)]);
+        command.arg(self.data(id)).arg(&self.addresses[id - 1]);
+        command.args(&self.addresses[..self.founders]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(fs::File::create(self.log(id)).unwrap()).spawn().unwrap();
         let answers = BufReader::new(child.stdout.take().unwrap());
         self.running.insert(id, Process { child, answers });
     }
 
-    /// Sends a request to the running process with the lowest ID, and returns its answer.
+    /// Sends a request to the running process with the lowest number, and returns its answer.
     fn ask(&mut self, request: &str) -> String {
-        let process = self.running.values_mut().next().unwrap();
-        wait_for(request, || Some(process.ask(request)).filter(|it| !it.starts_with("error: ")))
+        self.running.values_mut().next().unwrap().insist(request)
     }
 }
 
@@ -132,9 +126,8 @@ fn a_new_member_gets_a_snapshot_and_is_found_by_a_replica_that_was_never_told_it
     for number in 0..250 {
         cluster.ask(&format!("add job-{number}"));
     }
-    cluster.create(4);
     cluster.start(4);
-    cluster.ask("add-voter 4");
+    cluster.ask(&format!("add-voter {}", cluster.addresses[3]));
     assert!(fs::read_to_string(cluster.log(4)).unwrap().contains("installed a snapshot"));
 
     // Three of four make a quorum, so each of these needs the new one.
@@ -146,18 +139,25 @@ fn a_new_member_gets_a_snapshot_and_is_found_by_a_replica_that_was_never_told_it
 }
 
 #[test]
-fn a_replica_whose_directory_is_missing_does_not_start() {
-    let dir = tempfile::tempdir().unwrap();
-    let output = jobs(&["run", dir.path().to_str().unwrap(), &free_address()]);
-    assert!(!output.status.success());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("there is no replica in"));
+fn a_replica_whose_directory_is_missing_refuses_requests_until_it_is_added_again() {
+    let mut cluster = Cluster::found();
+    cluster.ask("add old");
+    cluster.running.remove(&3);
+    fs::remove_dir_all(cluster.data(3)).unwrap();
+    cluster.start(3);
+    let answer = cluster.running.get_mut(&3).unwrap().ask("list");
+    assert!(answer.starts_with("error: "), "{answer}");
+
+    cluster.ask(&format!("add-voter {}", cluster.addresses[2]));
+    // The other two are only a quorum if replica 3 has its vote back.
+    cluster.running.remove(&1);
+    assert_eq!(cluster.running.get_mut(&3).unwrap().insist("add new"), "2 waiting");
 }
 
 #[test]
 fn a_process_whose_replica_fails_exits_although_its_input_is_still_open() {
     let mut cluster = Cluster::found();
     let mut failing = cluster.running.remove(&3).unwrap();
-    wait_for("a read", || Some(failing.ask("list")).filter(|list| list.starts_with("jobs")));
     // The storage notices that this file is missing at its next write.
     fs::remove_file(PathBuf::from(cluster.data(3)).join("groups/main/lock")).unwrap();
     let status = wait_for("the process to exit", || {
@@ -172,14 +172,15 @@ fn a_directory_that_is_left_over_from_an_earlier_cluster_is_kept_out() {
     let mut cluster = Cluster::found();
     cluster.ask("add old");
     cluster.running.clear();
-    cluster.id = new_cluster_id();
+    cluster.founders = 2;
     for id in [1, 2] {
         fs::remove_dir_all(cluster.data(id)).unwrap();
-        cluster.create(id);
+        cluster.start(id);
     }
-    (1..=3).for_each(|id| cluster.start(id));
-    let is_refused = |log: String| log.contains("a replica of another cluster").then_some(());
-    wait_for("a warning", || is_refused(fs::read_to_string(cluster.log(3)).unwrap()));
+    cluster.ask("list");
+    cluster.start(3);
+    let is_refused = |log: String| log.contains("another founding").then_some(());
+    wait_for("a warning", || is_refused(fs::read_to_string(cluster.log(1)).unwrap()));
     cluster.ask("add new");
     let list = cluster.ask("list");
     assert_eq!(list, "jobs: new (waiting)");
@@ -226,7 +227,6 @@ fn a_process_that_could_start_no_threads_for_a_while_takes_part_again() {
 fn a_process_that_runs_out_of_file_descriptors_for_a_while_does_not_stop() {
     let mut cluster = Cluster::found();
     let mut starved = cluster.running.remove(&3).unwrap();
-    wait_for("a read", || Some(starved.ask("list")).filter(|list| list.starts_with("jobs")));
     let process = format!("--pid={}", starved.child.id());
     let limit_files = |count: usize| {
         let limit = format!("--nofile={count}:");
@@ -239,5 +239,5 @@ fn a_process_that_runs_out_of_file_descriptors_for_a_while_does_not_stop() {
         fs::read_to_string(cluster.log(3)).unwrap().contains("is stuck").then_some(())
     });
     limit_files(1024);
-    wait_for("a read", || Some(starved.ask("list")).filter(|list| list.starts_with("jobs")));
+    assert!(starved.insist("list").starts_with("jobs"));
 }

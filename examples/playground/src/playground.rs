@@ -56,7 +56,7 @@ impl Playground {
     /// Starts three nodes.
     pub(crate) fn start() -> Playground {
         let members = BTreeSet::from([1, 2, 3]);
-        let mut config = Config::new(members.clone());
+        let mut config = Config::new(members.iter().map(ReplicaID::to_string));
         // About a hundred small writes, so that a session gets to see snapshots.
         config.snapshot_bytes = 50_000;
         let cluster = TestCluster::start(config, Store::default());
@@ -124,7 +124,7 @@ impl Playground {
             Command::Members { nodes } => self.change_members(nodes.into_iter().collect()),
             Command::Transfer { node } => {
                 let id = self.id(&node)?;
-                self.cluster.at_leader()?.transfer_leadership(id).wait()?;
+                self.cluster.at_leader()?.transfer_leadership(&id.to_string()).wait()?;
                 Ok(format!("node {id} leads"))
             }
             Command::Quit => {

@@ -1,8 +1,9 @@
 //! The settings of a replica.
 
-use little_raft::ReplicaID;
+use crate::address::Address;
 use little_raft_system as system;
 use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 /// The settings of a replica. [`Replica::new`](little_raft::Replica::new) explains the timeouts.
@@ -11,19 +12,22 @@ use std::time::{Duration, Instant};
 /// use little_raft_cluster::Config;
 /// use std::time::Duration;
 ///
-/// let mut config = Config::new(1..=3);
+/// // These three found the group. Any other host with the same settings asks them to add it.
+/// let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).founding().joining();
 /// config.call_timeout = Duration::from_secs(5);
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
-    /// The voters with which the group was founded. A replica that is not among them waits until it
-    /// is [added](crate::Handle::add_voter).
-    ///
-    /// This list must be the same on every replica and at every start, even after the members have
-    /// changed. Otherwise, two sets of founders could each elect a leader, and their logs could get
-    /// mixed up. A [`Host`](crate::Host) checks this for you.
-    pub founders: BTreeSet<ReplicaID>,
+    /// The addresses at which to look for the group, as their hosts give them to
+    /// [`Host::open`](crate::Host::open). For founders, it is the list of all founders. For anybody
+    /// else, one member is enough. A replica remembers the members, so the list may change or go
+    /// out of date.
+    pub seeds: Vec<String>,
+    /// Whether a replica without data offers to found the group. Default: never.
+    pub founding: Founding,
+    /// Whether a replica asks to be made a voter. Default: never.
+    pub joining: Joining,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_timeout: Duration,
     /// The shortest and the longest election timeout. An election takes two fsyncs and a round
@@ -40,11 +44,39 @@ pub struct Config {
     pub max_pending_bytes: usize,
 }
 
+/// Whether a replica offers to found its group. It only does if it has no data, and its own address
+/// is among the [seeds](Config::seeds).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Founding {
+    /// It waits to be added.
+    Never,
+    /// See [`Config::founding()`].
+    New,
+    /// See [`Config::restoring`].
+    Restore,
+}
+
+/// Whether a replica asks its [seeds](Config::seeds) to make it a voter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Joining {
+    /// It waits for [`Handle::add_voter`](crate::Handle::add_voter).
+    Never,
+    /// See [`Config::joining()`].
+    AsNewMember,
+    /// See [`Config::replacing`].
+    Replacing,
+}
+
 impl Config {
-    /// Creates a configuration with these [`founders`](Self::founders), and the defaults otherwise.
-    pub fn new(founders: impl IntoIterator<Item = ReplicaID>) -> Config {
+    /// Creates a configuration with these [`seeds`](Self::seeds), and the defaults otherwise. A new
+    /// replica with it waits until it is [added](crate::Handle::add_voter).
+    pub fn new(seeds: impl IntoIterator<Item = impl AsRef<str>>) -> Config {
         Config {
-            founders: founders.into_iter().collect(),
+            seeds: seeds.into_iter().map(|seed| seed.as_ref().into()).collect(),
+            founding: Founding::Never,
+            joining: Joining::Never,
             heartbeat_timeout: Duration::from_millis(100),
             election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
             snapshot_bytes: 1 << 20,
@@ -53,8 +85,45 @@ impl Config {
         }
     }
 
-    /// Settings for a [`TestCluster`](crate::TestCluster) with the replicas 1 to `voters`.
-    /// Elections are quick, and a snapshot is taken every few commands, so that even a short test
+    /// Offers to found the group, with the seeds as its voters. That happens once **all** of them
+    /// are running, have no data, and make this offer with the same list and initial state.
+    ///
+    /// You can leave this on for good. It only founds a second group if every founder has lost its
+    /// whole directory, and none of them has heard from the old group since it was started. With a
+    /// single founder, that takes only one lost disk, so see [`End::Superseded`](crate::End).
+    #[must_use]
+    pub fn founding(self) -> Config {
+        Config { founding: Founding::New, ..self }
+    }
+
+    /// Like [`founding`](Self::founding()), but on purpose in the place of an earlier group, whose
+    /// members we ignore from now on. Keep those off, or your clients may find two groups. A replica
+    /// that still has data keeps it, so [erase](crate::Host::erase) that first.
+    ///
+    /// Go back to `founding` afterwards. Otherwise a lone founder that loses its disk restores the
+    /// old backup again, and nothing stops it.
+    #[must_use]
+    pub fn restoring(self) -> Config {
+        Config { founding: Founding::Restore, ..self }
+    }
+
+    /// Asks to be made a voter whenever this replica is not one yet, unless it would have to replace
+    /// a member. So a replica that has lost its disk, or has moved, still waits for an operator.
+    #[must_use]
+    pub fn joining(self) -> Config {
+        Config { joining: Joining::AsNewMember, ..self }
+    }
+
+    /// Like [`joining`](Self::joining()), but also takes the place of the member that had this
+    /// address or this directory. Beware: a rollout that mounts the wrong volume then moves your
+    /// data onto temporary disks, one replica at a time.
+    #[must_use]
+    pub fn replacing(self) -> Config {
+        Config { joining: Joining::Replacing, ..self }
+    }
+
+    /// Settings for a [`TestCluster`](crate::TestCluster) with the replicas 1 to `voters`, whose
+    /// addresses are "1", "2" and so on. Elections are quick, and a snapshot is taken every few commands, so that even a short test
     /// exercises snapshots. Calls get 30 s, in case the machine is busy.
     pub fn for_tests(voters: usize) -> Config {
         Config {
@@ -62,8 +131,21 @@ impl Config {
             election_timeout_range: (Duration::from_millis(200), Duration::from_millis(400)),
             snapshot_bytes: 2 << 10,
             call_timeout: Duration::from_secs(30),
-            ..Config::new(1..=voters)
+            ..Config::new((1..=voters).map(|id| id.to_string())).founding()
         }
+    }
+
+    /// Returns the seeds, after checking all settings. The core checks the timeouts too, but only
+    /// once we are a member, which may be long after the start.
+    pub(crate) fn check(&self) -> io::Result<BTreeSet<Address>> {
+        let (shortest, longest) = self.election_timeout_range;
+        let heartbeat = self.heartbeat_timeout;
+        if heartbeat.is_zero() || heartbeat >= shortest || shortest > longest {
+            let text =
+                "the timeouts must satisfy 0 < heartbeat < shortest ≤ longest election timeout";
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        self.seeds.iter().map(|seed| Address::parse(seed)).collect()
     }
 
     pub(crate) fn shortest_election_timeout(&self) -> Duration {

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 pub enum Transition {
     /// What the core appends for each new leader.
     Noop,
-    /// The encoded state that the group starts with.
-    InitialState(Bytes),
+    /// The end of the group. Nothing after it is ever applied.
+    Dissolve,
     /// A command of the user's.
     Command {
         /// Lets the replica at which the command was submitted recognize it.
@@ -32,10 +32,8 @@ impl Transition {
     /// Roughly how many bytes this takes up in a queue or in the log.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Transition::Noop => 0,
-            Transition::InitialState(bytes) | Transition::Command { command: bytes, .. } => {
-                queued_size(bytes)
-            }
+            Transition::Noop | Transition::Dissolve => 0,
+            Transition::Command { command, .. } => queued_size(command),
         }
     }
 }
@@ -59,8 +57,8 @@ pub(crate) fn contains<D>(log: &LogUpdate<Transition, D>, id: LogId) -> bool {
     id == log.base || entry.is_some_and(|entry| entry.term == id.term)
 }
 
-/// The last entry of a stored log, or its base if it has no entries.
+/// The last entry of a stored log or an update, or its base if there are no entries after that.
 pub(crate) fn last_entry<D>(log: &LogUpdate<Transition, D>) -> LogId {
     let term = log.entries.last().map_or(log.base.term, |entry| entry.term);
-    LogId { term, index: log.base.index + log.entries.len() }
+    LogId { term, index: log.first + log.entries.len() - 1 }
 }

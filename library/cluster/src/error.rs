@@ -1,5 +1,6 @@
 //! The ways in which a call to a replica can fail.
 
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Why a call failed. [`is_definite`](Self::is_definite) says whether it could still take effect.
@@ -16,8 +17,10 @@ pub enum Error {
     /// Too many calls are waiting already; see
     /// [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
     Busy,
-    /// This replica is not a member of the group. It was removed, or has not been added yet.
-    NotMember,
+    /// This replica is not a member of the group yet, for this reason.
+    NotMember(Waiting),
+    /// This replica has stopped for good, for this reason.
+    Ended(End),
     /// This replica has just started, and has yet to catch up with what it may have shown before.
     NotCurrent,
     /// The log has a command or a snapshot that this version of the program cannot read exactly,
@@ -36,10 +39,78 @@ pub enum Error {
     NoQuorum,
     /// The replica that was supposed to become a voter was removed before it caught up.
     Removed,
+    /// The text cannot be an address, or no member has ever had it.
+    UnknownAddress,
+    /// No replica of the group's name has answered at the address that was supposed to be added.
+    NoAnswer,
+    /// The replica that was supposed to be added has the data of another founding.
+    OtherGroup,
     /// The replica that was supposed to become the leader is not a voter.
     NotVoter,
     /// The other replica did not take over the leadership within an election timeout. It still may.
     TransferFailed,
+}
+
+/// Why a replica is not a member yet. Its log says the same.
+///
+/// If only an operator can end the wait, calls fail at once. Otherwise they wait along, and only
+/// fail with this when they time out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(missing_docs)] // The variants explain their fields.
+pub enum Waiting {
+    /// Nothing stands in the way of the founding so far.
+    Founding,
+    /// The group exists, and we have asked to be added.
+    Joining,
+    /// We need an answer from these addresses.
+    NoAnswer { addresses: Vec<String> },
+    /// These founders are running, but don't offer to found the group.
+    NoOffer { addresses: Vec<String> },
+    /// None of the seeds has the group, and we are no founder.
+    NoGroup,
+    /// The founder at `address` has this other list of founders.
+    OtherFounders { address: String, founders: Vec<String> },
+    /// The founder at `address` has another initial state.
+    OtherState { address: String },
+    /// The group exists, as this member says, and nobody has added us.
+    NotAdded { member: String },
+    /// The group has a member at our address, but we don't have that member's data.
+    Wiped,
+    /// We would be a founder, but since our start we have heard of a group of that name at `member`.
+    EarlierGroup { member: String },
+    /// We would be a founder, but our host has had this group before, and its folder is missing.
+    Lost,
+    /// Our data is that of the member at another address.
+    Moved { from: String },
+}
+
+/// Why a replica has stopped for good. It keeps its data, and gives the same reason at every start
+/// until you [erase](crate::Host::erase) it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum End {
+    /// It was removed from the group, or replaced.
+    Removed,
+    /// The group was [dissolved](crate::Handle::dissolve).
+    Dissolved,
+    /// Its directory is an old copy. A peer remembers a start or an entry that it lacks.
+    RolledBack,
+    /// It founded its group alone, and has since been reached by an earlier group of that name,
+    /// which had a member at its address. Most likely its disk was wiped. To keep the new
+    /// group anyway, start it once with [`Config::restoring`](crate::Config::restoring).
+    Superseded,
+}
+
+impl Waiting {
+    /// Whether only an operator can end this wait, so that there is no point in retrying a call.
+    pub fn needs_operator(&self) -> bool {
+        use Waiting::{EarlierGroup, Founding, Joining, NoAnswer, NoGroup, NoOffer};
+        !matches!(
+            self,
+            Founding | Joining | NoAnswer { .. } | NoOffer { .. } | NoGroup | EarlierGroup { .. }
+        )
+    }
 }
 
 impl Error {
@@ -61,7 +132,10 @@ impl fmt::Display for Error {
                 "the call timed out and had no effect: check that a quorum is connected"
             }
             Error::Busy => "too many calls are waiting at this replica: try again soon",
-            Error::NotMember => "this replica is not a member of the group: ask one that is",
+            Error::NotMember(reason) => {
+                return write!(f, "this replica is not a member yet: {reason}");
+            }
+            Error::Ended(end) => return end.fmt(f),
             Error::NotCurrent => {
                 "this replica has just started and is still catching up: try again soon"
             }
@@ -84,7 +158,18 @@ impl fmt::Display for Error {
                 "too few of the remaining voters are up to date to form a quorum: start them, or \
                  add others first"
             }
-            Error::Removed => "the new replica was removed before it could become a voter",
+            Error::Removed => {
+                "the new replica was removed before it could become a voter: erase it, and try again"
+            }
+            Error::UnknownAddress => "no member has this address: check its spelling",
+            Error::NoAnswer => {
+                "no replica answers at this address: start it first, and if its log says that it \
+                 has ended, erase it"
+            }
+            Error::OtherGroup => {
+                "the replica at this address belongs to another founding of the group: check the \
+                 address, or erase that replica"
+            }
             Error::NotVoter => "the leadership can only be transferred to a voter",
             Error::TransferFailed => {
                 "the other replica did not take over the leadership: check that it is running"
@@ -95,3 +180,88 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+impl fmt::Display for Waiting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Waiting::Founding => f.write_str("the group is about to be founded"),
+            Waiting::Joining => {
+                f.write_str("it has asked to be added: check that the group has a leader")
+            }
+            Waiting::NoAnswer { addresses } => write!(
+                f,
+                "it needs an answer from {}: start the group there, or correct the addresses",
+                addresses.join(", ")
+            ),
+            Waiting::NoOffer { addresses } => write!(
+                f,
+                "there is no offer to found the group from {}: see the log there, and erase any \
+                 data that a restore is meant to replace",
+                addresses.join(", ")
+            ),
+            Waiting::NoGroup => f.write_str(
+                "none of its seeds has the group: if it is meant to be a founder, switch on \
+                 `Config::founding`, and put its own address among the seeds",
+            ),
+            Waiting::OtherFounders { address, founders } => write!(
+                f,
+                "{address} has another list of founders ({}): restart the one that is wrong with \
+                 the right list",
+                founders.join(", ")
+            ),
+            Waiting::OtherState { address } => write!(
+                f,
+                "{address} has another initial state: give all founders the same backup and the \
+                 same release, and keep times and random numbers out of that state"
+            ),
+            Waiting::NotAdded { member } => write!(
+                f,
+                "the group exists at {member}: call `add_voter` there with this replica's address"
+            ),
+            Waiting::Wiped => f.write_str(
+                "the group has a member at this address, but its data is not here: check that the \
+                 right volume is mounted. If the data is lost, call `add_voter` at another member, \
+                 or `recover_accepting_loss` if no quorum is left",
+            ),
+            Waiting::EarlierGroup { member } => write!(
+                f,
+                "{member} has had this group: check that the right volumes are mounted. To found a \
+                 new one anyway, erase the old one everywhere, and then restart this replica"
+            ),
+            Waiting::Lost => f.write_str(
+                "the group's folder is missing from its directory: put it back, or call `add_voter` \
+                 at another member. To found the group again, call `Host::erase` first",
+            ),
+            Waiting::Moved { from } => write!(
+                f,
+                "its data belongs to the member at {from}: start it with that address, or move that \
+                 member here by calling `add_voter` at another one. If the only replica or a quorum \
+                 has new addresses, stop them all, call `recover` on their directories, erase \
+                 them, and restore what it returned"
+            ),
+        }
+    }
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            End::Removed => {
+                "this replica was removed from the group: ask a member. To add it again, erase it \
+                 first"
+            }
+            End::Dissolved => "the group was dissolved: erase this replica",
+            End::RolledBack => {
+                "this replica's directory is an old copy, and may lack writes that it has \
+                 acknowledged: put the current one back, or erase it and call `add_voter` at \
+                 another member"
+            }
+            End::Superseded => {
+                "this replica founded a new group, but an earlier one still has a member at its \
+                 address: put its old directory back, or erase it and call `add_voter` in the \
+                 earlier group. To keep the new group instead, start it once with \
+                 `Config::restoring`"
+            }
+        })
+    }
+}

@@ -1,5 +1,6 @@
 //! What your threads and tasks call. Each call is queued, and the replica's thread does the rest.
 
+use crate::address::Address;
 use crate::calls::Calls;
 use crate::calls::envelope::Change;
 use crate::config::Config;
@@ -7,6 +8,7 @@ use crate::entries::Transition;
 use crate::error::Error;
 use crate::net::endpoint::Endpoint;
 use crate::pending::Pending;
+use crate::replica::home::{AnyStorage, Home, seat_for_test};
 use crate::replica::shared::Shared;
 use crate::replica::start::{Resources, start};
 use crate::snapshot_data::SnapshotData;
@@ -14,6 +16,8 @@ use crate::state::State;
 use crate::subscription::Subscription;
 use little_raft::{ReplicaID, Status, Storage};
 use little_raft_codec::encode;
+use little_raft_system::sync::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -31,7 +35,7 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 /// [`Config::call_timeout`], no matter what the replica is busy with.
 ///
 /// ```
-/// use little_raft_cluster::{ClusterID, Config, Handle, create};
+/// use little_raft_cluster::{Config, Host};
 /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 /// # struct Sum { value: i64 }
 /// # impl little_raft_cluster::State for Sum {
@@ -39,14 +43,11 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 /// #     type Outcome = i64;
 /// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
 /// # }
-/// # let parent = tempfile::tempdir()?;
-/// # let dir = parent.path().join("data");
+/// # let dir = tempfile::tempdir()?;
 ///
-/// // Once, when you set up the cluster:
-/// create(&dir, ClusterID::random(), 1)?;
-///
-/// // At every start. `Sum` is the `State` from the front page.
-/// let replica = Handle::open(Config::new([1]), &dir, [(1, "127.0.0.1:0")], Sum::default())?;
+/// let host = Host::open(&dir, "example", "127.0.0.1:0")?;
+/// // `Sum` is the `State` from the front page.
+/// let replica = host.start("main", Config::new([host.address()]).founding(), Sum::default())?;
 /// assert_eq!(replica.submit(42).wait()?, 42);
 /// assert_eq!(replica.read(|sum| sum.value).wait()?, 42);
 /// replica.stop()?;
@@ -80,7 +81,7 @@ impl<S: State> Handle<S> {
     pub(crate) fn new(config: Config, resources: Resources, initial_state: S) -> io::Result<Self> {
         let handle = Handle { shared: start(config, resources, initial_state)? };
         handle.shared.replica.status.wait_while_loading();
-        let has_failed = handle.status().is_none();
+        let has_failed = handle.status().is_none() && handle.shared.stop_reason() == Error::Stopped;
         if has_failed {
             handle.wait_until_stopped()?;
         }
@@ -93,8 +94,11 @@ impl<S: State> Handle<S> {
         config: Config, endpoint: Endpoint,
         storage: impl Storage<Transition, SnapshotData> + 'static, initial_state: S,
     ) -> io::Result<Handle<S>> {
-        let storage = Box::new(storage);
-        let resources = Resources { messenger: endpoint.messenger, storage, files: None };
+        let mut storage: AnyStorage = Box::new(storage);
+        let seat = seat_for_test(endpoint.id(), &config.check()?, &mut storage, &initial_state)?;
+        let home =
+            Home::Memory { seat: Arc::new(Mutex::new(seat.clone())), storage: Some(storage) };
+        let resources = Resources { messenger: endpoint.messenger, home, seat };
         Handle::new(config, resources, initial_state)
     }
 
@@ -157,8 +161,8 @@ impl<S: State> Handle<S> {
     ///
     /// # Errors
     /// [`Error::NotCurrent`] after a start, until it has caught up, which may take a leader;
-    /// [`Error::Outdated`], [`Error::Stopped`] if the replica stopped in the middle of applying,
-    /// and [`Error::Timeout`] if `apply` hangs.
+    /// [`Error::NotMember`], [`Error::Ended`], [`Error::Outdated`], [`Error::Stopped`] if the
+    /// replica stopped in the middle of applying, and [`Error::Timeout`] if `apply` hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let state = self.shared.state.read(self.shared.config.deadline())?;
         Ok(read(&state))
@@ -169,45 +173,72 @@ impl<S: State> Handle<S> {
         self.shared.publisher.subscribe()
     }
 
-    /// Makes a replica a voter. A new one joins as a learner, and gets its vote only once it has
-    /// caught up (thesis §4.2.1). Start it first, with the same [`Config`] as the others.
+    /// Makes the replica at `address` a voter. Start it first, because we ask it who it is. It joins
+    /// as a learner, and gets its vote only once it has caught up (thesis §4.2.1).
+    ///
+    /// It then replaces the member that had the same address, and the one whose directory it has.
+    /// So this is also how you repair a lost disk, and how you move a member with its data.
     ///
     /// # Errors
-    /// [`Error::Removed`] if somebody removes it in the meantime. After any other error, it may
-    /// have become a learner already. The call is always safe to repeat.
-    pub fn add_voter(&self, id: ReplicaID) -> Pending<()> {
-        self.change(Change::Add(id))
+    /// [`Error::NoAnswer`], [`Error::OtherGroup`], or [`Error::Removed`] if somebody removes it in
+    /// the meantime. After any other error, it may have become a learner already. The call is
+    /// always safe to repeat.
+    pub fn add_voter(&self, address: &str) -> Pending<()> {
+        self.add(address, true)
     }
 
-    /// Removes a voter or a learner. If it is the leader, it hands over to another voter first.
-    /// Stop it afterwards, and never use its ID again.
+    /// Makes the replica at `address` a learner, which answers calls but has no vote. A voter stays
+    /// a voter.
     ///
     /// # Errors
-    /// [`Error::NoQuorum`] if too few voters would be left, or [`Error::OutcomeUnknown`] if that
-    /// only turns out after a handover. The call is always safe to repeat.
-    pub fn remove_member(&self, id: ReplicaID) -> Pending<()> {
-        self.change(Change::Remove(id))
+    /// The same as for [`add_voter`](Self::add_voter).
+    pub fn add_learner(&self, address: &str) -> Pending<()> {
+        self.add(address, false)
     }
 
-    /// Changes the membership to exactly these voters and learners (§6).
+    /// Removes the voter or learner at `address`. If it is the leader, it hands over to another
+    /// voter first. It [ends](crate::End) as soon as it finds out, even if it is off right now.
     ///
     /// # Errors
-    /// [`Error::NoQuorum`] unless a majority of `voters` are members and up to date.
-    pub fn change_members(
-        &self, voters: impl IntoIterator<Item = ReplicaID>,
-        learners: impl IntoIterator<Item = ReplicaID>,
-    ) -> Pending<()> {
-        let voters = voters.into_iter().collect();
-        let learners = learners.into_iter().collect();
-        self.change(Change::Set { voters, learners })
+    /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left, or
+    /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe to
+    /// repeat.
+    pub fn remove_member(&self, address: &str) -> Pending<()> {
+        self.change(parse(address).map(Change::Remove))
     }
 
-    /// Makes a voter the leader (thesis §3.10). Commands have to wait during the transfer.
+    /// Changes the membership to exactly these voters and learners (§6), all of which must be
+    /// members already. The others are removed. A learner has to catch up before it gets a vote.
+    ///
+    /// # Errors
+    /// [`Error::UnknownAddress`], or [`Error::NoQuorum`] unless a majority of `voters` are up to
+    /// date.
+    pub fn change_members(&self, voters: &[&str], learners: &[&str]) -> Pending<()> {
+        let parse_all = |texts: &[&str]| -> Result<BTreeSet<_>, _> {
+            texts.iter().map(|text| parse(text)).collect()
+        };
+        let change = parse_all(voters)
+            .and_then(|voters| Ok(Change::Set { voters, learners: parse_all(learners)? }));
+        self.change(change)
+    }
+
+    /// Makes the voter at `address` the leader (thesis §3.10). Commands have to wait during the
+    /// transfer.
     ///
     /// # Errors
     /// [`Error::NotVoter`] or [`Error::TransferFailed`].
-    pub fn transfer_leadership(&self, to: ReplicaID) -> Pending<()> {
-        self.change(Change::Transfer(to))
+    pub fn transfer_leadership(&self, address: &str) -> Pending<()> {
+        self.change(parse(address).map(Change::Transfer))
+    }
+
+    /// **Deletes the group.** Every member [ends](crate::End), even one that is off right now, but
+    /// keeps its data until you [erase](crate::Host::erase) it. Then the name can be used again.
+    ///
+    /// # Errors
+    /// After [`Error::OutcomeUnknown`], repeat the call. If the first one has worked after all, you
+    /// get [`Error::Ended`].
+    pub fn dissolve(&self) -> Pending<()> {
+        self.change(Ok(Change::Dissolve))
     }
 
     /// Takes a snapshot of this replica's state now. The replica never decodes the commands before
@@ -223,10 +254,17 @@ impl<S: State> Handle<S> {
         })
     }
 
-    fn change(&self, change: Change) -> Pending<()> {
+    fn add(&self, address: &str, as_voter: bool) -> Pending<()> {
         self.call(|calls, deadline| {
             calls.admit_change()?;
-            calls.changes.begin(change, deadline)
+            calls.changes.begin_adding(parse(address)?, as_voter, deadline)
+        })
+    }
+
+    fn change(&self, change: Result<Change, Error>) -> Pending<()> {
+        self.call(|calls, deadline| {
+            calls.admit_change()?;
+            calls.changes.begin(change?, deadline)
         })
     }
 
@@ -239,9 +277,25 @@ impl<S: State> Handle<S> {
         pending.unwrap_or_else(Pending::failed)
     }
 
-    /// The id of the replica.
+    /// The ID by which a [`Status`] refers to this replica. A host draws it at random.
     pub fn id(&self) -> ReplicaID {
         self.shared.replica.id
+    }
+
+    /// The address of this replica's host.
+    pub fn address(&self) -> &str {
+        self.shared.replica.address.as_str()
+    }
+
+    /// The address of each voter and learner in the latest [`Status`]. It is empty until this replica
+    /// has received the log. While a member is being replaced, two IDs can have the same address.
+    pub fn members(&self) -> BTreeMap<ReplicaID, String> {
+        self.shared.members.lock().iter().map(|(id, address)| (*id, address.to_string())).collect()
+    }
+
+    /// The address of the leader, if this replica is hearing from one.
+    pub fn leader(&self) -> Option<String> {
+        self.members().remove(&self.status()?.leader?)
     }
 
     /// The replica's latest status, or `None` once it has stopped. If the replica has been stuck
@@ -254,9 +308,12 @@ impl<S: State> Handle<S> {
     /// Blocks until the replica's status meets a condition, and returns that status.
     ///
     /// # Errors
-    /// [`Error::Timeout`] or [`Error::Stopped`].
+    /// [`Error::Timeout`], [`Error::Stopped`] or [`Error::Ended`].
     pub fn wait_for(&self, condition: impl Fn(&Status) -> bool) -> Result<Status, Error> {
-        self.shared.replica.status.wait_for(self.shared.config.deadline(), condition)
+        let result = self.shared.replica.status.wait_for(self.shared.config.deadline(), condition);
+        result.map_err(
+            |error| if error == Error::Stopped { self.shared.stop_reason() } else { error },
+        )
     }
 
     /// Stops the replica, and blocks until it has let go of its network and its storage.
@@ -274,13 +331,19 @@ impl<S: State> Handle<S> {
     ///
     /// # Errors
     /// If the replica stopped by itself, because its storage failed or `apply` panicked. The same
-    /// error was logged when it happened.
+    /// error was logged when it happened. If it has come to an [`End`](crate::End), the error
+    /// [contains](io::Error::downcast) an [`Error::Ended`].
     pub fn wait_until_stopped(&self) -> io::Result<()> {
-        match self.shared.ending.wait() {
-            Ok(()) => Ok(()),
-            Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+        match (self.shared.ending.wait(), self.shared.stop_reason()) {
+            (Err(error), _) => Err(io::Error::new(error.kind(), error.to_string())),
+            (Ok(()), Error::Stopped) => Ok(()),
+            (Ok(()), end) => Err(io::Error::other(end)),
         }
     }
+}
+
+fn parse(address: &str) -> Result<Address, Error> {
+    Address::parse(address).map_err(|_| Error::UnknownAddress)
 }
 
 impl<S: State> Drop for Handle<S> {

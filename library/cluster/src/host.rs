@@ -1,28 +1,32 @@
 //! Runs a process's replicas on one port and in one data directory.
 
+use crate::address::Address;
 use crate::config::Config;
 use crate::disk::directory::Directory;
-use crate::disk::snapshots::SnapshotFiles;
-use crate::disk::storage::GroupStorage;
+use crate::disk::folder::Folder;
 use crate::handle::Handle;
-use crate::net::tcp::TcpNetwork;
-use crate::net::tcp::peers::Addresses;
+use crate::members::seat::GroupID;
 use crate::net::tcp::transport::Transport;
+use crate::net::tcp::{TcpNetwork, check_group_name};
+use crate::replica::home::Home;
 use crate::replica::start::Resources;
 use crate::state::State;
-use little_raft::ReplicaID;
+use little_raft_system::streams::Stream;
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A process's data directory and port, on which it can start any number of groups.
+/// The name of a cluster has to fit into a handshake and into a log line.
+const MAX_NAME_BYTES: usize = 64;
+
+/// A process's data directory and address, on which it runs its replicas of one or more groups.
 ///
-/// A program that has outgrown one leader splits its data among several groups. The process has the
-/// same replica ID in all of them. Each group takes one thread, and one that is slow or has stopped
-/// does not hold up the others.
+/// Most programs have one group. One that has outgrown a single leader splits its data among
+/// several. Each takes one thread, and can be started, stopped and erased while the others run.
 ///
 /// ```
-/// use little_raft_cluster::{ClusterID, Config, Host, create};
+/// use little_raft_cluster::{Config, Host};
 /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 /// # struct Sum { value: i64 }
 /// # impl little_raft_cluster::State for Sum {
@@ -30,76 +34,73 @@ use std::sync::Arc;
 /// #     type Outcome = i64;
 /// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
 /// # }
-/// # let parent = tempfile::tempdir()?;
-/// # let dir = parent.path().join("data");
-/// # create(&dir, ClusterID::random(), 1)?;
+/// # let dir = tempfile::tempdir()?;
 ///
-/// let host = Host::open(&dir, [(1, "127.0.0.1:0")])?;
-/// let apples = host.start("apples", Config::new([1]), Sum::default())?;
-/// let pears = host.start("pears", Config::new([1]), Sum::default())?;
+/// let host = Host::open(&dir, "orchard", "127.0.0.1:0")?;
+/// let config = Config::new([host.address()]).founding();
+/// let apples = host.start("apples", config.clone(), Sum::default())?;
+/// let pears = host.start("pears", config, Sum::default())?;
 /// assert_eq!(apples.submit(3).wait()?, 3);
 /// assert_eq!(pears.submit(4).wait()?, 4);
+///
+/// pears.dissolve().wait()?;
+/// drop(pears);
+/// host.erase("pears")?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// The port and the directory are released once the host is dropped and all its groups have
-/// stopped.
-#[derive(Debug)]
+/// Clones refer to the same host. The port and the directory are released once they are all
+/// dropped, and all groups have stopped. **Without TLS, anybody who can reach the port can pose as
+/// a replica.**
+#[derive(Clone, Debug)]
 pub struct Host {
     network: TcpNetwork,
     directory: Arc<Directory>,
 }
 
 impl Host {
-    /// Opens a data directory and starts listening. You must have [created](crate::create) `dir`
-    /// beforehand, and it determines which replica this is.
+    /// Opens a data directory, which is created if necessary, and starts listening.
     ///
-    /// `addresses` maps IDs to `host:port`. It must include this replica, which listens at its own
-    /// address, and at the first start it should include the other members. The process learns the
-    /// addresses of later members by itself, and stores them.
+    /// `cluster` is a name of 1 to 64 bytes that all your hosts share. Hosts with different names
+    /// don't talk to each other, so give production and staging one each.
+    ///
+    /// `address` is the `host:port` at which the others reach this process, and it is part of its
+    /// replicas' identity. A DNS name is best, because the IP behind it may change. Case and a final
+    /// dot make no difference. Port 0 stands for a free port, so it gives you a new address each
+    /// time.
     ///
     /// # Errors
-    /// If the directory was never created or is in use, if this replica is missing from
-    /// `addresses`, or if its address cannot be bound.
-    pub fn open(
-        dir: impl AsRef<Path>, addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>,
-    ) -> io::Result<Host> {
-        Host::open_with(dir, addresses, Transport::tcp())
+    /// If the directory is in use, has other files or belongs to another cluster, or if the address
+    /// is malformed, is one like `0.0.0.0:7000`, or cannot be bound.
+    pub fn open(dir: impl AsRef<Path>, cluster: &str, address: &str) -> io::Result<Host> {
+        Host::open_with(dir, cluster, address, Transport::tcp())
     }
 
-    /// Like [`open`](Self::open), but with TLS or with streams of your own.
+    /// Like [`open`](Self::open), but with TLS, with streams of your own, or listening at another
+    /// address.
     ///
     /// # Errors
     /// The same as for [`open`](Self::open).
     pub fn open_with(
-        dir: impl AsRef<Path>, addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>,
-        transport: Transport,
+        dir: impl AsRef<Path>, cluster: &str, address: &str, transport: Transport,
     ) -> io::Result<Host> {
-        let dir = dir.as_ref();
-        let addresses = collect(addresses);
-        let directory = Arc::new(Directory::open(dir)?);
-        let identity = directory.identity();
-        let Some(own_address) = addresses.get(&identity.replica) else {
-            let dir = dir.display();
+        if !(1..=MAX_NAME_BYTES).contains(&cluster.len()) {
             let text =
-                format!("{dir} belongs to {identity}, which is not in the list of addresses");
+                format!("{cluster:?} cannot name a cluster: use 1 to {MAX_NAME_BYTES} bytes");
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
-        };
-        // The network's threads may linger for a moment, and must not keep the directory locked.
-        let weak = Arc::downgrade(&directory);
-        let store = Box::new(move |learned| {
-            let Some(directory) = weak.upgrade() else { return };
-            if let Err(error) = directory.store_addresses(learned) {
-                log::warn!(
-                    "replica {} cannot store its peers' addresses: {error}",
-                    identity.replica
-                );
-            }
-        });
-        let learned = directory.addresses();
-        let network = TcpNetwork::start(identity, own_address, transport, learned, store)?;
-        for (id, address) in addresses {
-            network.set_peer(id, address);
+        }
+        if address.parse().is_ok_and(|numeric: SocketAddr| numeric.ip().is_unspecified()) {
+            let text = format!(
+                "no peer can dial {address}: pass the address by which the others know this host, \
+                 and use `Transport::tcp_at` to listen on all interfaces"
+            );
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        let address = Address::parse(address)?;
+        let directory = Arc::new(Directory::open(dir.as_ref(), cluster)?);
+        let network = TcpNetwork::for_host(cluster, address, transport)?;
+        for GroupID(founding) in directory.manifest().tombstones {
+            network.add_tombstone(founding);
         }
         Ok(Host { network, directory })
     }
@@ -107,47 +108,56 @@ impl Host {
     /// Starts this process's replica of a group, and returns once it has loaded its log. A name has
     /// 1 to 64 lowercase letters, digits, hyphens and underscores.
     ///
+    /// Use the same call at the first start and at every later one. A replica that has its data
+    /// simply resumes. Any other one waits until it has [founded](Config::founding) the group or
+    /// was [added](Handle::add_voter), and meanwhile its log and [its errors](crate::Waiting) say
+    /// what is missing. If the replica has come to an [`End`](crate::End), you still get a handle,
+    /// whose calls say so.
+    ///
     /// `initial_state` is what a new group starts with, for example the content of a backup. It
-    /// only matters at a founder's very first start. Give every founder the same one, of the same
-    /// type. The group elects no leader until a majority of them agree, and any others then take
-    /// that majority's state, with a warning.
+    /// only matters while the group is being founded, and all founders must have the same.
     ///
     /// # Errors
-    /// If the group is running already, if its founders differ from those of its first start, if
-    /// its files are lost or corrupt, if `initial_state` cannot be serialized and read back, or if
-    /// the timeouts do not satisfy 0 < heartbeat < shortest ≤ longest election timeout.
+    /// If the group is running already, if its files are corrupt or belong to another group, if a
+    /// seed is malformed, if `initial_state` cannot be serialized and read back, or if the timeouts
+    /// do not satisfy 0 < heartbeat < shortest ≤ longest election timeout.
     pub fn start<S: State>(
         &self, group: &str, config: Config, initial_state: S,
     ) -> io::Result<Handle<S>> {
-        // This also checks the name, before we use it in a path.
-        let messenger = self.network.attach(group, &config.founders)?;
-        let files = SnapshotFiles { dir: self.directory.open_group(group, &config.founders)? };
-        let storage =
-            GroupStorage::open(self.directory.clone(), files.clone(), config.snapshot_bytes)?;
-        let resources = Resources { messenger, storage: Box::new(storage), files: Some(files) };
-        Handle::new(config, resources, initial_state)
+        config.check()?;
+        let folder = self.reserve(group)?;
+        let seat = folder.open()?;
+        let messenger = self.network.attach(group, seat.id_at(self.network.own_address()))?;
+        Handle::new(config, Resources { messenger, home: Home::Disk(folder), seat }, initial_state)
     }
 
-    /// The network, for example to tell it where a peer has moved, or to give it a stream.
-    pub fn network(&self) -> &TcpNetwork {
-        &self.network
-    }
-}
-
-impl<S: State> Handle<S> {
-    /// Starts the replica of a program that has only one group, with its log on disk and TCP to its
-    /// peers. This is short for [`Host::open`], followed by [`Host::start`] with the name `main`.
+    /// **Deletes this host's data of a group,** even if it is damaged. Nothing else ever does that.
+    /// If you start the group here again, it is a new replica. The other members are not told, so
+    /// first [remove](Handle::remove_member) this one, or [dissolve](Handle::dissolve) the group.
     ///
     /// # Errors
-    /// If one of those two fails.
-    pub fn open(
-        config: Config, dir: impl AsRef<Path>,
-        addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>, initial_state: S,
-    ) -> io::Result<Handle<S>> {
-        Host::open(dir, addresses)?.start("main", config, initial_state)
+    /// [`ErrorKind::AlreadyExists`] if the group is running, or any error of the disk. The call is
+    /// always safe to repeat.
+    pub fn erase(&self, group: &str) -> io::Result<()> {
+        self.reserve(group)?.erase()
     }
-}
 
-fn collect(addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>) -> Addresses {
-    addresses.into_iter().map(|(id, address)| (id, address.into())).collect()
+    fn reserve(&self, group: &str) -> io::Result<Folder> {
+        check_group_name(group)?;
+        Folder::reserve(&self.directory, group)
+    }
+
+    /// The address by which the others know this host. If you asked for port 0, it has the real one.
+    pub fn address(&self) -> &str {
+        self.network.own_address().as_str()
+    }
+
+    /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
+    /// and returns at once.
+    ///
+    /// # Errors
+    /// If no thread can be started for the stream. It is dropped then, and the peer dials again.
+    pub fn accept(&self, stream: impl Stream + 'static) -> io::Result<()> {
+        self.network.accept(stream, None)
+    }
 }

@@ -6,27 +6,28 @@
 //
 // Read the modules in this order. A directory's `mod.rs` gives the order of its files.
 //
-// 1. `state`, `config` and `error` are what a user provides and gets back.
+// 1. `address`, `state`, `config` and `error` are what a user provides and gets back.
 // 2. `pending` and `subscription` let a user wait. `logger`, `clock` and `stack` are small tools.
-// 3. `entries` and `snapshot_data` are what we store in Raft's log and snapshots, and `founding` is
-//    how a group gets its first state.
+// 3. `entries` and `snapshot_data` are what we store in Raft's log and snapshots.
 // 4. `net` carries packets between replicas, over channels or TCP.
-// 5. `calls` decides what happens to each call. It does no I/O.
+// 5. `members` decides who belongs to a group, and `calls` what happens to each call. Neither does
+//    any I/O.
 // 6. `memory` and `disk` are the two storages.
 // 7. `replica` connects all of these to the core, on the replica's own thread.
 // 8. `handle` is what the user's threads call. `host` starts handles on TCP and a disk, and
 //    `test_cluster` on channels and in memory.
 
+mod address;
 mod calls;
 mod clock;
 mod config;
 mod disk;
 mod entries;
 mod error;
-mod founding;
 mod handle;
 mod host;
 mod logger;
+mod members;
 mod memory;
 mod net;
 mod pending;
@@ -37,15 +38,14 @@ mod state;
 mod subscription;
 mod test_cluster;
 
-pub use config::Config;
-pub use disk::backup::{Recovered, read_backup, recover, write_backup};
-pub use disk::directory::create;
-pub use error::Error;
+pub use config::{Config, Founding, Joining};
+pub use disk::backup::{read_backup, write_backup};
+pub use disk::recovery::{Recovered, recover, recover_accepting_loss};
+pub use error::{End, Error, Waiting};
 pub use handle::{Handle, PendingRead};
 pub use host::Host;
 pub use little_raft::{LogId, ReplicaID, Role, Status};
 pub use little_raft_codec::Error as CodecError;
-pub use little_raft_disk::ClusterID;
 pub use little_raft_system::streams::Stream;
 pub use net::channels::ChannelNetwork;
 pub use net::tcp::TcpNetwork;
@@ -58,7 +58,7 @@ pub use subscription::{PendingUpdate, Subscription, Update};
 pub use test_cluster::TestCluster;
 
 // For those who implement the core's two traits, along with the two networks above.
-pub use little_raft_disk::{DiskStorage, Identity};
+pub use little_raft_disk::{ClusterID, DiskStorage, Identity};
 pub use little_raft_sans_io::split_message;
 pub use memory::MemoryStorage;
 pub use net::endpoint::{Control, Endpoint};

@@ -66,7 +66,8 @@ pub(crate) struct Publisher {
 #[derive(Debug, Default)]
 struct Latest {
     update: Update,
-    has_stopped: bool,
+    /// Why the replica has stopped, once it has.
+    stop: Option<Error>,
     /// The subscriptions that are waiting, by their IDs.
     waiting: BTreeMap<u64, Waker>,
     subscriptions_made: u64,
@@ -88,9 +89,9 @@ impl Publisher {
         }
     }
 
-    pub(crate) fn stop(&self) {
+    pub(crate) fn stop(&self, reason: Error) {
         let mut latest = self.latest.lock();
-        latest.has_stopped = true;
+        latest.stop.get_or_insert(reason);
         unlock_and_wake(latest);
     }
 }
@@ -104,7 +105,7 @@ fn unlock_and_wake(mut latest: MutexGuard<'_, Latest>) {
 impl Subscription {
     /// Resolves with the latest update, as soon as that differs from the one that it returned last.
     /// The first call resolves right away. Updates in between are skipped, and there is no timeout.
-    /// Once the replica has stopped, the result is [`Error::Stopped`].
+    /// Once the replica has stopped, the result is [`Error::Stopped`] or [`Error::Ended`].
     pub fn changed(&mut self) -> PendingUpdate<'_> {
         PendingUpdate { subscription: self }
     }
@@ -120,7 +121,7 @@ impl PendingUpdate<'_> {
     /// Blocks this thread until there is an update.
     ///
     /// # Errors
-    /// [`Error::Stopped`].
+    /// [`Error::Stopped`] or [`Error::Ended`].
     pub fn wait(self) -> Result<Update, Error> {
         block_on(self)
     }
@@ -132,8 +133,8 @@ impl Future for PendingUpdate<'_> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Subscription { id, latest, seen } = &mut *self.subscription;
         let mut latest = latest.lock();
-        if latest.has_stopped {
-            return Poll::Ready(Err(Error::Stopped));
+        if let Some(reason) = &latest.stop {
+            return Poll::Ready(Err(reason.clone()));
         }
         if *seen != Some(latest.update) {
             *seen = Some(latest.update);

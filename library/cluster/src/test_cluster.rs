@@ -1,23 +1,31 @@
 //! A whole cluster in one process.
 
+use crate::address::Address;
 use crate::config::Config;
 use crate::entries::Transition;
-use crate::error::Error;
+use crate::error::{End, Error};
 use crate::handle::Handle;
+use crate::members::seat::Seat;
 use crate::memory::MemoryStorage;
 use crate::net::channels::ChannelNetwork;
+use crate::replica::home::{AnyStorage, Home, seat_for_test};
 use crate::replica::start::Resources;
 use crate::snapshot_data::SnapshotData;
 use crate::state::State;
 use little_raft::ReplicaID;
-use little_raft_codec::{decode, encode};
+use little_raft_codec::encode;
+use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 /// A cluster in one process, for tests. Each replica runs on its own thread, talks to the others
 /// over a [`ChannelNetwork`], and has an in-memory storage that survives a simulated crash.
+///
+/// Unlike on a [`Host`](crate::Host), you choose the IDs here, and a replica's address is its ID as
+/// text, such as `"2"`.
 ///
 /// Commands and snapshots are serialized and read back as in production, so a test fails if your
 /// types cannot be stored.
@@ -31,8 +39,14 @@ pub struct TestCluster<S: State> {
     config: Config,
     initial_state: S,
     network: ChannelNetwork,
-    storages: BTreeMap<ReplicaID, MemoryStorage<Transition, SnapshotData>>,
+    disks: BTreeMap<ReplicaID, Disk>,
     running: BTreeMap<ReplicaID, Handle<S>>,
+}
+
+/// What survives the crash of a replica.
+struct Disk {
+    seat: Arc<Mutex<Seat>>,
+    storage: MemoryStorage<Transition, SnapshotData>,
 }
 
 impl<S: State> TestCluster<S> {
@@ -41,24 +55,34 @@ impl<S: State> TestCluster<S> {
         TestCluster::start(Config::for_tests(voters), initial_state)
     }
 
-    /// Starts the [founders](Config::founders).
+    /// Starts a replica for each of the [seeds](Config::seeds), as a group that is founded already.
     ///
     /// # Panics
-    /// If there are no founders.
+    /// If there are no seeds, or one is not a number.
     pub fn start(config: Config, initial_state: S) -> Self {
-        assert!(!config.founders.is_empty(), "the cluster has no replicas: set Config::founders");
+        assert!(!config.seeds.is_empty(), "the cluster has no replicas: set Config::seeds");
         let mut cluster = TestCluster {
             config,
             initial_state,
             network: ChannelNetwork::default(),
-            storages: BTreeMap::new(),
+            disks: BTreeMap::new(),
             running: BTreeMap::new(),
         };
-        for id in cluster.config.founders.clone() {
-            cluster.storages.insert(id, MemoryStorage::default());
-            cluster.restart(id);
+        for seed in cluster.config.seeds.clone() {
+            cluster.create(seed.parse().expect("the seeds of a test cluster are numbers"));
         }
         cluster
+    }
+
+    /// Starts a new replica.
+    fn create(&mut self, id: ReplicaID) {
+        let storage = MemoryStorage::default();
+        let mut boxed: AnyStorage = Box::new(storage.clone());
+        let founders = self.config.check();
+        let seat = founders.and_then(|it| seat_for_test(id, &it, &mut boxed, &self.initial_state));
+        let seat = seat.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
+        self.disks.insert(id, Disk { seat: Arc::new(Mutex::new(seat)), storage });
+        self.restart(id);
     }
 
     /// Returns the handle of a replica.
@@ -76,7 +100,7 @@ impl<S: State> TestCluster<S> {
 
     /// The ids of all replicas that were ever started.
     pub fn ids(&self) -> impl Iterator<Item = ReplicaID> {
-        self.storages.keys().copied()
+        self.disks.keys().copied()
     }
 
     /// The network, for faults other than a [`partition`](Self::partition).
@@ -91,7 +115,9 @@ impl<S: State> TestCluster<S> {
         let mut statuses = BTreeMap::new();
         for (id, replica) in &self.running {
             let Some(status) = replica.status() else {
-                panic!("replica {id} stopped unexpectedly: {:?}", replica.stop());
+                stop(replica);
+                assert!(has_left(replica), "replica {id} stopped unexpectedly");
+                continue;
             };
             statuses.insert(*id, status);
         }
@@ -196,21 +222,18 @@ impl<S: State> TestCluster<S> {
     pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S>> {
         self.expect_known(id);
         let replica = self.running.remove(&id)?;
-        replica.stop().unwrap_or_else(|error| panic!("replica {id} had failed: {error}"));
+        stop(&replica);
         Some(replica)
     }
 
     /// Starts a replica from its storage, crashing it first if necessary.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
-        let storage = Box::new(self.storages[&id].clone());
-        let resources = Resources { messenger: self.network.attach(id), storage, files: None };
-        // Clones of a `HashMap` all iterate in one order, which would hide an `apply` that relies
-        // on it. Decoded copies differ, as they do in separate processes.
-        let copy =
-            encode(&self.initial_state).and_then(|bytes| decode(&bytes, S::UNCHECKED_FIELDS));
-        let state = copy.unwrap_or_else(|error| panic!("the state cannot be stored: {error}"));
-        let started = Handle::new(self.config.clone(), resources, state);
+        let Disk { seat, storage } = &self.disks[&id];
+        let home = Home::Memory { seat: seat.clone(), storage: Some(Box::new(storage.clone())) };
+        let resources =
+            Resources { messenger: self.network.attach(id), home, seat: seat.lock().clone() };
+        let started = Handle::new(self.config.clone(), resources, self.initial_state.clone());
         let replica = started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
         self.running.insert(id, replica);
     }
@@ -232,26 +255,38 @@ impl<S: State> TestCluster<S> {
     /// # Errors
     /// If the outcome is unknown, or if there is no leader in time.
     pub fn add_member(&mut self, id: ReplicaID) -> Result<(), Error> {
-        self.storages.entry(id).or_default();
-        if !self.running.contains_key(&id) {
+        if !self.disks.contains_key(&id) {
+            self.create(id);
+        } else if !self.running.contains_key(&id) {
             self.restart(id);
         }
-        self.at_leader()?.add_voter(id).wait()
+        self.at_leader()?.add_voter(Address::of(id).as_str()).wait()
     }
 
-    /// Removes a member, and stops it.
+    /// Removes a member, and stops it. Its ID cannot be used again.
     ///
     /// # Errors
     /// If the outcome is unknown, if there is no leader in time, or if no quorum would be left.
     pub fn remove_member(&mut self, id: ReplicaID) -> Result<(), Error> {
         self.expect_known(id);
-        self.at_leader()?.remove_member(id).wait()?;
+        self.at_leader()?.remove_member(Address::of(id).as_str()).wait()?;
         self.crash(id);
         Ok(())
     }
 
     fn expect_known(&self, id: ReplicaID) {
-        assert!(self.storages.contains_key(&id), "there is no replica {id}");
+        assert!(self.disks.contains_key(&id), "there is no replica {id}");
+    }
+}
+
+fn has_left<S: State>(replica: &Handle<S>) -> bool {
+    matches!(replica.read_stale(|_| ()), Err(Error::Ended(End::Removed | End::Dissolved)))
+}
+
+/// Panics if the replica had failed.
+fn stop<S: State>(replica: &Handle<S>) {
+    if let Err(error) = replica.stop() {
+        assert!(has_left(replica), "replica {} had failed: {error}", replica.id());
     }
 }
 
@@ -260,8 +295,8 @@ impl<S: State> Drop for TestCluster<S> {
         if thread::panicking() {
             return;
         }
-        for (id, replica) in &self.running {
-            replica.stop().unwrap_or_else(|error| panic!("replica {id} had failed: {error}"));
+        for replica in self.running.values() {
+            stop(replica);
             // A short test may end before a snapshot has been taken of its final state.
             if let Ok(Err(error)) = replica.read_stale(encode) {
                 panic!("the state could not be stored in a snapshot: {error}");

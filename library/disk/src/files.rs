@@ -111,7 +111,7 @@ impl Lock {
     /// Open files keep working after their directory was moved, deleted or mounted over, so no
     /// write would tell us. But the next start goes by the path, and would find none of those
     /// writes.
-    pub(crate) fn check_not_replaced(&self, dir: &Path) -> io::Result<()> {
+    pub fn check_not_replaced(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join("lock");
         match files().metadata(&path) {
             Ok(found) if found.id == self.id => return Ok(()),

@@ -92,7 +92,10 @@ pub(crate) fn write_identity(dir: &Path, identity: Identity) -> io::Result<()> {
 pub fn read_identity(dir: impl AsRef<Path>) -> io::Result<Identity> {
     let dir = dir.as_ref();
     let path = dir.join(NAME);
-    let bytes = read_identity_file(dir, NAME)?;
+    let bytes = open_patiently(|| files().read(&path)).map_err(|error| match error.kind() {
+        ErrorKind::NotFound => not_created(dir),
+        _ => explain(error, "read", &path),
+    })?;
     let text = String::from_utf8_lossy(&bytes);
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match (&words[..], parse(&words)) {
@@ -107,15 +110,6 @@ pub fn read_identity(dir: impl AsRef<Path>) -> io::Result<Identity> {
             Err(io::Error::new(ErrorKind::InvalidData, message))
         }
     }
-}
-
-/// Reads the file that shows that a replica was created in this directory.
-pub fn read_identity_file(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
-    let path = dir.join(name);
-    open_patiently(|| files().read(&path)).map_err(|error| match error.kind() {
-        ErrorKind::NotFound => not_created(dir),
-        _ => explain(error, "read", &path),
-    })
 }
 
 fn parse(words: &[&str]) -> Option<Identity> {

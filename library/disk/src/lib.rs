@@ -34,7 +34,7 @@ pub use files::{
     Lock, create_dir, explain, list_dir, lock_dir, open_patiently, sync_dir, write_atomically,
 };
 #[doc(hidden)]
-pub use identity::{check_owner, create_empty, read_identity_file};
+pub use identity::{check_owner, create_empty};
 #[doc(hidden)]
 pub use little_raft_system::files::private_file;
 #[doc(hidden)]
@@ -59,12 +59,18 @@ use std::path::Path;
 pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> io::Result<()> {
     let dir = dir.as_ref();
     let _lock = create_empty(dir, identity::NAME)?;
+    create_beside(dir, Identity { cluster, replica })
+}
+
+/// Creates a log in a directory that has other files of the caller's, but none of a log.
+#[doc(hidden)]
+pub fn create_beside(dir: &Path, identity: Identity) -> io::Result<()> {
     // A directory has a segment from the very start, so one without any has lost its log.
     let first = Segment::path(dir, 1);
     let file = little_raft_system::files().open(&first, Access::WriteOrCreate);
     file.and_then(|file| file.sync_all()).map_err(|error| explain(error, "create", &first))?;
     sync_dir(dir)?;
-    write_identity(dir, Identity { cluster, replica })
+    write_identity(dir, identity)
 }
 
 // The types make no difference here. Fixing them saves the caller from having to name any.

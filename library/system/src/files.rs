@@ -55,6 +55,9 @@ pub trait FileSystem {
     /// Deletes a name. Whoever has the file open can go on using it.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
+    /// Deletes an empty directory.
+    fn remove_dir(&self, dir: &Path) -> io::Result<()>;
+
     /// Makes the creation, renaming and deletion of a directory's files durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
@@ -133,6 +136,10 @@ impl FileSystem for RealFiles {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         fs::remove_file(path)
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::remove_dir(dir)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

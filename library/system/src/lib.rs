@@ -8,13 +8,19 @@ pub mod thread;
 
 use files::{FileSystem, RealFiles};
 use simulator::simulator;
-use std::time::Instant;
+use std::time::{Duration, Instant, SystemTime};
 use streams::{Network, Tcp};
 
 /// The time on the monotonic clock.
 #[inline]
 pub fn now() -> Instant {
     simulator().map_or_else(Instant::now, |simulator| simulator.now())
+}
+
+/// The time since 1970 on the wall clock, which may be wrong, and may jump.
+pub fn unix_time() -> Duration {
+    let real = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    simulator().map_or_else(real, |simulator| simulator.unix_time())
 }
 
 /// A number that is good enough to serve as a unique ID.

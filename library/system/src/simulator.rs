@@ -36,6 +36,9 @@ pub trait Simulator {
     /// The virtual time.
     fn now(&self) -> Instant;
 
+    /// The virtual time since 1970.
+    fn unix_time(&self) -> Duration;
+
     /// The next number that follows from the seed.
     fn random(&self) -> u64;
 

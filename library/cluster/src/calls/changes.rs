@@ -2,10 +2,14 @@
 //!
 //! We keep telling whoever leads what we want, until a leader answers that it is so, or that it
 //! cannot be done. Each time, the leader takes at most one step.
+//!
+//! To add a replica, we first have to ask its address who is there.
 
 use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Output};
+use crate::address::Address;
 use crate::config::Config;
-use crate::error::Error;
+use crate::error::{End, Error};
+use crate::members::inquiry::{Ask, Newcomer};
 use crate::pending::{Pending, Promise, Wakers, promise};
 use little_raft::Term;
 use little_raft_system as system;
@@ -29,7 +33,9 @@ struct Call {
     id: ChangeID,
     /// The term whose leader we ask under this ID.
     term: Term,
-    change: Change,
+    goal: Goal,
+    /// Whether a successful `Change::Add` continues as a `Change::Promote`.
+    wants_voter: bool,
     promise: Promise<()>,
     deadline: Instant,
     /// When we last asked a leader, if we ever have.
@@ -39,6 +45,16 @@ struct Call {
     has_asked_earlier_leader: bool,
     /// When a leader first answered `NoQuorum`.
     refused_at: Option<Instant>,
+}
+
+enum Goal {
+    /// Find the replica at this address, and then add it.
+    Find {
+        address: Address,
+        nonce: u64,
+        asked_at: Option<Instant>,
+    },
+    Change(Change),
 }
 
 impl Changes {
@@ -51,9 +67,21 @@ impl Changes {
         }
     }
 
-    /// A successful `Change::Add` continues as a `Change::Promote`.
     pub(crate) fn begin(
         &mut self, change: Change, deadline: Instant,
+    ) -> Result<Pending<()>, Error> {
+        self.push(Goal::Change(change), false, deadline)
+    }
+
+    pub(crate) fn begin_adding(
+        &mut self, address: Address, wants_voter: bool, deadline: Instant,
+    ) -> Result<Pending<()>, Error> {
+        let goal = Goal::Find { address, nonce: system::random(), asked_at: None };
+        self.push(goal, wants_voter, deadline)
+    }
+
+    fn push(
+        &mut self, goal: Goal, wants_voter: bool, deadline: Instant,
     ) -> Result<Pending<()>, Error> {
         if self.waiting.len() >= MAX_RARE_CALLS.get() {
             return Err(Error::Busy);
@@ -64,7 +92,8 @@ impl Changes {
         self.waiting.push(Call {
             id,
             term: 0,
-            change,
+            goal,
+            wants_voter,
             promise,
             deadline,
             asked_at: None,
@@ -78,10 +107,42 @@ impl Changes {
         !self.waiting.is_empty()
     }
 
+    pub(crate) fn is_waiting_for(&self, change: &Change) -> bool {
+        self.waiting.iter().any(|call| call.wants(change))
+    }
+
+    /// The addresses that we should ask now, each with its question.
+    pub(crate) fn take_inquiries(&mut self, now: Instant) -> Vec<(Address, Ask)> {
+        let mut inquiries = Vec::new();
+        for call in &mut self.waiting {
+            if let Goal::Find { address, nonce, asked_at } = &mut call.goal
+                && asked_at.is_none_or(|at| now - at >= self.ask_interval)
+            {
+                *asked_at = Some(now);
+                inquiries.push((address.clone(), Ask { nonce: *nonce, ..Ask::default() }));
+            }
+        }
+        inquiries
+    }
+
+    /// The inquiry with this nonce has found a replica that can be added, or one that cannot.
+    pub(crate) fn on_found(
+        &mut self, answered: u64, found: Result<Newcomer, Error>, wakers: &mut Wakers,
+    ) {
+        let has_asked =
+            |call: &Call| matches!(call.goal, Goal::Find { nonce, .. } if nonce == answered);
+        let Some(position) = self.waiting.iter().position(has_asked) else { return };
+        match found {
+            Ok(newcomer) => self.waiting[position].goal = Goal::Change(Change::Add(newcomer)),
+            Err(error) => self.waiting.remove(position).promise.resolve(Err(error), wakers),
+        }
+    }
+
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
         let Leadership { leader, term } = leadership;
         let Some(oldest) = self.waiting.iter().map(|call| call.id.number).min() else { return };
         for call in &mut self.waiting {
+            let Goal::Change(change) = &call.goal else { continue };
             // A late refusal from the previous leader says nothing about what this one does.
             if call.term != term {
                 call.term = term;
@@ -90,7 +151,7 @@ impl Changes {
             }
             if call.asked_at.is_none_or(|at| now - at >= self.ask_interval) {
                 call.asked_at = Some(now);
-                let change = call.change.clone();
+                let change = change.clone();
                 output.send(leader, Envelope::Change { id: call.id, oldest, term, change });
             }
         }
@@ -101,10 +162,12 @@ impl Changes {
     ) {
         let Some(position) = self.waiting.iter().position(|call| call.id == id) else { return };
         let call = &mut self.waiting[position];
-        if let (Ok(()), Change::Add(replica)) = (result, &call.change) {
+        if let (Ok(()), Goal::Change(Change::Add(newcomer))) = (result, &call.goal)
+            && call.wants_voter
+        {
             // These are two changes, so that we don't add the replica again if somebody removes it
             // while it catches up.
-            call.change = Change::Promote(*replica);
+            call.goal = Goal::Change(Change::Promote(newcomer.clone()));
             call.has_asked_earlier_leader = false;
             call.id = take_id(&mut self.next_id);
             return;
@@ -118,26 +181,35 @@ impl Changes {
             }
         }
         let result = result.map_err(|error| match error {
-            ChangeError::NoQuorum | ChangeError::Removed if call.has_asked_earlier_leader => {
+            ChangeError::NoQuorum | ChangeError::Removed | ChangeError::UnknownAddress
+                if call.has_asked_earlier_leader =>
+            {
                 Error::OutcomeUnknown
             }
             ChangeError::NoQuorum => Error::NoQuorum,
             ChangeError::Removed => Error::Removed,
+            ChangeError::UnknownAddress => Error::UnknownAddress,
             ChangeError::NotVoter => Error::NotVoter,
             ChangeError::TransferFailed => Error::TransferFailed,
         });
         self.waiting.remove(position).promise.resolve(result, wakers);
     }
 
-    pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
+    pub(crate) fn expire(&mut self, now: Instant, timeout: &Error, wakers: &mut Wakers) {
         for call in self.waiting.extract_if(.., |call| call.deadline <= now) {
-            call.give_up(Error::Timeout, wakers);
+            let is_unanswered = matches!(call.goal, Goal::Find { asked_at: Some(_), .. });
+            call.give_up(if is_unanswered { Error::NoAnswer } else { timeout.clone() }, wakers);
         }
     }
 
+    /// The error `Ended(Dissolved)` is just what a call for the dissolution has been waiting for.
     pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
         for call in self.waiting.drain(..) {
-            call.give_up(error.clone(), wakers);
+            if *error == Error::Ended(End::Dissolved) && call.wants(&Change::Dissolve) {
+                call.promise.resolve(Ok(()), wakers);
+            } else {
+                call.give_up(error.clone(), wakers);
+            }
         }
     }
 }
@@ -149,6 +221,10 @@ fn take_id(next: &mut ChangeID) -> ChangeID {
 }
 
 impl Call {
+    fn wants(&self, change: &Change) -> bool {
+        matches!(&self.goal, Goal::Change(own) if own == change)
+    }
+
     /// Fails with `error`, unless a leader may have heard of the change and could still make it.
     fn give_up(self, error: Error, wakers: &mut Wakers) {
         let error = if self.asked_at.is_some() { Error::OutcomeUnknown } else { error };

@@ -1,7 +1,9 @@
-//! What the replicas of a group say to each other. An envelope is one packet, in postcard.
+//! What the replicas of a group say to each other. A packet is a [`Header`] and one envelope, in
+//! postcard.
 
+use crate::address::Address;
 use crate::entries::{StreamID, Transition};
-use crate::founding::Digest;
+use crate::members::inquiry::{Answer, Ask, Header, Newcomer};
 use crate::net::packet::Packet;
 use crate::pending::Wakers;
 use crate::snapshot_data::SnapshotData;
@@ -31,8 +33,10 @@ pub(crate) enum Envelope {
     Change { id: ChangeID, oldest: u64, term: Term, change: Change },
     /// The leader's answer to a `Change`, once there is nothing more that it can do.
     Changed { id: ChangeID, result: Result<(), ChangeError> },
-    /// The core's request for a vote, from a founder that has not seen the winning nomination.
-    Campaign { nomination: Digest, request: RaftMessage },
+    /// Asks who is at an address.
+    Ask(Ask),
+    /// The answer to an `Ask`, with the leader that its sender hears from.
+    Answer { answer: Answer, leadership: Option<Leadership> },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -73,18 +77,20 @@ pub(crate) struct ChangeID {
 
 /// How a caller wants the group to be. It describes the goal rather than a step, so any leader can
 /// continue where the previous one left off.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Change {
     /// The replica is a member. If it is not one yet, it becomes a learner.
-    Add(ReplicaID),
-    /// The member is a voter. If it is a learner, it has to catch up first.
-    Promote(ReplicaID),
-    /// The replica is not a member.
-    Remove(ReplicaID),
+    Add(Newcomer),
+    /// The member is a voter, in the place of those that it replaces. It has to catch up first.
+    Promote(Newcomer),
+    /// No member has this address.
+    Remove(Address),
     /// These are the members.
-    Set { voters: BTreeSet<ReplicaID>, learners: BTreeSet<ReplicaID> },
+    Set { voters: BTreeSet<Address>, learners: BTreeSet<Address> },
     /// This voter is the leader.
-    Transfer(ReplicaID),
+    Transfer(Address),
+    /// The group has ended. No leader answers this, because its caller ends too.
+    Dissolve,
 }
 
 /// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.
@@ -92,15 +98,16 @@ pub(crate) enum Change {
 pub(crate) enum ChangeError {
     NoQuorum,
     Removed,
+    UnknownAddress,
     NotVoter,
     TransferFailed,
 }
 
-/// The leader of a term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The leader of a term. Later ones are greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Leadership {
-    pub(crate) leader: ReplicaID,
     pub(crate) term: Term,
+    pub(crate) leader: ReplicaID,
 }
 
 /// What the logic wants done: envelopes to send, and callers to wake.
@@ -118,8 +125,8 @@ impl Output {
 
 // The bytes of a snapshot travel behind the envelope, which only has a placeholder for them.
 impl Envelope {
-    pub(crate) fn into_packet(mut self) -> io::Result<Packet> {
-        let packet = Packet::new(encode_sized(&self).map_err(io::Error::other)?);
+    pub(crate) fn into_packet(mut self, founding: u64, header: &Header) -> io::Result<Packet> {
+        let packet = Packet::new(founding, encode_sized(&(header, &self))?);
         match self.snapshot_data() {
             Some(data) => Ok(packet.followed_by(data.reader(), data.size())),
             None => Ok(packet),
@@ -127,20 +134,18 @@ impl Envelope {
     }
 
     /// Fails with a description of what was wrong with the packet.
-    pub(crate) fn from_packet(packet: Bytes) -> Result<Envelope, &'static str> {
-        let decoded = postcard::take_from_bytes::<Envelope>(&packet);
-        let (mut envelope, rest) = decoded.map_err(|_| "a packet from another kind of program")?;
+    pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, Envelope), &'static str> {
+        let decoded = postcard::take_from_bytes::<(Header, Envelope)>(&packet);
+        let ((header, mut envelope), rest) =
+            decoded.map_err(|_| "a packet from another kind of program")?;
         if let Some(data) = envelope.snapshot_data() {
             *data = SnapshotData::verify(packet.slice_ref(rest)).ok_or("a corrupt snapshot")?;
         }
-        Ok(envelope)
+        Ok((header, envelope))
     }
 
     fn snapshot_data(&mut self) -> Option<&mut SnapshotData> {
-        // Only a faulty peer puts a snapshot into a `Campaign`, but it must be verified even then.
-        let (Envelope::Raft(message) | Envelope::Campaign { request: message, .. }) = self else {
-            return None;
-        };
+        let Envelope::Raft(message) = self else { return None };
         let Body::InstallSnapshot { snapshot, .. } = &mut message.body else { return None };
         Some(&mut snapshot.data)
     }

@@ -25,7 +25,7 @@ mod tests;
 pub(crate) mod writes;
 
 use crate::config::Config;
-use crate::error::Error;
+use crate::error::{End, Error};
 use crate::pending::Wakers;
 use changes::Changes;
 use reads::Reads;
@@ -45,10 +45,14 @@ pub(crate) struct Calls<O> {
 /// Which calls a replica takes.
 pub(crate) enum Admission {
     All,
+    /// It takes all, but is no member yet. Those that time out fail with this reason.
+    Soon(Error),
     /// Its state is of no use, for this reason. Changes don't need the state.
     OnlyChanges(Error),
-    /// It has stopped.
-    Nothing,
+    /// It takes none, but still expects the answers to its changes.
+    Ended(End),
+    /// It takes none, for this reason.
+    Nothing(Error),
 }
 
 impl<O> Calls<O> {
@@ -65,16 +69,16 @@ impl<O> Calls<O> {
     /// Fails unless we take writes, reads and calls for a snapshot.
     pub(crate) fn admit_use_of_state(&self) -> Result<(), Error> {
         match &self.admission {
-            Admission::All => Ok(()),
             Admission::OnlyChanges(reason) => Err(reason.clone()),
-            Admission::Nothing => Err(Error::Stopped),
+            _ => self.admit_change(),
         }
     }
 
     pub(crate) fn admit_change(&self) -> Result<(), Error> {
         match &self.admission {
-            Admission::All | Admission::OnlyChanges(_) => Ok(()),
-            Admission::Nothing => Err(Error::Stopped),
+            Admission::All | Admission::Soon(_) | Admission::OnlyChanges(_) => Ok(()),
+            Admission::Ended(end) => Err(Error::Ended(*end)),
+            Admission::Nothing(reason) => Err(reason.clone()),
         }
     }
 
@@ -86,16 +90,20 @@ impl<O> Calls<O> {
             self.reads.fail_all(&error, wakers);
             self.snapshots.fail_all(&error, wakers);
         }
-        if let Err(error) = self.admit_change() {
-            self.changes.fail_all(&error, wakers);
+        if let Admission::Nothing(reason) = &self.admission {
+            self.changes.fail_all(reason, wakers);
         }
     }
 
     /// Fails the calls that have run out of time.
     pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
-        self.writes.expire(now, wakers);
-        self.reads.expire(now, wakers);
-        self.changes.expire(now, wakers);
+        let timeout = match &self.admission {
+            Admission::Soon(reason) => reason,
+            _ => &Error::Timeout,
+        };
+        self.writes.expire(now, timeout, wakers);
+        self.reads.expire(now, timeout, wakers);
+        self.changes.expire(now, timeout, wakers);
         self.snapshots.expire(now, wakers);
     }
 }

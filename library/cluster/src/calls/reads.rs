@@ -106,8 +106,8 @@ impl Reads {
         self.resolve_while(|_| true, Err(error.clone()), wakers);
     }
 
-    pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
-        self.resolve_while(|read| read.deadline <= now, Err(Error::Timeout), wakers);
+    pub(crate) fn expire(&mut self, now: Instant, timeout: &Error, wakers: &mut Wakers) {
+        self.resolve_while(|read| read.deadline <= now, Err(timeout.clone()), wakers);
     }
 
     fn resolve_while(

@@ -2,8 +2,10 @@
 //! status with what the caller wants, and take one step towards that. All this lasts for one term.
 
 use super::envelope::{Change, ChangeError, ChangeID, Envelope, Output};
+use crate::address::Address;
+use crate::members::seat::Addresses;
 use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 
 #[derive(Default)]
@@ -14,6 +16,8 @@ pub(crate) struct Steps {
     asked: Vec<Asked>,
     /// What we want the core to do, until it has accepted or rejected that.
     request: Option<(ChangeID, Request)>,
+    /// Whether somebody has asked for the end of the group, and we have yet to propose that.
+    should_dissolve: bool,
 }
 
 pub(crate) struct Asked {
@@ -56,6 +60,7 @@ enum Step {
     Wait,
     Transfer(ReplicaID),
     ChangeMembers(Membership),
+    Dissolve,
     Finish(Result<(), ChangeError>),
 }
 
@@ -68,15 +73,19 @@ impl Steps {
 
     /// Takes the next step of the changes that were asked for. The core handles one request at a
     /// time, so once we have one, the remaining callers have to ask again.
-    pub(crate) fn on_status(&mut self, status: &Status, output: &mut Output) {
+    pub(crate) fn on_status(
+        &mut self, status: &Status, addresses: &Addresses, output: &mut Output,
+    ) {
         for asked in take(&mut self.asked) {
             if self.request.is_none() {
-                self.take_step(asked, status, output);
+                self.take_step(asked, status, addresses, output);
             }
         }
     }
 
-    fn take_step(&mut self, asked: Asked, status: &Status, output: &mut Output) {
+    fn take_step(
+        &mut self, asked: Asked, status: &Status, addresses: &Addresses, output: &mut Output,
+    ) {
         let Asked { caller, id, oldest, change } = asked;
         let session = self.sessions.entry(id.incarnation).or_default();
         session.oldest = session.oldest.max(oldest);
@@ -86,7 +95,7 @@ impl Steps {
         }
         let new = Record { caller, first_commit: status.commit, stage: Stage::Begun };
         let record = session.records.entry(id.number).or_insert(new);
-        match next_step(&change, record, status) {
+        match next_step(&change, record, status, addresses) {
             Step::Wait => {}
             Step::Transfer(to) => {
                 record.stage = Stage::TriedTransfer;
@@ -95,8 +104,13 @@ impl Steps {
             Step::ChangeMembers(Membership { voters, learners, .. }) => {
                 self.request = Some((id, Request::ChangeMembers { voters, learners }));
             }
+            Step::Dissolve => self.should_dissolve = true,
             Step::Finish(result) => self.finish(id, result, output),
         }
+    }
+
+    pub(crate) fn take_dissolution(&mut self) -> bool {
+        take(&mut self.should_dissolve)
     }
 
     pub(crate) fn request(&self) -> Option<Request> {
@@ -130,7 +144,7 @@ impl Steps {
     }
 }
 
-fn next_step(change: &Change, record: &Record, status: &Status) -> Step {
+fn next_step(change: &Change, record: &Record, status: &Status, addresses: &Addresses) -> Step {
     if let Stage::Finished(result) = record.stage {
         return Step::Finish(result);
     }
@@ -142,40 +156,85 @@ fn next_step(change: &Change, record: &Record, status: &Status) -> Step {
     if record.stage == Stage::Appended {
         return Step::Finish(Ok(()));
     }
-    let has_caught_up = |id| peers.get(id).is_some_and(|peer| peer.matched >= record.first_commit);
-    let mut wanted = Membership::clone(&status.membership);
+    let current = &status.membership;
+    let mut wanted = Membership::clone(current);
     match change {
-        Change::Transfer(id) => return step_to_leader(*id, record.stage, status),
-        Change::Add(id) | Change::Promote(id) if wanted.voters.contains(id) => {}
-        Change::Add(id) => {
-            wanted.learners.insert(*id);
+        Change::Dissolve => return Step::Dissolve,
+        Change::Transfer(address) => {
+            let voter = member_at(address, &current.voters, addresses);
+            return step_to_leader(voter, record.stage, status);
         }
-        Change::Promote(id) if !wanted.learners.contains(id) => {
+        Change::Add(new) | Change::Promote(new) if current.voters.contains(&new.id) => {
+            // A late application may have added a replica that used to run at its address.
+            wanted.learners.retain(|id| !new.replaces(*id, addresses));
+        }
+        // Only a replica that asks for itself can be blocked, and nobody reads its result.
+        Change::Add(new) | Change::Promote(new)
+            if new.is_blocked_by(current.members(), addresses) =>
+        {
             return Step::Finish(Err(ChangeError::Removed));
         }
-        // A voter that is far behind would hold up the quorum (thesis §4.2.1).
-        Change::Promote(id) if !has_caught_up(id) => return Step::Wait,
-        Change::Promote(id) => {
-            wanted.learners.remove(id);
-            wanted.voters.insert(*id);
+        Change::Add(new) if !new.is_bound => {
+            wanted.learners.retain(|id| !new.replaces(*id, addresses));
+            wanted.learners.insert(new.id);
         }
-        Change::Remove(id) => {
-            wanted.voters.remove(id);
-            wanted.learners.remove(id);
+        Change::Add(new) | Change::Promote(new) if !current.learners.contains(&new.id) => {
+            return Step::Finish(Err(ChangeError::Removed));
+        }
+        Change::Add(_) => {}
+        Change::Promote(new) => {
+            wanted.learners.remove(&new.id);
+            wanted.voters.retain(|id| !new.replaces(*id, addresses));
+            wanted.voters.insert(new.id);
+        }
+        Change::Remove(address) if !addresses.values().any(|known| known == address) => {
+            return Step::Finish(Err(ChangeError::UnknownAddress));
+        }
+        Change::Remove(address) => {
+            wanted.voters.retain(|id| addresses.get(id) != Some(address));
+            wanted.learners.retain(|id| addresses.get(id) != Some(address));
         }
         Change::Set { voters, learners } => {
-            wanted.voters = voters.clone();
-            wanted.learners = learners - voters;
+            let voters = members_at(voters, current, addresses);
+            let Some((voters, learners)) = voters.zip(members_at(learners, current, addresses))
+            else {
+                return Step::Finish(Err(ChangeError::UnknownAddress));
+            };
+            wanted.learners = &learners - &voters;
+            wanted.voters = voters;
         }
+    }
+    // A voter that is far behind would hold up the quorum (thesis §4.2.1). One that is still blank
+    // could not even vote, and might need a leader to find out that it was added.
+    let has_caught_up = |id| peers.get(id).is_some_and(|peer| peer.matched >= record.first_commit);
+    if !wanted.voters.difference(&current.voters).all(has_caught_up) {
+        return Step::Wait;
     }
     step_to_members(wanted, record.stage, status, peers)
 }
 
-fn step_to_leader(wanted: ReplicaID, stage: Stage, status: &Status) -> Step {
+fn member_at(
+    address: &Address, members: &BTreeSet<ReplicaID>, addresses: &Addresses,
+) -> Option<ReplicaID> {
+    members.iter().copied().find(|id| addresses.get(id) == Some(address))
+}
+
+/// `None` unless there is a member at each of the `wanted` addresses. If a learner is replacing a
+/// voter at one of them, it is the learner that runs there.
+fn members_at(
+    wanted: &BTreeSet<Address>, current: &Membership, addresses: &Addresses,
+) -> Option<BTreeSet<ReplicaID>> {
+    let find = |address| {
+        let learner = member_at(address, &current.learners, addresses);
+        learner.or_else(|| member_at(address, &current.voters, addresses))
+    };
+    wanted.iter().map(find).collect()
+}
+
+fn step_to_leader(voter: Option<ReplicaID>, stage: Stage, status: &Status) -> Step {
+    let Some(wanted) = voter else { return Step::Finish(Err(ChangeError::NotVoter)) };
     if status.leader == Some(wanted) {
         Step::Finish(Ok(()))
-    } else if !status.membership.voters.contains(&wanted) {
-        Step::Finish(Err(ChangeError::NotVoter))
     } else if stage == Stage::TriedTransfer {
         Step::Finish(Err(ChangeError::TransferFailed))
     } else {

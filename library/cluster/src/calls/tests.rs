@@ -7,11 +7,14 @@ use super::proposals::Proposals;
 use super::reads::Reads;
 use super::steps::{Asked, Steps};
 use super::writes::Writes;
+use crate::address::Address;
 use crate::config::Config;
 use crate::entries::Transition;
 use crate::error::Error;
+use crate::members::inquiry::Newcomer;
+use crate::members::seat::Addresses;
 use crate::pending::{Pending, Wakers};
-use little_raft::Term;
+use little_raft::{ReplicaID, Term};
 use little_raft_sans_io::Protocol;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::pin::Pin;
@@ -21,6 +24,15 @@ use std::time::{Duration, Instant};
 const FOLLOWER: usize = 1;
 const LEADER: usize = 2;
 const TIMEOUT: Duration = Duration::from_secs(3);
+
+fn config() -> Config {
+    Config::new([LEADER.to_string()])
+}
+
+fn newcomer(id: ReplicaID) -> Newcomer {
+    let address = Address::of(id);
+    Newcomer { id, address, former_ids: Vec::new(), is_bound: false, may_replace: true }
+}
 
 fn result_of<V>(pending: &mut Pending<V>) -> Option<Result<V, Error>> {
     match Pin::new(pending).poll(&mut Context::from_waker(Waker::noop())) {
@@ -50,7 +62,7 @@ impl World {
         World {
             random: StdRng::seed_from_u64(seed),
             now: Instant::now(),
-            writes: Writes::new(&Config::new([])),
+            writes: Writes::new(&config()),
             calls: Vec::new(),
             known_term: 1,
             applied: 0,
@@ -70,7 +82,7 @@ impl World {
     fn work(&mut self) {
         let mut output = Output::default();
         self.now += Duration::from_millis(1);
-        self.writes.expire(self.now, &mut output.wakers);
+        self.writes.expire(self.now, &Error::Timeout, &mut output.wakers);
         match self.random.random_range(0..6) {
             0 => {
                 let leadership = Leadership { leader: LEADER, term: self.known_term };
@@ -207,7 +219,7 @@ fn no_commands_are_added_to_a_backlog_that_is_longer_than_the_timeout() {
         world.submit();
         world.writes.send(leadership, world.now, &mut Output::default());
         world.now += TIMEOUT;
-        world.writes.expire(world.now, &mut Wakers::default());
+        world.writes.expire(world.now, &Error::Timeout, &mut Wakers::default());
     }
     assert_eq!(world.finish(), [Err(Error::OutcomeUnknown), Err(Error::Timeout)]);
 }
@@ -222,7 +234,7 @@ fn ask(reads: &mut Reads, now: Instant) -> Option<QuestionID> {
 #[test]
 fn a_read_only_takes_the_answer_to_a_question_that_was_asked_after_it_began() {
     let now = Instant::now();
-    let config = Config::new([]);
+    let config = config();
     let mut before_restart = Reads::new(&config);
     let _abandoned = before_restart.begin(now + TIMEOUT);
     let old_question = ask(&mut before_restart, now).unwrap();
@@ -243,7 +255,7 @@ fn a_read_only_takes_the_answer_to_a_question_that_was_asked_after_it_began() {
 #[test]
 fn a_question_is_asked_again_if_its_answer_does_not_come() {
     let now = Instant::now();
-    let config = Config::new([]);
+    let config = config();
     let mut reads = Reads::new(&config);
     let _read = reads.begin(now + TIMEOUT);
     assert!(ask(&mut reads, now).is_some());
@@ -254,8 +266,8 @@ fn a_question_is_asked_again_if_its_answer_does_not_come() {
 #[test]
 fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
     let now = Instant::now();
-    let mut changes = Changes::new(&Config::new(1..=3));
-    let mut pending = changes.begin(Change::Transfer(3), now + 2 * TIMEOUT).unwrap();
+    let mut changes = Changes::new(&config());
+    let mut pending = changes.begin(Change::Transfer(Address::of(3)), now + 2 * TIMEOUT).unwrap();
     let mut output = Output::default();
     changes.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
     changes.send(Leadership { leader: LEADER, term: 2 }, now + TIMEOUT, &mut output);
@@ -271,8 +283,8 @@ fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
 fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
     for (terms, expected) in [([1, 1], Error::Removed), ([1, 2], Error::OutcomeUnknown)] {
         let mut now = Instant::now();
-        let mut changes = Changes::new(&Config::new(1..=3));
-        let mut pending = changes.begin(Change::Promote(4), now + 3 * TIMEOUT).unwrap();
+        let mut changes = Changes::new(&config());
+        let mut pending = changes.begin(Change::Promote(newcomer(4)), now + 3 * TIMEOUT).unwrap();
         let mut output = Output::default();
         for term in terms {
             now += TIMEOUT;
@@ -290,6 +302,7 @@ fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
 /// answers, after checking that no learner is left.
 fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
     let mut raft = Protocol::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
+    let addresses = Addresses::from([LEADER, 4].map(|id| (id, Address::of(id))));
     let mut steps = Steps::default();
     let mut output = Output::default();
     for (number, oldest, change) in changes {
@@ -299,7 +312,7 @@ fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
         }
         let id = ChangeID { incarnation: 7, number };
         steps.on_asked(Asked { caller: FOLLOWER, id, oldest, change });
-        steps.on_status(&raft.status(), &mut output);
+        steps.on_status(&raft.status(), &addresses, &mut output);
         if let Some(request) = steps.request() {
             steps.on_request_result(raft.request(request), &mut output);
         }
@@ -310,8 +323,8 @@ fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
 
 #[test]
 fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
-    let add = [(1, 1, Change::Add(4))];
-    let removals = (2..5000).map(|number| (number, 1, Change::Remove(4)));
+    let add = [(1, 1, Change::Add(newcomer(4)))];
+    let removals = (2..5000).map(|number| (number, 1, Change::Remove(Address::of(4))));
     let output = ask_leader(add.clone().into_iter().chain(removals).chain(add));
     let Some((_, Envelope::Changed { id, result })) = output.envelopes.last() else {
         panic!("it only answers changes")
@@ -321,7 +334,10 @@ fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
 
 #[test]
 fn a_late_envelope_for_a_forgotten_change_is_ignored() {
-    let output =
-        ask_leader([(1, 1, Change::Add(4)), (2, 2, Change::Remove(4)), (1, 1, Change::Add(4))]);
+    let output = ask_leader([
+        (1, 1, Change::Add(newcomer(4))),
+        (2, 2, Change::Remove(Address::of(4))),
+        (1, 1, Change::Add(newcomer(4))),
+    ]);
     assert!(output.envelopes.is_empty());
 }

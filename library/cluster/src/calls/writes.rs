@@ -163,11 +163,11 @@ impl<O> Writes<O> {
         }
     }
 
-    pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
+    pub(crate) fn expire(&mut self, now: Instant, timeout: &Error, wakers: &mut Wakers) {
         while self.waiting.writes.front().is_some_and(|write| write.deadline <= now)
             && let Some(mut write) = self.waiting.pop()
         {
-            write.resolve(Err(Error::Timeout), wakers);
+            write.resolve(Err(timeout.clone()), wakers);
         }
         let Some(stream) = &mut self.stream else { return };
         for write in stream.unsettled.writes.iter_mut().take_while(|write| write.deadline <= now) {

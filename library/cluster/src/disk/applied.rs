@@ -1,54 +1,88 @@
-//! A note of the last entry that a replica has applied.
+//! A note of the last entry that a replica has applied, and of the members' marks.
 //!
 //! Raft does not store the commit index, so after a restart a replica would have to wait for a
-//! leader before it could apply its log again. With the note, it can do that by itself. No promise
-//! depends on the note being there or being recent, so we never fsync it.
+//! leader before it could apply its log again. With the note, it can do that by itself.
+//!
+//! Both parts change with every entry, and a second fsync would double the cost of a write. So we
+//! leave the note to the operating system. An old one is still true. It only makes us wait longer
+//! for a leader, and a poorer witness.
 
+use crate::members::marks::{Incarnation, Mark, Marks};
 use little_raft::LogId;
 use little_raft_disk::explain;
 use little_raft_system as system;
 use little_raft_system::files::{Access, File};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Seek, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+const NAME: &str = "applied";
+
+#[derive(Default)]
+pub(crate) struct Note {
+    pub(crate) applied: LogId,
+    pub(crate) marks: Marks,
+}
+
 pub(crate) struct AppliedNote {
     file: File,
-    written: LogId,
+    written: Note,
     written_at: Instant,
 }
 
 impl AppliedNote {
     pub(crate) fn open(dir: &Path) -> io::Result<AppliedNote> {
-        let path = dir.join("applied");
+        let path = dir.join(NAME);
         let file = system::files().open(&path, Access::WriteOrCreate);
         let file = file.map_err(|error| explain(error, "open", &path))?;
-        Ok(AppliedNote { file, written: LogId::default(), written_at: system::now() })
+        Ok(AppliedNote { file, written: Note::default(), written_at: system::now() })
     }
 
-    /// `None` if there is no note, or it is damaged.
-    pub(crate) fn read(&mut self) -> Option<LogId> {
-        let mut text = String::new();
-        self.file.read_to_string(&mut text).ok()?;
-        let mut numbers = text.split(' ');
-        let index = numbers.next()?.parse().ok()?;
-        let term = numbers.next()?.parse().ok()?;
-        Some(LogId { term, index }).filter(|applied| to_text(*applied) == text)
+    /// A part that is missing or damaged has its default.
+    pub(crate) fn read(dir: &Path) -> Note {
+        let content = system::files().read(&dir.join(NAME)).unwrap_or_default();
+        let text = String::from_utf8_lossy(&content);
+        let mut lines = text.split_inclusive('\n').map(parse_line);
+        let mut note = Note::default();
+        if let Some(&[index, term]) = lines.next().flatten().as_deref() {
+            note.applied = LogId { term, index };
+        }
+        let numbers = lines.next().flatten().unwrap_or_default();
+        let (marks, _) = numbers.as_chunks();
+        for &[id, number, nonce, index] in marks {
+            let incarnation = Incarnation { number, nonce: nonce as u32 };
+            note.marks.insert(id, Mark { incarnation, index });
+        }
+        note
     }
 
     /// Updates the note, unless we have done that within the last `interval`.
-    pub(crate) fn update(&mut self, applied: LogId, now: Instant, interval: Duration) {
-        if applied != self.written && now - self.written_at >= interval {
-            let text = to_text(applied);
+    pub(crate) fn update(
+        &mut self, applied: LogId, marks: &Marks, now: Instant, interval: Duration,
+    ) {
+        let is_due = now - self.written_at >= interval;
+        if is_due && (applied != self.written.applied || *marks != self.written.marks) {
+            let mut numbers = Vec::new();
+            for (id, Mark { incarnation, index }) in marks {
+                numbers.extend([*id, incarnation.number, incarnation.nonce as usize, *index]);
+            }
+            // If the text is shorter than the previous one, what remains of that is never read.
+            let text = to_line(&[applied.index, applied.term]) + &to_line(&numbers);
             let _ = self.file.rewind().and_then(|()| self.file.write_all(text.as_bytes()));
-            self.written = applied;
+            self.written = Note { applied, marks: marks.clone() };
             self.written_at = now;
         }
     }
 }
 
-/// The text always has the same length, so that it overwrites the previous one completely.
-fn to_text(LogId { term, index }: LogId) -> String {
-    let numbers = format!("{index:020} {term:020}");
-    format!("{numbers} {:08x}\n", crc32fast::hash(numbers.as_bytes()))
+fn to_line(numbers: &[usize]) -> String {
+    let numbers = String::from_iter(numbers.iter().map(|number| format!("{number:020} ")));
+    format!("{numbers}{:08x}\n", crc32fast::hash(numbers.as_bytes()))
+}
+
+fn parse_line(line: &str) -> Option<Vec<usize>> {
+    let (numbers, _checksum) = line.rsplit_once(' ')?;
+    let numbers: Vec<usize> =
+        numbers.split(' ').map(|it| it.parse().ok()).collect::<Option<_>>()?;
+    (to_line(&numbers) == line).then_some(numbers)
 }

@@ -1,6 +1,9 @@
-//! The line with which each of our files begins, and the error for a file that makes no sense.
+//! What our files have in common: their first line, and the error for one that makes no sense.
 
-use std::io::{self, ErrorKind};
+use little_raft_disk::{encode_sized, explain, open_patiently, write_atomically};
+use little_raft_system::files;
+use serde::{Serialize, de::DeserializeOwned};
+use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 /// Takes the line "`magic` `version`" off the start of a file, and returns the rest.
@@ -27,4 +30,29 @@ pub(super) fn corrupt(path: &Path) -> io::Error {
     let path = path.display();
     let text = format!("{path} is corrupt, or comes from another directory: replace this replica");
     io::Error::new(ErrorKind::InvalidData, text)
+}
+
+/// Atomically writes a small file: the format line, a value in postcard, and a checksum.
+pub(super) fn write_value(path: &Path, magic: &str, value: &impl Serialize) -> io::Result<()> {
+    let mut content = format!("{magic} 1\n").into_bytes();
+    content.extend(encode_sized(value)?);
+    content.extend(crc32fast::hash(&content).to_le_bytes());
+    write_atomically(path, |file, _| file.write_all(&content))
+        .map_err(|error| explain(error, "write", path))
+}
+
+/// Reads what [`write_value`] has written. `None` if there is no such file.
+pub(super) fn read_value<V: DeserializeOwned>(path: &Path, magic: &str) -> io::Result<Option<V>> {
+    let content = match open_patiently(|| files().read(path)) {
+        Ok(content) => content,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(explain(error, "read", path)),
+    };
+    let rest = strip_format_line(&content, magic, path)?;
+    let (encoded, checksum) = rest.split_last_chunk().ok_or_else(|| corrupt(path))?;
+    if crc32fast::hash(&content[..content.len() - checksum.len()]) != u32::from_le_bytes(*checksum)
+    {
+        return Err(corrupt(path));
+    }
+    postcard::from_bytes(encoded).map(Some).map_err(|_| corrupt(path))
 }

@@ -1,18 +1,21 @@
 //! The data directory of a process:
 //!
 //! ```text
-//! manifest                       its identity, its groups, and the addresses that it has learned
+//! manifest                       its cluster, the groups that have data, and those that are gone
 //! lock
-//! groups/NAME/                   one group's write-ahead log, as `little_raft_disk` writes it
+//! groups/NAME/seat               who this replica of the group is
+//! groups/NAME/                   its write-ahead log, as `little_raft_disk` writes it
 //! groups/NAME/INDEX-TERM.state   its latest snapshot
-//! groups/NAME/applied            the last entry that it has applied
+//! groups/NAME/applied            the last entry that it has applied, and the members' marks
 //! ```
 //!
-//! Read `format`, `directory`, `applied`, `snapshots`, `storage` and `backup`.
+//! Read `format`, `directory`, `folder`, `applied`, `snapshots`, `storage`, `backup` and `recovery`.
 
 pub(crate) mod applied;
 pub(crate) mod backup;
 pub(crate) mod directory;
+pub(crate) mod folder;
 mod format;
+pub(crate) mod recovery;
 pub(crate) mod snapshots;
 pub(crate) mod storage;

@@ -5,7 +5,7 @@
 //! the newest whose last entry is in the log. Any that are newer came from a leader, just before a
 //! crash.
 
-use super::directory::GroupDir;
+use super::folder::GroupDir;
 use super::format::{corrupt, strip_format_line};
 use crate::entries::{Transition, contains};
 use crate::snapshot_data::{FileTail, SnapshotData, write_with_checksum};
@@ -31,7 +31,7 @@ impl SnapshotFiles {
         SnapshotData::from_file(self.write(last, |file| write_with_checksum(file, write_state))?)
     }
 
-    /// Makes sure that a snapshot has a file. A nomination and the leader's snapshots have none
+    /// Makes sure that a snapshot has a file. The initial state and the leader's snapshots have none
     /// yet.
     pub(super) fn store(&self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
         snapshot.data.ensure_file(|bytes| self.write(snapshot.last(), |file| file.write_all(bytes)))

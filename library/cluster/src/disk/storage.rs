@@ -1,6 +1,5 @@
 //! The [`Storage`] of one group: a write-ahead log, and snapshots in files beside it.
 
-use super::directory::Directory;
 use super::snapshots::SnapshotFiles;
 use crate::entries::Transition;
 use crate::snapshot_data::SnapshotData;
@@ -8,7 +7,6 @@ use little_raft::{LogUpdate, Snapshot, Storage};
 use little_raft_disk::Wal;
 use little_raft_system::Limit;
 use std::io;
-use std::sync::Arc;
 
 /// Space is freed a segment at a time, so we make a segment as large as the log between two
 /// snapshots, within these limits. Each new segment costs an fsync of the directory, and is read
@@ -22,16 +20,14 @@ pub(crate) struct GroupStorage {
     snapshots: SnapshotFiles,
     /// As in `Config`.
     snapshot_bytes: usize,
-    /// Keeps the data directory locked.
-    _directory: Arc<Directory>,
 }
 
 impl GroupStorage {
     pub(crate) fn open(
-        directory: Arc<Directory>, snapshots: SnapshotFiles, snapshot_bytes: usize,
+        snapshots: SnapshotFiles, snapshot_bytes: usize,
     ) -> io::Result<GroupStorage> {
         let wal = Wal::open(&snapshots.dir.path, snapshots.dir.identity)?;
-        Ok(GroupStorage { wal, snapshots, snapshot_bytes, _directory: directory })
+        Ok(GroupStorage { wal, snapshots, snapshot_bytes })
     }
 
     fn size_segments(&mut self, snapshot: Option<&Snapshot<SnapshotData>>) {

@@ -1,10 +1,12 @@
 //! A network between the threads of one process.
 
 use super::endpoint::Endpoint;
+use super::inbox::{News, Received};
 use super::local::LocalReplica;
 use super::messenger::{Attachment, Dropped, Messenger};
 use super::packet::Packet;
-use little_raft::{Hint, ReplicaID};
+use crate::address::Address;
+use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,6 +18,9 @@ use std::sync::Arc;
 ///
 /// When an endpoint is dropped, the replicas that can reach it get a [`Hint::Down`]. When it comes
 /// back, or a link is restored, they get a [`Hint::Reconnected`].
+///
+/// [`Hint::Down`]: little_raft::Hint::Down
+/// [`Hint::Reconnected`]: little_raft::Hint::Reconnected
 ///
 /// ```
 /// use little_raft_cluster::ChannelNetwork;
@@ -39,6 +44,8 @@ struct Links {
     replicas: BTreeMap<ReplicaID, Arc<LocalReplica>>,
     /// The links that drop all packets, as `(sender, receiver)`.
     cuts: BTreeSet<(ReplicaID, ReplicaID)>,
+    /// Which replica knows of which dissolved founding.
+    tombstones: BTreeSet<(ReplicaID, u64)>,
     is_unreliable: bool,
     /// A packet that we are holding back so that later ones overtake it.
     delayed: Option<Delivery>,
@@ -48,6 +55,7 @@ struct Links {
 struct Delivery {
     from: ReplicaID,
     to: ReplicaID,
+    founding: u64,
     packet: Vec<u8>,
 }
 
@@ -62,16 +70,16 @@ impl ChannelNetwork {
     /// # Panics
     /// If another endpoint with this id still exists.
     pub fn endpoint(&self, id: ReplicaID) -> Endpoint {
-        Endpoint::new(self.attach(id))
+        Endpoint::new(self.attach(id), 0)
     }
 
     pub(crate) fn attach(&self, id: ReplicaID) -> Messenger {
         let mut links = self.links.lock();
         let is_free = !links.replicas.contains_key(&id);
         assert!(is_free, "replica {id} is already connected: stop it first");
-        let replica = LocalReplica::new(id, format!("replica {id}"));
+        let replica = LocalReplica::new(id, Address::of(id), format!("replica {id}"));
         links.replicas.insert(id, replica.clone());
-        links.announce(id, Hint::Reconnected(id));
+        links.announce(id, News::Reconnected);
         let attachment = ChannelAttachment { replica: replica.clone(), links: self.links.clone() };
         Messenger::new(replica, Box::new(attachment))
     }
@@ -86,7 +94,7 @@ impl ChannelNetwork {
         let mut links = self.links.lock();
         for (from, to) in take(&mut links.cuts) {
             if let Some(sender) = links.replicas.get(&from) {
-                sender.hint(Hint::Reconnected(to));
+                sender.tell(&Address::of(to), News::Reconnected);
             }
         }
     }
@@ -108,19 +116,26 @@ impl Links {
         !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one))
     }
 
-    /// Sends a hint about one replica to all the others that are connected to it.
-    fn announce(&self, about: ReplicaID, hint: Hint) {
+    /// Sends news about one replica to all the others that are connected to it.
+    fn announce(&self, about: ReplicaID, news: News) {
         for (id, replica) in &self.replicas {
             if *id != about && self.is_connected(*id, about) {
-                replica.hint(hint);
+                replica.tell(&Address::of(about), news);
             }
         }
     }
 
     fn deliver(&self, delivery: Delivery) {
-        let is_cut = self.cuts.contains(&(delivery.from, delivery.to));
-        if !is_cut && let Some(receiver) = self.replicas.get(&delivery.to) {
-            receiver.deliver(delivery.from, delivery.packet);
+        let Delivery { from, to, founding, packet } = delivery;
+        if self.cuts.contains(&(from, to)) {
+            return;
+        }
+        if self.tombstones.contains(&(to, founding)) {
+            if let Some(sender) = self.replicas.get(&from) {
+                sender.tell_dissolved(founding);
+            }
+        } else if let Some(receiver) = self.replicas.get(&to) {
+            receiver.deliver(Received { from: Address::of(from), founding, bytes: packet });
         }
     }
 
@@ -142,13 +157,16 @@ impl Links {
 }
 
 impl Attachment for ChannelAttachment {
-    fn send(&self, to: ReplicaID, mut packet: Packet) -> Result<(), Dropped> {
+    fn send(&self, to: &Address, mut packet: Packet) -> Result<(), Dropped> {
+        // Like any other address at which nobody listens, this swallows the packet.
+        let Some(to) = to.as_id() else { return Ok(()) };
         let mut bytes = Vec::new();
         if let Err(error) = packet.read_piece(usize::MAX, &mut bytes) {
             self.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
             return Err(Dropped);
         }
-        let delivery = Delivery { from: self.replica.id, to, packet: bytes };
+        let delivery =
+            Delivery { from: self.replica.id, to, founding: packet.founding, packet: bytes };
         let mut links = self.links.lock();
         if links.is_unreliable {
             links.deliver_unreliably(delivery);
@@ -157,13 +175,17 @@ impl Attachment for ChannelAttachment {
         }
         Ok(())
     }
+
+    fn add_tombstone(&self, founding: u64) {
+        self.links.lock().tombstones.insert((self.replica.id, founding));
+    }
 }
 
 impl Drop for ChannelAttachment {
     fn drop(&mut self) {
         let mut links = self.links.lock();
         links.replicas.remove(&self.replica.id);
-        links.announce(self.replica.id, Hint::Down(self.replica.id));
+        links.announce(self.replica.id, News::Down);
     }
 }
 

@@ -2,10 +2,11 @@
 //!
 //! A packet is a [`Header`], followed by one of the core's messages, encoded by name.
 
-use super::inbox::Received;
+use super::inbox::{Notice, Received};
 use super::local::LocalReplica;
 use super::messenger::{Dropped, Messenger};
 use super::packet::Packet;
+use crate::address::Address;
 use crossbeam_channel::Receiver;
 use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Status, Term};
 use little_raft_codec::{decode, encode};
@@ -46,6 +47,8 @@ struct Header {
 /// a `Cluster` of your own that also implements `get_pending_requests`.
 pub struct Endpoint {
     pub(crate) messenger: Messenger,
+    /// As in `Packet`.
+    founding: u64,
     /// The user's unchecked fields, with their paths from the top of a message.
     unchecked_fields: Vec<String>,
     /// A leader that sent us something that our types cannot hold, and its term.
@@ -53,7 +56,7 @@ pub struct Endpoint {
     /// If we went on answering its heartbeats, it would stay in office without ever committing
     /// anything. So we ignore it for the rest of its term. If a quorum does that, it elects another
     /// leader, which replaces those entries.
-    unreadable_leader: Option<(ReplicaID, Term)>,
+    unreadable_leader: Option<(Address, Term)>,
 }
 
 /// Lets other threads watch and stop the replica that uses an [`Endpoint`].
@@ -63,8 +66,8 @@ pub struct Control {
 }
 
 impl Endpoint {
-    pub(super) fn new(messenger: Messenger) -> Endpoint {
-        Endpoint { messenger, unchecked_fields: Vec::new(), unreadable_leader: None }
+    pub(super) fn new(messenger: Messenger, founding: u64) -> Endpoint {
+        Endpoint { messenger, founding, unchecked_fields: Vec::new(), unreadable_leader: None }
     }
 
     /// Names the fields that you have removed or converted on purpose, as in
@@ -100,15 +103,21 @@ impl Endpoint {
     }
 
     /// Returns the message in a packet, unless we have to ignore it.
-    fn unpack<T, D>(&mut self, Received { from, bytes }: Received) -> Option<Message<T, D>>
+    fn unpack<T, D>(&mut self, packet: Received) -> Option<Message<T, D>>
     where
         Message<T, D>: Serialize + DeserializeOwned,
     {
+        let Received { from, founding, bytes } = packet;
         let logger = &self.messenger.replica.logger;
         let Ok((Header { magic: MAGIC, term }, message)) = postcard::take_from_bytes(&bytes) else {
             logger.warn(&format!("ignores replica {from}, which runs another program"));
             return None;
         };
+        if founding != self.founding {
+            let advice = "replace the one that is wrong";
+            logger.warn(&format!("ignores {from}, which has other founders: {advice}"));
+            return None;
+        }
         let unchecked = Vec::from_iter(self.unchecked_fields.iter().map(String::as_str));
         match decode::<Message<T, D>>(message, &unchecked) {
             Ok(message) => {
@@ -126,12 +135,12 @@ impl Endpoint {
     }
 }
 
-fn pack<T, D>(message: &Message<T, D>) -> Result<Packet, Box<dyn Error>>
+fn pack<T, D>(founding: u64, message: &Message<T, D>) -> Result<Packet, Box<dyn Error>>
 where
     Message<T, D>: Serialize + DeserializeOwned,
 {
     let header = postcard::to_stdvec(&Header { magic: MAGIC, term: message.term })?;
-    Ok(Packet::new([header, encode(message)?].concat()))
+    Ok(Packet::new(founding, [header, encode(message)?].concat()))
 }
 
 impl<T, D> Cluster<T, D> for Endpoint
@@ -139,11 +148,12 @@ where
     T: Serialize + DeserializeOwned,
     D: Serialize + DeserializeOwned,
 {
-    fn send_message(&mut self, _to_id: ReplicaID, message: Message<T, D>) {
+    fn send_message(&mut self, to_id: ReplicaID, message: Message<T, D>) {
         let replica = self.messenger.replica.clone();
         let size_of = |entry: &Entry<T>| encode(entry).map_or(0, |bytes| bytes.len());
-        self.messenger.send_message(message, size_of, |part| {
-            pack(&part).map_err(|error| {
+        let founding = self.founding;
+        self.messenger.send_message(&Address::of(to_id), message, size_of, |part| {
+            pack(founding, &part).map_err(|error| {
                 replica.logger.warn(&format!("cannot send a transition or a snapshot: {error}"));
                 Dropped
             })
@@ -169,7 +179,8 @@ where
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {
-        self.messenger.take_hints()
+        let to_hint = |notice: Notice| Some(notice.hint(notice.about.as_id()?));
+        self.messenger.take_notices().into_iter().filter_map(to_hint).collect()
     }
 }
 

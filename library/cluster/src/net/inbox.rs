@@ -1,5 +1,6 @@
 //! What has arrived for a replica, and waits for its thread.
 
+use crate::address::Address;
 use crate::entries::queued_size;
 use little_raft::{Hint, ReplicaID};
 use little_raft_system::Limit;
@@ -8,18 +9,46 @@ use little_raft_system::Limit;
 /// which Raft allows. It is twice what a sender queues, so that a burst from the leader fits.
 const MAX_UNREAD_BYTES: Limit = Limit::new("unread bytes", 16 << 20, 1024);
 
-/// Packets and hints are always taken together. Otherwise a `Down` hint could overtake the last
+/// Packets and notices are always taken together. Otherwise the news `Down` could overtake the last
 /// packet from the dead replica, and that packet would then make it look alive again.
 #[derive(Default)]
 pub(super) struct Inbox {
     pub(super) packets: Vec<Received>,
-    pub(super) hints: Vec<Hint>,
+    pub(super) notices: Vec<Notice>,
+    /// The founding of which a peer has last told us that it was dissolved.
+    pub(super) dissolved: Option<u64>,
     bytes: usize,
 }
 
 pub(crate) struct Received {
-    pub(crate) from: ReplicaID,
+    pub(crate) from: Address,
+    /// As in `Packet`.
+    pub(crate) founding: u64,
     pub(crate) bytes: Vec<u8>,
+}
+
+/// What the network knows about a peer. It becomes a [`Hint`] about each replica at that address.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Notice {
+    pub(crate) about: Address,
+    news: News,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum News {
+    Down,
+    Reconnected,
+    Streaming,
+}
+
+impl Notice {
+    pub(crate) fn hint(&self, id: ReplicaID) -> Hint {
+        match self.news {
+            News::Down => Hint::Down(id),
+            News::Reconnected => Hint::Reconnected(id),
+            News::Streaming => Hint::Streaming(id),
+        }
+    }
 }
 
 impl Inbox {
@@ -34,9 +63,10 @@ impl Inbox {
         true
     }
 
-    pub(super) fn add_hint(&mut self, hint: Hint) {
-        if !self.hints.contains(&hint) {
-            self.hints.push(hint);
+    pub(super) fn add_notice(&mut self, about: &Address, news: News) {
+        let notice = Notice { about: about.clone(), news };
+        if !self.notices.contains(&notice) {
+            self.notices.push(notice);
         }
     }
 }

@@ -1,10 +1,11 @@
 //! A replica in this process, as the network and other threads see it.
 
-use super::inbox::{Inbox, Received};
+use super::inbox::{Inbox, News, Received};
 use super::status::StatusBoard;
+use crate::address::Address;
 use crate::logger::Logger;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use little_raft::{Hint, ReplicaID};
+use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
 use std::mem::take;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) struct LocalReplica {
     pub(crate) id: ReplicaID,
+    pub(crate) address: Address,
     pub(crate) logger: Logger,
     pub(crate) status: StatusBoard,
     inbox: Mutex<Inbox>,
@@ -22,10 +24,11 @@ pub(crate) struct LocalReplica {
 }
 
 impl LocalReplica {
-    pub(super) fn new(id: ReplicaID, name: String) -> Arc<LocalReplica> {
+    pub(super) fn new(id: ReplicaID, address: Address, name: String) -> Arc<LocalReplica> {
         let (notify_msg, recv_msg) = bounded(1);
         Arc::new(LocalReplica {
             id,
+            address,
             logger: Logger::new(name),
             status: StatusBoard::new(),
             inbox: Mutex::default(),
@@ -41,8 +44,8 @@ impl LocalReplica {
         let _ = self.notify_msg.try_send(());
     }
 
-    pub(super) fn deliver(&self, from: ReplicaID, bytes: Vec<u8>) {
-        let is_added = self.inbox.lock().add_packet(Received { from, bytes });
+    pub(super) fn deliver(&self, packet: Received) {
+        let is_added = self.inbox.lock().add_packet(packet);
         if is_added {
             self.wake();
         } else {
@@ -50,8 +53,13 @@ impl LocalReplica {
         }
     }
 
-    pub(super) fn hint(&self, hint: Hint) {
-        self.inbox.lock().add_hint(hint);
+    pub(super) fn tell(&self, about: &Address, news: News) {
+        self.inbox.lock().add_notice(about, news);
+        self.wake();
+    }
+
+    pub(super) fn tell_dissolved(&self, founding: u64) {
+        self.inbox.lock().dissolved = Some(founding);
         self.wake();
     }
 

@@ -1,9 +1,10 @@
 //! Sends and receives packets for one replica, on that replica's thread.
 
-use super::inbox::Received;
+use super::inbox::{Notice, Received};
 use super::local::LocalReplica;
 use super::packet::{BATCH_BYTES, MAX_PACKET_BYTES, Packet};
-use little_raft::{Body, Entry, Hint, LogId, Message, ReplicaID};
+use crate::address::Address;
+use little_raft::{Body, Entry, LogId, Message, ReplicaID};
 use little_raft_sans_io::split_message;
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -12,7 +13,11 @@ use std::sync::Arc;
 /// A replica's place on a network. Dropping it disconnects the replica.
 pub(super) trait Attachment: Send {
     /// Queues a packet, without blocking.
-    fn send(&self, to: ReplicaID, packet: Packet) -> Result<(), Dropped>;
+    fn send(&self, to: &Address, packet: Packet) -> Result<(), Dropped>;
+
+    /// From now on, whoever sends us a packet of this founding is told that it was dissolved, even
+    /// after this replica has stopped.
+    fn add_tombstone(&self, founding: u64);
 }
 
 /// A packet was not sent, for example because its queue is full. The reason has been logged.
@@ -21,28 +26,45 @@ pub(crate) struct Dropped;
 pub(crate) struct Messenger {
     pub(crate) replica: Arc<LocalReplica>,
     attachment: Box<dyn Attachment>,
-    /// The hints that came with the packets that we have received.
-    hints: Vec<Hint>,
+    /// What came with the packets that we have received.
+    notices: Vec<Notice>,
+    dissolved: Option<u64>,
     /// For each peer for which we have dropped entries, the last one of them.
     missed: BTreeMap<ReplicaID, LogId>,
 }
 
 impl Messenger {
     pub(super) fn new(replica: Arc<LocalReplica>, attachment: Box<dyn Attachment>) -> Messenger {
-        Messenger { replica, attachment, hints: Vec::new(), missed: BTreeMap::new() }
+        Messenger {
+            replica,
+            attachment,
+            notices: Vec::new(),
+            dissolved: None,
+            missed: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn receive_packets(&mut self) -> Vec<Received> {
         let inbox = self.replica.take_inbox();
-        self.hints.extend(inbox.hints);
+        self.notices.extend(inbox.notices);
+        self.dissolved = inbox.dissolved;
         inbox.packets
     }
 
-    pub(crate) fn take_hints(&mut self) -> Vec<Hint> {
-        take(&mut self.hints)
+    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
+        take(&mut self.notices)
     }
 
-    pub(crate) fn send_packet(&self, to: ReplicaID, packet: Packet) -> Result<(), Dropped> {
+    /// The founding of which we were told, along with the last packets, that it was dissolved.
+    pub(crate) fn dissolved(&self) -> Option<u64> {
+        self.dissolved
+    }
+
+    pub(crate) fn add_tombstone(&self, founding: u64) {
+        self.attachment.add_tombstone(founding);
+    }
+
+    pub(crate) fn send_packet(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {
         if packet.remaining() > MAX_PACKET_BYTES {
             let text = format!("cannot send replica {to} a snapshot or entry over 1 GiB");
             self.replica.logger.warn(&text);
@@ -53,14 +75,15 @@ impl Messenger {
 
     /// Sends one of the core's messages, in several packets if it has many entries.
     pub(crate) fn send_message<T, D>(
-        &mut self, mut message: Message<T, D>, size_of: impl Fn(&Entry<T>) -> usize,
+        &mut self, address: &Address, mut message: Message<T, D>,
+        size_of: impl Fn(&Entry<T>) -> usize,
         to_packet: impl Fn(Message<T, D>) -> Result<Packet, Dropped>,
     ) {
         self.leave_out_entries_after_gap(&mut message);
         let to = message.to_id;
         let last = last_entry_in(&message);
         let mut parts = split_message(message, BATCH_BYTES.get(), size_of).into_iter();
-        let sent = parts.try_for_each(|part| self.send_packet(to, to_packet(part)?));
+        let sent = parts.try_for_each(|part| self.send_packet(address, to_packet(part)?));
         if let (Err(Dropped), Some(last)) = (sent, last) {
             self.missed.insert(to, last);
         }

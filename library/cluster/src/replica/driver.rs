@@ -4,8 +4,9 @@
 //! [`Driver::settle_calls`] and [`Driver::begin_work`]. Both only look at how things stand, so it
 //! does no harm to run them at any other time.
 
+use super::gate::Gate;
 use super::machine::Machine;
-use super::router::{Router, Standing};
+use super::router::Router;
 use super::shared::Shared;
 use super::snapshotter::Snapshotter;
 use super::state_lock::Condition;
@@ -14,9 +15,8 @@ use crate::calls::envelope::{Output, RaftMessage};
 use crate::disk::applied::AppliedNote;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::{StreamID, Transition, contains};
-use crate::error::Error;
-use crate::founding::is_nomination;
-use crate::net::messenger::Messenger;
+use crate::error::{End, Error};
+use crate::members::seat::ORIGIN;
 use crate::snapshot_data::SnapshotData;
 use crate::state::State;
 use crate::subscription::Update;
@@ -25,7 +25,6 @@ use little_raft::{Request, Snapshot, StateMachine, Status};
 use little_raft::{TransitionAbandonedReason::NotLeader, TransitionState};
 use little_raft_system as system;
 use little_raft_system::simulator::simulator;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,8 +32,6 @@ pub(super) struct Driver<S: State> {
     shared: Arc<Shared<S>>,
     machine: Machine<S>,
     snapshotter: Snapshotter<S>,
-    /// A new founder's nomination, until the core asks for it.
-    first_snapshot: Option<Snapshot<SnapshotData>>,
     note: Option<AppliedNote>,
     /// The outcomes of the commands that we have applied since we last settled our calls.
     outcomes: Vec<(StreamID, S::Outcome)>,
@@ -44,21 +41,17 @@ pub(super) struct Driver<S: State> {
 impl<S: State> Driver<S> {
     /// `last` is the last entry in the storage. Only a replica on disk has `files` and a `note`.
     pub(super) fn new(
-        shared: Arc<Shared<S>>, messenger: Messenger, last: LogId, files: Option<SnapshotFiles>,
+        shared: Arc<Shared<S>>, gate: Gate<S>, last: LogId, files: Option<SnapshotFiles>,
         note: Option<AppliedNote>,
-    ) -> io::Result<Driver<S>> {
-        let mut machine = Machine::new(shared.clone(), last);
-        let is_new_founder = last.index == 0 && shared.config.founders.contains(&shared.replica.id);
-        let first_snapshot = if is_new_founder { Some(machine.nominate()?) } else { None };
-        Ok(Driver {
-            machine,
+    ) -> Driver<S> {
+        Driver {
+            machine: Machine::new(shared.clone(), last),
             snapshotter: Snapshotter::new(shared.clone(), files),
-            first_snapshot,
             note,
             outcomes: Vec::new(),
-            router: Router::new(shared.clone(), messenger),
+            router: Router::new(shared.clone(), gate),
             shared,
-        })
+        }
     }
 
     /// Before the core starts, loads the stored snapshot and applies the log up to `committed`.
@@ -67,7 +60,6 @@ impl<S: State> Driver<S> {
     ) {
         let Some(snapshot) = &stored.snapshot else { return };
         self.set_snapshot(snapshot.clone());
-        self.machine.founding.look_for_winner(&stored.entries);
         // `committed` comes from the note, which may be lost, or older than the start of the log.
         if !contains(stored, committed) {
             return;
@@ -87,10 +79,10 @@ impl<S: State> Driver<S> {
         let applied = self.machine.applied();
         let condition = self.shared.state.condition();
         let is_current = condition == Condition::Current;
-        let admission = match (condition, self.router.standing()) {
-            (Condition::Broken, _) => Admission::Nothing,
-            (Condition::Outdated(reason), _) => Admission::OnlyChanges(Error::Outdated(reason)),
-            (_, Standing::Outside) => Admission::OnlyChanges(Error::NotMember),
+        let admission = match condition {
+            Condition::Broken => Admission::Nothing(Error::Stopped),
+            Condition::Ended(end) => Admission::Ended(end),
+            Condition::Outdated(reason) => Admission::OnlyChanges(Error::Outdated(reason)),
             _ => Admission::All,
         };
         self.shared.update_calls(|calls, wakers| {
@@ -116,6 +108,13 @@ impl<S: State> Driver<S> {
         }
     }
 
+    /// Updates the note, unless we have done that within the last `interval`.
+    fn update_note(&mut self, now: Instant, interval: Duration) {
+        if let Some(note) = &mut self.note {
+            note.update(self.machine.applied(), self.router.gate.bound.marks(), now, interval);
+        }
+    }
+
     fn publish(&self, status: Status, now: Instant) {
         let leader = status.leader;
         let is_current = self.shared.state.condition() == Condition::Current;
@@ -127,17 +126,17 @@ impl<S: State> Driver<S> {
 
 impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
     fn send_message(&mut self, _to_id: ReplicaID, message: RaftMessage) {
-        self.router.send_message(message, &self.machine.founding);
+        self.router.gate.send_message(message);
     }
 
     fn receive_messages(&mut self) -> Vec<RaftMessage> {
-        let messages = self.router.receive(&mut self.machine.founding);
+        let messages = self.router.receive();
         self.router.schedule_work(system::now());
         messages
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {
-        self.router.take_hints()
+        self.router.gate.take_hints()
     }
 
     fn halt(&self) -> bool {
@@ -151,10 +150,13 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
     fn register_status(&mut self, status: Status) {
         let now = system::now();
         let mut answers = Output::default();
-        self.router.on_status(&status, &mut self.machine.founding);
+        self.router.on_status(&status, self.machine.applied().term, now);
         if let Some(leader) = &mut self.router.leader {
             leader.pacer.on_persisted(now);
-            leader.steps.on_status(&status, &mut answers);
+            leader.steps.on_status(&status, self.router.gate.bound.addresses(), &mut answers);
+            if leader.steps.take_dissolution() {
+                leader.proposals.push(Transition::Dissolve);
+            }
             // The core asks for requests along with messages, so we wake it as for a message.
             if leader.steps.request().is_some() {
                 self.shared.replica.wake();
@@ -165,14 +167,15 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
         self.publish(status, now);
         self.router.flush(answers);
         self.begin_work(now);
-        if let Some(note) = &mut self.note {
-            note.update(self.machine.applied(), now, self.shared.config.heartbeat_timeout);
-        }
+        self.update_note(now, self.shared.config.heartbeat_timeout);
     }
 
     fn get_pending_requests(&mut self) -> Vec<Request> {
-        let Some(leader) = &self.router.leader else { return Vec::new() };
-        Vec::from_iter(leader.steps.request())
+        // The log must not get a new member before its address is durable.
+        if !self.router.gate.store_seat() {
+            return Vec::new();
+        }
+        Vec::from_iter(self.router.leader.as_ref().and_then(|leader| leader.steps.request()))
     }
 
     fn register_request_result(&mut self, result: Result<(), RejectionReason>) {
@@ -222,15 +225,15 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
         self.machine.finish_entry(LogId { term, index });
         self.snapshotter.count_entry();
         self.settle_calls();
+        if self.machine.is_dissolved() {
+            self.router.gate.bound.finish(End::Dissolved);
+            self.router.gate.store_seat();
+        }
         self.begin_work(system::now());
     }
 
     fn get_applied_index(&mut self) -> usize {
         self.machine.applied().index
-    }
-
-    fn get_snapshot(&mut self) -> Option<Snapshot<SnapshotData>> {
-        self.first_snapshot.take()
     }
 
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<SnapshotData>> {
@@ -242,8 +245,8 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
 
     fn set_snapshot(&mut self, snapshot: Snapshot<SnapshotData>) {
         let LogId { term, index } = snapshot.last();
-        // A nomination, or the snapshot that we start from, is not worth a line.
-        if !is_nomination(&snapshot) && self.router.has_known_a_leader() {
+        // The initial state, or the snapshot that we start from, is not worth a line.
+        if index > ORIGIN.index && self.router.has_known_a_leader() {
             let name = self.shared.replica.logger.name();
             log::info!("{name} installed a snapshot up to index {index}");
         }
@@ -265,11 +268,9 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
 
 impl<S: State> Drop for Driver<S> {
     fn drop(&mut self) {
-        if let Some(note) = &mut self.note {
-            note.update(self.machine.applied(), system::now(), Duration::ZERO);
-        }
+        self.update_note(system::now(), Duration::ZERO);
         self.settle_calls();
-        self.shared.update_calls(|calls, wakers| calls.set_admission(Admission::Nothing, wakers));
-        self.shared.publisher.stop();
+        // Our callers should not have to wait for a snapshot that is still being written.
+        self.shared.close();
     }
 }

@@ -6,7 +6,6 @@ use crate::calls::proposals::Proposals;
 use crate::calls::steps::Steps;
 use crate::entries::Transition;
 use crate::state::State;
-use bytes::Bytes;
 use little_raft::Term;
 use std::time::Instant;
 
@@ -19,11 +18,8 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(term: Term, initial_state: Option<Bytes>) -> Leader {
-        let mut proposals = Proposals::new(term);
-        if let Some(state) = initial_state {
-            proposals.push(Transition::InitialState(state));
-        }
+    pub(super) fn new(term: Term) -> Leader {
+        let proposals = Proposals::new(term);
         Leader { proposals, steps: Steps::default(), pacer: Pacer::default(), alarm: None }
     }
 

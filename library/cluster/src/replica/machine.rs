@@ -4,15 +4,11 @@ use super::shared::Shared;
 use super::state_lock::Condition;
 use crate::entries::{StreamID, Transition};
 use crate::error::Error;
-use crate::founding::{Digest, Effect, Founding, Nomination, is_nomination};
 use crate::snapshot_data::SnapshotData;
-use crate::stack::with_large_stack;
 use crate::state::State;
-use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
-use little_raft_codec::{decode, encode};
+use little_raft_codec::decode;
 use serde::{Serialize, de::DeserializeOwned};
-use std::io::{self, ErrorKind};
 use std::mem::replace;
 use std::sync::Arc;
 
@@ -25,7 +21,8 @@ pub(super) struct Machine<S: State> {
     /// The last entry of our log at the start. We cannot have shown anything later, so we have
     /// caught up once we have applied this entry, or one of a later term.
     last_at_start: LogId,
-    pub(super) founding: Founding,
+    /// Whether we have come to the transition that ends the group.
+    is_dissolved: bool,
 }
 
 impl<S: State> Machine<S> {
@@ -35,7 +32,7 @@ impl<S: State> Machine<S> {
             applied: LogId::default(),
             is_in_entry: false,
             last_at_start,
-            founding: Founding::default(),
+            is_dissolved: false,
         }
     }
 
@@ -43,103 +40,55 @@ impl<S: State> Machine<S> {
         self.applied
     }
 
+    pub(super) fn is_dissolved(&self) -> bool {
+        self.is_dissolved
+    }
+
     fn is_applying(&self) -> bool {
-        matches!(self.shared.state.condition(), Condition::CatchingUp | Condition::Current)
+        let condition = self.shared.state.condition();
+        matches!(condition, Condition::CatchingUp | Condition::Current) && !self.is_dissolved
     }
 
     /// Whether the state is exactly the group's at [`applied`](Self::applied).
     pub(super) fn can_snapshot(&self) -> bool {
-        self.founding.is_founded() && self.is_applying() && !self.is_in_entry
-    }
-
-    /// Nominates the state that the user gave us, and returns it as a founder's first snapshot.
-    pub(super) fn nominate(&mut self) -> io::Result<Snapshot<SnapshotData>> {
-        // This runs on a short-lived thread, so that the allocator can release its temporary
-        // copies.
-        let encoded = with_large_stack(|| encode(&*self.shared.state.inspect()))?;
-        let data = SnapshotData::from_state(encoded.map_err(|error| {
-            io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
-        })?);
-        // The snapshot has no file yet, so its bytes stay in memory for `restore`.
-        self.nominate_loaded(data.state_to_load());
-        Ok(Snapshot { last_included_index: 0, last_included_term: 0, data })
+        self.applied.index > 0 && self.is_applying() && !self.is_in_entry
     }
 
     /// If this applies a command, returns the stream that it came from and its outcome.
     pub(super) fn apply(&mut self, transition: &Transition) -> Option<(StreamID, S::Outcome)> {
         self.is_in_entry = true;
-        match self.founding.advance(transition) {
-            Effect::Initialize { winner, nomination } => {
-                self.initialize(winner, nomination);
-                None
-            }
-            Effect::Apply { stream, command } if self.is_applying() => {
+        match transition {
+            Transition::Command { stream, command } if self.is_applying() => {
                 let command = self.decode_or_become_outdated(command)?;
                 let outcome = self.modify(|state| state.apply(command))?;
-                Some((stream, outcome))
+                Some((*stream, outcome))
             }
-            Effect::Apply { .. } | Effect::Nothing => None,
+            Transition::Dissolve => {
+                self.is_dissolved = true;
+                None
+            }
+            Transition::Command { .. } | Transition::Noop => None,
         }
     }
 
     pub(super) fn finish_entry(&mut self, id: LogId) {
         self.applied = id;
         self.is_in_entry = false;
-        let has_caught_up = self.founding.is_founded() && id >= self.last_at_start;
-        if has_caught_up && self.shared.state.condition() == Condition::CatchingUp {
+        if id >= self.last_at_start && self.shared.state.condition() == Condition::CatchingUp {
             self.shared.state.set_condition(Condition::Current);
         }
     }
 
+    /// Replaces the state. If we can read the new one, we are no longer outdated. If not, we are.
     pub(super) fn restore(&mut self, snapshot: &Snapshot<SnapshotData>) {
-        let encoded = snapshot.data.state_to_load();
-        if !is_nomination(snapshot) {
-            self.load(&encoded);
-            self.founding = Founding::FOUNDED;
-        } else if self.founding.has_nomination() {
-            // The core is handing back the snapshot from `nominate`, so we have that state already.
-        } else {
-            // This is our own nomination after a restart, or the leader's if we are joining.
-            self.load(&encoded);
-            self.nominate_loaded(encoded);
+        if let Some(new) = self.decode_or_become_outdated(&snapshot.data.state_to_load()) {
+            // Dropping a large state takes a while, so we don't do it under the lock.
+            let _old = self.modify(|state| replace(state, new));
+            if let Condition::Outdated(_) = self.shared.state.condition() {
+                self.shared.state.set_condition(Condition::CatchingUp);
+            }
         }
         self.finish_entry(snapshot.last());
-    }
-
-    /// `encoded` is our state, or one that we have just failed to load. In that case, its bytes are
-    /// all that we can compare.
-    fn nominate_loaded(&mut self, encoded: Bytes) {
-        let digest = if self.is_applying() { self.digest() } else { Digest::of(&encoded) };
-        self.founding.nominate(Nomination { encoded, digest });
-    }
-
-    fn digest(&self) -> Digest {
-        Digest::of(&*self.shared.state.inspect())
-    }
-
-    /// Replaces our state, which is still our nomination, with the winner.
-    fn initialize(&self, winner: &Bytes, nomination: Option<Nomination>) {
-        if nomination.as_ref().is_some_and(|own| own.encoded == winner) {
-            return;
-        }
-        self.load(winner);
-        if self.is_applying() && nomination.is_some_and(|own| own.digest != self.digest()) {
-            self.shared.replica.logger.warn(
-                "was given another initial state than most founders, and has taken theirs: check \
-                 that the group has the data that you expect",
-            );
-        }
-    }
-
-    /// Replaces the state. If we can read the new one, we are no longer outdated. If not, we are,
-    /// so `is_applying` tells afterwards whether it worked.
-    fn load(&self, encoded: &Bytes) {
-        let Some(new) = self.decode_or_become_outdated(encoded) else { return };
-        // Dropping a large state takes a while, so we don't do it under the lock.
-        let _old = self.modify(|state| replace(state, new));
-        if let Condition::Outdated(_) = self.shared.state.condition() {
-            self.shared.state.set_condition(Condition::CatchingUp);
-        }
     }
 
     fn decode_or_become_outdated<V: Serialize + DeserializeOwned>(

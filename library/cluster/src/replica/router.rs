@@ -1,17 +1,12 @@
 //! Carries envelopes between the network, the core, our own calls and, if we lead, our [`Leader`].
 
+use super::gate::{Gate, Incoming};
 use super::leader::Leader;
 use super::shared::Shared;
-use crate::calls::envelope::{Envelope, Leadership, Output, QuestionID, RaftMessage};
+use crate::calls::envelope::{Change, Envelope, Leadership, Output, QuestionID, RaftMessage};
 use crate::calls::steps::Asked;
-use crate::entries::Transition;
-use crate::founding::Founding;
-use crate::logger::Logger;
-use crate::net::inbox::Received;
-use crate::net::messenger::{Dropped, Messenger};
-use crate::net::packet::Packet;
 use crate::state::State;
-use little_raft::{Body, Entry, Hint, Index, ReadState, ReplicaID, Status, Term};
+use little_raft::{Index, ReadState, ReplicaID, Status, Term};
 use little_raft_system as system;
 use little_raft_system::Limit;
 use std::collections::VecDeque;
@@ -25,10 +20,10 @@ const MAX_UNCONFIRMED: Limit = Limit::new("unconfirmed reads", 1 << 16, 4);
 
 pub(super) struct Router<S: State> {
     shared: Arc<Shared<S>>,
-    messenger: Messenger,
-    standing: Standing,
-    /// The latest leader that we have heard from, even if we no longer do.
-    last_known: Option<Leadership>,
+    pub(super) gate: Gate<S>,
+    /// The leader as of the core's latest status, if we hear from one.
+    leadership: Option<Leadership>,
+    has_known_a_leader: bool,
     /// Set if the core's latest status says that we lead. If it has stepped down since, it turns
     /// our proposals down. It cannot take them in a later term without a status in between, because
     /// winning an election takes an fsync, and each fsync is followed by a status.
@@ -36,17 +31,6 @@ pub(super) struct Router<S: State> {
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,
     confirming: VecDeque<Unconfirmed>,
-}
-
-/// Our place in the group, as of the core's latest status.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
-    /// We lead, or hear from a leader.
-    Led,
-    /// We are a member, and are waiting for a leader.
-    Leaderless,
-    /// We are not a member, and no leader is sending us its log.
-    Outside,
 }
 
 /// What we may only act on once a quorum has confirmed that we still lead. The core does that for
@@ -57,115 +41,73 @@ enum Unconfirmed {
 }
 
 impl<S: State> Router<S> {
-    pub(super) fn new(shared: Arc<Shared<S>>, messenger: Messenger) -> Router<S> {
+    pub(super) fn new(shared: Arc<Shared<S>>, gate: Gate<S>) -> Router<S> {
         Router {
             shared,
-            messenger,
-            standing: Standing::Leaderless,
-            last_known: None,
+            gate,
+            leadership: None,
+            has_known_a_leader: false,
             leader: None,
             to_confirm: VecDeque::new(),
             confirming: VecDeque::new(),
         }
     }
 
-    pub(super) fn standing(&self) -> Standing {
-        self.standing
-    }
-
     pub(super) fn has_known_a_leader(&self) -> bool {
-        self.last_known.is_some()
+        self.has_known_a_leader
     }
 
     /// Takes note of who leads, and begins or ends our own part as the leader.
-    pub(super) fn on_status(&mut self, status: &Status, founding: &mut Founding) {
+    pub(super) fn on_status(&mut self, status: &Status, applied_term: Term, now: Instant) {
         let id = self.shared.replica.id;
         let term = status.term;
-        self.standing = match status.leader {
-            Some(_) => Standing::Led,
-            None if status.membership.members().contains(&id) => Standing::Leaderless,
-            None => Standing::Outside,
-        };
-        if let Some(leader) = status.leader {
-            self.last_known = Some(Leadership { leader, term });
-        }
-        if status.leader != Some(id) {
+        self.gate.on_status(status, applied_term, now);
+        let leader = status.leader.filter(|_| !self.gate.has_ended());
+        self.leadership = leader.map(|leader| Leadership { leader, term });
+        if leader != Some(id) {
             self.leader = None;
         } else if self.leader.as_ref().is_none_or(|leader| leader.term() != term) {
-            self.leader = Some(Leader::new(term, founding.on_elected()));
+            self.leader = Some(Leader::new(term));
         }
-    }
-
-    /// Sends a message from the core.
-    pub(super) fn send_message(&mut self, message: RaftMessage, founding: &Founding) {
-        let size_of =
-            |entry: &Entry<Transition>| entry.transitions.iter().map(Transition::size).sum();
-        self.messenger.send_message(message, size_of, |part| {
-            let envelope = match (&part.body, founding.campaign_digest()) {
-                (Body::RequestVote { .. }, Some(nomination)) => {
-                    Envelope::Campaign { nomination, request: part }
-                }
-                _ => Envelope::Raft(part),
-            };
-            pack(envelope, &self.shared.replica.logger)
-        });
+        self.has_known_a_leader |= leader.is_some();
     }
 
     /// Handles all envelopes that have arrived, and returns the messages for the core.
-    pub(super) fn receive(&mut self, founding: &mut Founding) -> Vec<RaftMessage> {
+    pub(super) fn receive(&mut self) -> Vec<RaftMessage> {
         let mut messages = Vec::new();
         let mut output = Output::default();
-        for Received { from, bytes } in self.messenger.receive_packets() {
-            let logger = &self.shared.replica.logger;
-            match Envelope::from_packet(bytes.into()) {
-                Ok(Envelope::Campaign { nomination, .. }) if !founding.may_vote_for(nomination) => {
-                    logger.warn(&format!(
-                        "does not vote for {from}, which has another initial state: unless most \
-                         founders have the same one, start over with new directories"
-                    ));
-                }
-                Ok(Envelope::Raft(message) | Envelope::Campaign { request: message, .. }) => {
-                    if message.from_id != from {
-                        continue;
-                    }
-                    if let Body::Append { entries, .. } = &message.body {
-                        founding.look_for_winner(entries);
-                    }
-                    messages.push(message);
-                }
-                Ok(envelope) => self.handle_call(from, envelope, &mut output),
-                Err(what) => logger.warn(&format!("ignores {what} from {from}")),
+        for Incoming { from, envelope } in self.gate.receive(self.leadership) {
+            match envelope {
+                Envelope::Raft(message) if message.from_id == from => messages.push(message),
+                envelope => self.handle_call(from, envelope, &mut output),
             }
         }
         self.flush(output);
         messages
     }
 
-    pub(super) fn take_hints(&mut self) -> Vec<Hint> {
-        self.messenger.take_hints()
-    }
-
     /// Sends our own calls to the leader, as far as that is due.
     pub(super) fn send_calls(&mut self, now: Instant) {
-        let Some(leadership) = self.last_known else { return };
         let is_holding = self.leader.as_ref().is_some_and(|leader| leader.is_holding(now));
         let mut output = Output::default();
         let mut calls = self.shared.calls.lock();
-        match self.standing {
-            Standing::Led => {
-                // Only a write that finds the queue empty wakes this thread. So while we could not
-                // propose them anyway, it is cheaper to leave them there.
-                if !is_holding {
-                    calls.writes.send(leadership, now, &mut output);
-                }
-                calls.reads.send(leadership, now, &mut output);
-                calls.changes.send(leadership, now, &mut output);
+        if let Some(leadership) = self.leadership {
+            // Only a write that finds the queue empty wakes this thread. So while we could not
+            // propose them anyway, it is cheaper to leave them there.
+            if !is_holding {
+                calls.writes.send(leadership, now, &mut output);
             }
-            Standing::Leaderless => {}
-            // A replica that has asked for its own removal still wants the answer.
-            Standing::Outside => calls.changes.send(leadership, now, &mut output),
+            calls.reads.send(leadership, now, &mut output);
         }
+        // A replica that has asked for its own removal still wants the answer.
+        if let Some(leadership) = self.leadership.or(self.gate.leadership_after_removal()) {
+            calls.changes.send(leadership, now, &mut output);
+        }
+        let inquiries = calls.changes.take_inquiries(now);
         drop(calls);
+        for (address, ask) in inquiries {
+            self.gate.inquire(&address, ask);
+        }
         self.flush(output);
     }
 
@@ -176,9 +118,8 @@ impl<S: State> Router<S> {
             for (to, envelope) in take(&mut output.envelopes) {
                 if to == id {
                     self.handle_call(id, envelope, &mut output);
-                } else if let Ok(packet) = pack(envelope, &self.shared.replica.logger) {
-                    // Calls cope with lost envelopes.
-                    let _ = self.messenger.send_packet(to, packet);
+                } else {
+                    self.gate.send(to, envelope);
                 }
             }
         }
@@ -188,7 +129,7 @@ impl<S: State> Router<S> {
     fn handle_call(&mut self, from: ReplicaID, envelope: Envelope, output: &mut Output) {
         let calls = &self.shared.calls;
         match envelope {
-            Envelope::Raft(_) | Envelope::Campaign { .. } => {}
+            Envelope::Raft(_) | Envelope::Ask(_) | Envelope::Answer { .. } => {}
             Envelope::Forward(forward) => {
                 if let Some(leader) = &mut self.leader {
                     leader.proposals.on_forward(from, forward, output);
@@ -200,6 +141,9 @@ impl<S: State> Router<S> {
                 calls.lock().reads.on_read_index(question, index, &mut output.wakers);
             }
             Envelope::Change { id, oldest, term, change } => {
+                if let (Change::Add(newcomer), Some(_)) = (&change, &self.leader) {
+                    self.gate.bound.learn_address(newcomer.id, &newcomer.address);
+                }
                 let asked = Asked { caller: from, id, oldest, change };
                 self.confirm(Unconfirmed::Change { term, asked });
             }
@@ -255,11 +199,4 @@ impl<S: State> Router<S> {
             self.shared.wake_for_calls();
         }
     }
-}
-
-fn pack(envelope: Envelope, logger: &Logger) -> Result<Packet, Dropped> {
-    envelope.into_packet().map_err(|error| {
-        logger.warn(&format!("cannot encode a packet: {error}"));
-        Dropped
-    })
 }

@@ -1,26 +1,38 @@
 //! What a replica's thread shares with its callers and with the clock.
 
-use super::state_lock::StateLock;
-use crate::calls::Calls;
+use super::state_lock::{Condition, StateLock};
+use crate::address::Address;
+use crate::calls::{Admission, Calls};
 use crate::clock::{Timed, set_alarm};
 use crate::config::Config;
+use crate::error::{End, Error};
+use crate::members::seat::Addresses;
 use crate::net::local::LocalReplica;
 use crate::pending::Wakers;
 use crate::state::State;
 use crate::subscription::Publisher;
 use crossbeam_channel::{Receiver, Sender, bounded};
+use little_raft::LogId;
 use little_raft_system::sync::{Latch, Mutex};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
 pub(crate) struct Shared<S: State> {
     pub(crate) config: Config,
+    pub(super) seeds: BTreeSet<Address>,
     pub(crate) replica: Arc<LocalReplica>,
     pub(crate) state: StateLock<S>,
     /// Only ever locked for a moment, so that a call returns at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls<S::Outcome>>,
     pub(crate) publisher: Publisher,
+    /// The addresses of the latest membership.
+    pub(crate) members: Mutex<Addresses>,
+    /// The end of the log, as the storage has it.
+    pub(super) last_entry: Mutex<LogId>,
+    /// An error or a panic that the core knows nothing of.
+    failure: Mutex<Option<io::Error>>,
     /// Why the replica stopped. It is set once it has let go of its network and its storage.
     /// It has an `Arc` of its own, so that the replica's thread can let go of `Shared` first.
     pub(crate) ending: Arc<Latch<io::Result<()>>>,
@@ -30,18 +42,66 @@ pub(crate) struct Shared<S: State> {
 }
 
 impl<S: State> Shared<S> {
-    pub(super) fn new(config: Config, replica: Arc<LocalReplica>, state: S) -> Shared<S> {
+    pub(super) fn new(
+        config: Config, replica: Arc<LocalReplica>, state: S,
+    ) -> io::Result<Shared<S>> {
         let (notify_transition, recv_transition) = bounded(1);
-        Shared {
+        Ok(Shared {
+            seeds: config.check()?,
             replica,
             state: StateLock::new(state),
             calls: Mutex::new(Calls::new(&config)),
             publisher: Publisher::default(),
+            members: Mutex::default(),
+            last_entry: Mutex::default(),
+            failure: Mutex::default(),
             ending: Arc::default(),
             notify_transition,
             recv_transition,
             config,
+        })
+    }
+
+    /// Fails all reads, writes and subscriptions from now on.
+    pub(super) fn end(&self, end: End) {
+        let level = match end {
+            End::Removed | End::Dissolved => log::Level::Warn,
+            End::RolledBack | End::Superseded => log::Level::Error,
+        };
+        log::log!(level, "{} has ended: {end}", self.replica.logger.name());
+        self.state.set_condition(Condition::Ended(end));
+        self.update_calls(|calls, wakers| calls.set_admission(Admission::Ended(end), wakers));
+        self.publisher.stop(Error::Ended(end));
+    }
+
+    /// What calls fail with once the replica has stopped.
+    pub(crate) fn stop_reason(&self) -> Error {
+        match self.state.condition() {
+            Condition::Ended(end) => Error::Ended(end),
+            _ => Error::Stopped,
         }
+    }
+
+    /// Fails all calls and subscriptions, because the replica's thread is ending.
+    pub(super) fn close(&self) {
+        let reason = self.stop_reason();
+        self.publisher.stop(reason.clone());
+        self.update_calls(|calls, wakers| calls.set_admission(Admission::Nothing(reason), wakers));
+    }
+
+    /// Stops the replica with this error.
+    pub(super) fn fail(&self, error: io::Error) {
+        log::error!("{} stopped: {error}", self.replica.logger.name());
+        self.failure.lock().get_or_insert(error);
+        self.replica.halt();
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.failure.lock().is_some()
+    }
+
+    pub(super) fn take_failure(&self) -> Option<io::Error> {
+        self.failure.lock().take()
     }
 
     /// Makes the core ask for transitions and reads, which is also when we send our calls.

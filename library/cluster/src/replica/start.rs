@@ -1,13 +1,17 @@
 //! Starts a replica's thread.
 
+use super::admission::{Admitted, get_admitted};
 use super::driver::Driver;
+use super::gate::Gate;
+use super::home::{AnyStorage, Home, Log};
 use super::shared::Shared;
 use super::simulated::Simulated;
 use crate::clock::{self, Timed};
 use crate::config::Config;
 use crate::disk::applied::AppliedNote;
-use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::{Transition, last_entry};
+use crate::members::bound::Bound;
+use crate::members::seat::Seat;
 use crate::net::messenger::Messenger;
 use crate::snapshot_data::SnapshotData;
 use crate::stack::STACK_BYTES;
@@ -22,12 +26,12 @@ use std::sync::{Arc, Mutex, Weak};
 
 type Stored = LogUpdate<Transition, SnapshotData>;
 
-/// The network and the storage that a replica runs on.
+/// What a replica runs on.
 pub(crate) struct Resources {
     pub(crate) messenger: Messenger,
-    pub(crate) storage: Box<dyn Storage<Transition, SnapshotData>>,
-    /// The storage's snapshot files, if it is on disk.
-    pub(crate) files: Option<SnapshotFiles>,
+    pub(crate) home: Home,
+    /// As `home` has it.
+    pub(crate) seat: Seat,
 }
 
 pub(crate) fn start<S: State>(
@@ -36,74 +40,99 @@ pub(crate) fn start<S: State>(
     let replica = resources.messenger.replica.clone();
     replica.status.set_election_timeout(config.shortest_election_timeout());
     let name = replica.logger.name().to_string();
-    let shared = Arc::new(Shared::new(config, replica, initial_state));
+    let shared = Arc::new(Shared::new(config, replica, initial_state)?);
     clock::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
     thread::spawn_with_stack(&name, STACK_BYTES, {
-        let name = name.clone();
         let shared = shared.clone();
         let ending = shared.ending.clone();
         move || {
-            let result = catch_unwind(AssertUnwindSafe(|| run(shared, resources)));
-            ending.set(result.unwrap_or_else(|panic| Err(report_panic(&name, &*panic))));
+            let result = catch_unwind(AssertUnwindSafe(|| run(&shared, resources)));
+            let result = result.unwrap_or_else(|panic| {
+                shared.fail(describe_panic(&*panic));
+                Ok(())
+            });
+            shared.close();
+            let result = shared.take_failure().map_or(result, Err);
+            drop(shared);
+            ending.set(result);
         }
     })?;
     Ok(shared)
 }
 
-fn run<S: State>(shared: Arc<Shared<S>>, resources: Resources) -> io::Result<()> {
-    let Resources { messenger, mut storage, files } = resources;
-    let stored = storage.load()?;
-    let driver = resume(&shared, messenger, files, stored.as_ref())?;
-    let storage = Preloaded { storage, stored, shared: shared.clone() };
-
-    let config = &shared.config;
-    let id = shared.replica.id;
-    // The core never locks both of its mutexes at once, so they can be the same.
-    let driver = Arc::new(Mutex::new(driver));
-    let mut core = Replica::new(
-        id,
-        config.founders.iter().copied().filter(|founder| *founder != id).collect(),
-        driver.clone(),
-        driver,
-        Transition::Noop,
-        config.heartbeat_timeout,
-        config.election_timeout_range,
-    );
-    core.raft.name = shared.replica.logger.name().to_string();
-    let core = core.with_storage(storage);
-    let mut core = if config.founders.contains(&id) { core } else { core.joining() };
-    core.start(shared.replica.recv_msg.clone(), shared.recv_transition.clone())?;
-    match simulator() {
-        Some(simulator) => simulator.run_replica(&mut Simulated::new(core, &shared)),
-        None => Ok(()),
+/// Only returns the errors of the core, which logs them itself. All others go to [`Shared::fail`].
+fn run<S: State>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()> {
+    match load(shared, resources) {
+        Ok(Some((driver, storage))) => return run_core(shared, driver, storage),
+        Ok(None) => {}
+        Err(error) => shared.fail(error),
     }
+    Ok(())
 }
 
-/// Returns a driver that has loaded the stored snapshot, and applied the log as far as the
-/// [`AppliedNote`] allows.
-fn resume<S: State>(
-    shared: &Arc<Shared<S>>, messenger: Messenger, files: Option<SnapshotFiles>,
-    stored: Option<&Stored>,
-) -> io::Result<Driver<S>> {
-    let last = stored.map(last_entry).unwrap_or_default();
-    let mut note = files.as_ref().map(|files| AppliedNote::open(&files.dir.path)).transpose()?;
-    let applied = note.as_mut().and_then(AppliedNote::read).unwrap_or_default();
+/// Waits until we are a member, loads the stored snapshot, and applies the log as far as the
+/// [`AppliedNote`] allows. Returns `None` if the replica has to stop first.
+fn load<S: State>(
+    shared: &Arc<Shared<S>>, resources: Resources,
+) -> io::Result<Option<(Driver<S>, Preloaded<S>)>> {
+    let Resources { mut messenger, mut home, seat } = resources;
+    let Some(Admitted { mut binding, log }) =
+        get_admitted(shared, &mut messenger, &mut home, seat)?
+    else {
+        return Ok(None);
+    };
+    let Log { mut storage, files } = log;
+    let stored = storage.load()?;
+    let last = stored.as_ref().map(last_entry).unwrap_or_default();
+    *shared.last_entry.lock() = last;
+    let dir = files.as_ref().map(|files| &files.dir.path);
+    let note = dir.map(|dir| AppliedNote::read(dir)).unwrap_or_default();
     // We only apply an entry once it is durable, and it is never removed from the end afterwards.
-    if applied.index > last.index {
+    if note.applied.index > last.index {
         let name = shared.replica.logger.name();
         let text = format!("{name} has lost the end of its log: replace this replica");
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
-    let mut driver = Driver::new(shared.clone(), messenger, last, files, note)?;
-    if let Some(stored) = stored {
-        driver.replay(stored, applied);
+    let note_file = dir.map(|dir| AppliedNote::open(dir)).transpose()?;
+    binding.lineage.restart(last.index);
+    home.store(binding.clone())?;
+    let bound = Bound::new(binding, &shared.config, shared.seeds.clone(), note.marks);
+    let gate = Gate::new(shared.clone(), messenger, bound, home);
+    let mut driver = Driver::new(shared.clone(), gate, last, files, note_file);
+    if let Some(stored) = &stored {
+        driver.replay(stored, note.applied);
     }
-    Ok(driver)
+    Ok(Some((driver, Preloaded { storage, stored, shared: shared.clone() })))
 }
 
-/// The storage as the core gets it: we have loaded it already, and watch it for new snapshots.
+fn run_core<S: State>(
+    shared: &Shared<S>, driver: Driver<S>, storage: Preloaded<S>,
+) -> io::Result<()> {
+    // The core never locks both of its mutexes at once, so they can be the same.
+    let driver = Arc::new(Mutex::new(driver));
+    // The driver holds our folder, so it has to outlive the storage, which belongs to the core.
+    let mut core = Replica::new(
+        shared.replica.id,
+        Vec::new(),
+        driver.clone(),
+        driver.clone(),
+        Transition::Noop,
+        shared.config.heartbeat_timeout,
+        shared.config.election_timeout_range,
+    );
+    core.raft.name = shared.replica.logger.name().to_string();
+    // The members always come from the log, even the founders.
+    let mut core = core.with_storage(storage).joining();
+    core.start(shared.replica.recv_msg.clone(), shared.recv_transition.clone())?;
+    match simulator() {
+        Some(simulator) => simulator.run_replica(&mut Simulated::new(core, shared)),
+        None => Ok(()),
+    }
+}
+
+/// The storage as the core gets it: we have loaded it already, and watch what it persists.
 struct Preloaded<S: State> {
-    storage: Box<dyn Storage<Transition, SnapshotData>>,
+    storage: AnyStorage,
     stored: Option<Stored>,
     shared: Arc<Shared<S>>,
 }
@@ -128,18 +157,22 @@ impl<S: State> Storage<Transition, SnapshotData> for Preloaded<S> {
 
     fn persist(&mut self, update: Stored) -> io::Result<()> {
         let new_snapshot = snapshot_end(&update);
+        // An update without entries leaves the end of the log alone, unless it replaces the log.
+        let has_end = !update.entries.is_empty() || update.first == update.base.index + 1;
+        let last = has_end.then(|| last_entry(&update));
         self.storage.persist(update)?;
+        if let Some(last) = last {
+            *self.shared.last_entry.lock() = last;
+        }
         self.report_snapshot(new_snapshot);
         Ok(())
     }
 }
 
-/// Logs the panic that stopped a replica, and turns it into an error.
-fn report_panic(name: &str, panic: &(dyn Any + Send)) -> io::Error {
+/// Turns the panic that stopped a replica into an error.
+fn describe_panic(panic: &(dyn Any + Send)) -> io::Error {
     let literal = panic.downcast_ref::<&str>().copied();
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     let message = literal.or(formatted).unwrap_or("see stderr");
-    let error = io::Error::other(format!("its state machine or storage panicked: {message}"));
-    log::error!("{name} stopped: {error}");
-    error
+    io::Error::other(format!("its state machine or storage panicked: {message}"))
 }

@@ -1,6 +1,6 @@
 //! The user's state, which the replica's thread modifies and any thread or task may read.
 
-use crate::error::Error;
+use crate::error::{End, Error, Waiting};
 use little_raft_system as system;
 use little_raft_system::sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::mem::take;
@@ -21,7 +21,9 @@ pub(crate) struct StateLock<S> {
 /// Users may only read the state while it is `Current`.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Condition {
-    /// The group is not founded yet, or we may have shown a later state before our restart.
+    /// We are not a member yet.
+    Waiting(Waiting),
+    /// We have no state yet, or may have shown a later one before our restart.
     CatchingUp,
     Current,
     /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
@@ -29,6 +31,8 @@ pub(super) enum Condition {
     Outdated(little_raft_codec::Error),
     /// `modify` has panicked or given up, and the replica is stopping.
     Broken,
+    /// This one is final.
+    Ended(End),
 }
 
 impl<S> StateLock<S> {
@@ -45,7 +49,10 @@ impl<S> StateLock<S> {
     }
 
     pub(super) fn set_condition(&self, condition: Condition) {
-        *self.condition.lock() = condition;
+        let mut current = self.condition.lock();
+        if !matches!(*current, Condition::Ended(_)) {
+            *current = condition;
+        }
     }
 
     /// Locks the state for a user's thread.
@@ -72,10 +79,12 @@ impl<S> StateLock<S> {
 
     fn check_current(&self) -> Result<(), Error> {
         match self.condition() {
+            Condition::Waiting(reason) => Err(Error::NotMember(reason)),
             Condition::CatchingUp => Err(Error::NotCurrent),
             Condition::Current => Ok(()),
             Condition::Outdated(reason) => Err(Error::Outdated(reason)),
             Condition::Broken => Err(Error::Stopped),
+            Condition::Ended(end) => Err(Error::Ended(end)),
         }
     }
 

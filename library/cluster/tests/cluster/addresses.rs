@@ -1,10 +1,10 @@
-//! How replicas on TCP learn each other's addresses, and when they forget them.
+//! How replicas that go by their IDs learn each other's addresses, and when they forget them.
 
 use crate::support::*;
 use crate::wire::*;
 use little_raft::Hint;
 use little_raft_cluster::{Config, Handle, Host, TcpNetwork};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use test_support::free_address;
 
 #[test]
@@ -50,15 +50,15 @@ fn start(id: usize) -> (TcpNetwork, Handle<Sum>) {
 
 /// Whether a replica tells a new peer where the replica `id` is.
 fn passes_on(network: &TcpNetwork, id: usize) -> bool {
-    advertised_by(network).contains_key(&id)
+    advertised_by(network).contains_key(&id.to_string())
 }
 
-fn advertised_by(network: &TcpNetwork) -> Addresses {
+fn advertised_by(network: &TcpNetwork) -> Locations {
     let peer = TcpListener::bind("127.0.0.1:0").unwrap();
     network.set_peer(99, peer.local_addr().unwrap().to_string());
     let (stream, _) = peer.accept().unwrap();
-    let (.., addresses): Hello = postcard::from_bytes(&read_hello(&stream)).unwrap();
-    addresses
+    let (.., locations): Hello = postcard::from_bytes(&read_hello(&stream)).unwrap();
+    locations
 }
 
 #[test]
@@ -67,13 +67,13 @@ fn the_address_of_a_replica_that_is_down_is_kept_until_it_is_removed() {
     let (network, leader) = start(1);
     let (learner_network, learner) = start(4713);
     learner_network.set_peer(1, network.local_addr().unwrap().to_string());
-    insist(|| leader.change_members([1], [4713]).wait());
+    insist(|| leader.add_learner("4713").wait());
     learner.wait_for(|status| status.commit > 0).unwrap();
     drop((learner, learner_network));
     wait_for_warning("replica 1 cannot reach 4713 at");
     assert!(passes_on(&network, 4713));
 
-    leader.remove_member(4713).wait().unwrap();
+    leader.remove_member("4713").wait().unwrap();
     wait_until("the address to be forgotten", || !passes_on(&network, 4713));
 }
 
@@ -81,7 +81,7 @@ fn the_address_of_a_replica_that_is_down_is_kept_until_it_is_removed() {
 fn the_address_of_a_replica_that_reaches_us_is_kept_even_if_we_cannot_reach_it_yet() {
     keep_warnings();
     let (network, _replica) = start(1);
-    let hello = hello(4714, 1, [(4714, free_address())].into());
+    let hello = hello(4714, 1, Some(free_address()));
     let (stream, _) = connect(network.local_addr().unwrap(), &postcard::to_stdvec(&hello).unwrap());
     wait_for_warning("replica 1 cannot reach 4714");
     assert!(passes_on(&network, 4714));
@@ -102,14 +102,20 @@ fn an_address_that_the_user_has_set_is_kept_even_if_nobody_answers_there() {
 #[test]
 fn a_host_on_port_0_advertises_the_port_that_it_got() {
     let disks = Disks::new(1, 0);
-    let host = Host::open(disks.dir(1), [(1, "127.0.0.1:0")]).unwrap();
-    assert_eq!(advertised_by(host.network())[&1], host.network().local_addr().unwrap().to_string());
+    let host = Host::open(disks.dir(1), CLUSTER, "127.0.0.1:0").unwrap();
+    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
+    let config = Config::new([peer.local_addr().unwrap().to_string()]);
+    let _replica = host.start("main", config, Sum::default()).unwrap();
+    let (stream, _) = peer.accept().unwrap();
+    let (_, _, _, _, from, ..): Hello = postcard::from_bytes(&read_hello(&stream)).unwrap();
+    assert_eq!(from, host.address());
+    TcpStream::connect(from).unwrap();
 }
 
 #[test]
 fn a_stale_learned_address_does_not_hide_that_a_peer_is_down() {
     let [mut peer, new_tenant] = [1, 3].map(Peer::new);
-    let hello = hello(2, 1, [(2, new_tenant.address())].into());
+    let hello = hello(2, 1, Some(new_tenant.address()));
     connect(peer.network.local_addr().unwrap(), &postcard::to_stdvec(&hello).unwrap());
     peer.network.set_peer(2, free_address());
     peer.wait_for_hint(Hint::Down(2));

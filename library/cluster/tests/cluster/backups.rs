@@ -2,7 +2,7 @@
 
 use crate::restarts::files_with;
 use crate::support::*;
-use little_raft_cluster::{read_backup, recover, write_backup};
+use little_raft_cluster::{read_backup, recover, recover_accepting_loss, write_backup};
 use std::fs;
 use std::io::ErrorKind;
 use test_support::fixtures;
@@ -35,9 +35,7 @@ fn recovery_finds_every_acknowledged_write_on_a_survivor_that_has_stored_it() {
     for takes_snapshot in [false, true] {
         let mut disks = Disks::new(3, 0);
         disks.config.snapshot_bytes = usize::MAX;
-        // The third founder is outvoted, so its first snapshot must not count.
-        let replicas = [(1, 1000), (2, 1000), (3, 0)]
-            .map(|(id, value)| disks.try_start(id, Sum { value }).unwrap());
+        let replicas = [1, 2, 3].map(|id| disks.try_start(id, Sum { value: 1000 }).unwrap());
         replicas[0].submit(1).wait().unwrap();
         if takes_snapshot {
             replicas[0].snapshot().wait().unwrap();
@@ -46,14 +44,16 @@ fn recovery_finds_every_acknowledged_write_on_a_survivor_that_has_stored_it() {
         for replica in &replicas {
             replica.read(|_| ()).wait().unwrap();
         }
-        assert!(recover::<Sum>(disks.dir(1), "main").is_err(), "it is still running");
+        let running = recover_accepting_loss::<Sum>([disks.dir(1)], "main");
+        assert_eq!(running.err().map(|error| error.kind()), Some(ErrorKind::ResourceBusy));
         drop(replicas);
         for id in [1, 2, 3] {
             // As if this replica had never heard that the last write was committed.
             fs::remove_file(disks.dir(id).join("groups/main/applied")).unwrap();
-            assert_eq!(recover::<Sum>(disks.dir(id), "main").unwrap().state.value, sum);
+            let recovered = recover_accepting_loss::<Sum>([disks.dir(id)], "main").unwrap();
+            assert_eq!(recovered.state.value, sum);
         }
-        assert!(recover::<Sum>(disks.dir(1), "other").is_err());
+        assert!(recover_accepting_loss::<Sum>([disks.dir(1)], "other").is_err());
     }
 }
 
@@ -69,7 +69,7 @@ fn recovery_notices_that_a_log_has_lost_its_end() {
     drop(replica);
     fs::write(segment, earlier).unwrap();
     assert_eq!(
-        recover::<Sum>(disks.dir(1), "main").err().map(|error| error.kind()),
+        recover::<Sum>([disks.dir(1)], "main").err().map(|error| error.kind()),
         Some(ErrorKind::InvalidData)
     );
 }
@@ -79,7 +79,7 @@ fn a_founder_that_never_heard_from_a_leader_has_nothing_to_recover() {
     let disks = Disks::new(3, 0);
     drop(disks.try_start(1, Sum { value: 7 }).unwrap());
     assert_eq!(
-        recover::<Sum>(disks.dir(1), "main").err().map(|error| error.kind()),
+        recover::<Sum>([disks.dir(1)], "main").err().map(|error| error.kind()),
         Some(ErrorKind::NotFound)
     );
 }

@@ -39,7 +39,7 @@ fn commands_in_flight_are_applied_once_and_in_order_on_a_bad_network_with_changi
     let mut calls = Vec::new();
     for round in 0..6 {
         calls.extend((0..200).map(|_| cluster.replica(1).submit(1)));
-        let _ = cluster.replica(2).transfer_leadership(round % 3 + 1).wait();
+        let _ = cluster.replica(2).transfer_leadership(&(round % 3 + 1).to_string()).wait();
     }
     for (count, call) in (1..).zip(calls) {
         assert_eq!(call.wait(), Ok(count));

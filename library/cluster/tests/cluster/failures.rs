@@ -100,7 +100,7 @@ fn a_panic_in_apply_stops_the_replica_hides_its_state_and_is_reported() {
     assert!(replica.wait_until_stopped().unwrap_err().to_string().contains("panics at 13"));
     assert!(warnings_with("replica 1 stopped: its state machine or storage panicked") > 0);
     assert_eq!(replica.submit(1).wait(), Err(Error::Stopped));
-    assert_eq!(replica.add_voter(2).wait(), Err(Error::Stopped));
+    assert_eq!(replica.add_voter("2").wait(), Err(Error::Stopped));
     assert_eq!(replica.read_stale(|sum| sum.value), Err(Error::Stopped));
     assert!(replica.status().is_none());
 }
@@ -125,8 +125,9 @@ fn a_storage_that_cannot_load_fails_the_start() {
 
 #[test]
 fn callers_are_released_when_the_replica_stops() {
-    let replica: Handle<Sum> = alone(Config::for_tests(3), Memory::default()).unwrap();
-    let calls = [replica.add_voter(4), replica.snapshot()];
+    // A founder would have a snapshot from the start.
+    let replica: Handle<Sum> = alone(Config::new(["2", "3"]), Memory::default()).unwrap();
+    let calls = [replica.add_voter("4"), replica.snapshot()];
     let write = replica.submit(1);
     let read = replica.read(|_| ());
     replica.stop().unwrap();
@@ -147,7 +148,7 @@ fn calls_time_out_while_the_disk_hangs_and_say_whether_they_can_still_take_effec
     let gate = storage.stall(|| sent = Some(replica.submit(1)));
     let unsent = replica.submit(20);
     let read = replica.read(|_| ());
-    let change = replica.add_voter(2);
+    let change = replica.add_voter("2");
     assert_eq!(sent.unwrap().wait(), Err(Error::OutcomeUnknown));
     assert_eq!(unsent.wait(), Err(Error::Timeout));
     assert_eq!(read.wait(), Err(Error::Timeout));

@@ -1,20 +1,28 @@
 //! The data directories and the connections of this release, of earlier ones, and of later ones.
 
+use crate::proxy::proxy;
+use crate::streams::Switchboard;
 use crate::support::*;
 use crate::wire::*;
-use little_raft_cluster::{Config, Handle, TcpNetwork, create};
+use little_raft_cluster::{Config, Handle, Host, TcpNetwork};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+use std::sync::Arc;
 use test_support::fixtures;
 
+/// A directory belongs to its address, so we use one that needs no port.
 fn open(dir: &Path) -> io::Result<Handle<Sum>> {
-    Handle::open(Config::for_tests(1), dir, [(1, "127.0.0.1:0")], Sum::default())
+    let host = Host::open_with(dir, "fixture", "db-1:7000", Switchboard::default().transport())?;
+    let mut config = Config::for_tests(1);
+    config.seeds = vec![host.address().into()];
+    host.start("main", config, Sum::default())
 }
 
 fn write_dir(dir: &Path) {
-    create(dir, identity(1).cluster, 1).unwrap();
     let replica = open(dir).unwrap();
     replica.submit(21).wait().unwrap();
     replica.snapshot().wait().unwrap();
@@ -31,59 +39,105 @@ fn a_replica_starts_with_the_directory_of_every_release() {
 }
 
 #[test]
-fn a_manifest_that_is_damaged_or_in_a_newer_format_is_refused() {
+fn a_manifest_or_a_seat_that_is_damaged_or_in_a_newer_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     write_dir(dir.path());
-    let path = dir.path().join("manifest");
-    let intact = fs::read_to_string(&path).unwrap();
-    fs::write(&path, intact.replace("group main 1\n", "")).unwrap();
-    assert_eq!(open(dir.path()).unwrap_err().kind(), ErrorKind::InvalidData);
-    fs::write(&path, intact.replace("little_raft_cluster 1", "little_raft_cluster 2")).unwrap();
-    assert!(open(dir.path()).unwrap_err().to_string().contains("format version 2"));
+    for file in ["manifest", "groups/main/seat"] {
+        let path = dir.path().join(file);
+        let intact = fs::read(&path).unwrap();
+        for position in 0..intact.len() {
+            let mut damaged = intact.clone();
+            damaged[position] ^= 1;
+            fs::write(&path, damaged).unwrap();
+            assert_eq!(open(dir.path()).unwrap_err().kind(), ErrorKind::InvalidData);
+        }
+        // The first line ends with the version.
+        let mut newer = intact.clone();
+        newer[intact.iter().position(|byte| *byte == b'\n').unwrap() - 1] = b'2';
+        fs::write(&path, newer).unwrap();
+        assert!(open(dir.path()).unwrap_err().to_string().contains("format version 2"));
+        fs::write(&path, intact).unwrap();
+    }
+    assert_eq!(open(dir.path()).unwrap().read_stale(|sum| sum.value), Ok(4321));
 }
 
-/// Starts a replica of a group whose only founder is replica 1.
+/// Starts one of three founders. Whoever receives a recorded handshake dials the ports in it, so
+/// they have IDs that no other test uses.
 fn start(id: usize) -> (TcpNetwork, Handle<Sum>) {
     let network = TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap();
-    // Whoever receives our handshake dials us back, and must not reach some other test by chance.
     network.set_peer(id, "127.0.0.1:1");
-    let endpoint = network.endpoint("main", [1]).unwrap();
-    (network, Handle::start(calm(1), endpoint, Memory::default(), Sum { value: 40 }).unwrap())
+    let endpoint = network.endpoint("recorded", 91..=93).unwrap();
+    let mut config = calm(3);
+    config.seeds = Vec::from_iter((91..=93).map(|id| id.to_string()));
+    (network, Handle::start(config, endpoint, Memory::default(), Sum { value: 30 }).unwrap())
 }
 
-/// Records what a leader sends to a new learner: its handshake, heartbeats, a snapshot and entries.
+/// Takes a replica's mark out of each packet of a connection. The mark describes the replica that
+/// took part in the recording, so any other one would conclude that it was rolled back.
+fn without_mark(id: usize, sent: &[u8]) -> Vec<u8> {
+    type Piece<'a> = (u8, &'a str, u64, bool, bool, &'a [u8]);
+    /// The sender, the receiver, and the marks, each with its incarnation and its index.
+    type Header = (usize, Option<usize>, BTreeMap<usize, (usize, u32, usize)>);
+
+    let mut edited = MAGIC.to_vec();
+    let mut rest = &sent[MAGIC.len()..];
+    while let Some(([low, high, ..], tail)) = rest.split_first_chunk::<8>() {
+        let length = u16::from_le_bytes([*low, *high]).into();
+        let Some((body, tail)) = tail.split_at_checked(length) else { break };
+        rest = tail;
+        let Ok((PIECE, group, founding, true, true, packet)) = postcard::from_bytes::<Piece>(body)
+        else {
+            edited.extend(frame(body));
+            continue;
+        };
+        let ((from, to, mut marks), content) = postcard::take_from_bytes::<Header>(packet).unwrap();
+        marks.remove(&id);
+        let header = postcard::to_stdvec(&(from, to, marks)).unwrap();
+        edited.extend(whole_packet(group, founding, &[&header, content].concat()));
+    }
+    edited
+}
+
+/// Records what a leader sends to a follower that is far behind: its handshake, heartbeats, a
+/// snapshot, entries, and the answers to the follower's calls.
 fn write_connection(dir: &Path) {
-    let (network, leader) = start(1);
-    let (learner_network, learner) = start(2);
-    let sent = std::sync::Arc::new(parking_lot::Mutex::new(Vec::new()));
+    let address = |network: &TcpNetwork| network.local_addr().unwrap().to_string();
+    let [(network, leader), (other_network, _other)] = [91, 93].map(start);
+    network.set_peer(93, address(&other_network));
+    other_network.set_peer(91, address(&network));
+    make_leader(&leader);
+    for _ in 0..3 {
+        leader.submit(3).wait().unwrap();
+        leader.snapshot().wait().unwrap();
+    }
+    let (late_network, late) = start(92);
+    let sent = Arc::new(Mutex::new(Vec::new()));
     let record = sent.clone();
-    let record = std::sync::Arc::new(move |_, bytes: &mut Vec<u8>| record.lock().extend(&*bytes));
-    network.set_peer(2, "127.0.0.1:1");
-    learner_network.set_peer(1, network.local_addr().unwrap().to_string());
-    network.set_peer(
-        2,
-        crate::proxy::proxy(learner_network.local_addr().unwrap().to_string(), record),
-    );
-    leader.submit(2).wait().unwrap();
-    leader.change_members([1], [2]).wait().unwrap();
-    wait_until("the learner", || learner.read_stale(|sum| sum.value) == Ok(42));
-    let sent: Vec<u8> = sent.lock().clone();
-    fs::write(dir.join("sent"), sent).unwrap();
+    let record = Arc::new(move |_, bytes: &mut Vec<u8>| record.lock().extend(&*bytes));
+    network.set_peer(92, proxy(address(&late_network), record));
+    late_network.set_peer(91, address(&network));
+    wait_for_warning("replica 92 of recorded installed a snapshot");
+    late.add_voter("91").wait().unwrap();
+    late.read(|_| ()).wait().unwrap();
+    assert_eq!(late.submit(3).wait(), Ok(42));
+    fs::write(dir.join("sent"), without_mark(92, &sent.lock())).unwrap();
 }
 
 #[test]
 fn a_connection_from_every_release_is_understood() {
+    keep_warnings();
     for dir in fixtures("tcp", write_connection) {
-        let (network, learner) = start(2);
+        let (network, follower) = start(92);
         let mut stream = TcpStream::connect(network.local_addr().unwrap()).unwrap();
         stream.write_all(&fs::read(dir.path().join("sent")).unwrap()).unwrap();
-        wait_until("the state", || learner.read_stale(|sum| sum.value) == Ok(42));
+        wait_until_eq(|| follower.read_stale(|sum| sum.value), Ok(42));
+        assert_eq!(warnings_with("replica 92 of recorded ignores"), 0);
     }
 }
 
 /// The handshake of a release that speaks these versions, and has appended a field.
 fn newer_hello(oldest: u8, newest: u8) -> Vec<u8> {
-    let mut hello = postcard::to_stdvec(&(hello(1, 2, Addresses::new()), "eu")).unwrap();
+    let mut hello = postcard::to_stdvec(&(hello(1, 2, None), "eu")).unwrap();
     hello[1..3].copy_from_slice(&[oldest, newest]);
     hello
 }
@@ -92,7 +146,8 @@ fn newer_hello(oldest: u8, newest: u8) -> Vec<u8> {
 fn a_newer_release_is_told_to_use_our_version() {
     let peer = Peer::new(2);
     let (_, answer) = connect(peer.network.local_addr().unwrap(), &newer_hello(1, 2));
-    assert_eq!(answer, WELCOME);
+    // The process is random.
+    assert_eq!(answer[..2], WELCOME[..2]);
 }
 
 #[test]
@@ -109,6 +164,6 @@ fn without_a_common_version_both_sides_say_so() {
         let (mut stream, _) = listener.accept().unwrap();
         read_hello(&stream);
         stream.write_all(&frame(&refusal)).unwrap();
-        warnings_with("it refuses the connection: replica 1 speaks protocol versions 2 to 3") > 0
+        warnings_with("it refuses the connection: 1 speaks protocol versions 2 to 3") > 0
     });
 }

@@ -1,17 +1,21 @@
 //! Several groups on one port and in one directory.
 
 use crate::support::*;
-use little_raft_cluster::{Config, Handle, Host, TcpNetwork};
+use crate::wire::append;
+use little_raft::Cluster;
+use little_raft_cluster::{Error, Handle, Host, TcpNetwork, Waiting};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 
 #[test]
 fn groups_keep_their_own_states_and_go_on_when_another_one_stops() {
     keep_warnings();
-    let disks = Disks::new(2, 0);
+    let disks = Disks::new(2, 0).calm();
     let hosts = [1, 2].map(|id| disks.host(id));
-    let start =
-        |name| hosts.each_ref().map(|host| host.start(name, calm(2), Sum::default()).unwrap());
+    let start = |name| {
+        hosts.each_ref().map(|host| host.start(name, disks.config.clone(), Sum::default()).unwrap())
+    };
     let apples = start("apples");
     let pears = start("pears");
     assert_eq!(apples[0].submit(3).wait(), Ok(3));
@@ -19,9 +23,10 @@ fn groups_keep_their_own_states_and_go_on_when_another_one_stops() {
     assert!(warnings_with(" of pears is the leader for term") > 0);
 
     pears[1].stop().unwrap();
-    wait_for_warning("replica 1 of pears cannot reach 2, whose process lacks that group");
+    let [one, two] = hosts.each_ref().map(Host::address);
+    wait_for_warning(&format!("{one} of pears cannot reach {two}, whose process lacks that group"));
     assert_eq!(apples[1].submit(1).wait(), Ok(4));
-    let restarted = hosts[1].start("pears", calm(2), Sum::default()).unwrap();
+    let restarted = hosts[1].start("pears", disks.config.clone(), Sum::default()).unwrap();
     assert_eq!(restarted.submit(1).wait(), Ok(5));
 }
 
@@ -52,31 +57,34 @@ fn a_group_whose_disk_hangs_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn a_group_is_not_started_with_a_bad_name_twice_or_with_other_founders() {
+fn a_group_is_not_started_with_a_bad_name_or_twice() {
     let disks = Disks::new(1, 0);
     let host = disks.host(1);
-    let start = |name, founders| host.start(name, Config::for_tests(founders), Sum::default());
+    let start = |name| host.start(name, disks.config.clone(), Sum::default());
     for name in ["", "../up", "Upper"] {
-        assert_eq!(start(name, 1).unwrap_err().kind(), ErrorKind::InvalidInput);
+        assert_eq!(start(name).unwrap_err().kind(), ErrorKind::InvalidInput);
+        assert_eq!(host.erase(name).unwrap_err().kind(), ErrorKind::InvalidInput);
     }
-    let running = start("orders", 1).unwrap();
-    assert_eq!(start("orders", 1).unwrap_err().kind(), ErrorKind::AlreadyExists);
+    let running = start("orders").unwrap();
+    assert_eq!(start("orders").unwrap_err().kind(), ErrorKind::AlreadyExists);
+    assert_eq!(host.erase("orders").unwrap_err().kind(), ErrorKind::AlreadyExists);
     assert_eq!(running.submit(1).wait(), Ok(1));
     drop(running);
-    assert_eq!(start("orders", 3).unwrap_err().kind(), ErrorKind::InvalidInput);
-    assert_eq!(start("orders", 1).unwrap().submit(1).wait(), Ok(2));
+    assert_eq!(start("orders").unwrap().submit(1).wait(), Ok(2));
 }
 
 #[test]
-fn a_group_whose_directory_is_lost_or_swapped_does_not_start() {
+fn a_group_whose_directory_is_lost_or_swapped_does_not_serve() {
     let disks = Disks::new(1, 0);
     let host = disks.host(1);
-    let start = |name| host.start(name, Config::for_tests(1), Sum::default());
-    drop([start("one").unwrap(), start("two").unwrap()]);
+    let start = |name| host.start(name, disks.config.clone(), Sum::default());
+    for name in ["one", "two"] {
+        start(name).unwrap().submit(1).wait().unwrap();
+    }
     let groups = disks.dir(1).join("groups");
     fs::remove_dir_all(groups.join("two")).unwrap();
     fs::rename(groups.join("one"), groups.join("two")).unwrap();
-    assert_eq!(start("one").unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(start("one").unwrap().submit(1).wait(), Err(Error::NotMember(Waiting::Lost)));
     assert_eq!(start("two").unwrap_err().kind(), ErrorKind::InvalidInput);
 }
 
@@ -84,20 +92,28 @@ fn a_group_whose_directory_is_lost_or_swapped_does_not_start() {
 fn a_directory_stays_locked_for_as_long_as_one_of_its_groups_runs() {
     let disks = Disks::new(1, 0);
     let replica = disks.start::<Sum>(1);
-    let open = || Host::open(disks.dir(1), [(1, "127.0.0.1:0")]);
+    let open = || Host::open(disks.dir(1), CLUSTER, "127.0.0.1:0");
     assert_eq!(open().unwrap_err().kind(), ErrorKind::ResourceBusy);
     replica.stop().unwrap();
     open().unwrap();
 }
 
 #[test]
-fn a_replica_with_other_founders_is_kept_out() {
+fn an_endpoint_with_other_founders_is_kept_out() {
     keep_warnings();
-    let disks = Disks::new(3, 0);
-    let start =
-        |id, founders| disks.host(id).start("strict", calm(founders), Sum::default()).unwrap();
-    let replicas = [start(1, 3), start(2, 3), start(3, 4)];
-    assert_eq!(replicas[0].submit(1).wait(), Ok(1));
-    wait_for_warning("replica 3 of strict ignores ");
-    assert_eq!(replicas[2].status().unwrap().leader, None);
+    let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
+    for network in &networks[1..] {
+        network.set_peer(1, networks[0].local_addr().unwrap().to_string());
+    }
+    let [mut ours, mut friend, mut stranger] = [(0, 3), (1, 3), (2, 4)]
+        .map(|(index, founders)| networks[index].endpoint("strict", 1..=founders).unwrap());
+    let mut senders = BTreeSet::new();
+    wait_until("a message from each", || {
+        friend.send_message(1, append::<u8>(2, 1, 0, Vec::new()));
+        stranger.send_message(1, append::<u8>(3, 1, 0, Vec::new()));
+        let messages = Cluster::<u8>::receive_messages(&mut ours);
+        senders.extend(messages.iter().map(|message| message.from_id));
+        senders.contains(&2) && warnings_with("replica 1 of strict ignores 3") > 0
+    });
+    assert_eq!(senders, [2].into());
 }

@@ -1,7 +1,7 @@
 //! Membership changes and leadership transfers.
 
 use crate::support::*;
-use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, Role, TestCluster};
+use little_raft_cluster::{ChannelNetwork, Config, End, Error, Handle, Role, TestCluster};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ fn members_change_and_the_leadership_moves_at_the_request_of_a_follower() {
     cluster.submit(1).unwrap();
     cluster.add_member(2).unwrap();
     cluster.add_member(3).unwrap();
-    assert_eq!(cluster.replica(3).transfer_leadership(2).wait(), Ok(()));
+    assert_eq!(cluster.replica(3).transfer_leadership("2").wait(), Ok(()));
     assert_eq!(cluster.wait_for_leader(), Ok(2));
-    assert_eq!(cluster.replica(3).remove_member(1).wait(), Ok(()));
+    assert_eq!(cluster.replica(3).remove_member("1").wait(), Ok(()));
     assert_eq!(voters(&cluster), [2, 3].into());
     assert_eq!(cluster.replica(3).submit(1).wait(), Ok(2));
 }
@@ -26,20 +26,24 @@ fn members_change_and_the_leadership_moves_at_the_request_of_a_follower() {
 fn a_leader_hands_over_before_it_is_removed() {
     let cluster = TestCluster::start(calm(3), Sum::default());
     let leader = cluster.at_leader().unwrap();
-    assert_eq!(leader.remove_member(leader.id()).wait(), Ok(()));
-    // Had it committed its own removal, it would know of no successor yet.
-    assert_ne!(leader.status().unwrap().leader.unwrap(), leader.id());
+    let term = leader.status().unwrap().term;
+    assert_eq!(leader.remove_member(leader.address()).wait(), Ok(()));
+    // Had it committed its own removal, it would have no successor yet.
+    let mut statuses = cluster.running().filter_map(Handle::status);
+    assert!(
+        statuses.any(|status| status.term > term && matches!(status.role, Role::Leader { .. }))
+    );
     assert!(!voters(&cluster).contains(&leader.id()));
-    wait_until("a refusal", || leader.read(|_| ()).wait() == Err(Error::NotMember));
-    assert_eq!(leader.submit(1).wait(), Err(Error::NotMember));
+    wait_until_eq(|| leader.read(|_| ()).wait(), Err(Error::Ended(End::Removed)));
+    assert_eq!(leader.submit(1).wait(), Err(Error::Ended(End::Removed)));
 }
 
 #[test]
 fn all_voters_can_be_replaced_at_once() {
     let mut cluster = TestCluster::of(Sum { value: 5 }, 1);
     cluster.add_member(2).unwrap();
-    insist(|| cluster.replica(1).change_members([1], [2]).wait());
-    assert_eq!(cluster.replica(2).change_members([2], []).wait(), Ok(()));
+    insist(|| cluster.replica(1).change_members(&["1"], &["2"]).wait());
+    assert_eq!(cluster.replica(2).change_members(&["2"], &[]).wait(), Ok(()));
     assert_eq!(cluster.replica(2).submit(1).wait(), Ok(6));
 }
 
@@ -50,14 +54,24 @@ fn a_change_that_cannot_work_is_refused_with_the_reason() {
     let down = leader % 3 + 1;
     cluster.crash(down);
     let follower = cluster.replica(down % 3 + 1);
-    assert_eq!(follower.change_members([7, 8, 9], []).wait(), Err(Error::NoQuorum));
-    assert_eq!(follower.transfer_leadership(7).wait(), Err(Error::NotVoter));
-    let transfer = follower.transfer_leadership(down);
+    let [leader_address, down_address] = [leader, down].map(|id| id.to_string());
+    assert_eq!(follower.change_members(&["7", "8", "9"], &[]).wait(), Err(Error::UnknownAddress));
+    assert_eq!(follower.remove_member("7").wait(), Err(Error::UnknownAddress));
+    assert_eq!(follower.transfer_leadership("7").wait(), Err(Error::NotVoter));
+    let transfer = follower.transfer_leadership(&down_address);
     let is_transferring = |role: &Role| matches!(role, Role::Leader { transferee: Some(_), .. });
     cluster.replica(leader).wait_for(|status| is_transferring(&status.role)).unwrap();
     // The leader takes no commands now, so this one has to wait.
     assert_eq!(follower.submit(1).wait(), Ok(1));
     assert_eq!(transfer.wait(), Err(Error::TransferFailed));
+    // By now, the crashed replica has been silent for too long to count as up to date.
+    let too_few = follower.change_members(&[&leader_address, &down_address], &[]);
+    assert_eq!(too_few.wait(), Err(Error::NoQuorum));
+}
+
+/// Starts replica 4, which cannot catch up while its storage is closed.
+fn newcomer(cluster: &TestCluster<Sum>, storage: &Stalling) -> Handle<Sum> {
+    Handle::start(calm(3), cluster.network().endpoint(4), storage.clone(), Sum::default()).unwrap()
 }
 
 #[test]
@@ -65,8 +79,11 @@ fn a_new_member_gets_no_vote_before_it_has_caught_up() {
     let mut config = Config::for_tests(3);
     config.call_timeout = Duration::from_secs(2);
     let cluster = TestCluster::start(config, Sum::default());
+    let storage = Stalling::default();
+    let _newcomer = newcomer(&cluster, &storage);
+    let _gate = storage.close();
     wait_until("a learner", || {
-        assert!(cluster.replica(1).add_voter(4).wait().is_err());
+        assert!(cluster.replica(1).add_voter("4").wait().is_err());
         cluster.replica(1).status().unwrap().membership.members().contains(&4)
     });
     assert_eq!(cluster.replica(1).status().unwrap().membership.learners, [4].into());
@@ -75,10 +92,13 @@ fn a_new_member_gets_no_vote_before_it_has_caught_up() {
 #[test]
 fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
     let cluster = TestCluster::start(calm(3), Sum::default());
+    let storage = Stalling::default();
+    let _newcomer = newcomer(&cluster, &storage);
+    let _gate = storage.close();
     let replica = cluster.at_leader().unwrap();
-    let adding = replica.add_voter(4);
+    let adding = replica.add_voter("4");
     replica.wait_for(|status| status.membership.learners.contains(&4)).unwrap();
-    let removing = replica.remove_member(4);
+    let removing = replica.remove_member("4");
     assert_eq!(adding.wait(), Err(Error::Removed));
     assert_eq!(removing.wait(), Ok(()));
     assert_eq!(replica.status().unwrap().membership.members(), [1, 2, 3].into());
@@ -86,10 +106,31 @@ fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
 
 #[test]
 fn adding_a_voter_again_does_not_wait_for_it_to_catch_up() {
-    let mut cluster = TestCluster::of(Sum::default(), 3);
-    cluster.crash(3);
+    let cluster = TestCluster::start(calm(3), Sum::default());
+    make_leader(cluster.replica(1));
+    // Replica 3 can still tell replica 2 who it is, but gets no more entries.
+    cluster.network().cut(1, 3);
     cluster.submit(1).unwrap();
-    assert_eq!(cluster.replica(1).add_voter(3).wait(), Ok(()));
+    assert_eq!(cluster.replica(2).add_voter("3").wait(), Ok(()));
+}
+
+#[test]
+fn a_dissolved_group_ends_at_all_members_even_at_one_that_was_down() {
+    let mut cluster = TestCluster::of(Sum::default(), 3);
+    cluster.submit(1).unwrap();
+    cluster.crash(3);
+    assert_eq!(cluster.replica(1).dissolve().wait(), Ok(()));
+    let dissolved = Error::Ended(End::Dissolved);
+    for id in [1, 2] {
+        assert_eq!(cluster.replica(id).wait_for(|_| false).unwrap_err(), dissolved);
+    }
+    cluster.restart_all();
+    cluster.restart(3);
+    for replica in cluster.running() {
+        assert_eq!(replica.read(|_| ()).wait(), Err(dissolved.clone()));
+        assert_eq!(replica.submit(1).wait(), Err(dissolved.clone()));
+        assert_eq!(replica.dissolve().wait(), Err(dissolved.clone()));
+    }
 }
 
 #[test]

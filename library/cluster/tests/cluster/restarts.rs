@@ -1,13 +1,11 @@
 //! A replica depends on nothing but its disk and its peers.
 
 use crate::support::*;
-use little_raft::{LogUpdate, Storage};
-use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, SnapshotData, State, Transition};
+use little_raft_cluster::{Config, Error, Handle, State};
 use std::collections::HashSet;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 fn value_at(replica: &Handle<Sum>) -> i64 {
     insist(|| replica.read(|sum| sum.value).wait())
@@ -22,98 +20,16 @@ pub(crate) fn files_with(dir: &Path, extension: &str) -> Vec<PathBuf> {
 fn the_initial_state_reaches_a_new_member_and_a_founder_that_restarts_without_it() {
     let mut disks = Disks::new(2, 1);
     disks.config.snapshot_bytes = usize::MAX;
-    // This founder is restarted before there has been a leader.
-    drop(disks.try_start(1, Sum { value: 1000 }).unwrap());
-    let first = disks.start::<Sum>(1);
-    let second = disks.try_start(2, Sum { value: 1000 }).unwrap();
+    let founders = [1, 2].map(|id| disks.try_start(id, Sum { value: 1000 }).unwrap());
+    assert_eq!(founders.each_ref().map(value_at), [1000; 2]);
+    drop(founders);
+    let [first, second] = [1, 2].map(|id| disks.start::<Sum>(id));
     assert_eq!(first.submit(1).wait(), Ok(1001));
     let joiner = disks.start::<Sum>(3);
-    assert_eq!(joiner.read_stale(|sum| sum.value), Err(Error::NotCurrent));
-    insist(|| first.add_voter(3).wait());
+    assert!(matches!(joiner.read_stale(|sum| sum.value), Err(Error::NotMember(_))));
+    insist(|| first.add_voter(joiner.address()).wait());
     drop(second);
     assert_eq!([value_at(&joiner), value_at(&disks.start(2))], [1001, 1001]);
-}
-
-#[test]
-fn a_founder_that_lacks_the_backup_cannot_make_the_group_start_empty() {
-    keep_warnings();
-    let network = ChannelNetwork::default();
-    let storages: [Memory; 3] = Default::default();
-    let start = |id: usize, value, election_timeout| {
-        let mut config = Config::for_tests(3);
-        config.snapshot_bytes = usize::MAX;
-        config.founders = [71, 72, 73].into();
-        config.election_timeout_range = (election_timeout, 2 * election_timeout);
-        Handle::start(config, network.endpoint(id), storages[id - 71].clone(), Sum { value })
-            .unwrap()
-    };
-    // These two are a quorum, and only the empty one campaigns.
-    let restored = start(71, 1000, 2 * DEADLINE);
-    let empty = start(72, 0, Duration::from_millis(200));
-    wait_until("the result of its campaign", || {
-        warnings_with("replica 71 does not vote for 72") > 0 || empty.read_stale(|_| ()).is_ok()
-    });
-    let late = start(73, 1000, Duration::from_millis(200));
-    assert_eq!([&restored, &empty, &late].map(value_at), [1000; 3]);
-    assert!(warnings_with("replica 72 was given another initial state") > 0);
-    // Now that it has the group's state, it is a voter like any other.
-    make_leader(&empty);
-    // That still holds after a restart, when nobody knows yet what is committed.
-    drop((restored, empty, late));
-    let quorum = [71, 72].map(|id| start(id, 0, Duration::from_millis(200)));
-    assert_eq!(quorum[1].read(|sum| sum.value).wait(), Ok(1000));
-}
-
-/// A storage that cuts a link when it gets the initial state, so that this is never acknowledged.
-struct CutAtFounding {
-    network: ChannelNetwork,
-    from: usize,
-    to: usize,
-}
-
-impl Storage<Transition, SnapshotData> for CutAtFounding {
-    fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
-        Ok(None)
-    }
-
-    fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
-        let mut transitions = update.entries.iter().flat_map(|entry| entry.transitions.iter());
-        if transitions.any(|transition| matches!(transition, Transition::InitialState(_))) {
-            self.network.cut(self.from, self.to);
-        }
-        Ok(())
-    }
-}
-
-/// Two founders store the initial state, but neither learns that it is committed. Then one of them
-/// crashes, and the third founder starts with another state.
-fn founding_survives_with(survivor: usize) {
-    let network = ChannelNetwork::default();
-    let start = |from, to, election_timeout| {
-        let mut config = Config::for_tests(3);
-        config.election_timeout_range = (election_timeout, 2 * election_timeout);
-        let storage = CutAtFounding { network: network.clone(), from, to };
-        Handle::start(config, network.endpoint(from), storage, Sum { value: 1000 }).unwrap()
-    };
-    let follower = start(2, 1, Duration::from_millis(300));
-    let leader = start(1, 2, Duration::from_millis(50));
-    wait_until("the initial state", || !network.is_connected(1, 2));
-    let mut replicas = vec![leader, follower];
-    replicas.retain(|replica| replica.id() == survivor);
-    replicas[0].wait_for(|status| status.leader.is_none()).unwrap();
-    let config = Config::for_tests(3);
-    let empty = Handle::start(config, network.endpoint(3), Memory::default(), Sum::default());
-    assert_eq!(empty.unwrap().read(|sum| sum.value).wait(), Ok(1000));
-}
-
-#[test]
-fn an_outvoted_founder_elects_the_first_leader_again() {
-    founding_survives_with(1);
-}
-
-#[test]
-fn an_outvoted_founder_elects_a_follower_that_has_the_initial_state() {
-    founding_survives_with(2);
 }
 
 #[test]
@@ -135,8 +51,7 @@ fn founders_agree_on_equal_states_whose_bytes_differ() {
 
 #[test]
 fn local_reads_never_go_back_after_a_restart_without_a_quorum() {
-    let mut disks = Disks::new(2, 0);
-    disks.config = calm(2);
+    let mut disks = Disks::new(2, 0).calm();
     disks.config.snapshot_bytes = usize::MAX;
     let replicas = [1, 2].map(|id| disks.start::<Sum>(id));
     replicas[0].submit(1).wait().unwrap();
@@ -157,25 +72,22 @@ fn local_reads_never_go_back_after_a_restart_without_a_quorum() {
 }
 
 #[test]
-fn a_learned_address_survives_a_restart() {
-    let disks = Disks::new(1, 1);
+fn the_addresses_of_the_members_survive_a_restart() {
+    let mut disks = Disks::new(1, 1);
     let founder = disks.start::<Sum>(1);
     let joiner = disks.start::<Sum>(2);
-    insist(|| founder.add_voter(2).wait());
+    insist(|| founder.add_voter(joiner.address()).wait());
     drop((founder, joiner));
     // Now neither is told where the other one is.
-    let start = |id: usize| {
-        let own = [(id, disks.addresses[&id].clone())];
-        Handle::open(disks.config.clone(), disks.dir(id), own, Sum::default()).unwrap()
-    };
-    let replicas = [1, 2].map(start);
+    disks.config.seeds.clear();
+    let replicas = [1, 2].map(|id| disks.start::<Sum>(id));
     assert_eq!(replicas[0].submit(1).wait(), Ok(1));
 }
 
 #[test]
 fn a_small_state_keeps_a_small_directory() {
     let mut disks = Disks::new(1, 0);
-    disks.config = Config::new([1]);
+    disks.config = Config::new([disks.address(1)]).founding();
     let replica = disks.start::<Text>(1);
     let size = |path: PathBuf| fs::metadata(path).map_or(0, |file| file.len());
     // In all, this is 20 MB.
@@ -210,16 +122,18 @@ fn compacted() -> (Disks, PathBuf) {
 fn a_damaged_or_missing_snapshot_fails_the_start() {
     let (disks, path) = compacted();
     let intact = fs::read(&path).unwrap();
+    let host = disks.host(1);
+    let start = || host.start("main", disks.config.clone(), Sum::default());
     for position in 0..intact.len() {
         let mut damaged = intact.clone();
         damaged[position] ^= 1;
         fs::write(&path, damaged).unwrap();
-        assert_eq!(disks.try_start(1, Sum::default()).unwrap_err().kind(), ErrorKind::InvalidData);
+        assert_eq!(start().unwrap_err().kind(), ErrorKind::InvalidData);
     }
     fs::remove_file(&path).unwrap();
-    assert_eq!(disks.try_start(1, Sum::default()).unwrap_err().kind(), ErrorKind::InvalidData);
+    assert_eq!(start().unwrap_err().kind(), ErrorKind::InvalidData);
     fs::write(&path, intact).unwrap();
-    assert_eq!(value_at(&disks.start(1)), 4);
+    assert_eq!(value_at(&start().unwrap()), 4);
 }
 
 #[test]

@@ -11,11 +11,31 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 
-/// Connects networks by names that TCP knows nothing of.
+/// Takes over the far end of a connection.
+type Accept = Box<dyn Fn(TcpStream) -> io::Result<()> + Send>;
+
+/// Connects networks and hosts by names that TCP knows nothing of.
 #[derive(Clone, Default)]
 pub(crate) struct Switchboard {
-    networks: Arc<Mutex<BTreeMap<String, TcpNetwork>>>,
+    lines: Arc<Mutex<BTreeMap<String, Accept>>>,
     connections: Arc<AtomicUsize>,
+}
+
+/// A host can be dialed, and stays open, for as long as this exists.
+pub(crate) struct Plug {
+    board: Switchboard,
+    name: String,
+}
+
+impl Drop for Plug {
+    fn drop(&mut self) {
+        self.board.lines.lock().remove(&self.name);
+    }
+}
+
+/// Like DNS, we ignore case and a final dot.
+fn resolve(name: &str) -> String {
+    name.to_lowercase().replace(".:", ":")
 }
 
 /// Both ends are non-blocking, as they are when they come from an async runtime.
@@ -29,11 +49,11 @@ fn socket_pair() -> io::Result<[TcpStream; 2]> {
 }
 
 impl Switchboard {
-    fn dial(&self, name: &str) -> io::Result<TcpStream> {
-        let networks = self.networks.lock();
-        let network = networks.get(name).ok_or(ErrorKind::ConnectionRefused)?;
+    pub(crate) fn dial(&self, name: &str) -> io::Result<TcpStream> {
+        let lines = self.lines.lock();
+        let accept = lines.get(&resolve(name)).ok_or(ErrorKind::ConnectionRefused)?;
         let [dialed, accepted] = socket_pair()?;
-        network.accept(accepted, None)?;
+        accept(accepted)?;
         self.connections.fetch_add(1, SeqCst);
         Ok(dialed)
     }
@@ -45,26 +65,33 @@ impl Switchboard {
 
     pub(crate) fn peer(&self, id: usize, name: &str, transport: Transport) -> Peer {
         let network = TcpNetwork::bind_with(identity(id), name, transport).unwrap();
-        self.networks.lock().insert(name.into(), network.clone());
+        let line = network.clone();
+        self.lines.lock().insert(resolve(name), Box::new(move |stream| line.accept(stream, None)));
         Peer::on(network, "test")
+    }
+
+    pub(crate) fn plug(&self, host: &Host) -> Plug {
+        let name = resolve(host.address());
+        let host = host.clone();
+        self.lines.lock().insert(name.clone(), Box::new(move |stream| host.accept(stream)));
+        Plug { board: self.clone(), name }
     }
 }
 
 #[test]
 fn hosts_without_a_port_replicate_and_learn_the_address_of_a_new_member() {
-    let disks = Disks::new(1, 1);
+    let mut disks = Disks::new(1, 1);
+    disks.config.seeds = vec!["left".into()];
     let board = Switchboard::default();
-    let names = [(1, "left"), (2, "/right:0")];
-    let [one, two] = names.map(|(id, name)| {
-        let known = names.into_iter().take(id);
-        let host = Host::open_with(disks.dir(id), known, board.transport()).unwrap();
-        assert_eq!(host.network().local_addr(), None);
-        board.networks.lock().insert(name.into(), host.network().clone());
-        host.start("main", disks.config.clone(), Text::default()).unwrap()
+    let hosts = [(1, "left"), (2, "/right:0")].map(|(id, name)| {
+        Host::open_with(disks.dir(id), CLUSTER, name, board.transport()).unwrap()
     });
+    let _plugs = hosts.each_ref().map(|host| board.plug(host));
+    let [one, two] =
+        hosts.map(|host| host.start("main", disks.config.clone(), Text::default()).unwrap());
     let text = "long".repeat(100_000);
     insist(|| one.submit(text.clone()).wait());
-    insist(|| one.add_voter(2).wait());
+    insist(|| one.add_voter("/right:0").wait());
     assert!(insist(|| two.read(|read| read.0 == text).wait()));
     assert!(board.connections.load(SeqCst) < 10, "the connections do not last");
 }
@@ -108,6 +135,7 @@ fn a_dial_that_hangs_holds_up_no_other_peer() {
 fn an_accepted_stream_does_not_keep_its_network_open() {
     let transport = Switchboard::default().transport();
     let network = TcpNetwork::bind_with(identity(1), "one", transport).unwrap();
+    assert_eq!(network.local_addr(), None);
     let [dialed, accepted] = socket_pair().unwrap();
     let same_socket = accepted.try_clone().unwrap();
     network.accept(accepted, None).unwrap();

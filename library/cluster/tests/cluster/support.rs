@@ -2,22 +2,25 @@
 
 use little_raft::{LogUpdate, Storage};
 use little_raft_cluster::{ChannelNetwork, ClusterID, Config, Error, Handle, Host, Identity};
-use little_raft_cluster::{MemoryStorage, SnapshotData, State, Transition, create};
+use little_raft_cluster::{MemoryStorage, SnapshotData, State, Transition};
 use log::{LevelFilter, Log, Metadata, Record};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 use std::task::Wake;
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{array, io, thread};
 use tempfile::TempDir;
 use test_support::free_address;
 
 /// Long enough for any condition, however busy the machine is.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+
+pub(crate) const CLUSTER: &str = "test";
 
 pub(crate) type Memory = MemoryStorage<Transition, SnapshotData>;
 
@@ -76,18 +79,36 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Repeats a call that does no harm if it takes effect twice.
-pub(crate) fn insist<V>(mut call: impl FnMut() -> Result<V, Error>) -> V {
-    let mut result = Err(Error::Timeout);
-    wait_until("a call to succeed", || {
-        result = call();
-        result.is_ok()
-    });
-    result.unwrap()
+/// Waits until `observe` returns `expected`.
+#[track_caller]
+pub(crate) fn wait_until_eq<V: PartialEq + Debug>(mut observe: impl FnMut() -> V, expected: V) {
+    let began = Instant::now();
+    loop {
+        let observed = observe();
+        if observed == expected {
+            return;
+        }
+        assert!(began.elapsed() < DEADLINE, "waited for {expected:?}, but still see {observed:?}");
+        thread::sleep(Duration::from_millis(1));
+    }
 }
 
+/// Repeats a call that does no harm if it takes effect twice.
+#[track_caller]
+pub(crate) fn insist<V>(mut call: impl FnMut() -> Result<V, Error>) -> V {
+    let began = Instant::now();
+    loop {
+        match call() {
+            Ok(value) => return value,
+            Err(error) => assert!(began.elapsed() < DEADLINE, "a call keeps failing: {error:?}"),
+        }
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+#[track_caller]
 pub(crate) fn make_leader<S: State>(replica: &Handle<S>) {
-    insist(|| replica.transfer_leadership(replica.id()).wait());
+    insist(|| replica.transfer_leadership(replica.address()).wait());
 }
 
 /// A waker that sends to a channel.
@@ -108,9 +129,14 @@ pub(crate) struct Stalling {
 }
 
 impl Stalling {
+    /// Makes all writes hang from now on.
+    pub(crate) fn close(&self) -> MutexGuard<'_, ()> {
+        self.gate.lock()
+    }
+
     /// Makes the next write hang, calls `cause_write`, and waits until it does.
     pub(crate) fn stall(&self, cause_write: impl FnOnce()) -> MutexGuard<'_, ()> {
-        let gate = self.gate.lock();
+        let gate = self.close();
         cause_write();
         wait_until("a write", || self.is_writing.load(SeqCst));
         gate
@@ -130,37 +156,39 @@ impl Storage<Transition, SnapshotData> for Stalling {
     }
 }
 
-/// Data directories and addresses for the replicas 1 and up.
+/// Data directories and addresses for the machines 1 and up, and the settings that they share.
 pub(crate) struct Disks {
     parent: TempDir,
+    /// They are in order, so machine 1 is the founder that stores the initial state.
     pub(crate) addresses: BTreeMap<usize, String>,
     pub(crate) config: Config,
 }
 
 impl Disks {
     pub(crate) fn new(founders: usize, others: usize) -> Disks {
-        let addresses = (1..=founders + others).map(|id| (id, free_address())).collect();
-        let disks = Disks {
-            parent: TempDir::new().unwrap(),
-            addresses,
-            config: Config::for_tests(founders),
-        };
-        let cluster = ClusterID::random();
-        for id in disks.addresses.keys() {
-            create(disks.dir(*id), cluster, *id).unwrap();
-        }
-        disks
+        let mut addresses = Vec::from_iter((0..founders + others).map(|_| free_address()));
+        addresses.sort();
+        let mut config = Config::for_tests(founders);
+        config.seeds = addresses[..founders].to_vec();
+        Disks { parent: TempDir::new().unwrap(), addresses: (1..).zip(addresses).collect(), config }
+    }
+
+    /// Switches to the timeouts of [`calm`].
+    pub(crate) fn calm(mut self) -> Disks {
+        self.config.election_timeout_range = calm(1).election_timeout_range;
+        self
     }
 
     pub(crate) fn dir(&self, id: usize) -> PathBuf {
         self.parent.path().join(id.to_string())
     }
 
-    /// A process is only told where the founders are.
+    pub(crate) fn address(&self, id: usize) -> &str {
+        &self.addresses[&id]
+    }
+
     pub(crate) fn host(&self, id: usize) -> Host {
-        let mut addresses = self.addresses.clone();
-        addresses.retain(|other, _| *other == id || self.config.founders.contains(other));
-        Host::open(self.dir(id), addresses).unwrap()
+        Host::open(self.dir(id), CLUSTER, self.address(id)).unwrap()
     }
 
     pub(crate) fn try_start<S: State>(&self, id: usize, state: S) -> io::Result<Handle<S>> {
@@ -169,6 +197,15 @@ impl Disks {
 
     pub(crate) fn start<S: State + Default>(&self, id: usize) -> Handle<S> {
         self.try_start(id, S::default()).unwrap()
+    }
+
+    /// Starts the machines 1 to `N`, and waits until each of them serves.
+    pub(crate) fn found<S: State + Default, const N: usize>(&self) -> [Handle<S>; N] {
+        let replicas = array::from_fn(|index| self.start(index + 1));
+        for replica in &replicas {
+            insist(|| replica.read(|_| ()).wait());
+        }
+        replicas
     }
 }
 

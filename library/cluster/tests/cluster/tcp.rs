@@ -87,7 +87,7 @@ fn a_flipped_bit_is_noticed_and_the_entry_is_sent_again() {
 #[test]
 fn any_flipped_bit_in_a_frame_closes_the_connection() {
     let peer = Peer::new(2);
-    let hello = postcard::to_stdvec(&hello(1, 2, Addresses::new())).unwrap();
+    let hello = postcard::to_stdvec(&hello(1, 2, None)).unwrap();
     let report = frame(&[4, 0]);
     for bit in 0..report.len() * 8 {
         let (mut stream, _) = connect(peer.network.local_addr().unwrap(), &hello);
@@ -243,7 +243,7 @@ fn a_peer_of_another_cluster_or_with_a_wrong_address_is_refused_and_both_sides_s
     stranger.set_peer(61, peer.address());
     let confused = Peer::new(63);
     confused.network.set_peer(64, peer.address());
-    let reasons = ["0000000000000008 has dialed a replica of another cluster", "63 wants 64"];
+    let reasons = ["0000000000000008\" has dialed a process of another cluster", "63 wants 64"];
     for reason in reasons {
         wait_until(reason, || warnings_with(reason) >= 2);
     }
@@ -257,8 +257,8 @@ fn a_replica_joins_with_a_snapshot_from_a_file_and_takes_over() {
     founder.submit(text.clone()).wait().unwrap();
     founder.snapshot().wait().unwrap();
     let joiner = disks.start::<Text>(2);
-    insist(|| founder.add_voter(2).wait());
-    insist(|| joiner.remove_member(1).wait());
+    insist(|| founder.add_voter(joiner.address()).wait());
+    insist(|| joiner.remove_member(founder.address()).wait());
     drop((founder, joiner));
     assert!(disks.start::<Text>(2).read(|read| read.0 == text).wait().unwrap());
 }
@@ -298,12 +298,16 @@ fn a_handle_ignores_packets_that_make_no_sense() {
     let endpoint = network.endpoint("noisy", [1]).unwrap();
     let replica = Handle::start(calm(1), endpoint, Memory::default(), Sum::default()).unwrap();
     assert_eq!(replica.submit(1).wait(), Ok(1));
-    let hello = postcard::to_stdvec(&hello(9, 1, Addresses::new())).unwrap();
+    let hello = postcard::to_stdvec(&hello(9, 1, None)).unwrap();
     let (mut stream, _) = connect(network.local_addr().unwrap(), &hello);
-    for kind in 1..9 {
+    // This says that replica 9 writes to replica 1, and has neither marks nor addresses for it.
+    let header = vec![9, 1, 1, 0, 0];
+    for kind in 1..12 {
         for filler in [0, 1, 2, 0x7f, 0xff] {
-            let packet = [vec![kind], vec![filler; 40]].concat();
-            stream.write_all(&whole_packet("noisy", &[1], &packet)).unwrap();
+            let nonsense = [vec![kind], vec![filler; 40]].concat();
+            for packet in [[header.clone(), nonsense.clone()].concat(), nonsense] {
+                stream.write_all(&whole_packet("noisy", 1, &packet)).unwrap();
+            }
         }
     }
     stream.shutdown(Shutdown::Write).unwrap();

@@ -103,18 +103,17 @@ fn days(past: u32, left: u32) -> Range<SystemTime> {
 #[test]
 fn a_cluster_works_over_tls_and_nothing_travels_in_the_clear() {
     let authority = Authority::new();
-    let disks = Disks::new(2, 0);
+    let mut disks = Disks::new(2, 0);
     let seen = Arc::new(Mutex::new(Vec::new()));
     let record = seen.clone();
     let tapped =
-        proxy(disks.addresses[&2].clone(), Arc::new(move |_, bytes| record.lock().extend(&*bytes)));
+        proxy(disks.address(2).into(), Arc::new(move |_, bytes| record.lock().extend(&*bytes)));
+    disks.config.seeds[1] = tapped;
     let replicas = [1, 2].map(|id| {
         let tls = authority.issue(NAME, &authority).unwrap();
-        let host =
-            Host::open_with(disks.dir(id), [(id, &disks.addresses[&id])], over_tcp(tls)).unwrap();
-        if id == 1 {
-            host.network().set_peer(2, &tapped);
-        }
+        let transport = Transport::tcp_at(disks.address(id)).with_tls(tls);
+        let address = &disks.config.seeds[id - 1];
+        let host = Host::open_with(disks.dir(id), CLUSTER, address, transport).unwrap();
         host.start("main", disks.config.clone(), Text::default()).unwrap()
     });
     let text = "secret".repeat(50_000);

@@ -82,7 +82,7 @@ fn a_command_can_be_deleted_once_a_snapshot_covers_it() {
 #[test]
 fn a_snapshot_is_in_the_storage_when_its_call_returns() {
     let storage = Stalling::default();
-    let old: Handle<first::Account> = alone(Config::new([1]), storage.clone()).unwrap();
+    let old: Handle<first::Account> = alone(Config::new(["1"]), storage.clone()).unwrap();
     old.submit(first::Change::Bonus).wait().unwrap();
     let mut snapshot = None;
     let gate = storage.stall(|| snapshot = Some(old.snapshot()));
@@ -90,7 +90,7 @@ fn a_snapshot_is_in_the_storage_when_its_call_returns() {
     drop(gate);
     snapshot.unwrap().wait().unwrap();
     drop(old);
-    let new: Handle<second::Account> = alone(Config::new([1]), storage).unwrap();
+    let new: Handle<second::Account> = alone(Config::new(["1"]), storage).unwrap();
     assert_eq!(new.read(|account| account.balance).wait(), Ok(1));
 }
 
@@ -109,6 +109,7 @@ fn old_and_new_replicas_elect_a_leader_after_a_power_loss_before_their_first_sna
     disks.config.snapshot_bytes = usize::MAX;
     let replicas = [1, 2].map(|id| disks.start::<first::Account>(id));
     replicas[0].submit(first::Change::Deposit { amount: 7 }).wait().unwrap();
+    replicas[1].read(|_| ()).wait().unwrap();
     drop(replicas);
     for id in [1, 2] {
         std::fs::remove_file(disks.dir(id).join("groups/main/applied")).unwrap();
@@ -119,7 +120,9 @@ fn old_and_new_replicas_elect_a_leader_after_a_power_loss_before_their_first_sna
 
 /// Replica 1 runs the second release, and the other two still run the first.
 fn half_upgraded(disks: &Disks) -> (Handle<second::Account>, [Handle<first::Account>; 2]) {
-    (disks.start(1), [2, 3].map(|id| disks.start(id)))
+    let [founder, old, other] = disks.found::<first::Account, 3>();
+    drop(founder);
+    (disks.start(1), [old, other])
 }
 
 #[test]
@@ -142,15 +145,14 @@ fn old_and_new_replicas_serve_side_by_side() {
 
 fn survives_an_early(change: second::Change) {
     keep_warnings();
-    let mut disks = Disks::new(3, 0);
-    disks.config = calm(3);
+    let disks = Disks::new(3, 0).calm();
     let (new, [old, other]) = half_upgraded(&disks);
     make_leader(&new);
     assert_eq!(new.submit(change).wait(), Ok(-1));
     assert!(is_outdated(old.read(|_| ()).wait()));
     assert!(is_outdated(old.read_stale(|_| ())));
     assert!(is_outdated(old.submit(first::Change::Bonus).wait()));
-    assert!(warnings_with("replica 2 of main has stopped applying") > 0);
+    assert!(warnings_with(&format!("{} of main has stopped applying", old.address())) > 0);
 
     // An outdated replica can even lead, and it never takes a snapshot of what it has.
     make_leader(&old);

@@ -10,13 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const MAGIC: &[u8] = b"LRAFT\n";
-pub(crate) const WELCOME: [u8; 2] = [1, 1];
+/// The kind of frame, the version, and the process.
+pub(crate) const WELCOME: [u8; 3] = [1, 1, 0];
 pub(crate) const REFUSAL: u8 = 2;
+pub(crate) const PIECE: u8 = 3;
 
-pub(crate) type Addresses = BTreeMap<usize, String>;
+/// Where each replica listens, by its ID as text.
+pub(crate) type Locations = BTreeMap<String, String>;
 /// The kind of frame, the oldest and the newest version, the cluster, the sender, the receiver, the
-/// connection, and the addresses.
-pub(crate) type Hello = (u8, u8, u8, u64, usize, usize, u64, Addresses);
+/// process, the connection, and the locations.
+pub(crate) type Hello = (u8, u8, u8, String, String, String, u64, u64, Locations);
 
 pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
     let length = body.len() as u16;
@@ -25,10 +28,8 @@ pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
 }
 
 /// The frame for a packet that has only one piece.
-pub(crate) fn whole_packet(group: &str, founders: &[usize], packet: &[u8]) -> Vec<u8> {
-    const PIECE: u8 = 3;
-    let founders = crc32fast::hash(&postcard::to_stdvec(founders).unwrap());
-    frame(&postcard::to_stdvec(&(PIECE, group, founders, true, true, packet)).unwrap())
+pub(crate) fn whole_packet(group: &str, founding: u64, packet: &[u8]) -> Vec<u8> {
+    frame(&postcard::to_stdvec(&(PIECE, group, founding, true, true, packet)).unwrap())
 }
 
 /// Returns the body of the next frame.
@@ -47,8 +48,11 @@ pub(crate) fn read_hello(mut stream: &TcpStream) -> Vec<u8> {
     read_frame(stream)
 }
 
-pub(crate) fn hello(from: usize, to: usize, addresses: Addresses) -> Hello {
-    (0, 1, 1, identity(from).cluster.into(), from, to, 0, addresses)
+/// The handshake of a replica, which may say where it listens.
+pub(crate) fn hello(from: usize, to: usize, location: Option<String>) -> Hello {
+    let cluster = identity(from).cluster.to_string();
+    let locations = Locations::from_iter(location.map(|location| (from.to_string(), location)));
+    (0, 1, 1, cluster, from.to_string(), to.to_string(), 0, 0, locations)
 }
 
 /// Sends a first frame with this body, and returns the connection along with the answer.

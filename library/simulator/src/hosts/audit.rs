@@ -14,12 +14,13 @@ use super::os::dice::{self, chance};
 use super::os::scheduler::{self, MachineID, NEVER, check, count, machine, trace};
 use super::os::volume::{SECTOR, Volume};
 use super::os::{self, disk, network};
-use super::program::{self, DATA};
+use super::program::{self, CLUSTER, DATA, group_dir};
+use super::replicas::{self, Folder};
 use super::scenario::{GroupID, STRANGER, group_name, scenario};
-use little_raft_cluster::{Host, read_backup, recover};
+use little_raft_cluster::{Error, Host, Waiting, read_backup, recover, recover_accepting_loss};
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 thread_local! {
     static LAST_MACHINE: Cell<MachineID> = const { Cell::new(STRANGER) };
@@ -29,41 +30,71 @@ thread_local! {
 struct Audit {
     original: MachineID,
     group: GroupID,
-    /// Whether the original had started this group.
-    has_group: bool,
+    folder: Folder,
     volume: Volume,
     persisted: Persisted,
     floors: Floors,
 }
 
-pub(super) fn group_dir(group: GroupID) -> PathBuf {
-    Path::new(DATA).join("groups").join(group_name(group))
-}
-
 /// Copies a machine's disk at once, and checks the copy in the background.
 pub(super) fn begin(original: MachineID) {
-    if !program::with(original, |machine| machine.is_created) {
-        return;
-    }
     let group = dice::within(0..scenario().groups);
     let audit = Audit {
         original,
         group,
-        has_group: program::with(original, |machine| machine.groups.contains(&group)),
+        folder: replicas::folder(group, original),
         volume: disk::with(original, |disk| disk.volume.after_power_cut()),
         persisted: logs::with(group, |it| it.persisted.get(&original).copied().unwrap_or_default()),
         floors: history::with(group, |it| it.floors.get(&original).copied().unwrap_or_default()),
     };
-    let copy = LAST_MACHINE.get() + 1;
-    LAST_MACHINE.set(copy);
-    for other in scenario().machines().chain([STRANGER]) {
-        network::with(|wires| wires.link(copy, other).cut_until = NEVER);
+    trace!("m{} gets what a power cut would leave of m{original}", LAST_MACHINE.get() + 1);
+    run_on_spare(move || audit.run());
+}
+
+/// Copies the folders of some machines at once. If `recover` takes them for a quorum, it has to find
+/// every command that was applied anywhere.
+pub(super) fn begin_recovery() {
+    let group = dice::within(0..scenario().groups);
+    // Nothing can tell an old copy from its original, so `recover` must not be given one.
+    let is_original = |machine: &MachineID| !replicas::folder(group, *machine).is_idle_copy;
+    let has_started = |machine: &MachineID| replicas::folder(group, *machine).id.is_some();
+    let machines = dice::sample(scenario().machines().filter(is_original).filter(has_started), 0.7);
+    let dir_of = |machine: &MachineID| format!("/m{machine}");
+    let mut volume = Volume::default();
+    for machine in &machines {
+        let original = disk::with(*machine, |disk| disk.volume.after_power_cut());
+        let copy = Path::new(&dir_of(machine)).join("groups").join(group_name(group));
+        volume.import(&original, &group_dir(group), &copy).expect("the volume is empty");
     }
-    trace!("m{copy} gets what a power cut would leave of m{original}");
-    scheduler::start_process(copy, move || {
-        audit.run();
+    let applied = history::with(group, |history| history.applied);
+    run_on_spare(move || {
+        disk::with(machine(), |disk| disk.volume = volume);
+        match recover::<New>(machines.iter().map(dir_of), &group_name(group)) {
+            Ok(recovered) => {
+                count("recoveries from a quorum");
+                let state = recovered.state.summary();
+                check!(state.count >= applied, DURABLE, "{machines:?} lack some of {applied}");
+            }
+            Err(error) => {
+                let is_too_few =
+                    matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound);
+                check!(is_too_few, DURABLE, "{error}");
+            }
+        }
+    });
+}
+
+/// Runs an audit in the background, on a machine that reaches no other.
+fn run_on_spare(audit: impl FnOnce() + 'static) {
+    let spare = LAST_MACHINE.get() + 1;
+    LAST_MACHINE.set(spare);
+    for other in scenario().machines().chain([STRANGER]) {
+        network::with(|wires| wires.link(spare, other).cut_until = NEVER);
+    }
+    scheduler::start_process(spare, move || {
+        audit();
         os::kill(scheduler::process());
-        disk::with(copy, |disk| disk.volume = Volume::default());
+        disk::with(spare, |disk| disk.volume = Volume::default());
     });
 }
 
@@ -76,18 +107,18 @@ impl Audit {
         history::with(self.group, |history| *history.own_floors() = self.floors);
         // The old release may refuse what only the new one can read, but must not guess.
         if chance(0.25) {
-            self.check::<Old>(is_damaged || history::with(self.group, |it| it.has_bonuses()));
+            self.check::<Old>(is_damaged, history::with(self.group, |it| it.has_bonuses()));
         } else {
-            self.check::<New>(is_damaged);
+            self.check::<New>(is_damaged, false);
         }
     }
 
-    fn check<S: Release>(&self, may_refuse: bool) {
-        for result in [self.read_backup::<S>(), self.recover::<S>(), self.start::<S>()] {
+    fn check<S: Release>(&self, is_damaged: bool, is_outdated: bool) {
+        for result in [self.read_backup::<S>(), self.recover::<S>(), self.start::<S>(is_damaged)] {
             if let Err(error) = result {
                 trace!("refuses: {error}");
                 program::check_no_panic(&error);
-                check!(may_refuse, DURABLE, "{error}");
+                check!(is_damaged || is_outdated, DURABLE, "{error}");
             }
         }
     }
@@ -102,7 +133,7 @@ impl Audit {
     }
 
     fn recover<S: Release>(&self) -> io::Result<()> {
-        let recovered = match recover::<S>(DATA, &group_name(self.group)) {
+        let recovered = match recover_accepting_loss::<S>([DATA], &group_name(self.group)) {
             Err(it) if it.kind() == ErrorKind::NotFound && self.floors.shown == 0 => return Ok(()),
             result => result?,
         };
@@ -116,21 +147,27 @@ impl Audit {
         Ok(())
     }
 
-    fn start<S: Release>(&self) -> io::Result<()> {
-        let host = Host::open(DATA, [(self.original, network::name_of(machine()))])?;
+    fn start<S: Release>(&self, is_damaged: bool) -> io::Result<()> {
+        let address = network::name_of(self.original);
+        if self.folder.is_bound && chance(0.2) {
+            let is_refused = Host::open(DATA, "another", &address).is_err();
+            check!(is_refused, MISTAKES, "a directory was opened by another cluster");
+        }
+        let host = Host::open(DATA, CLUSTER, &address)?;
         let typo = dice::one_of(["", ".", "..", "../g0", "g0/", "g 0", "g0\n", "G0"]);
         let result = host.start(typo, scenario().config.clone(), S::new(Ledger::wrong(0)));
         let is_refused = result.is_err_and(|error| error.kind() == ErrorKind::InvalidInput);
         check!(is_refused, MISTAKES, "{typo:?} was taken for the name of a group");
-        let name = group_name(self.group);
-        let start = |config| host.start(&name, config, S::new(Ledger::wrong(self.group)));
-        if self.has_group && chance(0.2) {
-            let mut config = scenario().config.clone();
-            let id = dice::within(1..=config.founders.len() + 1);
-            config.founders = &config.founders ^ &[id].into();
-            check!(start(config).is_err(), MISTAKES, "a group has started with other founders");
+        // As a lone founder, it would start an empty group if it did not miss its data.
+        let mut config = scenario().config.clone().founding();
+        config.seeds = vec![address];
+        let state = S::new(Ledger::wrong(self.group));
+        let client = Client::new(host.start(&group_name(self.group), config, state)?, self.group);
+        let result = client.read_stale(0);
+        if self.folder.is_bound && self.folder.id != Some(client.handle.id()) {
+            let is_noticed = is_damaged && result == Err(Error::NotMember(Waiting::Lost));
+            check!(is_noticed, DURABLE, "a replica has lost its identity, and reads {result:?}");
         }
-        let _ = Client::new(start(scenario().config.clone())?, self.group).read_stale(0);
         Ok(())
     }
 

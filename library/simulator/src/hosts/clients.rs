@@ -1,13 +1,14 @@
 //! The threads that call a replica, and check what they are told.
 
-use super::history::{self, CommandID, HEALTHY, Summary};
+use super::history::{self, CommandID, DONE, HEALTHY, History, Summary};
 use super::ledger::{Item, Release, dawdle};
 use super::logs;
 use super::members::{self, Change};
 use super::os::dice::{self, chance};
-use super::os::scheduler::{self, ProcessID, Time, check, count, is_alive, now, trace};
-use super::scenario::{GroupID, is_stormy, scenario};
-use little_raft::Index;
+use super::os::network::name_of;
+use super::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
+use super::scenario::{GroupID, is_quiet, is_stormy, scenario};
+use little_raft::{Index, ReplicaID};
 use little_raft_cluster::{Error, Handle, Pending, write_backup};
 use little_raft_system::thread::block_on;
 use std::cell::Cell;
@@ -27,6 +28,8 @@ pub(super) struct Client<S: Release> {
     process: ProcessID,
     /// Set before a successor starts, which may show later states than this replica has.
     pub(super) is_retired: Cell<bool>,
+    /// Its folder may be erased from now on, so what it has shown no longer binds its machine.
+    pub(super) has_ended: Cell<bool>,
     pub(super) is_backing_up: Cell<bool>,
 }
 
@@ -35,6 +38,11 @@ pub(super) trait AnyClient {
     fn process(&self) -> ProcessID;
 
     fn change(&self, change: &Change);
+
+    fn dissolve(&self);
+
+    /// Where this replica thinks that a member is.
+    fn machine_of(&self, id: ReplicaID) -> Option<MachineID>;
 
     /// Whether a write and a read succeed.
     fn is_served(&self) -> bool;
@@ -47,6 +55,12 @@ pub(super) trait AnyClient {
 
 pub(super) fn backup_path(group: GroupID) -> String {
     format!("/backup-{group}")
+}
+
+/// One of the ways to write a machine's address.
+pub(super) fn spell(machine: MachineID) -> String {
+    let name = name_of(machine);
+    if chance(0.2) { name.to_uppercase().replace(':', ".:") } else { name }
 }
 
 /// The time, less all that we have held the caller's process up for.
@@ -82,13 +96,21 @@ struct Write {
 impl<S: Release> Client<S> {
     pub(super) fn new(handle: Handle<S>, group: GroupID) -> Client<S> {
         let process = scheduler::process();
-        Client { handle, group, process, is_retired: false.into(), is_backing_up: false.into() }
+        Client {
+            handle,
+            group,
+            process,
+            is_retired: false.into(),
+            has_ended: false.into(),
+            is_backing_up: false.into(),
+        }
     }
 
     /// Makes random calls until the replica is gone.
     pub(super) fn run(&self) {
         while is_alive() && !self.is_retired.get() {
             match dice::within(0..100) {
+                _ if is_quiet() => {}
                 0..45 => _ = self.write(dice::within(1..=scenario().max_burst)),
                 45..78 => _ = self.read(),
                 78..93 => _ = self.read_stale(self.handle.status().map_or(0, |it| it.applied)),
@@ -151,7 +173,7 @@ impl<S: Release> Client<S> {
             Ok(outcome) => history::with(self.group, |history| {
                 let own = history.outcome_of(id);
                 check!(own == Some(outcome), OWN_OUTCOME, "{id} led to {own:?}, not {outcome:?}");
-                history.show(outcome);
+                self.show(history, outcome);
                 Some(outcome)
             }),
             Err(error) if error.is_definite() => {
@@ -159,6 +181,14 @@ impl<S: Release> Client<S> {
                 None
             }
             Err(_) => None,
+        }
+    }
+
+    fn show(&self, history: &mut History, state: Summary) {
+        history.check_state(state);
+        if !self.has_ended.get() {
+            let floors = history.own_floors();
+            floors.shown = floors.shown.max(state.count);
         }
     }
 
@@ -172,7 +202,7 @@ impl<S: Release> Client<S> {
             Err(Error::OutcomeUnknown) => "errors: outcome unknown",
             Err(Error::Timeout) => "errors: timeout",
             Err(Error::Busy) => "errors: busy",
-            Err(Error::NotMember) => "errors: not a member",
+            Err(Error::NotMember(_)) => "errors: not a member",
             Err(Error::Outdated(_)) => "errors: outdated",
             Err(_) => "errors: other",
         });
@@ -200,7 +230,7 @@ impl<S: Release> Client<S> {
         };
         let is_recent = state.count >= floor;
         check!(is_recent, "reads are linearizable", "{floor} were applied, but we read {state:?}");
-        history::with(self.group, |history| history.show(state));
+        history::with(self.group, |history| self.show(history, state));
         true
     }
 
@@ -213,7 +243,7 @@ impl<S: Release> Client<S> {
         check!(is_recent, "local reads never go back", "{shown} were shown, and now {state:?}");
         let is_applied = state.count >= logs::with(self.group, |it| it.commands_up_to(applied));
         check!(is_applied, TRUE_STATUS, "index {applied} is applied, but we read {state:?}");
-        history::with(self.group, |history| history.show(state));
+        history::with(self.group, |history| self.show(history, state));
         Ok(state)
     }
 
@@ -223,7 +253,7 @@ impl<S: Release> Client<S> {
         let result = self.handle.snapshot().wait();
         stopwatch.check(1);
         trace!("snapshot of g{}: {result:?}", self.group);
-        if self.accept(result, "snapshots on request") == Some(Ok(())) {
+        if self.accept(result, "snapshots on request") == Some(Ok(())) && !self.has_ended.get() {
             history::with(self.group, |history| {
                 let floors = history.own_floors();
                 floors.in_snapshot = floors.in_snapshot.max(shown);
@@ -282,17 +312,36 @@ impl<S: Release> AnyClient for Client<S> {
         trace!("asks g{} for {change:?}", self.group);
         members::record(self.group, change, || {
             let stopwatch = Stopwatch::start();
-            let pending = match change.clone() {
-                Change::Add(id) => self.handle.add_voter(id),
-                Change::Remove(id) => self.handle.remove_member(id),
-                Change::Set { voters, learners } => self.handle.change_members(voters, learners),
-                Change::Transfer(id) => self.handle.transfer_leadership(id),
+            let pending = match change {
+                Change::Add(machine) => self.handle.add_voter(&spell(*machine)),
+                Change::AddLearner(machine) => self.handle.add_learner(&spell(*machine)),
+                Change::Remove(machine) => self.handle.remove_member(&spell(*machine)),
+                Change::Set { voters, learners } => {
+                    let names =
+                        [voters, learners].map(|it| Vec::from_iter(it.iter().copied().map(spell)));
+                    let [voters, learners] =
+                        names.each_ref().map(|it| Vec::from_iter(it.iter().map(String::as_str)));
+                    self.handle.change_members(&voters, &learners)
+                }
+                Change::Transfer(machine) => self.handle.transfer_leadership(&spell(*machine)),
             };
             let result = pending.wait();
             stopwatch.check(1);
             trace!("{change:?} of g{}: {result:?}", self.group);
             self.accept(result, "changes")
         });
+    }
+
+    fn dissolve(&self) {
+        if self.handle.dissolve().wait().is_ok() {
+            let is_dissolved = logs::with(self.group, |logs| logs.is_dissolved());
+            check!(is_dissolved, DONE, "the group has not been dissolved");
+        }
+    }
+
+    fn machine_of(&self, id: ReplicaID) -> Option<MachineID> {
+        let address = self.handle.members().remove(&id)?.to_lowercase().replace('.', "");
+        scenario().machines().find(|machine| name_of(*machine) == address)
     }
 
     fn is_served(&self) -> bool {

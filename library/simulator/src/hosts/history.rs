@@ -124,12 +124,6 @@ impl History {
         check!(expected == Some(&state), FOLLOWS_LOG, "{state:?} should be {expected:?}");
     }
 
-    pub(super) fn show(&mut self, state: Summary) {
-        self.check_state(state);
-        let floors = self.own_floors();
-        floors.shown = floors.shown.max(state.count);
-    }
-
     pub(super) fn outcome_of(&self, id: CommandID) -> Option<Summary> {
         self.commands[id].outcome
     }

@@ -3,15 +3,15 @@
 //! From their entries we work out by ourselves which state each log gives, without the library's
 //! code for applying, snapshots or restarts.
 
-use super::history::{self, CommandID, DONE, DURABLE, FOLLOWS_LOG, Summary};
+use super::history::{self, CommandID, DONE, DURABLE, FOLLOWS_LOG, MISTAKES, Summary};
 use super::ledger::NewCommand;
 use super::os::scheduler::{self, MachineID, ThreadID, Time, check, count, machine, now};
-use super::scenario::GroupID;
+use super::scenario::{GroupID, scenario};
 use crate::violation::{ELECTION_SAFETY, LOG_MATCHING, STATE_MACHINE_SAFETY};
 use little_raft::{Index, LogId, Membership, ReplicaID, Term};
 use little_raft_cluster::{SnapshotData, Transition};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -29,7 +29,9 @@ pub(super) struct Logs {
     committed: Vec<LogId>,
     /// Each committed membership that differs from the one before it.
     pub(super) memberships: Vec<CommittedMembership>,
-    pub(super) leaders: BTreeMap<Term, ReplicaID>,
+    /// The membership of the first snapshot.
+    founders: Option<Arc<Membership>>,
+    pub(super) leaders: BTreeMap<Term, Leader>,
     pub(super) persisted: BTreeMap<MachineID, Persisted>,
     /// A thread that wants to hear of the next election, installed snapshot or new membership.
     pub(super) onlooker: Option<ThreadID>,
@@ -44,6 +46,14 @@ struct Entry {
     commands: Vec<CommandID>,
     membership: Option<Arc<Membership>>,
     state: Summary,
+    /// Whether this entry or an earlier one ends the group.
+    is_dissolved: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Leader {
+    id: ReplicaID,
+    pub(super) machine: MachineID,
 }
 
 pub(super) struct CommittedMembership {
@@ -98,8 +108,30 @@ impl Logs {
         self.memberships.last().map(|committed| committed.membership.clone())
     }
 
-    pub(super) fn latest_leader(&self) -> Option<ReplicaID> {
-        self.leaders.values().next_back().copied()
+    /// The memberships that a future leader could have to work with.
+    pub(super) fn possible_memberships(&self) -> Vec<Arc<Membership>> {
+        let later = self.entries.range(self.last_committed()..);
+        let later = later.filter_map(|(_, entry)| entry.membership.clone());
+        later.chain(self.membership().or(self.founders.clone())).collect()
+    }
+
+    /// The members of each committed membership that has this replica.
+    pub(super) fn memberships_with(&self, id: ReplicaID) -> Vec<BTreeSet<ReplicaID>> {
+        let all = self.memberships.iter().map(|it| it.membership.members());
+        all.filter(|members| members.contains(&id)).collect()
+    }
+
+    pub(super) fn was_removed(&self, id: ReplicaID) -> bool {
+        let is_member = |it: &CommittedMembership| it.membership.members().contains(&id);
+        self.memberships.iter().skip_while(|it| !is_member(it)).any(|it| !is_member(it))
+    }
+
+    pub(super) fn is_dissolved(&self) -> bool {
+        self.entries[&self.last_committed()].is_dissolved
+    }
+
+    pub(super) fn latest_leader(&self) -> Option<MachineID> {
+        self.leaders.values().next_back().map(|leader| leader.machine)
     }
 
     /// The entry and those before it, newest first.
@@ -110,6 +142,9 @@ impl Logs {
     /// Checks what a replica has loaded. It may have persisted one more update than we have seen,
     /// which can replace entries, but never just remove them.
     pub(super) fn check_loaded(&mut self, raft: &Raft) {
+        if raft.log.base == ORIGIN {
+            self.check_founders(raft.log.membership_at(ORIGIN.index));
+        }
         self.add_entries(raft, raft.log.base.index);
         let before = self.persisted.get(&machine()).copied().unwrap_or_default();
         let loaded = Persisted::of(raft);
@@ -125,12 +160,21 @@ impl Logs {
         check!(is_recent, DONE, "the snapshot at {snapshot:?} has fewer than {floor} commands");
     }
 
+    fn check_founders(&mut self, founders: &Arc<Membership>) {
+        let scenario = scenario();
+        let first = self.founders.get_or_insert(founders.clone());
+        check!(first == founders, MISTAKES, "the group was founded a second time");
+        let is_mended = scenario.odd_founder.is_none() || now() >= scenario.mended_at;
+        let is_complete = founders.voters.len() == scenario.founders;
+        check!(is_mended && is_complete, MISTAKES, "founders that differ have founded the group");
+    }
+
     /// Call this after each iteration, even if it has failed. It may have sent entries by then.
     pub(super) fn observe(&mut self, raft: &Raft, earlier_commit: Index, began_at: Time) {
         if raft.leader == Some(raft.id) {
-            match self.leaders.insert(raft.term, raft.id) {
+            match self.leaders.insert(raft.term, Leader { id: raft.id, machine: machine() }) {
                 None => self.announce("elections"),
-                Some(other) => {
+                Some(Leader { id: other, .. }) => {
                     check!(other == raft.id, ELECTION_SAFETY, "{other} led {} too", raft.term);
                 }
             }
@@ -171,15 +215,22 @@ impl Logs {
                         .eq(encoded_commands(&entry.transitions));
                 check!(is_same, LOG_MATCHING, "two logs differ at or before {id:?}");
             } else {
-                let commands =
-                    Vec::from_iter(encoded_commands(&entry.transitions).filter_map(id_of));
+                let was_dissolved = self.entries.get(&previous).is_some_and(|it| it.is_dissolved);
+                let end =
+                    entry.transitions.iter().position(|it| matches!(it, Transition::Dissolve));
+                let end = if was_dissolved { Some(0) } else { end };
+                let applied = &entry.transitions[..end.unwrap_or(entry.transitions.len())];
+                let commands = Vec::from_iter(encoded_commands(applied).filter_map(id_of));
+                let is_dissolved = end.is_some();
                 let before = self.state_after(previous).unwrap_or_default();
                 let state = history::with(self.group, |history| {
                     commands.iter().fold(before, |state, id| history.after(state, *id))
                 });
                 let little_raft::Entry { transitions, membership, .. } = entry.clone();
-                self.entries
-                    .insert(id, Entry { previous, transitions, commands, membership, state });
+                self.entries.insert(
+                    id,
+                    Entry { previous, transitions, commands, membership, state, is_dissolved },
+                );
             }
             previous = id;
         }

@@ -5,19 +5,21 @@
 
 use super::history::{DEFINITE, DONE};
 use super::logs::{self, CommittedMembership, Logs};
-use super::os::scheduler::{NEVER, Time, check, now};
-use super::scenario::GroupID;
+use super::os::scheduler::{MachineID, NEVER, Time, check, now};
+use super::replicas::{self, machine_of};
+use super::scenario::{GroupID, scenario};
 use little_raft::{Membership, ReplicaID, Term};
-use little_raft_cluster::Error;
+use little_raft_cluster::{Error, Joining};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug)]
 pub(super) enum Change {
-    Add(ReplicaID),
-    Remove(ReplicaID),
-    Set { voters: BTreeSet<ReplicaID>, learners: BTreeSet<ReplicaID> },
-    Transfer(ReplicaID),
+    Add(MachineID),
+    AddLearner(MachineID),
+    Remove(MachineID),
+    Set { voters: BTreeSet<MachineID>, learners: BTreeSet<MachineID> },
+    Transfer(MachineID),
 }
 
 #[derive(Debug)]
@@ -70,7 +72,8 @@ pub(super) fn judge(group: GroupID) {
             let CommittedMembership { membership, latest, .. } = after;
             let is_second_step = membership.outgoing.is_empty();
             let is_explained = calls.iter().any(|call| call.explains(&before.membership, after));
-            let is_fine = is_second_step || is_explained;
+            let is_fine =
+                is_second_step || is_explained || is_joining(group, &before.membership, membership);
             check!(is_fine, DEFINITE, "no open call wanted {membership:?} at {latest:?}");
         }
     });
@@ -82,14 +85,30 @@ impl Call {
             .iter()
             .filter(|it| it.earliest <= self.ended_at && it.membership.outgoing.is_empty())
             .map(|it| &it.membership);
+        let is_on = |machine, ids: &BTreeSet<ReplicaID>| self.machines(ids).contains(machine);
         match &self.change {
-            Change::Add(id) => meanwhile.any(|it| it.voters.contains(id)),
-            Change::Remove(id) => meanwhile.any(|it| !it.members().contains(id)),
+            Change::Add(machine) => meanwhile.any(|it| is_on(machine, &it.voters)),
+            Change::AddLearner(machine) => meanwhile.any(|it| is_on(machine, &it.members())),
+            Change::Remove(machine) => meanwhile.any(|it| !is_on(machine, &it.members())),
             Change::Set { voters, learners } => {
-                meanwhile.any(|it| it.voters == *voters && it.learners == learners - voters)
+                meanwhile.any(|it| self.is_set(it, voters, learners))
             }
-            Change::Transfer(id) => logs.leaders.range(self.first_term..).any(|(_, it)| it == id),
+            Change::Transfer(machine) => {
+                logs.leaders.range(self.first_term..).any(|(_, it)| it.machine == *machine)
+            }
         }
+    }
+
+    fn machines(&self, ids: &BTreeSet<ReplicaID>) -> BTreeSet<MachineID> {
+        ids.iter().filter_map(|id| machine_of(self.group, *id)).collect()
+    }
+
+    fn is_set(
+        &self, membership: &Membership, voters: &BTreeSet<MachineID>,
+        learners: &BTreeSet<MachineID>,
+    ) -> bool {
+        self.machines(&membership.voters) == *voters
+            && self.machines(&membership.learners) == learners - voters
     }
 
     /// Whether this call may have begun a change from one membership to the other.
@@ -99,27 +118,80 @@ impl Call {
         if is_over || self.began_at > after.latest {
             return false;
         }
-        let mut wanted = before.clone();
+        let after = &after.membership;
+        let step = Step::between(self.group, before, after);
+        let has_newcomer = |machine| {
+            step.is_some_and(|it| {
+                machine_of(self.group, it.newcomer).is_none_or(|it| it == machine)
+            })
+        };
+        let is_promotion = step.is_some_and(|step| step.is_promotion);
+        let drops_learners_of = |machine: &MachineID| {
+            let mut dropped = before.learners.difference(&after.learners);
+            let is_there =
+                |id: &ReplicaID| machine_of(self.group, *id).is_none_or(|it| it == *machine);
+            after.voters == before.voters
+                && after.learners.is_subset(&before.learners)
+                && dropped.all(is_there)
+        };
         match &self.change {
+            Change::Add(machine) | Change::AddLearner(machine) if drops_learners_of(machine) => {
+                true
+            }
             // A call that fails may still have added a learner.
-            Change::Add(id) if !before.members().contains(id) => {
-                wanted.learners.insert(*id);
+            Change::Add(machine) if !is_promotion => has_newcomer(*machine),
+            _ if is_refused => false,
+            Change::Add(machine) => has_newcomer(*machine),
+            Change::AddLearner(machine) => has_newcomer(*machine) && !is_promotion,
+            Change::Remove(machine) => {
+                let others = |ids: &BTreeSet<ReplicaID>| -> BTreeSet<ReplicaID> {
+                    let is_other = |id: &ReplicaID| machine_of(self.group, *id) != Some(*machine);
+                    ids.iter().copied().filter(is_other).collect()
+                };
+                after.voters == others(&before.voters) && after.learners == others(&before.learners)
             }
-            _ if is_refused => return false,
-            Change::Add(id) => {
-                wanted.learners.remove(id);
-                wanted.voters.insert(*id);
-            }
-            Change::Remove(id) => {
-                wanted.learners.remove(id);
-                wanted.voters.remove(id);
-            }
-            Change::Set { voters, learners } => {
-                wanted.voters = voters.clone();
-                wanted.learners = learners - voters;
-            }
-            Change::Transfer(_) => return false,
+            Change::Set { voters, learners } => self.is_set(after, voters, learners),
+            Change::Transfer(_) => false,
         }
-        wanted.voters == after.membership.voters && wanted.learners == after.membership.learners
+    }
+}
+
+/// Whether a replica may have asked for this change itself.
+fn is_joining(group: GroupID, before: &Membership, after: &Membership) -> bool {
+    let Some(step) = Step::between(group, before, after) else { return false };
+    let is_ours =
+        machine_of(group, step.newcomer).is_none_or(|it| scenario().machines().contains(&it));
+    match scenario().config.joining {
+        Joining::Never => false,
+        Joining::AsNewMember => {
+            is_ours && (&after.voters | &after.learners).is_superset(&before.members())
+        }
+        _ => is_ours,
+    }
+}
+
+/// A change that makes one replica a learner or a voter, and only drops those that it succeeds.
+#[derive(Clone, Copy)]
+struct Step {
+    newcomer: ReplicaID,
+    is_promotion: bool,
+}
+
+impl Step {
+    fn between(group: GroupID, before: &Membership, after: &Membership) -> Option<Step> {
+        let promoted = Vec::from_iter(&after.voters - &before.voters);
+        let added = Vec::from_iter(&after.learners - &before.learners);
+        let step = match (&promoted[..], &added[..]) {
+            (&[newcomer], []) if before.learners.contains(&newcomer) => {
+                Step { newcomer, is_promotion: true }
+            }
+            ([], &[newcomer]) if after.voters == before.voters => {
+                Step { newcomer, is_promotion: false }
+            }
+            _ => return None,
+        };
+        let mut dropped = (&before.members() - &(&after.voters | &after.learners)).into_iter();
+        let is_succeeded = |id| replicas::with(group, |it| it.is_successor(step.newcomer, id));
+        dropped.all(is_succeeded).then_some(step)
     }
 }

@@ -22,10 +22,11 @@
 //! | the status is true | neither it nor a subscription is ahead of the state |
 //! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
 //! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
-//! | mistakes are noticed | a bad name, other founders, another cluster and a second process get nowhere |
-//! | healthy replicas run | a replica only stops, fails to start or is outdated for a reason that we gave it |
+//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; founders that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded or dissolved ends |
+//! | healthy replicas run | a replica only stops, ends, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
 //! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |
+//! | a healthy quorum can be repaired | after the faults, the group is founded, `add_voter` replaces lost members, joiners join, and removed replicas end |
 //! | a healthy quorum serves | after the faults, and while a minority stays faulty, every healthy member answers writes and reads, and compacts its log |
 //! | nothing panics | not even on damaged files |
 //! | threads come to rest | none spins, and all end once their host has stopped |
@@ -36,22 +37,28 @@
 //
 // 1. `os` models threads, disks and the network, and `scenario` says what kind of run this is.
 // 2. `history` checks the order of commands, and `ledger` is the state that reports to it.
-// 3. `logs` and `members` check the rest. `clients` make calls, and `program` runs them on a host.
+// 3. `replicas`, `logs` and `members` check the rest. `clients` make calls, and `program` runs them
+//    on a host.
 // 4. `system` and `replica_loop` connect the library to the models.
-// 5. `operator`, `audit` and `nemesis` make trouble, and `phases` directs them.
+// 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, `service` demands a recovery,
+//    `stories` make more trouble, and `phases` directs them all.
 mod audit;
 mod clients;
 mod history;
 mod ledger;
 mod logs;
 mod members;
+mod mistakes;
 mod nemesis;
 mod operator;
 mod os;
 mod phases;
 mod program;
 mod replica_loop;
+mod replicas;
 mod scenario;
+mod service;
+mod stories;
 mod system;
 
 pub use os::scheduler::Report;

@@ -1,27 +1,32 @@
 //! The faults of processes, disks and the network. Each knows from the start when it will end.
 
 use super::audit;
-use super::history::{self, MISTAKES};
+use super::history::MISTAKES;
 use super::logs;
+use super::mistakes;
 use super::operator;
+use super::os;
 use super::os::dice::{self, chance, one_of};
 use super::os::disk::{self, Call, Trap};
 use super::os::network::{self, Link};
 use super::os::scheduler::{self, MachineID, Time, check, count, now, trace};
-use super::os::{self, volume::Volume};
-use super::program::{self, DATA};
+use super::program::{self, CLUSTER, DATA};
 use super::replica_loop::APPLY_PANICS_ON;
 use super::scenario::{Fault, GroupID, STRANGER, is_stormy, scenario};
-use little_raft_cluster::{Host, create};
+use little_raft_cluster::Host;
 use std::io::ErrorKind;
 use std::time::Duration;
 
 pub(super) fn run() {
     let scenario = scenario();
+    let is_founded = |group| logs::with(group, |logs| logs.membership()).is_some();
+    while scenario.has_calm_start && is_stormy() && !(0..scenario.groups).all(is_founded) {
+        scheduler::sleep(scenario.config.heartbeat_timeout);
+    }
     // A machine has only one first start, which a random fault would seldom hit.
     for machine in scenario.machines() {
         if scenario.faults.contains(&Fault::CrashLoop) && chance(0.5) {
-            trap(machine, None, dice::within(0..90), move || crash_repeatedly(machine));
+            trap(machine, None, dice::within(0..120), move || crash_repeatedly(machine));
         } else if scenario.faults.contains(&Fault::Kill) && chance(0.5) {
             kill_after_rename(machine, dice::within(0..8));
         }
@@ -152,14 +157,11 @@ pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
         }),
         Fault::StrandedLeader => strand_leader(group),
         Fault::RestartInTheDark => restart_in_the_dark(victim, group),
-        Fault::Wipe => replace_disk(Volume::default()),
-        Fault::RollBack => {
-            let copy = disk::with(FORGETFUL, |disk| disk.volume.after_power_cut());
-            scheduler::spawn("nemesis", move || {
-                scheduler::sleep_until(until);
-                replace_disk(copy);
-            });
-        }
+        Fault::Wipe => mistakes::wipe(victim),
+        Fault::LostFolder => mistakes::lose_folder(victim, group),
+        Fault::CopiedDisk => mistakes::copy(victim),
+        Fault::MistypedAddress => mistakes::mistype_address(victim, until),
+        Fault::Clones => mistakes::start_clones(until),
     }
 }
 
@@ -236,6 +238,9 @@ pub(super) fn run_audits() {
     while is_stormy() {
         let machine = dice::within(scenario().machines());
         trap_anywhere(machine, move || audit::begin(machine));
+        if chance(0.3) {
+            audit::begin_recovery();
+        }
         // The first moments, in which the directories are created, get more than their share.
         scheduler::sleep(dice::up_to(scenario().faults_end / 3).min(now()));
     }
@@ -294,21 +299,23 @@ fn crash_repeatedly(machine: MachineID) {
 /// Moves a running machine to a copy of its disk. Whatever it still writes to its open files is
 /// lost.
 fn mount_over(machine: MachineID) {
-    // A copy that is taken in the middle of a write is an old copy, which is a known fault.
+    // A copy that is taken in the middle of a write is an old copy, which may have no witness.
     if disk::with(machine, |disk| disk.waiting == 0) {
         count("disks that were mounted over");
         disk::with(machine, |disk| disk.volume.mount_copy());
         for process in scheduler::processes_on(machine) {
-            scheduler::with_process(process, |process| process.errors += 1);
+            scheduler::with_process(process, |process| {
+                process.errors += 1;
+                process.has_lost_its_disk = true;
+            });
         }
     }
 }
 
-/// Creates and opens a directory that is in use.
+/// Opens a directory that is in use.
 fn open_again(machine: MachineID) {
-    check!(create(DATA, 0.into(), machine).is_err(), MISTAKES, "a directory was created twice");
     // The port is taken too, but a host must not even get that far.
-    let error = Host::open(DATA, [(machine, network::name_of(machine))]).err();
+    let error = Host::open(DATA, CLUSTER, &network::name_of(machine)).err();
     let has_got_far = error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse);
     let is_shutting_down = program::with(machine, |machine| machine.is_shutting_down);
     // If the disk was mounted over, the lock has stayed with the original.
@@ -318,22 +325,4 @@ fn open_again(machine: MachineID) {
         MISTAKES,
         "a directory was opened twice"
     );
-}
-
-/// The only machine that ever loses data.
-const FORGETFUL: MachineID = 2;
-
-/// We no longer hold the machine to what it has promised, so only harm to the group counts.
-fn replace_disk(volume: Volume) {
-    trace!("m{FORGETFUL} gets another disk");
-    os::cut_power(FORGETFUL);
-    disk::with(FORGETFUL, |disk| disk.volume = volume);
-    program::with(FORGETFUL, |machine| {
-        machine.is_created = false;
-        machine.groups.clear();
-    });
-    for group in 0..scenario().groups {
-        logs::with(group, |logs| logs.persisted.remove(&FORGETFUL));
-        history::with(group, |history| history.floors.remove(&FORGETFUL));
-    }
 }

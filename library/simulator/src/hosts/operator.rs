@@ -5,7 +5,7 @@ use super::members::Change;
 use super::os::dice;
 use super::os::scheduler::{self, MachineID};
 use super::program;
-use super::scenario::{GroupID, is_stormy, scenario};
+use super::scenario::{GroupID, STRANGER, is_stormy, scenario};
 
 pub(super) fn run() {
     let scenario = scenario();
@@ -19,10 +19,12 @@ pub(super) fn run() {
 pub(super) fn ask(machine: MachineID, group: GroupID) {
     let member = dice::within(scenario().machines());
     let some_machines = |share| dice::sample(scenario().machines(), share).into_iter().collect();
-    let change = match dice::within(0..10) {
+    let change = match dice::within(0..12) {
         0..4 => Change::Add(member),
         4..6 => Change::Remove(member),
         6 => Change::Set { voters: some_machines(0.7), learners: some_machines(0.5) },
+        7 => Change::AddLearner(member),
+        8 if scenario().has_stranger => Change::Add(STRANGER),
         _ => Change::Transfer(member),
     };
     program::call(machine, group, "operator", move |client| client.change(&change));

@@ -3,24 +3,21 @@
 //! 1. Faults come and go from the very first moment, and we only demand safety.
 //! 2. They end, and the cluster has to recover.
 //! 3. A cluster can sit out short faults, which would hide a useless leader that stays in office.
-//!    So some runs go on with a minority that stays faulty for good.
+//!    So some runs go on with a minority that stays faulty for good. Others end with one of the
+//!    `stories`.
 
-use super::history::HEALTHY;
 use super::members::{self, Change};
 use super::nemesis::{self, inject};
 use super::os::dice::{self, chance, one_of};
-use super::os::scheduler::{self, MachineID, NEVER, check, count, now, trace};
+use super::os::scheduler::{self, NEVER, count, trace};
 use super::os::{self, disk, network};
-use super::scenario::{Fault, GroupID, KnownFault, STRANGER, scenario};
-use super::{audit, logs, operator, program};
-use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use super::scenario::{Fault, KnownFault, scenario};
+use super::service::{expect_repair, expect_service, is_lost};
+use super::{audit, logs, mistakes, operator, program, replicas, stories};
+use little_raft_cluster::Joining;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a cluster may take to serve. A dead connection is noticed after 5 s, and a lost
-/// snapshot is sent again after up to 10 s.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Longer than any timeout of a connection or an election.
 const LASTING: Duration = Duration::from_secs(7);
 
@@ -30,15 +27,22 @@ pub(super) fn run() {
     set_up();
     scheduler::sleep_until(scenario.faults_end);
     end_faults();
+    expect_repair();
     expect_service(&BTreeSet::new());
     match scenario.known_fault {
         Some(KnownFault::ElectionStorm) => fail_over_on_slow_disks(Duration::from_millis(40)),
         Some(KnownFault::SlowDisks) => fail_over_on_slow_disks(Duration::from_secs(1)),
         Some(KnownFault::SlowLeaderDisk) => slow_leader_down(),
-        _ if chance(0.25) => harm_minority_for_good(),
+        // Few runs have a lone founder that has grown, so those should not miss their story.
+        _ if scenario.founders == 1 && scenario.spares > 0 && scenario.groups == 1 => {
+            after_settling(stories::tell_one);
+        }
+        _ if chance(0.25) => after_settling(harm_minority_for_good),
+        _ if scenario.groups == 1 && chance(0.3) => after_settling(stories::tell_one),
         _ => {}
     }
     scenario.machines().for_each(audit::begin);
+    audit::begin_recovery();
     // This also ends the iterations that are stuck, so that we see what they have committed.
     scenario.machines().for_each(|machine| inject(Fault::Kill, machine, NEVER));
     scheduler::sleep(Duration::from_secs(1));
@@ -57,14 +61,19 @@ fn set_up() {
         disk::with(id, |disk| disk.fsync = dice::around(scenario.fsync));
         program::with(id, |machine| {
             machine.has_new_release = !has_upgrades;
-            machine.off_until = dice::up_to(scenario.faults_end / 4);
+            let spread = if scenario.has_calm_start { 32 } else { 4 };
+            machine.off_until = dice::up_to(scenario.faults_end / spread);
         });
         scheduler::spawn("supervisor", move || program::supervise(id));
     }
     if scenario.has_stranger {
-        scheduler::start_process(STRANGER, || {
-            let result = program::run_stranger();
-            check!(result.is_ok(), HEALTHY, "{result:?}");
+        mistakes::start_stranger();
+    }
+    if let Some(odd) = scenario.odd_founder {
+        let mended_at = scenario.mended_at;
+        scheduler::spawn("operator", move || {
+            scheduler::sleep_until(mended_at);
+            program::shut_down(odd);
         });
     }
     for _ in 0..scenario.operators {
@@ -86,71 +95,35 @@ fn end_faults() {
     }
 }
 
-/// Waits until all members but the faulty ones have served calls that began after this moment.
-fn expect_service(faulty: &BTreeSet<MachineID>) {
+/// Otherwise a change that is still under way could turn a minority into a quorum.
+fn after_settling(next_phase: fn()) {
     let scenario = scenario();
-    let deadline = now() + RECOVERY_TIMEOUT;
-    let mut served: BTreeMap<(GroupID, MachineID), Rc<Cell<bool>>> = BTreeMap::new();
-    loop {
-        let mut missing = Vec::new();
-        for group in 0..scenario.groups {
-            let members = logs::with(group, |logs| logs.membership()).map(|it| it.members());
-            for id in &members.unwrap_or(scenario.config.founders.clone()) - faulty {
-                let is_served = served.entry((group, id)).or_default();
-                if !is_served.get() {
-                    missing.push(format!("m{id} of g{group}"));
-                    try_calls(id, group, is_served);
-                }
-            }
-        }
-        if missing.is_empty() {
-            return trace!("all healthy members serve");
-        }
-        let has_time = now() < deadline;
-        check!(
-            has_time,
-            "a healthy quorum serves",
-            "these fail their calls or do not compact: {}",
-            missing.join(", ")
-        );
-        scheduler::sleep(scenario.config.heartbeat_timeout);
+    if scenario.operators > 0 || scenario.config.joining != Joining::Never {
+        scheduler::sleep(scenario.config.call_timeout + 4 * scenario.election_timeout());
+        expect_repair();
+        expect_service(&BTreeSet::new());
     }
-}
-
-fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
-    let is_still_trying = Rc::strong_count(is_served) > 1;
-    if !is_still_trying {
-        let is_served = is_served.clone();
-        program::call(id, group, "health check", move |client| {
-            is_served.set(client.is_served() && is_compact(id, group));
-        });
+    if (0..scenario.groups).any(is_lost) {
+        count("groups that have lost a quorum");
+    } else {
+        next_phase();
     }
-}
-
-/// Whether a replica has a recent snapshot, and has deleted its older ones.
-fn is_compact(id: MachineID, group: GroupID) -> bool {
-    // The library counts at least 512 bytes for an entry. A few more arrive during a snapshot.
-    let allowed = (scenario().config.snapshot_bytes + scenario().state_bytes) / 512 + 20;
-    let persisted = logs::with(group, |logs| logs.persisted[&id]);
-    let names = disk::with(id, |disk| disk.volume.list(&audit::group_dir(group)));
-    let snapshots = names.iter().flatten().filter(|name| name.ends_with(".state")).count();
-    persisted.applied <= persisted.snapshot + allowed && snapshots <= 3
 }
 
 fn harm_minority_for_good() {
     let scenario = scenario();
-    if scenario.operators > 0 {
-        // Otherwise a change that is still under way could turn our minority into a quorum.
-        scheduler::sleep(scenario.config.call_timeout + 4 * scenario.election_timeout());
-        expect_service(&BTreeSet::new());
-    }
     let mut faulty = BTreeSet::new();
     let leader = dice::maybe(logs::with(0, |logs| logs.latest_leader()), 0.7);
     for victim in leader.into_iter().chain([dice::within(scenario.machines())]) {
-        let is_healthy = |id| id != victim && !faulty.contains(&id);
-        let mut memberships =
-            (0..scenario.groups).flat_map(|it| logs::with(it, |it| it.membership()));
-        if memberships.all(|membership| membership.reached_by_quorum(is_healthy)) {
+        let has_quorum = |group| {
+            let is_healthy = |id| {
+                replicas::machine_of(group, id)
+                    .is_some_and(|it| it != victim && !faulty.contains(&it))
+            };
+            logs::with(group, |it| it.membership())
+                .is_some_and(|it| it.reached_by_quorum(is_healthy))
+        };
+        if (0..scenario.groups).all(has_quorum) {
             use Fault::*;
             count("lasting faults");
             let faults = [Kill, PowerCut, Pause, HungDisk, FullDisk, Isolation, Deaf, Mute];

@@ -1,23 +1,29 @@
 //! The program that each machine runs, and the supervisor that restarts it, like systemd.
 
-use super::clients::{AnyClient, Client};
-use super::history::HEALTHY;
+use super::clients::{AnyClient, Client, spell};
+use super::history::{self, Floors, HEALTHY, MISTAKES};
 use super::ledger::{Ledger, New, Old, Release};
 use super::os::dice::{self, chance};
 use super::os::network::name_of;
 use super::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, now, trace};
 use super::os::{self, scheduler::machine};
-use super::scenario::{GroupID, STRANGER, group_name, scenario};
+use super::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
+use super::{logs, replicas};
 use little_raft::ReplicaID;
-use little_raft_cluster::{Host, create};
+use little_raft_cluster::{Config, End, Error, Host, Joining};
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 
 /// Its parent does not exist at first either.
 pub(super) const DATA: &str = "/srv/data";
-const CLUSTER: u64 = 7;
+pub(super) const CLUSTER: &str = "simulated";
+
+pub(super) fn group_dir(group: GroupID) -> PathBuf {
+    Path::new(DATA).join("groups").join(group_name(group))
+}
 
 #[derive(Default)]
 pub(super) struct Machine {
@@ -26,9 +32,10 @@ pub(super) struct Machine {
     /// Which release it starts next, and which it has started last.
     pub(super) has_new_release: bool,
     pub(super) runs_new_release: bool,
-    pub(super) is_created: bool,
-    /// The groups that have ever been started here.
-    pub(super) groups: BTreeSet<GroupID>,
+    /// Until then, it starts with the wrong address.
+    pub(super) mistyped_until: Time,
+    /// The last end that one of its replicas has come to.
+    pub(super) end: Option<End>,
     pub(super) is_shutting_down: bool,
     clients: BTreeMap<GroupID, Weak<dyn AnyClient>>,
 }
@@ -81,12 +88,15 @@ pub(super) fn supervise(id: MachineID) {
 }
 
 fn main<S: Release>() {
-    match open() {
+    let id = machine();
+    let is_mistyped = now() < with(id, |machine| machine.mistyped_until);
+    let address = if is_mistyped { name_of(id) + "1" } else { spell(id) };
+    match Host::open(DATA, CLUSTER, &address) {
         Ok(host) => {
             let host = Rc::new(host);
             for group in 0..scenario().groups {
                 let host = host.clone();
-                scheduler::spawn("program", move || keep_running::<S>(host, group));
+                scheduler::spawn("program", move || keep_running::<S>(host, group, is_mistyped));
             }
         }
         Err(error) => {
@@ -96,32 +106,15 @@ fn main<S: Release>() {
     }
 }
 
-fn open() -> io::Result<Host> {
-    let id = machine();
-    if !with(id, |machine| machine.is_created) {
-        // If an earlier attempt was interrupted, the operator cannot know how far it got.
-        match create(DATA, CLUSTER.into(), id) {
-            Ok(()) => with(id, |machine| machine.is_created = is_alive()),
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error),
-        }
-    }
-    let typo = (id == 1 && scenario().has_typo).then(|| (50, "m50 :7000".into()));
-    Host::open(DATA, addresses(id).chain(typo))
-}
-
-/// A machine is only told about those that were there before it, and has to learn about the rest.
-fn addresses(id: ReplicaID) -> impl Iterator<Item = (ReplicaID, String)> {
-    (1..=id.max(scenario().config.founders.len())).map(|id| (id, name_of(id)))
-}
-
 /// Starts a group again whenever it has stopped, or else ends the process.
-fn keep_running<S: Release>(host: Rc<Host>, group: GroupID) {
+fn keep_running<S: Release>(host: Rc<Host>, group: GroupID, is_mistyped: bool) {
     while is_alive() && !with(machine(), |machine| machine.is_shutting_down) {
         let earlier_errors = scheduler::errors();
-        if let Err(error) = run_replica::<S>(&host, group) {
-            check_excused(&error, earlier_errors);
-            if chance(0.5) {
+        if let Err(error) = run_replica::<S>(&host, group, is_mistyped) {
+            let has_lost_its_disk =
+                scheduler::with_process(scheduler::process(), |process| process.has_lost_its_disk);
+            check_excused(&error, if has_lost_its_disk { 0 } else { earlier_errors });
+            if has_lost_its_disk || chance(0.5) {
                 os::kill(scheduler::process());
             }
         }
@@ -134,23 +127,62 @@ fn keep_running<S: Release>(host: Rc<Host>, group: GroupID) {
     }
 }
 
-fn run_replica<S: Release>(host: &Host, group: GroupID) -> io::Result<()> {
+/// Every machine has the same configuration at every start, except for the operator's mistakes.
+fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     let scenario = scenario();
     let id = machine();
-    // The initial state must only matter at a founder's first start.
-    let is_first = !with(id, |machine| machine.groups.contains(&group));
-    let is_founding = is_first && scenario.config.founders.contains(&id);
-    let is_right = is_founding && scenario.odd_founder != Some(id);
-    let ledger = if is_right { Ledger::initial(group) } else { Ledger::wrong(group) };
-    let handle = host.start(&group_name(group), scenario.config.clone(), S::new(ledger))?;
+    let mut config = scenario.config.clone();
+    let is_bound = |machine| replicas::folder(group, machine).is_bound;
+    // If all founders were blank and willing, nothing could tell them from a new cluster.
+    let is_founded = logs::with(group, |logs| logs.membership()).is_some();
+    let is_dissolved = logs::with(group, |logs| logs.is_dissolved());
+    let has_witness = (1..=scenario.founders).any(|other| other != id && is_bound(other));
+    if !is_founded || (has_witness && !is_dissolved) {
+        config = config.founding();
+    }
+    if is_mistyped {
+        config.joining = Joining::Never;
+    }
+    let is_odd = scenario.odd_founder == Some(id) && now() < scenario.mended_at;
+    if is_odd && chance(0.5) {
+        // It leaves somebody out, or lists one too many.
+        let other = if scenario.founders > 2 { id % scenario.founders + 1 } else { STRANGER };
+        config.seeds = vec![name_of(id), name_of(other)];
+        return (config, Ledger::initial(group));
+    }
+    // The initial state must only matter while the group is being founded.
+    let is_wrong = is_odd || is_bound(id) || id > scenario.founders;
+    (config, if is_wrong { Ledger::wrong(group) } else { Ledger::initial(group) })
+}
+
+fn run_replica<S: Release>(host: &Host, group: GroupID, is_mistyped: bool) -> io::Result<()> {
+    let scenario = scenario();
+    let id = machine();
+    let (config, ledger) = configure(group, is_mistyped);
+    let former_ids = replicas::folder(group, id).former_ids;
+    let handle = host.start(&group_name(group), config, S::new(ledger))?;
+    replicas::with(group, |replicas| replicas.register(handle.id(), former_ids));
     if !is_alive() {
         return Ok(());
     }
+    if is_mistyped {
+        count("starts at a wrong address");
+        let result = handle.read_stale(|_| ());
+        check!(result.is_err(), MISTAKES, "a replica serves at the wrong address");
+    } else {
+        replicas::with(group, |replicas| replicas.on_running(handle.id()));
+    }
     let client = Rc::new(Client::new(handle, group));
     with(id, |machine| {
-        machine.is_created = true;
-        machine.groups.insert(group);
-        machine.clients.insert(group, Rc::downgrade(&client) as Weak<dyn AnyClient>);
+        machine.clients.insert(group, Rc::downgrade(&client) as Weak<dyn AnyClient>)
+    });
+    // A replica that is not a member yet would never notice that its process has died.
+    scheduler::spawn("reaper", {
+        let client = client.clone();
+        move || {
+            scheduler::watch(NEVER, || !is_alive() || client.is_retired.get());
+            client.stop();
+        }
     });
     if with(id, |machine| machine.is_shutting_down) {
         client.stop();
@@ -164,7 +196,59 @@ fn run_replica<S: Release>(host: &Host, group: GroupID) -> io::Result<()> {
     let _ = client.read_stale(0);
     client.is_retired.set(true);
     scheduler::watch(NEVER, || !client.is_backing_up.get());
-    result
+    match result.map_err(io::Error::downcast) {
+        Err(Ok(Error::Ended(end))) => {
+            client.has_ended.set(true);
+            if is_alive() { on_end(host, group, client.handle.id(), end) } else { Ok(()) }
+        }
+        Err(Err(error)) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that a replica had reason to end, and erases it sooner or later.
+fn on_end(host: &Host, group: GroupID, id: ReplicaID, end: End) -> io::Result<()> {
+    trace!("has ended in g{group}: {end:?}");
+    count("ended replicas");
+    let folder = replicas::folder(group, machine());
+    let mut ids = folder.former_ids.iter().chain(&folder.id).chain([&id]);
+    let has_reason = logs::with(group, |logs| match end {
+        End::Removed => ids.any(|id| logs.was_removed(*id)),
+        End::Dissolved => logs.is_dissolved(),
+        End::RolledBack => folder.is_rolled_back,
+        _ => false,
+    });
+    check!(has_reason, HEALTHY, "replica {id} has ended as {end:?}");
+    with(machine(), |machine| machine.end = Some(end));
+    replicas::with(group, |replicas| {
+        let own = replicas.folder(machine());
+        own.former_ids.extend(own.id.take());
+        own.is_bound = false;
+    });
+    if is_stormy() && chance(0.5) {
+        return Ok(());
+    }
+    forget_promises(machine(), group);
+    host.erase(&group_name(group))?;
+    if is_alive() {
+        count("erased folders");
+        forget_data(machine(), group);
+    }
+    Ok(())
+}
+
+/// Call this when a machine's folder of a group is gone.
+pub(super) fn forget_data(machine: MachineID, group: GroupID) {
+    replicas::with(group, |replicas| replicas.wipe(machine));
+    forget_promises(machine, group);
+}
+
+fn forget_promises(machine: MachineID, group: GroupID) {
+    logs::with(group, |logs| logs.persisted.remove(&machine));
+    history::with(group, |history| {
+        let floors = history.floors.entry(machine).or_default();
+        *floors = Floors { in_backup: floors.in_backup, ..Floors::default() };
+    });
 }
 
 /// The library catches a panic on a replica's thread, and only the text of its error says so.
@@ -178,18 +262,4 @@ fn check_excused(error: &io::Error, earlier_errors: usize) {
     // None of our faults damages the files of a live machine.
     let is_excused = scheduler::errors() > earlier_errors && error.kind() != ErrorKind::InvalidData;
     check!(is_excused, HEALTHY, "{error}");
-}
-
-/// Runs a replica that has our addresses and the name of our first group, but either belongs to
-/// another cluster or was given other founders. `replica_loop` checks that nobody talks to it.
-pub(super) fn run_stranger() -> io::Result<()> {
-    let mut config = scenario().config.clone();
-    let is_other_cluster = chance(0.5) && config.founders.len() > 1;
-    let id = if is_other_cluster { 1 } else { STRANGER };
-    config.founders.insert(id);
-    create(DATA, (CLUSTER + u64::from(is_other_cluster)).into(), id)?;
-    let host = Host::open(DATA, addresses(1).chain([(id, name_of(STRANGER))]))?;
-    let _handle = host.start(&group_name(0), config, Old::new(Ledger::initial(0)))?;
-    scheduler::sleep_until(scenario().faults_end);
-    Ok(())
 }

@@ -1,11 +1,11 @@
 //! The loop of `Replica::run` in virtual time: it sleeps, begins a time slice, and runs an
 //! iteration.
 
-use super::history::MISTAKES;
 use super::ledger::{DOOMED, PlannedPanic};
 use super::logs::{self, Persisted, Raft};
 use super::os::dice;
-use super::os::scheduler::{self, MachineID, Time, check, count, is_alive, machine, now, trace};
+use super::os::scheduler::{self, MachineID, Time, count, is_alive, machine, now, trace};
+use super::replicas;
 use super::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
 use crate::Random;
 use little_raft_system::Limit;
@@ -36,10 +36,20 @@ pub(super) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
     raft.max_batch = Limit::new("transitions in a message", raft.max_batch, 1).get();
     raft.max_inflight = Limit::new("entries in flight", raft.max_inflight, 2).get();
     trace!("has loaded {}", Persisted::of(raft));
-    logs::with(group, |logs| logs.check_loaded(raft));
-    // An audit only wants to know what its copy loads. If that ran, it would be a clone.
+    // An audit only wants to know what its copy loads.
     if machine() > STRANGER {
+        logs::with(group, |logs| logs.check_loaded(raft));
         return Ok(());
+    }
+    if is_ours() && is_alive() {
+        logs::with(group, |logs| logs.check_loaded(raft));
+        replicas::with(group, |replicas| {
+            let former_ids = replicas.folder(machine()).former_ids.clone();
+            replicas.register(raft.id, former_ids);
+            replicas.on_running(raft.id);
+            replicas.folder(machine()).is_bound = true;
+            replicas.folder(machine()).is_idle_copy = false;
+        });
     }
 
     let began = now();
@@ -67,6 +77,12 @@ pub(super) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
     Ok(())
 }
 
+/// The replicas of other machines are no part of the history. Their entries must never show up in
+/// it, which the usual checks make sure of.
+fn is_ours() -> bool {
+    scenario().machines().contains(&machine())
+}
+
 fn begin_slice(end: Time) -> Rc<AtomicBool> {
     let alarm = Rc::new(AtomicBool::new(false));
     let flag = alarm.clone();
@@ -84,8 +100,7 @@ fn iterate(
     let Raft { commit: earlier_commit, leader: earlier_leader, .. } = *raft_of(replica);
     let result = iterate_or_panic(replica, alarm);
     let raft = raft_of(replica);
-    if machine() == STRANGER {
-        check!(raft.term == 0, MISTAKES, "a stranger has reached term {}", raft.term);
+    if !is_ours() {
         return result;
     }
     logs::with(group, |logs| logs.observe(raft, earlier_commit, began_at));

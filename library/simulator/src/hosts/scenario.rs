@@ -2,10 +2,11 @@
 //! explored more deeply (Groce et al., "Swarm testing", 2012).
 
 use super::os::dice::{chance, one_of, sample, up_to, within};
+use super::os::network::name_of;
 use super::os::scheduler::MachineID;
 use clap::ValueEnum;
-use little_raft_cluster::Config;
-use std::cell::OnceCell;
+use little_raft_cluster::{Config, Joining};
+use std::cell::{Cell, OnceCell};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,7 +14,9 @@ use std::time::Duration;
 /// Groups are numbered from 0.
 pub(super) type GroupID = usize;
 
-/// The machine of a replica that does not belong with the others.
+/// Our own machines are numbered from 1. Then come copies of them in another network, the machine
+/// of a replica that does not belong with the others, and those of the audits.
+pub(super) const FIRST_CLONE: MachineID = 50;
 pub(super) const STRANGER: MachineID = 99;
 
 /// Situations that the library does not survive yet, so that other runs leave them out. A test
@@ -21,10 +24,6 @@ pub(super) const STRANGER: MachineID = 99;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
 pub enum KnownFault {
-    /// A replica loses its disk, and is created again with its old ID. Committed writes vanish.
-    WipedReplica,
-    /// A replica's directory is replaced by an older copy, with the same effect.
-    RolledBackReplica,
     /// Forty groups share disks that do 25 fsyncs a second, and lose their leader. Each vote waits
     /// behind the others and comes too late, again and again.
     ElectionStorm,
@@ -67,27 +66,29 @@ pub(super) enum Fault {
     RestartInTheDark,
     Lag,
     Wipe,
-    RollBack,
-}
-
-/// All faults but those that only a [`KnownFault`] adds.
-fn usual_faults() -> impl Iterator<Item = Fault> {
-    let all = Fault::value_variants().iter().copied();
-    all.filter(|fault| !matches!(fault, Fault::Wipe | Fault::RollBack))
+    LostFolder,
+    CopiedDisk,
+    MistypedAddress,
+    Clones,
 }
 
 #[derive(Debug)]
 pub(super) struct Scenario {
     pub(super) known_fault: Option<KnownFault>,
+    /// Its seeds are the founders. Each machine decides by itself whether it offers to found.
     pub(super) config: Config,
+    /// The machines from 1 up to this one found the groups.
+    pub(super) founders: usize,
     pub(super) groups: usize,
-    /// How many machines wait to be added. A replica's ID is the number of its machine.
+    /// How many machines wait to be added.
     pub(super) spares: usize,
     pub(super) has_stranger: bool,
-    /// Whether machine 1 is given a mistyped address for a replica that does not exist.
-    pub(super) has_typo: bool,
-    /// A founder that is given another initial state than the rest.
+    /// A founder that is given another initial state or another list than the rest, until
+    /// `mended_at`.
     pub(super) odd_founder: Option<MachineID>,
+    pub(super) mended_at: Duration,
+    /// Founding needs all machines at once, so some runs only begin their faults after that.
+    pub(super) has_calm_start: bool,
     pub(super) state_bytes: usize,
     pub(super) command_bytes: usize,
 
@@ -115,6 +116,7 @@ pub(super) struct Scenario {
 
 thread_local! {
     static SCENARIO: OnceCell<Rc<Scenario>> = const { OnceCell::new() };
+    static IS_QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
 pub(super) fn scenario() -> Rc<Scenario> {
@@ -125,8 +127,6 @@ pub(super) fn draw(known_fault: Option<KnownFault>) {
     let mut scenario = Scenario { known_fault, ..Scenario::usual() };
     match known_fault {
         None => {}
-        Some(KnownFault::WipedReplica) => scenario.add_loss(Fault::Wipe),
-        Some(KnownFault::RolledBackReplica) => scenario.add_loss(Fault::RollBack),
         Some(KnownFault::ElectionStorm) => scenario.make_plain(40),
         Some(KnownFault::SlowDisks) => scenario.make_plain(1),
         Some(KnownFault::SlowLeaderDisk) => {
@@ -139,28 +139,38 @@ pub(super) fn draw(known_fault: Option<KnownFault>) {
 
 impl Scenario {
     fn usual() -> Scenario {
-        let founders = one_of([1, 2, 3, 3, 3, 3, 3, 3, 4, 5]);
+        let founders = one_of([1, 1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5]);
         let heartbeat = Duration::from_millis(one_of([20, 50, 100]));
         let election = 5 * heartbeat;
-        let mut config = Config::new(1..=founders);
+        let mut config = Config::new((1..=founders).map(name_of));
+        let joining = one_of([Joining::AsNewMember, Joining::Replacing]);
+        config.joining = if chance(0.3) { joining } else { Joining::Never };
         config.heartbeat_timeout = heartbeat;
         config.election_timeout_range = (election, 2 * election);
         config.snapshot_bytes = one_of([0, 2 << 10, 2 << 10, 8 << 10, 32 << 10, 1 << 20]);
         config.call_timeout = election * one_of([1, 3, 8, 20]);
         config.max_pending_bytes = one_of([256, 4 << 10, 64 << 20, 64 << 20]);
         let share = one_of([0.1, 0.2, 0.4, 1.0]);
-        let faults = sample(usual_faults(), share);
+        let faults = sample(Fault::value_variants().iter().copied(), share);
         let groups = one_of([1, 1, 1, 1, 2, 3]);
         let clients = within(1..=3);
         let operators = one_of([0, 0, 1, 3]);
+        let can_grow = operators > 0 || config.joining != Joining::Never;
+        let has_calm_start = chance(0.6);
+        // It takes about this long to found a group.
+        let founding_time = 4 * election;
+        let faults_end = founding_time + election * one_of([5, 15, 30, 50]);
         Scenario {
             known_fault: None,
             config,
+            founders,
             groups,
-            spares: if operators > 0 { within(0..=2) } else { 0 },
+            spares: if can_grow { within(0..=2) } else { 0 },
             has_stranger: chance(0.1),
-            has_typo: chance(0.05),
-            odd_founder: (founders >= 3 && chance(0.3)).then(|| within(1..=founders)),
+            odd_founder: (founders >= 2 && !has_calm_start && chance(0.5))
+                .then(|| within(1..=founders)),
+            mended_at: up_to(faults_end / 2).max(founding_time),
+            has_calm_start,
             state_bytes: one_of([0, 0, 700, 5000, 20_000]),
             command_bytes: one_of([0, 0, 300, 2000]),
             clients,
@@ -175,21 +185,15 @@ impl Scenario {
             small_limits: one_of([0.0, 0.3, 0.7]),
             faults,
             fault_interval: election * one_of([3, 8, 16]),
-            faults_end: election * one_of([5, 15, 30, 50]),
+            faults_end,
         }
-    }
-
-    /// Only one of three voters ever loses data, so a library that noticed could carry on.
-    fn add_loss(&mut self, fault: Fault) {
-        self.config.founders = (1..=3).collect();
-        self.odd_founder = None;
-        self.operators = 0;
-        self.faults = vec![fault, Fault::Kill, Fault::Isolation];
     }
 
     /// Three hosts with the default settings, little load, and no faults to begin with.
     fn make_plain(&mut self, groups: usize) {
-        self.config = Config::new(1..=3);
+        self.config = Config::new((1..=3).map(name_of));
+        self.founders = 3;
+        self.odd_founder = None;
         self.groups = groups;
         self.spares = 0;
         self.has_stranger = false;
@@ -200,7 +204,7 @@ impl Scenario {
     }
 
     pub(super) fn machines(&self) -> RangeInclusive<MachineID> {
-        1..=self.config.founders.len() + self.spares
+        1..=self.founders + self.spares
     }
 
     /// The shortest one, which is our unit for most times.
@@ -212,6 +216,15 @@ impl Scenario {
 
 pub(super) fn group_name(group: GroupID) -> String {
     format!("g{group}")
+}
+
+/// Whether the clients are taking a break.
+pub(super) fn is_quiet() -> bool {
+    IS_QUIET.get()
+}
+
+pub(super) fn set_quiet(is_quiet: bool) {
+    IS_QUIET.set(is_quiet);
 }
 
 /// Whether faults may still begin.

@@ -11,7 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 thread_local! {
     /// An `Instant` cannot be made from nothing. Only the differences to this one ever matter.
@@ -34,6 +34,10 @@ pub(super) fn take_over(is_traced: bool) {
 impl Simulator for System {
     fn now(&self) -> Instant {
         EPOCH.with(|epoch| *epoch + now())
+    }
+
+    fn unix_time(&self) -> Duration {
+        now()
     }
 
     fn random(&self) -> u64 {

@@ -31,14 +31,23 @@ fn hosts_keep_their_promises_under_rare_faults() {
     for event in [
         "audits of damaged disks",
         "bits flipped on the wire",
+        "cloned clusters",
+        "copied disks",
+        "dissolved groups",
         "disks that were mounted over",
         "errors: busy",
         "errors: outdated",
         "failed fsyncs",
         "faults during recovery",
         "lasting faults",
+        "lost folders",
         "panics in apply",
+        "recoveries from a quorum",
+        "repairs",
+        "rolled-back disks",
+        "starts at a wrong address",
         "threads that could not start",
+        "wiped disks",
         "writes to a full disk",
     ] {
         assert!(events.contains(event), "there were no {event}");
@@ -73,15 +82,8 @@ fn each_known_fault_is_still_found() {
     for &fault in KnownFault::value_variants() {
         let shows_fault = |report: Report| {
             let invariant = report.violation.map(|violation| violation.invariant);
-            match fault {
-                KnownFault::WipedReplica | KnownFault::RolledBackReplica => {
-                    invariant == Some("replicas follow the log")
-                }
-                _ => {
-                    let has_served_before = report.counts.contains_key("slow disks for good");
-                    has_served_before && invariant == Some("a healthy quorum serves")
-                }
-            }
+            let has_served_before = report.counts.contains_key("slow disks for good");
+            has_served_before && invariant == Some("a healthy quorum serves")
         };
         assert!((0..100).any(|seed| shows_fault(run_with(fault, seed))), "{fault:?}");
     }

@@ -1,349 +1,401 @@
 ----------------------------- MODULE Identity -----------------------------
 (*
-Raft assumes that a replica is one disk that never forgets. Operators lose disks, copy them, and
-start them at other addresses. This is what the node adds to Raft so that the assumption still holds:
+Raft assumes that a replica is one disk that never forgets, and that everybody agrees on the first
+voters. Operators wipe disks, copy them, start them at other addresses and mistype lists. This is
+what `little_raft_cluster` adds to Raft to cope with that:
 
-  * A data directory has a random ID, and a replica ID is a directory ID together with an address.
-    So an empty disk, or a copy at another address, is a stranger until `add` makes it a member.
+  * A blank folder's replica ID is a hash of a random salt and its address, and a bound folder that
+    starts at another address draws a fresh ID. So a wiped, moved or copied folder is an applicant
+    with a new ID. It takes no part in Raft until a view, which is a committed membership, names
+    that ID. Then it binds to that group.
 
-  * When a quorum has new addresses, nobody can commit that `add`. `bootstrap --in-place` then founds
-    a new cluster on the log that is already there. This is an election among directories: the
-    founder invites the members, and each of them votes by leaving the old cluster for good.
+  * A group is founded by all of the hosts on a list, and gets a random group ID.
+
+  * An old copy at the same address has the same ID, so only its peers can give it away. They
+    remember its mark, which is how many committed entries it has held.
+
+  * If a quorum is gone, `recover` turns the stopped folders into the first state of a new group.
 
 Raft itself is as coarse as it can be here. An election is one step, a follower gets the leader's
 whole log in one step, and an entry is committed as soon as a quorum has it. There is no step for a
-crash or a partition, because a node that is down is one that takes no steps for a while.
-
-A real founder first checks that it is needed, that it can succeed, and that nobody else is trying.
-We leave that out, and let it found a cluster at any time and with any list, which shows that safety
-does not depend on those checks. A node whose answer is out of date is like one that is not listed.
+crash or a partition, because a host that is down is one that takes no steps for a while.
 *)
 EXTENDS Naturals, Sequences, FiniteSets
 
 CONSTANTS
-    NodeCount,
-    FirstVoters,            \* The nodes that the first `bootstrap` lists. The others start out empty.
-    Founders,               \* The nodes that may be asked to bootstrap, in place or not.
-    Carried, Copied, Lost,  \* The nodes to whose disks this may happen.
-    Bootstraps, Foundings, Elections, Writes, Changes,  \* How often each of these may happen.
-    Without                 \* Rules to leave out, such as {"SameLogEnd"}. Each breaks an invariant.
+    Hosts,          \* The addresses that have a folder at the start, from 1 to 9.
+    FirstVoters,    \* Those that start out as group 1. The others are blank.
+    Founders,       \* The list of founders in everybody's configuration.
+    Misconfigured,  \* The hosts that may list only themselves instead.
+    Wiped, Cloned,  \* The hosts to which this may happen, once each.
+    Moved,          \* The addresses between which folders are carried and copied.
+    Restorers,      \* The hosts that may found a group with what `recover` returns.
+    Watched,        \* The replica ID whose mark we track, or 0. Marks do not affect each other.
+    Elections, Writes, Changes, Moves,  \* How often each of these may happen.
+    Without         \* Rules and assumptions to leave out, such as {"DialBack"}.
 
 VARIABLES
-    disk,       \* The disk at each address that has one.
-    origin,     \* How each cluster came about. Cluster IDs count from 1.
-    committed,  \* For the invariants: the longest logs that each cluster has committed.
-    ranOn,      \* For the invariants: the replicas that have run since their directory was copied.
-    left        \* How often each kind of step may still happen.
+    disk,           \* The folder of each machine that has one.
+    strays,         \* The hosts that do list only themselves.
+    left,           \* How often each kind of step may still happen.
+    wiped,          \* The hosts that have been wiped.
+    committed,      \* The longest logs that each group has committed.
+    rolledBack,     \* For the invariants: the replica IDs whose folder was replaced by an old copy.
+    unwitnessed     \* For the invariants: whether one of those has taken part in Raft unnoticed.
 
-vars == <<disk, origin, committed, ranOn, left>>
+vars == <<disk, strays, left, wiped, committed, rolledBack, unwitnessed>>
 
 Follows(rule) == rule \notin Without
 Max(S) == CHOOSE x \in S : \A y \in S : y <= x
+Last(s) == s[Len(s)]
 IsPrefix(s, t) == Len(s) <= Len(t) /\ s = SubSeq(t, 1, Len(s))
 Spend(kind) == left[kind] > 0 /\ left' = [left EXCEPT ![kind] = @ - 1]
 
 ---------------------------------------------------------------------------
-(* Addresses, disks and logs *)
+(* Folders and IDs *)
 
-Nodes == 1..NodeCount
-NoCluster == 0
+\* Our hash appends the address to the salt as a decimal digit. A blank folder has the salt 1, or 2
+\* after a wipe, or 3 for a restore. So host 3 starts out as 13, and is 23 after a wipe.
+Hash(salt, address) == 10 * salt + address
 
-\* Each node has two addresses, "here" and "there".
-Address(n, place) == [node |-> n, place |-> place]
-Other(a) == Address(a.node, IF a.place = "here" THEN "there" ELSE "here")
-Running == DOMAIN disk
+\* A random ID. Each move leaves fewer moves, so no two get the same one. Without the rule, a folder
+\* that is copied to the same address twice gets the same ID both times.
+FreshID(address) == Hash(IF Follows("FreshIDOnMove") THEN 3 + left.moves ELSE 4, address)
 
-\* A node loses at most one disk, so a flag is enough to tell its disks apart. A directory gets a new
-\* ID when a cluster that is founded in place takes it over.
-Directory(isSecond, takenOverBy) == [isSecond |-> isSecond, takenOverBy |-> takenOverBy]
+\* A machine is named after its address. Machine 13 is a clone that runs elsewhere as address 3.
+Address(idOrMachine) == idOrMachine % 10
+IsClone(a) == a > 10
+Machines == DOMAIN disk
+Becomes(a, d) == disk' = [b \in Machines \cup {a} |-> IF b = a THEN d ELSE disk[b]]
 
-EmptyDisk(isSecond) ==
-    [directory |-> Directory(isSecond, NoCluster), cluster |-> NoCluster, term |-> 0,
-     leads |-> FALSE, log |-> <<>>]
-IsSecond(a) == disk[a].directory.isSecond
+Blank(id) ==
+    [id |-> id, group |-> 0, term |-> 0, leads |-> FALSE, log |-> <<>>, mark |-> 0, end |-> "None",
+     admitted |-> 0,            \* The index of the view with which it bound.
+     isLoneFounder |-> FALSE,
+     formerIDs |-> {},          \* The IDs with which it was bound at other addresses.
+     freshID |-> 0,             \* The ID that it drew after a move, until it binds. Only in memory.
+     answers |-> {}]            \* The IDs of the founders that have answered. Only in memory.
 
-ID(a) ==
-    [address   |-> IF Follows("AddressInID") THEN a ELSE Address(a.node, "here"),
-     directory |-> [disk[a].directory EXCEPT !.isSecond = @ /\ Follows("NewDirectoryID")]]
-IDs(addresses) == {ID(a) : a \in addresses}
+IsBlank(a) == disk[a].group = 0
+HasMoved(a) == Follows("AddressInID") /\ Address(disk[a].id) # Address(a)
+IsBound(a) == ~IsBlank(a) /\ ~HasMoved(a)
+IsActive(a) == IsBound(a) /\ disk[a].end = "None"
 
-Talks(a, b) ==
-    IF Follows("SameCluster") THEN disk[a].cluster = disk[b].cluster ELSE disk[b].cluster # NoCluster
+ID(a) == IF HasMoved(a) THEN disk[a].freshID ELSE disk[a].id
+FormerIDs(a) == disk[a].formerIDs \cup IF HasMoved(a) THEN {disk[a].id} ELSE {}
+IDs(machines) == {ID(a) : a \in machines}
+
+\* A host dials the sender's address, and finds the original there. Only clones find each other.
+Hears(a, b) == Follows("DialBack") => IsClone(a) = IsClone(b)
+
+---------------------------------------------------------------------------
+(* Logs and views *)
 
 \* Every entry has a membership. `outgoing` has the previous voters during a joint change.
 Membership(voters, outgoing, learners) ==
     [voters |-> voters, outgoing |-> outgoing, learners |-> learners]
 AllVoters(m) == m.voters \cup m.outgoing
 Members(m) == AllVoters(m) \cup m.learners
-IsMajority(S, group) == 2 * Cardinality(S \cap group) > Cardinality(group)
+IsMajority(S, all) == 2 * Cardinality(S \cap all) > Cardinality(all)
 IsQuorum(S, m) == IsMajority(S, m.voters) /\ (m.outgoing = {} \/ IsMajority(S, m.outgoing))
 
+\* The author stands for the content. A group's first snapshot is an entry with term 0.
+Entry(term, author, m) == [term |-> term, author |-> author, membership |-> m]
+Snapshot(voters) == Entry(0, 0, Membership(voters, {}, {}))
+
 Log(a) == disk[a].log
-Latest(a) == IF Log(a) = <<>> THEN Membership({}, {}, {}) ELSE Log(a)[Len(Log(a))].membership
-TermAt(log, k) == IF k = 0 THEN 0 ELSE log[k].term
-Matches(log, other, k) == k <= Len(log) /\ TermAt(log, k) = TermAt(other, k)
+Latest(a) == IF Log(a) = <<>> THEN Membership({}, {}, {}) ELSE Last(Log(a)).membership
+LastTerm(a) == IF Log(a) = <<>> THEN 0 ELSE Last(Log(a)).term
 
-End(a) == [term |-> TermAt(Log(a), Len(Log(a))), index |-> Len(Log(a))]
+\* How far two logs match, going by terms and indices alone, as a real follower does.
+Common(a, b) ==
+    Max({0} \cup {k \in DOMAIN Log(a) \cap DOMAIN Log(b) : Log(a)[k].term = Log(b)[k].term})
 
-\* Raft's rule for granting a vote: the log at `a` is no more up to date than the one at `b`.
 IsNoNewer(a, b) ==
-    End(a).term < End(b).term \/ (End(a).term = End(b).term /\ End(a).index <= End(b).index)
+    LastTerm(a) < LastTerm(b) \/ (LastTerm(a) = LastTerm(b) /\ Len(Log(a)) <= Len(Log(b)))
 
-\* Everybody who has a role in any membership of a log.
-Ever(Role(_), a) == UNION {Role(Log(a)[k].membership) : k \in 1..Len(Log(a))}
+IsCommitted(a, k) ==
+    \E c \in committed : c.group = disk[a].group /\ IsPrefix(SubSeq(Log(a), 1, k), c.log)
 
-\* The author stands for the content, so that the entries of two leaders always differ.
-Appended(d, author, m) ==
-    [d EXCEPT !.log = Append(@, [term |-> d.term, author |-> author, membership |-> m])]
-
-Becomes(a, d) == disk' = [b \in Running \cup {a} |-> IF b = a THEN d ELSE disk[b]]
+\* An answer can take any time to arrive, so every view that there ever was can still turn up.
+Views ==
+    LET Of(c) == {[group |-> c.group, index |-> k, members |-> Members(c.log[k].membership)] :
+                    k \in {k \in DOMAIN c.log : /\ c.log[k].membership.outgoing = {}
+                                                /\ \A j \in k + 1..Len(c.log) : c.log[j].term > 0}}
+    IN UNION {Of(c) : c \in committed}
+           \cup IF Follows("CommittedViews") THEN {} ELSE UNION {Of(disk[a]) : a \in Machines}
 
 ---------------------------------------------------------------------------
 (* Raft *)
 
+ArePeers(a, b) ==
+    /\ IsActive(a) /\ IsActive(b) /\ Hears(a, b)
+    /\ Follows("SameGroup") => disk[a].group = disk[b].group
+
+IsWitness(witness, a) == ID(a) = Watched /\ Len(Log(a)) < disk[witness].mark
+
+\* A replica that hears from a witness ends before it handles the packet. See `EndRolledBack`.
+Talks(a, b) == ArePeers(a, b) /\ (Follows("CheckMarks") => ~IsWitness(a, b) /\ ~IsWitness(b, a))
+
+\* The machines in `S` exchange packets, which carry their marks, and `a` becomes `New(a)`.
+Exchange(S, New(_)) ==
+    /\ disk' = [a \in Machines |->
+                  IF a \in S THEN [New(a) EXCEPT !.mark = Max({disk[b].mark : b \in S})] ELSE disk[a]]
+    /\ unwitnessed' = (unwitnessed \/ \E a \in S : /\ ID(a) \in rolledBack
+                                                   /\ \A b \in S : ~IsWitness(b, a))
+
+Appended(d, a, m) == [d EXCEPT !.log = Append(@, Entry(d.term, a, m))]
+
 \* A former voter may campaign too, because it may not know that its removal is committed.
 Elect(candidate, voters) ==
     /\ Spend("elections")
-    /\ candidate \in voters /\ ID(candidate) \in Ever(AllVoters, candidate)
+    /\ candidate \in voters /\ IsActive(candidate)
+    /\ \E k \in DOMAIN Log(candidate) : ID(candidate) \in AllVoters(Log(candidate)[k].membership)
     /\ \A a \in voters \ {candidate} :
           Talks(candidate, a) /\ ID(a) \in AllVoters(Latest(candidate)) /\ IsNoNewer(a, candidate)
     /\ IsQuorum(IDs(voters), Latest(candidate))
     /\ LET term == 1 + Max({disk[a].term : a \in voters})
            Voted(a) == [disk[a] EXCEPT !.term = term, !.leads = (a = candidate)]
-       IN disk' = [a \in Running |-> IF a = candidate THEN Appended(Voted(a), a, Latest(a))
-                                     ELSE IF a \in voters THEN Voted(a) ELSE disk[a]]
-    /\ UNCHANGED origin
+           New(a) == IF a = candidate THEN Appended(Voted(a), a, Latest(a)) ELSE Voted(a)
+       IN Exchange(voters, New)
 
-Propose(leader, m) == Becomes(leader, Appended(disk[leader], leader, m)) /\ UNCHANGED origin
-
-Write(leader) == disk[leader].leads /\ Propose(leader, Latest(leader)) /\ Spend("writes")
-
-\* Like a real follower, this one only compares terms and indices. If two different entries ever
-\* share both, it keeps the wrong one, and the invariants notice.
+\* If two different entries share a term and an index, the follower keeps the wrong one.
 Replicate(leader, follower) ==
-    /\ disk[leader].leads
-    /\ follower # leader /\ Talks(leader, follower) /\ ID(follower) \in Members(Latest(leader))
-    /\ disk[follower].term <= disk[leader].term
-    /\ LET new == Log(leader)
-           old == Log(follower)
-           common == Max({k \in 0..Len(new) : Matches(old, new, k)})
-           log == IF common = Len(new) THEN old
-                  ELSE SubSeq(old, 1, common) \o SubSeq(new, common + 1, Len(new))
-       IN Becomes(follower,
-                  [disk[follower] EXCEPT !.term = disk[leader].term, !.leads = FALSE, !.log = log])
-    /\ UNCHANGED <<origin, left>>
+    /\ disk[leader].leads /\ follower # leader /\ Talks(leader, follower)
+    /\ ID(follower) \in Members(Latest(leader)) /\ disk[follower].term <= disk[leader].term
+    /\ LET k == Common(leader, follower)
+           log == IF k = Len(Log(leader)) THEN Log(follower)
+                  ELSE SubSeq(Log(follower), 1, k) \o SubSeq(Log(leader), k + 1, Len(Log(leader)))
+           New(a) == IF a = leader THEN disk[a]
+                     ELSE [disk[a] EXCEPT !.term = disk[leader].term, !.leads = FALSE, !.log = log]
+       IN Exchange({leader, follower}, New)
+    /\ UNCHANGED left
+
+Propose(leader, m) == disk[leader].leads /\ Becomes(leader, Appended(disk[leader], leader, m))
+
+Write(leader) == Spend("writes") /\ Propose(leader, Latest(leader))
+
+\* The leader works out the mark of `a`, or `a` works out its own.
+RaiseMark(b, a) ==
+    /\ ID(a) = Watched /\ (disk[b].leads \/ b = a) /\ Talks(b, a) /\ disk[a].term = disk[b].term
+    /\ LET mark == Max({k \in 0..Common(a, b) : Follows("CommittedMarks") => IsCommitted(b, k)})
+       IN mark > disk[b].mark /\ Becomes(b, [disk[b] EXCEPT !.mark = mark])
 
 ---------------------------------------------------------------------------
 (* Membership changes. A leader never removes itself. *)
 
-IsSettled(leader) ==
-    /\ disk[leader].leads
-    /\ \E c \in committed : c.cluster = disk[leader].cluster /\ IsPrefix(Log(leader), c.log)
-
-MayChange(leader, n) ==
-    /\ IsSettled(leader) /\ Latest(leader).outgoing = {}
-    /\ ID(leader) \in Latest(leader).voters /\ n # leader.node
+IsSettled(leader) == disk[leader].leads /\ IsCommitted(leader, Len(Log(leader)))
 
 Change(leader, voters, learners) ==
-    LET previous == Latest(leader).voters
-    IN Propose(leader, Membership(voters, IF voters = previous THEN {} ELSE previous, learners))
+    LET old == Latest(leader)
+    IN /\ IsSettled(leader) /\ old.outgoing = {} /\ ID(leader) \in voters
+       /\ Propose(leader, Membership(voters, IF voters = old.voters THEN {} ELSE old.voters, learners))
 
-WithoutNode(S, n) == {r \in S : r.address.node # n}
-
-Replace(leader, n, newcomers) ==
-    /\ MayChange(leader, n)
-    /\ Change(leader, WithoutNode(Latest(leader).voters, n),
-                      WithoutNode(Latest(leader).learners, n) \cup newcomers)
+Add(leader, a) ==
     /\ Spend("changes")
+    /\ Hears(leader, a) /\ disk[a].end = "None" /\ (IsBound(a) => disk[a].group = disk[leader].group)
+    /\ ID(a) \notin Members(Latest(leader))
+    /\ Change(leader, Latest(leader).voters, Latest(leader).learners \cup {ID(a)})
 
-\* `add` makes a stranger a learner, and takes out the member that had its node ID. It is all the
-\* same whether the stranger is empty, has been carried here, or is a copy of any age.
-Add(leader, newcomer) ==
-    ID(newcomer) \notin Members(Latest(leader)) /\ Replace(leader, newcomer.node, {ID(newcomer)})
+Promote(leader, a) ==
+    LET old == Latest(leader)
+        replaced == {r \in old.voters : Address(r) = Address(a) \/ r \in FormerIDs(a)}
+    IN /\ ID(a) \in old.learners
+       /\ Follows("CatchUpFirst") => IsBound(a) /\ Log(a) = Log(leader)
+       /\ Change(leader, (old.voters \ replaced) \cup {ID(a)}, old.learners \ {ID(a)})
 
-Remove(leader, n) ==
-    (\E r \in Members(Latest(leader)) : r.address.node = n) /\ Replace(leader, n, {})
-
-Promote(leader, learner) ==
-    /\ MayChange(leader, learner.node)
-    /\ ID(learner) \in Latest(leader).learners
-    /\ Follows("CatchUpFirst") => Log(learner) = Log(leader)
-    /\ Change(leader, Latest(leader).voters \cup {ID(learner)},
-                      Latest(leader).learners \ {ID(learner)})
-    /\ UNCHANGED left
+Remove(leader, r) ==
+    Spend("changes") /\ Change(leader, Latest(leader).voters \ {r}, Latest(leader).learners \ {r})
 
 EndChange(leader) ==
     /\ IsSettled(leader) /\ Latest(leader).outgoing # {}
     /\ Propose(leader, [Latest(leader) EXCEPT !.outgoing = {}])
-    /\ UNCHANGED left
 
 ---------------------------------------------------------------------------
-(* Founding a cluster *)
+(* Founding and binding *)
 
-\* A list is a set of addresses, at most one for each node.
-Lists(founder) ==
-    {list \in SUBSET Running : founder \in list /\ \A a \in list : Other(a) \notin list}
+List(a) == IF a \in strays THEN {a} ELSE Founders
+MayFound(a) == IsBlank(a) /\ a \in List(a) /\ (Follows("LowestFounds") => \A b \in List(a) : a <= b)
 
-Origin(predecessor, invited, vacated) ==
-    [predecessor |-> predecessor, invited |-> invited, vacated |-> vacated]
+\* The founder keeps the answer, although `a` may bind or be wiped right afterwards.
+Answer(founder, a) ==
+    /\ MayFound(founder) /\ a \in List(founder) \ {founder} /\ IsBlank(a)
+    /\ Follows("SameList") => List(a) = List(founder)
+    /\ Becomes(founder, [disk[founder] EXCEPT !.answers = {r \in @ : Address(r) # a} \cup {ID(a)}])
 
-\* A founder writes the first entry, but it still has to be elected like anybody else.
-Bootstrap(founder, list) ==
-    /\ Spend("bootstraps")
-    /\ disk[founder].cluster = NoCluster
-    /\ {a.node : a \in list} = FirstVoters /\ \A a \in list : ~IsSecond(a)
-    /\ Becomes(founder, Appended([disk[founder] EXCEPT !.cluster = Len(origin) + 1, !.term = 1],
-                                 founder, Membership(IDs(list), {}, {})))
-    /\ origin' = Append(origin, Origin(NoCluster, {}, {}))
+\* Group IDs count from 1, so the invariants can tell which group is older.
+Founded(d, log, isLoneFounder) ==
+    [d EXCEPT !.group = IF Follows("NewGroupID") THEN 1 + Max({0} \cup {c.group : c \in committed})
+                        ELSE 1,
+              !.log = log, !.admitted = Len(log),
+              !.isLoneFounder = isLoneFounder \/ ~Follows("OnlyLoneFounders"),
+              !.answers = IF Follows("FreshAnswers") THEN {} ELSE @]
 
-Join(newcomer, member) ==
-    /\ disk[newcomer].cluster = NoCluster
-    /\ ID(newcomer) \in Members(Latest(member))
-    /\ Becomes(newcomer, [disk[newcomer] EXCEPT !.cluster = disk[member].cluster])
-    /\ UNCHANGED <<origin, left>>
+Found(a) ==
+    LET voters == disk[a].answers \cup {ID(a)}
+        answered == {Address(r) : r \in voters}
+    IN /\ MayFound(a)
+       /\ IF Follows("Unanimous") THEN answered = List(a) ELSE IsMajority(answered, List(a))
+       /\ Becomes(a, Founded(disk[a], <<Snapshot(voters)>>, answered = {a}))
 
-HasDirectoryOf(a, r) == a.node = r.address.node /\ disk[a].directory = r.directory
-
-\* The disk at an address, once a cluster has taken it over. Its new ID is in no membership of its
-\* log, so it cannot campaign until it has the founder's entry.
-TakenOver(a, cluster) ==
-    [disk[a] EXCEPT !.cluster = cluster, !.leads = FALSE,
-                    !.directory.takenOverBy = IF Follows("RenewDirectoryID") THEN cluster ELSE @]
-NewID(a, cluster) == [address |-> a, directory |-> TakenOver(a, cluster).directory]
-
-\* The real node needs no list of invitations, because it hashes the end of the log into the new ID.
-Invitation(a) == [replica |-> ID(a), end |-> End(a)]
-
-\* The listed node that takes the seat of a member, as a set of at most one.
-Heirs(r, founder, list) ==
-    {a \in list : /\ IF Follows("KeepDirectories") THEN HasDirectoryOf(a, r)
-                                                   ELSE a.node = r.address.node
-                  /\ Follows("CompareLogs") => IsNoNewer(a, founder)}
-
-\* The founder keeps its latest membership, and only changes the IDs. So a quorum of the new voters
-\* is a quorum of the old directories. A seat without an heir stays vacant, under its old ID.
-FoundInPlace(founder, list) ==
-    LET old == Latest(founder)
-        predecessor == disk[founder].cluster
-        isRetry == ~Follows("OneFounder") /\ origin[Len(origin)].predecessor = predecessor
-        cluster == IF isRetry THEN Len(origin) ELSE Len(origin) + 1
-        Seat(r) == IF Heirs(r, founder, list) # {}
-                   THEN {NewID(a, cluster) : a \in Heirs(r, founder, list)}
-                   ELSE IF Follows("KeepVacantSeats") THEN {r} ELSE {}
-        Renamed(replicas) == UNION {Seat(r) : r \in replicas}
-        \* If a change was interrupted, a node without a vote may have the only log that can win.
-        \* It leads as an outgoing voter.
-        isVoter == \E r \in AllVoters(old) : HasDirectoryOf(founder, r)
-        outgoing == IF isVoter THEN Renamed(old.outgoing) ELSE {NewID(founder, cluster)}
-        new == Membership(Renamed(old.voters), outgoing, Renamed(old.learners))
-        term == disk[founder].term + 1
-        d == IF ~Follows("FinishFounding") THEN [disk[founder] EXCEPT !.leads = FALSE]
-             ELSE IF Follows("NewClusterID") THEN TakenOver(founder, cluster)
-             ELSE [TakenOver(founder, cluster) EXCEPT !.cluster = predecessor]
-        invited == {Invitation(a) : a \in UNION {Heirs(r, founder, list) : r \in Members(old)}}
-        moved == {r \in AllVoters(old) : Other(r.address) \in Heirs(r, founder, list)}
-    IN /\ Spend("foundings")
-       /\ \E r \in Ever(Members, founder) : HasDirectoryOf(founder, r)
-       /\ isVoter \/ old.outgoing = {}
-       /\ Becomes(founder, Appended([d EXCEPT !.term = term], founder, new))
-       /\ origin' = IF isRetry THEN [origin EXCEPT ![cluster].invited = @ \cup invited]
-                    ELSE Append(origin, Origin(predecessor, invited,
-                                               origin[predecessor].vacated \cup moved))
-
-\* The vote. Once a quorum has adopted the new cluster, its founder had every committed entry, and
-\* too few directories are left for the old cluster to commit, or for another attempt to succeed.
-Adopt(newcomer, member) ==
-    LET cluster == disk[member].cluster
-    IN /\ cluster \notin {NoCluster, disk[newcomer].cluster}
-       /\ NewID(newcomer, cluster) \in Members(Latest(member))
-       /\ \E invitation \in origin[cluster].invited :
-             /\ invitation.replica = ID(newcomer)
-             /\ Follows("SameLogEnd") => invitation.end = End(newcomer)
-       /\ Follows("DirectPredecessor")
-             => disk[newcomer].cluster \in {NoCluster, origin[cluster].predecessor}
-       /\ Becomes(newcomer, TakenOver(newcomer, cluster))
-       /\ UNCHANGED <<origin, left>>
+Bind(a, view) ==
+    /\ disk[a].end = "None" /\ ID(a) \in view.members
+    /\ IsBound(a) => ~Follows("BindOnce") /\ view.group # disk[a].group
+    /\ HasMoved(a) /\ Follows("KeepGroup") => view.group = disk[a].group
+    /\ Becomes(a, [disk[a] EXCEPT !.id = ID(a), !.group = view.group, !.admitted = view.index,
+                                  !.formerIDs = FormerIDs(a), !.freshID = 0,
+                                  !.isLoneFounder = FALSE, !.answers = {}])
 
 ---------------------------------------------------------------------------
-(* What happens to disks *)
+(* Ends, which are final *)
+
+Ended(a, end) == [disk[a] EXCEPT !.end = end, !.leads = FALSE]
+
+EndRemoved(a, view) ==
+    /\ IsActive(a) /\ view.group = disk[a].group /\ ID(a) \notin view.members
+    /\ Follows("ViewAfterAdmission") => view.index > disk[a].admitted
+    /\ Follows("ViewCoversLog") => view.index >= Len(Log(a))
+    /\ Becomes(a, Ended(a, "Removed"))
+
+EndRolledBack(a, witness) ==
+    ArePeers(a, witness) /\ IsWitness(witness, a) /\ Becomes(a, Ended(a, "RolledBack"))
+
+EndSuperseded(a, sender) ==
+    /\ IsActive(a) /\ disk[a].isLoneFounder
+    /\ IsActive(sender) /\ Hears(a, sender) /\ disk[sender].group # disk[a].group
+    /\ Follows("CountsAddress") => \E r \in Members(Latest(sender)) : Address(r) = Address(a)
+    /\ Becomes(a, Ended(a, "Superseded"))
+
+---------------------------------------------------------------------------
+(* What operators do *)
 
 Restarted(a) == [disk[a] EXCEPT !.leads = FALSE]
 
-\* Starting a node with a wrong list is the same as this, and so is undoing the mistake.
-Carry(a) ==
-    /\ a.node \in Carried /\ Other(a) \notin Running /\ origin # <<>>
-    /\ disk' = [b \in (Running \ {a}) \cup {Other(a)} |->
-                  IF b = Other(a) THEN Restarted(a) ELSE disk[b]]
-    /\ UNCHANGED <<origin, left>>
+\* Without `FreshAnswers`, answers that were meant for the old folder reach the new one.
+Wipe(a) ==
+    /\ a \in Wiped \ wiped /\ wiped' = wiped \cup {a}
+    /\ Becomes(a, [Blank(Hash(IF Follows("NewSaltOnWipe") THEN 2 ELSE 1, a))
+                      EXCEPT !.answers = IF Follows("FreshAnswers") THEN {} ELSE disk[a].answers])
 
-\* From now on, both machines may run. We assume that neither copy ever takes the other's address.
-Copy(a) ==
-    /\ a.node \in Copied /\ Log(a) # <<>>
-    /\ Follows("NoRollback") => Other(a) \notin Running
-    /\ Becomes(Other(a), Restarted(a))
-    /\ UNCHANGED <<origin, left>>
+\* A folder that returns to the address where it is bound keeps its ID. If it replaces a newer
+\* version of itself there, that is a rollback.
+Move(from, to, isCopy) ==
+    /\ Spend("moves") /\ from \in Moved /\ to # from /\ ~IsBlank(from)
+    /\ LET freshID == IF Address(disk[from].id) = to THEN 0 ELSE FreshID(to)
+       IN disk' = [a \in (Machines \ IF isCopy THEN {} ELSE {from}) \cup {to} |->
+                     IF a = to THEN [Restarted(from) EXCEPT !.freshID = freshID] ELSE disk[a]]
+    /\ rolledBack' = IF /\ to \in Machines /\ IsBound(to) /\ disk[from].id = ID(to)
+                        /\ Log(from) # Log(to) \/ disk[from].term # disk[to].term
+                     THEN rolledBack \cup {ID(to)} ELSE rolledBack
 
-Lose(a) ==
-    /\ a.node \in Lost /\ disk[a].cluster # NoCluster
-    /\ \A b \in Running : b.node = a.node => ~IsSecond(b)
-    /\ Becomes(a, EmptyDisk(TRUE))
-    /\ UNCHANGED <<origin, left>>
+Clone(a) ==
+    /\ a \in Cloned /\ a + 10 \notin Machines /\ IsBound(a)
+    /\ Follows("FewClones") => ~IsQuorum(IDs({b \in Machines : IsClone(b) \/ b = a}), Latest(a))
+    /\ Becomes(a + 10, Restarted(a))
+
+\* `recover` goes by the IDs that the folders have stored, wherever they are now. Then `host` is
+\* erased and founds a group alone. We keep the old entries, which stand for the recovered state.
+Recover(folders, newest, host) ==
+    LET counted == {a \in folders : Follows("SkipRolledBack") => disk[a].end # "RolledBack"}
+        ids == {disk[a].id : a \in counted}
+        Count(voters) == IF Follows("DistinctIDs") THEN Cardinality(ids \cap voters)
+                         ELSE Cardinality({a \in counted : disk[a].id \in voters})
+        Suffices(voters) == 2 * Count(voters) > Cardinality(voters)
+        m == Latest(newest)
+        log == Append(Log(newest), Snapshot({Hash(3, host)}))
+    IN /\ Spend("recoveries")
+       /\ Log(newest) # <<>> /\ \A a \in folders : disk[a].group = disk[newest].group
+       /\ Follows("NewestLog") => \A a \in folders : IsNoNewer(a, newest)
+       /\ Follows("RecoverQuorum") =>
+             Suffices(m.voters) /\ (Follows("BothHalves") /\ m.outgoing # {} => Suffices(m.outgoing))
+       /\ Follows("NoOldCopies") => \A a \in folders : disk[a].end # "RolledBack" =>
+             /\ disk[a].id \notin rolledBack
+             /\ \A b \in Machines : disk[b].id = disk[a].id => IsNoNewer(b, a)
+       /\ disk' = [a \in Machines \cup {host} |->
+                     IF a = host THEN Founded(Blank(Hash(3, host)), log, FALSE)
+                     ELSE IF Follows("OldMachinesOff") /\ disk[a].id \in ids THEN Ended(a, "Off")
+                     ELSE disk[a]]
 
 ---------------------------------------------------------------------------
 (* The specification *)
 
 Init ==
-    /\ disk = [a \in {Address(n, "here") : n \in Nodes} |-> EmptyDisk(FALSE)]
-    /\ origin = <<>>
-    /\ committed = {}
-    /\ ranOn = {}
-    /\ left = [bootstraps |-> Bootstraps, foundings |-> Foundings, elections |-> Elections,
-               writes |-> Writes, changes |-> Changes]
+    LET log == <<Snapshot({Hash(1, a) : a \in FirstVoters})>>
+    IN /\ disk = [a \in Hosts |->
+                    IF a \notin FirstVoters THEN Blank(Hash(1, a))
+                    ELSE [Blank(Hash(1, a)) EXCEPT !.group = 1, !.log = log, !.admitted = 1]]
+       /\ committed = IF FirstVoters = {} THEN {} ELSE {[group |-> 1, log |-> log]}
+       /\ left = [elections |-> Elections, writes |-> Writes, changes |-> Changes, moves |-> Moves,
+                  recoveries |-> 1]
+       /\ strays \in {{}, Misconfigured} /\ wiped = {} /\ rolledBack = {} /\ unwitnessed = FALSE
 
-Step ==
-    \E a \in Running :
-        \/ \E voters \in SUBSET Running : Elect(a, voters)
-        \/ Write(a) \/ EndChange(a) \/ Carry(a) \/ Copy(a) \/ Lose(a)
-        \/ \E b \in Running : Replicate(a, b) \/ Add(a, b) \/ Promote(a, b) \/ Join(a, b) \/ Adopt(a, b)
-        \/ \E n \in Nodes : Remove(a, n)
-        \/ a.node \in Founders /\ \E list \in Lists(a) : Bootstrap(a, list) \/ FoundInPlace(a, list)
+Step(a) ==
+    \/ /\ (\E S \in SUBSET Machines : Elect(a, S)) \/ (\E b \in Machines : Replicate(a, b))
+       /\ UNCHANGED <<wiped, rolledBack>>
+    \/ /\ \/ Write(a) \/ (\E b \in Machines : Add(a, b)) \/ (\E r \in Members(Latest(a)) : Remove(a, r))
+          \/ \E host \in Restorers, S \in SUBSET Machines : a \in S /\ Recover(S, a, host)
+       /\ UNCHANGED <<wiped, rolledBack, unwitnessed>>
+    \/ /\ \/ EndChange(a) \/ Found(a) \/ Clone(a)
+          \/ \E view \in Views : Bind(a, view) \/ EndRemoved(a, view)
+          \/ \E b \in Machines : \/ RaiseMark(a, b) \/ Promote(a, b) \/ Answer(a, b)
+                                 \/ EndRolledBack(a, b) \/ EndSuperseded(a, b)
+       /\ UNCHANGED <<left, wiped, rolledBack, unwitnessed>>
+    \/ Wipe(a) /\ UNCHANGED <<left, rolledBack, unwitnessed>>
+    \/ (\E to \in Moved, isCopy \in BOOLEAN : Move(a, to, isCopy)) /\ UNCHANGED <<wiped, unwitnessed>>
 
 \* If a quorum has a leader's last entry, each of them has committed what it holds up to there.
+\* A first snapshot is committed from the start.
 Holders(leader) ==
-    {a \in Running : /\ Talks(leader, a) /\ disk[a].term = disk[leader].term
-                     /\ Matches(Log(a), Log(leader), Len(Log(leader)))}
+    {a \in Machines : /\ ArePeers(leader, a) /\ disk[a].term = disk[leader].term
+                      /\ ID(a) \in Members(Latest(leader))
+                      /\ Common(leader, a) = Len(Log(leader))}
 Commits ==
-    UNION {{[cluster |-> disk[leader].cluster, log |-> SubSeq(Log(a), 1, Len(Log(leader)))] :
+    UNION {{[group |-> disk[leader].group, log |-> SubSeq(Log(a), 1, Len(Log(leader)))] :
                a \in Holders(leader)} :
-           leader \in {a \in Running : disk[a].leads /\ IsQuorum(IDs(Holders(a)), Latest(a))}}
-Longest(S) == {c \in S : \A d \in S \ {c} : ~(c.cluster = d.cluster /\ IsPrefix(c.log, d.log))}
-
-CopiesThatRan ==
-    {a \in Running : Other(a) \in Running /\ disk'[a] # disk[a] /\ IsSecond(a)' = IsSecond(a)}
+           leader \in {a \in Machines : disk[a].leads /\ IsQuorum(IDs(Holders(a)), Latest(a))}}
+    \cup {[group |-> disk[a].group, log |-> Log(a)] :
+             a \in {a \in Machines : Log(a) # <<>> /\ LastTerm(a) = 0}}
+Longest(S) == {c \in S : \A d \in S \ {c} : ~(c.group = d.group /\ IsPrefix(c.log, d.log))}
 
 Next ==
-    /\ Step
-    /\ committed' = Longest(committed \cup Commits')
-    /\ ranOn' = ranOn \cup IDs(CopiesThatRan)
+    /\ \E a \in Machines : Step(a)
+    /\ committed' = Longest(committed \cup Commits') /\ UNCHANGED strays
 
 Spec == Init /\ [][Next]_vars
 
 ---------------------------------------------------------------------------
-(* Invariants *)
+(* Invariants. `Clone` and `Recover` have the other assumptions. *)
+
+\* A replica that was rolled back hears from a witness before it votes, campaigns or takes entries.
+RollbacksAreWitnessed == Follows("WitnessFirst") => ~unwitnessed
+
+\* Any two lists of founders overlap, and a majority of each list keep their disks.
+FoundersRemember ==
+    LET lists == {List(a) : a \in Hosts} \ {{}}
+    IN /\ Follows("ListsOverlap") => \A s, t \in lists : s \cap t # {}
+       /\ Follows("FewWipes") => \A s \in lists : IsMajority(s \ wiped, s)
 
 Agree(c, d) == IsPrefix(c.log, d.log) \/ IsPrefix(d.log, c.log)
 
-\* This holds even if the old machines boot.
-OneLogPerCluster == \A c, d \in committed : c.cluster = d.cluster => Agree(c, d)
+OneLogPerGroup == RollbacksAreWitnessed => \A c, d \in committed : c.group = d.group => Agree(c, d)
 
-EmptyDisksDoNotCount ==
-    \A a, b \in Running : IsSecond(a) /\ Log(a) = <<>> => ID(a) \notin AllVoters(Latest(b))
+\* All groups commit along one log, except for those that never get past their initial state.
+NothingIsLost ==
+    RollbacksAreWitnessed /\ FoundersRemember =>
+        \A c, d \in committed : Len(c.log) > 1 /\ Len(d.log) > 1 => Agree(c, d)
 
-\* Whoever founds a cluster in place vouches for this: where a voter has got a new address, no copy
-\* of its directory has run at the previous one since the copy was made, and none ever will.
-IsVouchedFor(c) == Follows("OldMachinesOff") => origin[c.cluster].vacated \cap ranOn = {}
+\* A removed replica may have been added again as a learner, but it cannot have a vote.
+WasRemoved(d) ==
+    \E c \in committed :
+        /\ c.group = d.group /\ d.id \notin AllVoters(Last(c.log).membership)
+        /\ \E k \in 2..Len(c.log) :
+              d.id \in Members(c.log[k - 1].membership) \ Members(c.log[k].membership)
 
-\* Then all clusters commit along one log. So a cluster that is founded in place has everything
-\* that its predecessor ever commits, and at most one of two attempts succeeds.
-NothingIsLost == \A c, d \in committed : IsVouchedFor(c) /\ IsVouchedFor(d) => Agree(c, d)
+LacksOlderData(d) == \E c \in committed : c.group < d.group /\ ~IsPrefix(c.log, d.log)
+
+EndsAreJustified ==
+    \A a \in Machines :
+        /\ disk[a].end = "Removed" => WasRemoved(disk[a])
+        /\ disk[a].end = "RolledBack" => disk[a].id \in rolledBack
+        /\ disk[a].end = "Superseded" => LacksOlderData(disk[a])
 ===========================================================================

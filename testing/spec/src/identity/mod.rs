@@ -1,4 +1,4 @@
-//! The twin of `Identity.tla`, which explains the model: bootstrap, replica IDs and new addresses.
+//! The twin of `Identity.tla`, which explains the model: how replicas and groups get their IDs.
 //!
 //! `state` has the variables, `steps` the next-state relation, and `properties` the invariants.
 
@@ -7,57 +7,92 @@ mod state;
 mod steps;
 
 pub use properties::{Invariant, Situation};
-pub use state::{Address, Node, Place, State};
+pub use state::State;
 pub use steps::Step;
 
 use crate::constants::Constants;
-use state::Budget;
+use state::{Budget, Machine, ReplicaID};
 use stateright::{Model, Property};
 
-/// A rule of the node, or an assumption about its operator, that a search can leave out.
+/// A rule of the library, or an assumption about its operator, that a search can leave out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// A replica ID depends on the address.
+    /// A folder at another address is an applicant with a new ID.
     AddressInID,
-    /// A disk that replaces a lost one has a new directory ID.
-    NewDirectoryID,
+    /// A blank folder has a new salt.
+    NewSaltOnWipe,
+    /// A bound folder draws a fresh ID after each move, even to an address that a copy has had.
+    FreshIDOnMove,
+    /// A host only hears the process that answers at the sender's address.
+    DialBack,
+    /// Every listed founder has to answer, and not just a majority.
+    Unanimous,
+    /// All founders offer the same list.
+    SameList,
+    /// Only the lowest address on a list founds the group.
+    LowestFounds,
+    /// A founder only counts answers that were given since its folder was created.
+    FreshAnswers,
+    /// Each founding draws a new group ID.
+    NewGroupID,
+    /// A replica only accepts packets with its group ID.
+    SameGroup,
+    /// A replica that is bound never binds to another group.
+    BindOnce,
+    /// A moved folder only binds to the group whose data it has.
+    KeepGroup,
     /// A learner is only promoted once it has the log.
     CatchUpFirst,
-    /// Only nodes with the same cluster ID exchange messages.
-    SameCluster,
-    /// A cluster that is founded in place has a new ID.
-    NewClusterID,
-    /// No two nodes found a cluster with the same ID.
-    OneFounder,
-    /// A founder that crashes after writing its entry still takes its new identity.
-    FinishFounding,
-    /// Only a member's own directory can inherit its seat.
-    KeepDirectories,
-    /// A seat that nobody inherits stays in the membership.
-    KeepVacantSeats,
-    /// A node is only invited if its log is no more up to date than the founder's.
-    CompareLogs,
-    /// A node only adopts a cluster if its log still ends where the founder saw it.
-    SameLogEnd,
-    /// A node only adopts a cluster whose direct predecessor is its own.
-    DirectPredecessor,
-    /// A directory gets a new ID when a cluster takes it over.
-    RenewDirectoryID,
-    /// The operator never replaces a directory with an older copy.
-    NoRollback,
-    /// The operator keeps the old machines off when a cluster is founded on copies.
+    /// A replica whose log ends below its mark in a packet does not handle the packet.
+    CheckMarks,
+    /// A mark only covers committed entries.
+    CommittedMarks,
+    /// Only a committed membership is a view.
+    CommittedViews,
+    /// Only a view that is newer than a replica's admission can remove it.
+    ViewAfterAdmission,
+    /// Only a view that is not older than the end of a replica's log can remove it.
+    ViewCoversLog,
+    /// Only a replica that founded its group alone, and not as a restore, can be superseded.
+    OnlyLoneFounders,
+    /// Only a group that counts a founder's address as a member can supersede it.
+    CountsAddress,
+    /// `recover` takes the most up-to-date log.
+    NewestLog,
+    /// `recover` needs a quorum. `recover_with_loss` leaves this out.
+    RecoverQuorum,
+    /// During a joint change, `recover` needs a majority of the outgoing voters too.
+    BothHalves,
+    /// `recover` counts two folders with the same replica ID once.
+    DistinctIDs,
+    /// `recover` does not count a folder that has ended as rolled back.
+    SkipRolledBack,
+    /// We assume that a replica that was rolled back meets a witness before it takes part in Raft.
+    WitnessFirst,
+    /// We assume that any two lists of founders have a host in common.
+    ListsOverlap,
+    /// We assume that a majority of the founders keep their disks while founding is on.
+    FewWipes,
+    /// We assume that nobody clones a quorum.
+    FewClones,
+    /// We assume that `recover` gets no copy of a replica that has taken entries since.
+    NoOldCopies,
+    /// We assume that the replicas that `recover` has counted never run again.
     OldMachinesOff,
 }
 
 /// The model, with a value for each constant of the specification.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    nodes: Node,
-    first_voters: Vec<Node>,
-    founders: Vec<Node>,
-    carried: Vec<Node>,
-    copied: Vec<Node>,
-    lost: Vec<Node>,
+    hosts: Vec<Machine>,
+    first_voters: Vec<Machine>,
+    founders: Vec<Machine>,
+    misconfigured: Vec<Machine>,
+    wiped: Vec<Machine>,
+    cloned: Vec<Machine>,
+    moved: Vec<Machine>,
+    restorers: Vec<Machine>,
+    watched: ReplicaID,
     budget: Budget,
     without: Option<Rule>,
     invariants: Vec<Invariant>,
@@ -69,18 +104,21 @@ impl Identity {
     pub fn new(config: &str) -> Identity {
         let constants = Constants::parse(config);
         Identity {
-            nodes: constants.value("NodeCount"),
+            hosts: constants.set("Hosts"),
             first_voters: constants.set("FirstVoters"),
             founders: constants.set("Founders"),
-            carried: constants.set("Carried"),
-            copied: constants.set("Copied"),
-            lost: constants.set("Lost"),
+            misconfigured: constants.set("Misconfigured"),
+            wiped: constants.set("Wiped"),
+            cloned: constants.set("Cloned"),
+            moved: constants.set("Moved"),
+            restorers: constants.set("Restorers"),
+            watched: ReplicaID(constants.value("Watched")),
             budget: Budget {
-                bootstraps: constants.value("Bootstraps"),
-                foundings: constants.value("Foundings"),
                 elections: constants.value("Elections"),
                 writes: constants.value("Writes"),
                 changes: constants.value("Changes"),
+                moves: constants.value("Moves"),
+                recoveries: 1,
             },
             without: None,
             invariants: Invariant::ALL.into(),
@@ -101,6 +139,11 @@ impl Identity {
     fn follows(&self, rule: Rule) -> bool {
         self.without != Some(rule)
     }
+
+    /// Whether `condition` holds, or the search leaves out the rule that asks for it.
+    fn obeys(&self, rule: Rule, condition: bool) -> bool {
+        condition || !self.follows(rule)
+    }
 }
 
 impl Model for Identity {
@@ -108,15 +151,20 @@ impl Model for Identity {
     type Action = Step;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::new(self.nodes, self.budget)]
+        let state = State::new(self);
+        let strays = self.misconfigured.iter().copied().collect();
+        // If nobody is misconfigured, these two are the same.
+        let mut states = vec![State { strays, ..state.clone() }, state];
+        states.dedup();
+        states
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
         self.list_steps(state, steps);
     }
 
-    fn next_state(&self, state: &State, step: Step) -> Option<State> {
-        Some(self.take_step(state, step))
+    fn next_state(&self, _: &State, step: Step) -> Option<State> {
+        Some(step.next)
     }
 
     fn properties(&self) -> Vec<Property<Identity>> {

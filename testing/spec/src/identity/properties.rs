@@ -1,146 +1,158 @@
 //! The invariants of `Identity.tla`, and situations that show that a search is not vacuous.
 
-use super::state::{ClusterID, Commit, Directory, Membership, NO_CLUSTER, Place, Replica, State};
+use super::state::{Commit, End, Folder, Membership, State, is_majority};
 use super::{Identity, Rule};
 use stateright::Property;
 
 /// What holds in every state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
-    /// One cluster ID never has two committed logs, even if the old machines boot.
-    OneLogPerCluster,
-    /// A disk that has replaced a lost one is nobody's voter while it is empty.
-    EmptyDisksDoNotCount,
-    /// While the old machines stay off, all clusters commit along one log. So a cluster that is
-    /// founded in place has all that its predecessor ever commits, and has no rival.
+    /// One group ID never has two committed logs.
+    OneLogPerGroup,
+    /// All groups that get past their initial state commit along one log.
     NothingIsLost,
+    /// A replica only ends if it really was removed or rolled back, or lacks an older group's data.
+    EndsAreJustified,
 }
 
 impl Invariant {
     pub(super) const ALL: [Invariant; 3] =
-        [Invariant::OneLogPerCluster, Invariant::EmptyDisksDoNotCount, Invariant::NothingIsLost];
+        [Invariant::OneLogPerGroup, Invariant::NothingIsLost, Invariant::EndsAreJustified];
 
     pub(super) fn property(self) -> Property<Identity> {
+        let always = Property::<Identity>::always;
         match self {
-            Invariant::OneLogPerCluster => {
-                Property::always("OneLogPerCluster", |_, state: &State| {
-                    conflicts(state).all(|(one, other)| one.cluster != other.cluster)
+            Invariant::OneLogPerGroup => always("OneLogPerGroup", |model, state| {
+                !rollbacks_are_witnessed(model, state)
+                    || conflicts(state).all(|(one, other)| one.group != other.group)
+            }),
+            Invariant::NothingIsLost => always("NothingIsLost", |model, state| {
+                !(has_loss(state)
+                    && rollbacks_are_witnessed(model, state)
+                    && founders_remember(model, state))
+            }),
+            Invariant::EndsAreJustified => always("EndsAreJustified", |_, state| {
+                state.disk.values().all(|folder| match folder.end {
+                    Some(End::Removed) => was_removed(state, folder),
+                    Some(End::RolledBack) => state.rolled_back.contains(&folder.id),
+                    Some(End::Superseded) => lacks_older_data(state, folder),
+                    Some(End::Off) | None => true,
                 })
-            }
-            Invariant::EmptyDisksDoNotCount => {
-                Property::always("EmptyDisksDoNotCount", empty_disks_do_not_count)
-            }
-            Invariant::NothingIsLost => Property::always("NothingIsLost", |model, state| {
-                let is_vouched_for = |commit| is_vouched_for(model, state, commit);
-                !conflicts(state).any(|(one, other)| is_vouched_for(one) && is_vouched_for(other))
             }),
         }
     }
 }
 
+fn rollbacks_are_witnessed(model: &Identity, state: &State) -> bool {
+    model.obeys(Rule::WitnessFirst, !state.unwitnessed)
+}
+
+fn founders_remember(model: &Identity, state: &State) -> bool {
+    let lists = || model.hosts.iter().map(|&at| model.list(state, at)).filter(|it| !it.is_empty());
+    let overlap = lists().all(|one| lists().all(|other| !one.is_disjoint(&other)));
+    let few_wipes = lists().all(|list| is_majority(&(&list - &state.wiped), &list));
+    model.obeys(Rule::ListsOverlap, overlap) && model.obeys(Rule::FewWipes, few_wipes)
+}
+
 /// The pairs of committed logs of which neither extends the other.
 fn conflicts(state: &State) -> impl Iterator<Item = (&Commit, &Commit)> {
-    let committed = state.committed();
+    let committed = &state.committed;
     let pairs = committed.iter().flat_map(move |one| committed.iter().map(move |it| (one, it)));
     pairs
         .filter(|(one, other)| !one.log.starts_with(&other.log) && !other.log.starts_with(&one.log))
 }
 
-fn is_vouched_for(model: &Identity, state: &State, commit: &Commit) -> bool {
-    (state.origin(commit.cluster).vacated & state.ran_on).is_empty()
-        || !model.follows(Rule::OldMachinesOff)
+fn has_loss(state: &State) -> bool {
+    conflicts(state).any(|(one, other)| one.log.len() > 1 && other.log.len() > 1)
 }
 
-fn empty_disks_do_not_count(model: &Identity, state: &State) -> bool {
-    let mut empty = state.running().filter(|address| {
-        let disk = state.disk(*address);
-        disk.directory.is_second && disk.log.is_empty()
-    });
-    empty.all(|address| {
-        let id = model.id(state, address);
-        state.running().all(|other| !state.disk(other).membership().all_voters().contains(id))
+fn latest(commit: &Commit) -> &Membership {
+    &commit.log[commit.log.len() - 1].membership
+}
+
+fn was_removed(state: &State, folder: &Folder) -> bool {
+    state.committed.iter().filter(|commit| commit.group == folder.group).any(|commit| {
+        let is_member = commit.log.iter().map(|entry| entry.membership.has_member(folder.id));
+        let has_left = is_member.skip_while(|is_member| !is_member).any(|is_member| !is_member);
+        has_left && !latest(commit).has_voter(folder.id)
     })
+}
+
+fn lacks_older_data(state: &State, folder: &Folder) -> bool {
+    let mut older = state.committed.iter().filter(|commit| commit.group < folder.group);
+    older.any(|commit| !folder.log.starts_with(&commit.log))
 }
 
 /// What holds in some state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Situation {
-    /// Two nodes have each founded a cluster from the same start, and the later one commits.
-    LaterAttemptWins,
-    /// A disk that has replaced a lost one has become a voter.
-    NewDiskVotes,
-    /// `add` has made a directory a voter at its other address.
-    MovedDirectoryVotes,
-    /// A cluster that was founded in place commits.
-    SuccessorCommits,
-    /// A cluster that was founded in place commits, with all of its voters at new addresses.
-    AllVotersHaveMoved,
-    /// A cluster that was founded in the middle of a joint change commits.
-    FoundedDuringChange,
-    /// A cluster whose founder had no vote commits.
-    FoundedWithoutVote,
-    /// The successor of a successor commits.
-    SecondSuccessorCommits,
-    /// Old machines have booted, and have committed something that their successor lacks.
-    OldMachinesCommit,
+    /// A second group has been founded or restored, and has committed an entry.
+    SecondGroupCommits,
+    /// A wiped or moved folder has become a voter in place of one of the first voters.
+    NewcomerReplacesVoter,
+    /// A replica has learned that it was removed.
+    RemovalIsLearned,
+    /// A witness has ended a replica that was rolled back.
+    RollbackIsCaught,
+    /// A lone founder has been superseded, after it had committed an entry.
+    FounderIsSuperseded,
+    /// `recover` has taken a log that ends in a joint membership.
+    RecoveredDuringChange,
+    /// A limit: a rollback of which nobody knows has lost a committed entry.
+    LossWithoutWitness,
+    /// A limit: a rollback has lost a committed entry, because the witness was out of reach.
+    LossDespiteWitness,
+    /// A limit: an answer that has gone stale has founded a rival, although one founder has
+    /// kept the first group's entries.
+    StaleAnswerFoundsRival,
+    /// A limit: a replica that was removed and added again has ended all the same.
+    ReaddedLearnerEnds,
 }
 
 impl Situation {
     pub(super) fn property(self) -> Property<Identity> {
         let sometimes = Property::<Identity>::sometimes;
         match self {
-            Situation::LaterAttemptWins => sometimes("LaterAttemptWins", |_, state| {
-                state.committed().iter().any(|commit| {
-                    let predecessor = state.origin(commit.cluster).predecessor;
-                    (1..commit.cluster).any(|rival| state.origin(rival).predecessor == predecessor)
+            Situation::SecondGroupCommits => sometimes("SecondGroupCommits", |_, state| {
+                let has_entry = |commit: &Commit| commit.log.last().is_some_and(|it| it.term > 0);
+                state.committed.iter().any(|commit| commit.group > 1 && has_entry(commit))
+            }),
+            Situation::NewcomerReplacesVoter => sometimes("NewcomerReplacesVoter", |_, state| {
+                state.committed.iter().any(|commit| {
+                    let (first, now) = (&commit.log[0].membership.voters, &latest(commit).voters);
+                    !latest(commit).is_joint() && now != first && now.len() == first.len()
                 })
             }),
-            Situation::NewDiskVotes => sometimes("NewDiskVotes", |_, state| {
-                committed_voters(state).any(|voter| voter.directory.is_second)
-            }),
-            Situation::MovedDirectoryVotes => sometimes("MovedDirectoryVotes", |_, state| {
-                let is_original = |voter: &Replica| voter.directory == Directory::default();
-                committed_voters(state).filter(is_original).any(has_moved)
-            }),
-            Situation::SuccessorCommits => {
-                sometimes("SuccessorCommits", |_, state| foundings(state).next().is_some())
+            Situation::RemovalIsLearned => {
+                sometimes("RemovalIsLearned", |_, state| ended(state, End::Removed).count() > 0)
             }
-            Situation::AllVotersHaveMoved => sometimes("AllVotersHaveMoved", |_, state| {
-                foundings(state).any(|(_, new)| new.voters.iter().all(has_moved))
+            Situation::RollbackIsCaught => sometimes("RollbackIsCaught", |_, state| {
+                ended(state, End::RolledBack).count() > 0 && !state.unwitnessed
             }),
-            Situation::FoundedDuringChange => sometimes("FoundedDuringChange", |_, state| {
-                foundings(state).any(|(old, _)| old.is_joint())
+            Situation::FounderIsSuperseded => sometimes("FounderIsSuperseded", |_, state| {
+                ended(state, End::Superseded).any(|folder| folder.log.len() > 1)
             }),
-            Situation::FoundedWithoutVote => sometimes("FoundedWithoutVote", |_, state| {
-                foundings(state).any(|(old, new)| !old.is_joint() && new.is_joint())
+            Situation::RecoveredDuringChange => sometimes("RecoveredDuringChange", |_, state| {
+                let mut pairs = state.committed.iter().flat_map(|commit| commit.log.windows(2));
+                pairs.any(|pair| pair[0].membership.is_joint() && pair[1].term == 0)
             }),
-            Situation::SecondSuccessorCommits => sometimes("SecondSuccessorCommits", |_, state| {
-                foundings(state).any(|(old, _)| latest_takeover(old) != NO_CLUSTER)
+            Situation::LossWithoutWitness => sometimes("LossWithoutWitness", |_, state| {
+                has_loss(state) && state.disk.values().all(|folder| folder.mark == 0)
             }),
-            Situation::OldMachinesCommit => {
-                sometimes("OldMachinesCommit", |_, state| conflicts(state).next().is_some())
-            }
+            Situation::LossDespiteWitness => sometimes("LossDespiteWitness", |_, state| {
+                has_loss(state) && ended(state, End::RolledBack).count() > 0
+            }),
+            Situation::StaleAnswerFoundsRival => sometimes("StaleAnswerFoundsRival", |_, state| {
+                has_loss(state) && state.disk.values().any(|it| it.group == 1 && it.log.len() > 1)
+            }),
+            Situation::ReaddedLearnerEnds => sometimes("ReaddedLearnerEnds", |_, state| {
+                let is_member = |id| state.committed.iter().any(|it| latest(it).has_member(id));
+                ended(state, End::Removed).any(|folder| is_member(folder.id))
+            }),
         }
     }
 }
 
-fn committed_voters(state: &State) -> impl Iterator<Item = Replica> {
-    let entries = state.committed().iter().flat_map(|commit| commit.log.iter());
-    entries.flat_map(|entry| entry.membership.voters.iter())
-}
-
-fn has_moved(replica: Replica) -> bool {
-    replica.address.place == Place::There
-}
-
-/// The memberships before and after each committed entry that founded a cluster in place.
-fn foundings(state: &State) -> impl Iterator<Item = (Membership, Membership)> {
-    let neighbours = state.committed().iter().flat_map(|commit| commit.log.windows(2));
-    let changes = neighbours.map(|entries| (entries[0].membership, entries[1].membership));
-    changes.filter(|(old, new)| latest_takeover(*new) > latest_takeover(*old))
-}
-
-fn latest_takeover(membership: Membership) -> ClusterID {
-    let takeovers = membership.members().iter().map(|member| member.directory.taken_over_by);
-    takeovers.max().unwrap_or(NO_CLUSTER)
+fn ended(state: &State, end: End) -> impl Iterator<Item = &Folder> {
+    state.disk.values().filter(move |folder| folder.end == Some(end))
 }

@@ -1,429 +1,454 @@
-//! The next-state relation of `Identity.tla`. [`Identity::list_steps`] has the condition of each
-//! step, and [`Identity::take_step`] its effect.
+//! The next-state relation of `Identity.tla`. Each step is a method that returns the next state, or
+//! `None` if the step is impossible.
 
 use super::state::{
-    Address, ClusterID, Directory, Disk, Invitation, Membership, NO_CLUSTER, Node, Origin, Place,
-    Replica, Replicas, State, end, has_last_of,
+    CLONE_OFFSET, Commit, End, Entry, FIRST_SALT, Folder, GroupID, Log, Machine, Membership,
+    NO_GROUP, ReplicaID, Replicas, SALT_AFTER_WIPE, SALT_FOR_RESTORE, State, is_majority,
 };
 use super::{Identity, Rule};
+use std::collections::BTreeSet;
+use std::fmt::{self, Arguments, Debug, Formatter};
 
-/// A step of the specification, with its arguments.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "`Identity.tla` explains each step")]
-pub enum Step {
-    Elect { candidate: Address, voters: Vec<Address> },
-    Write { leader: Address },
-    Replicate { leader: Address, follower: Address },
-    Add { leader: Address, newcomer: Address },
-    Promote { leader: Address, learner: Address },
-    Remove { leader: Address, node: Node },
-    EndChange { leader: Address },
-    Bootstrap { founder: Address, list: Vec<Address> },
-    Join { newcomer: Address, member: Address },
-    FoundInPlace { founder: Address, list: Vec<Address> },
-    Adopt { newcomer: Address, member: Address },
-    Carry { from: Address },
-    Copy { from: Address },
-    Lose { at: Address },
+/// A step of the specification, and the state to which it leads.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Step {
+    name: String,
+    pub(super) next: State,
 }
 
-impl Identity {
-    /// The replica ID of the disk at an address.
-    pub(super) fn id(&self, state: &State, address: Address) -> Replica {
-        let place = if self.follows(Rule::AddressInID) { address.place } else { Place::Here };
-        let mut directory = state.disk(address).directory;
-        directory.is_second &= self.follows(Rule::NewDirectoryID);
-        Replica { address: Address { place, ..address }, directory }
-    }
-
-    fn ids(&self, state: &State, addresses: impl IntoIterator<Item = Address>) -> Replicas {
-        addresses.into_iter().map(|address| self.id(state, address)).collect()
-    }
-
-    fn talks(&self, one: &Disk, other: &Disk) -> bool {
-        match self.follows(Rule::SameCluster) {
-            true => one.cluster == other.cluster,
-            false => other.cluster != NO_CLUSTER,
-        }
-    }
-
-    pub(super) fn list_steps(&self, state: &State, steps: &mut Vec<Step>) {
-        for address in state.running() {
-            self.list_elections(state, address, steps);
-            if state.disk(address).leads {
-                self.list_replication(state, address, steps);
-                self.list_changes(state, address, steps);
-            }
-            self.list_foundings(state, address, steps);
-            self.list_joins(state, address, steps);
-            self.list_faults(state, address, steps);
-        }
-    }
-
-    fn list_elections(&self, state: &State, candidate: Address, steps: &mut Vec<Step>) {
-        let disk = state.disk(candidate);
-        let was_voter = disk.ever(Membership::all_voters).contains(self.id(state, candidate));
-        if state.left.elections == 0 || !was_voter {
-            return;
-        }
-        let grants = |voter: &Address| {
-            let theirs = state.disk(*voter);
-            *voter != candidate
-                && self.talks(disk, theirs)
-                && disk.membership().all_voters().contains(self.id(state, *voter))
-                && end(&theirs.log) <= end(&disk.log)
-        };
-        for voters in subsets_with(candidate, state.running().filter(grants)) {
-            if disk.membership().is_quorum(self.ids(state, voters.iter().copied())) {
-                steps.push(Step::Elect { candidate, voters });
-            }
-        }
-    }
-
-    fn list_replication(&self, state: &State, leader: Address, steps: &mut Vec<Step>) {
-        let disk = state.disk(leader);
-        if state.left.writes > 0 {
-            steps.push(Step::Write { leader });
-        }
-        for follower in state.running().filter(|address| *address != leader) {
-            let theirs = state.disk(follower);
-            let is_member = disk.membership().members().contains(self.id(state, follower));
-            if is_member && self.talks(disk, theirs) && theirs.term <= disk.term {
-                steps.push(Step::Replicate { leader, follower });
-            }
-        }
-    }
-
-    fn list_changes(&self, state: &State, leader: Address, steps: &mut Vec<Step>) {
-        let disk = state.disk(leader);
-        let membership = disk.membership();
-        if !state.is_committed(disk.cluster, &disk.log) {
-            return;
-        }
-        if membership.is_joint() {
-            return steps.push(Step::EndChange { leader });
-        }
-        if !membership.voters.contains(self.id(state, leader)) {
-            return;
-        }
-        for other in state.running().filter(|address| address.node != leader.node) {
-            let id = self.id(state, other);
-            let has_caught_up = state.disk(other).log == disk.log;
-            if membership.learners.contains(id)
-                && (has_caught_up || !self.follows(Rule::CatchUpFirst))
-            {
-                steps.push(Step::Promote { leader, learner: other });
-            }
-            if state.left.changes > 0 && !membership.members().contains(id) {
-                steps.push(Step::Add { leader, newcomer: other });
-            }
-        }
-        for Replica { address: Address { node, .. }, .. } in membership.members().iter() {
-            if state.left.changes > 0 && node != leader.node {
-                steps.push(Step::Remove { leader, node });
-            }
-        }
-    }
-
-    fn list_foundings(&self, state: &State, founder: Address, steps: &mut Vec<Step>) {
-        let disk = state.disk(founder);
-        if !self.founders.contains(&founder.node) {
-            return;
-        }
-        if disk.cluster == NO_CLUSTER && state.left.bootstraps > 0 {
-            for list in lists(state, founder) {
-                let is_first_voter = |address: &Address| {
-                    self.first_voters.contains(&address.node)
-                        && !state.disk(*address).directory.is_second
-                };
-                if list.len() == self.first_voters.len() && list.iter().all(is_first_voter) {
-                    steps.push(Step::Bootstrap { founder, list });
-                }
-            }
-        }
-        if state.left.foundings > 0
-            && is_among(state, founder, disk.ever(Membership::members))
-            && (is_voter(state, founder) || !disk.membership().is_joint())
-        {
-            steps.extend(lists(state, founder).map(|list| Step::FoundInPlace { founder, list }));
-        }
-    }
-
-    fn list_joins(&self, state: &State, newcomer: Address, steps: &mut Vec<Step>) {
-        let disk = state.disk(newcomer);
-        let id = self.id(state, newcomer);
-        for member in state.running() {
-            let cluster = state.disk(member).cluster;
-            let members = state.disk(member).membership().members();
-            if cluster == NO_CLUSTER || cluster == disk.cluster {
-                continue;
-            }
-            if disk.cluster == NO_CLUSTER && members.contains(id) {
-                steps.push(Step::Join { newcomer, member });
-            }
-            let Origin { predecessor, invited, .. } = state.origin(cluster);
-            let is_ours = |invitation: &Invitation| {
-                invitation.replica == id
-                    && (invitation.end == end(&disk.log) || !self.follows(Rule::SameLogEnd))
-            };
-            let is_successor = [NO_CLUSTER, *predecessor].contains(&disk.cluster);
-            if invited.iter().any(is_ours)
-                && members.contains(self.new_id(state, newcomer, cluster))
-                && (is_successor || !self.follows(Rule::DirectPredecessor))
-            {
-                steps.push(Step::Adopt { newcomer, member });
-            }
-        }
-    }
-
-    fn list_faults(&self, state: &State, address: Address, steps: &mut Vec<Step>) {
-        let disk = state.disk(address);
-        let is_alone = !state.is_running(address.other());
-        if self.carried.contains(&address.node) && is_alone && state.newest_cluster() != NO_CLUSTER
-        {
-            steps.push(Step::Carry { from: address });
-        }
-        if self.copied.contains(&address.node)
-            && !disk.log.is_empty()
-            && (is_alone || !self.follows(Rule::NoRollback))
-        {
-            steps.push(Step::Copy { from: address });
-        }
-        let has_lost_one =
-            state.running().any(|it| it.node == address.node && state.disk(it).directory.is_second);
-        if self.lost.contains(&address.node) && disk.cluster != NO_CLUSTER && !has_lost_one {
-            steps.push(Step::Lose { at: address });
-        }
-    }
-
-    pub(super) fn take_step(&self, state: &State, step: Step) -> State {
-        let mut next = state.clone();
-        self.apply(&mut next, step);
-        self.record_commits(&mut next);
-        self.record_copies_that_ran(state, &mut next);
-        next
-    }
-
-    fn apply(&self, state: &mut State, step: Step) {
-        match step {
-            Step::Elect { candidate, voters } => elect(state, candidate, &voters),
-            Step::Write { leader } => {
-                state.left.writes -= 1;
-                append(state, leader, state.disk(leader).membership());
-            }
-            Step::Replicate { leader, follower } => replicate(state, leader, follower),
-            Step::Add { leader, newcomer } => {
-                let learners = Replicas::only(self.id(state, newcomer));
-                replace(state, leader, newcomer.node, learners);
-            }
-            Step::Remove { leader, node } => replace(state, leader, node, Replicas::NONE),
-            Step::Promote { leader, learner } => {
-                let Membership { voters, learners, .. } = state.disk(leader).membership();
-                let promoted = Replicas::only(self.id(state, learner));
-                change(state, leader, voters | promoted, learners - promoted);
-            }
-            Step::EndChange { leader } => {
-                let joint = state.disk(leader).membership();
-                append(state, leader, Membership { outgoing: Replicas::NONE, ..joint });
-            }
-            Step::Bootstrap { founder, list } => {
-                state.left.bootstraps -= 1;
-                let voters = self.ids(state, list);
-                state.disk_mut(founder).cluster = state.add_cluster(Origin::default());
-                state.disk_mut(founder).term = 1;
-                append(state, founder, Membership { voters, ..Membership::default() });
-            }
-            Step::Join { newcomer, member } => {
-                state.disk_mut(newcomer).cluster = state.disk(member).cluster;
-            }
-            Step::FoundInPlace { founder, list } => self.found_in_place(state, founder, &list),
-            Step::Adopt { newcomer, member } => {
-                let disk = self.taken_over(state, newcomer, state.disk(member).cluster);
-                state.set_disk(newcomer, Some(disk));
-            }
-            Step::Carry { from } => {
-                copy(state, from);
-                state.set_disk(from, None);
-            }
-            Step::Copy { from } => copy(state, from),
-            Step::Lose { at } => {
-                let directory = Directory { is_second: true, taken_over_by: NO_CLUSTER };
-                state.set_disk(at, Some(Disk { directory, ..Disk::default() }));
-            }
-        }
-    }
-
-    fn taken_over(&self, state: &State, address: Address, cluster: ClusterID) -> Disk {
-        let mut disk = Disk { cluster, leads: false, ..state.disk(address).clone() };
-        if self.follows(Rule::RenewDirectoryID) {
-            disk.directory.taken_over_by = cluster;
-        }
-        disk
-    }
-
-    fn new_id(&self, state: &State, address: Address, cluster: ClusterID) -> Replica {
-        Replica { address, directory: self.taken_over(state, address, cluster).directory }
-    }
-
-    /// The listed node that takes the seat of `member`.
-    fn heir(
-        &self, state: &State, member: Replica, founder: Address, list: &[Address],
-    ) -> Option<Address> {
-        let heir = *list.iter().find(|address| address.node == member.address.node)?;
-        let disk = state.disk(founder);
-        let is_stranger = !has_directory_of(state, heir, member);
-        let is_ahead = end(&state.disk(heir).log) > end(&disk.log);
-        let is_refused = (is_stranger && self.follows(Rule::KeepDirectories))
-            || (is_ahead && self.follows(Rule::CompareLogs));
-        (!is_refused).then_some(heir)
-    }
-
-    fn found_in_place(&self, state: &mut State, founder: Address, list: &[Address]) {
-        state.left.foundings -= 1;
-        let cluster = self.invite(state, founder, list);
-        let own = state.disk(founder);
-        let seat = |member| match self.heir(state, member, founder, list) {
-            Some(heir) => Some(self.new_id(state, heir, cluster)),
-            None => self.follows(Rule::KeepVacantSeats).then_some(member),
-        };
-        let renamed = |replicas: Replicas| replicas.iter().filter_map(seat).collect();
-        let old = own.membership();
-        let outgoing = match is_voter(state, founder) {
-            true => renamed(old.outgoing),
-            false => Replicas::only(self.new_id(state, founder, cluster)),
-        };
-        let new =
-            Membership { voters: renamed(old.voters), outgoing, learners: renamed(old.learners) };
-        let mut disk = self.taken_over(state, founder, cluster);
-        if !self.follows(Rule::FinishFounding) {
-            disk = Disk { leads: false, ..own.clone() };
-        } else if !self.follows(Rule::NewClusterID) {
-            disk.cluster = own.cluster;
-        }
-        disk.term += 1;
-        disk.append(founder, new);
-        state.set_disk(founder, Some(disk));
-    }
-
-    /// Records the origin of a cluster that is founded in place, and returns its ID.
-    fn invite(&self, state: &mut State, founder: Address, list: &[Address]) -> ClusterID {
-        let predecessor = state.disk(founder).cluster;
-        let old = state.disk(founder).membership();
-        let heir = |member| self.heir(state, member, founder, list);
-        let invitation =
-            |heir| Invitation { replica: self.id(state, heir), end: end(&state.disk(heir).log) };
-        let mut invited = old.members().iter().filter_map(heir).map(invitation).collect();
-        let moved = old.all_voters().iter().filter(|it| heir(*it) == Some(it.address.other()));
-        let vacated = state.origin(predecessor).vacated | moved.collect();
-        let newest = state.newest_cluster();
-        if !self.follows(Rule::OneFounder) && state.origin(newest).predecessor == predecessor {
-            state.origin_mut(newest).invited.append(&mut invited);
-            return newest;
-        }
-        state.add_cluster(Origin { predecessor, invited, vacated })
-    }
-
-    fn record_commits(&self, state: &mut State) {
-        let mut commits = Vec::new();
-        for leader in state.running().map(|address| state.disk(address)).filter(|it| it.leads) {
-            let holders = state.running().filter(|address| {
-                let disk = state.disk(*address);
-                self.talks(leader, disk)
-                    && disk.term == leader.term
-                    && has_last_of(&disk.log, &leader.log)
-            });
-            if leader.membership().is_quorum(self.ids(state, holders.clone())) {
-                let logs = holders.map(|address| state.disk(address).log.clone());
-                commits.extend(logs.map(|log| (leader.cluster, log, leader.log.len())));
-            }
-        }
-        for (cluster, log, length) in commits {
-            state.commit(cluster, &log[..length]);
-        }
-    }
-
-    fn record_copies_that_ran(&self, before: &State, after: &mut State) {
-        for address in before.running().filter(|address| before.is_running(address.other())) {
-            let old = before.disk(address);
-            let new = after.disk(address);
-            if old.directory.is_second == new.directory.is_second && old != new {
-                after.ran_on = after.ran_on | Replicas::only(self.id(before, address));
-            }
-        }
+impl Debug for Step {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.name)
     }
 }
 
-/// Every set that has `first`, and any of the `others`.
-fn subsets_with(first: Address, others: impl Iterator<Item = Address>) -> Vec<Vec<Address>> {
-    let mut subsets = vec![vec![first]];
-    for other in others {
+/// A committed membership that is not joint, with its index.
+struct View<'a> {
+    group: GroupID,
+    index: usize,
+    membership: &'a Membership,
+}
+
+fn views_in(group: GroupID, log: &Log) -> impl Iterator<Item = View<'_>> {
+    let snapshot = log.iter().rposition(|entry| entry.term == 0).unwrap_or(0);
+    let entries = (1..).zip(log.iter()).skip(snapshot).filter(|(_, it)| !it.membership.is_joint());
+    entries.map(move |(index, entry)| View { group, index, membership: &entry.membership })
+}
+
+/// The sets of machines that include `machine`.
+fn subsets_with(state: &State, machine: Machine) -> Vec<Vec<Machine>> {
+    let mut subsets = vec![vec![machine]];
+    for &other in state.disk.keys().filter(|&&other| other != machine) {
         for index in 0..subsets.len() {
-            subsets.push([&subsets[index], &[other][..]].concat());
+            subsets.push([&subsets[index][..], &[other]].concat());
         }
     }
     subsets
 }
 
-fn lists(state: &State, founder: Address) -> impl Iterator<Item = Vec<Address>> + use<> {
-    let others = state.running().filter(|address| address.node != founder.node);
-    let subsets = subsets_with(founder, others).into_iter();
-    subsets.filter(|list| list.iter().all(|address| !list.contains(&address.other())))
+fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
 }
 
-fn has_directory_of(state: &State, address: Address, replica: Replica) -> bool {
-    address.node == replica.address.node && state.disk(address).directory == replica.directory
-}
-
-fn is_among(state: &State, address: Address, replicas: Replicas) -> bool {
-    replicas.iter().any(|replica| has_directory_of(state, address, replica))
-}
-
-/// Whether the directory at an address is that of a voter, according to its own log.
-fn is_voter(state: &State, address: Address) -> bool {
-    is_among(state, address, state.disk(address).membership().all_voters())
-}
-
-fn append(state: &mut State, author: Address, membership: Membership) {
-    state.disk_mut(author).append(author, membership);
-}
-
-fn elect(state: &mut State, candidate: Address, voters: &[Address]) {
-    state.left.elections -= 1;
-    let term = 1 + voters.iter().map(|voter| state.disk(*voter).term).max().unwrap_or(0);
-    for &voter in voters {
-        let disk = state.disk_mut(voter);
-        disk.term = term;
-        disk.leads = voter == candidate;
+impl Identity {
+    pub(super) fn list_steps(&self, state: &State, steps: &mut Vec<Step>) {
+        let mut step = |name: Arguments<'_>, next: Option<State>| {
+            if let Some(mut next) = next {
+                for commit in self.commits(&next) {
+                    next.commit(commit);
+                }
+                steps.push(Step { name: name.to_string(), next });
+            }
+        };
+        let mut views: Vec<View<'_>> =
+            state.committed.iter().flat_map(|commit| views_in(commit.group, &commit.log)).collect();
+        if !self.follows(Rule::CommittedViews) {
+            views.extend(state.disk.values().flat_map(|it| views_in(it.group, &it.log)));
+        }
+        for (&a, folder) in &state.disk {
+            step(format_args!("Write({a})"), write(state, a));
+            step(format_args!("EndChange({a})"), end_change(state, a));
+            step(format_args!("Found({a})"), self.found(state, a));
+            step(format_args!("Wipe({a})"), self.wipe(state, a));
+            step(format_args!("Clone({a})"), self.clone_machine(state, a));
+            for id in folder.latest().members() {
+                step(format_args!("Remove({a}, {id:?})"), remove(state, a, id));
+            }
+            for &b in state.disk.keys() {
+                step(format_args!("Replicate({a}, {b})"), self.replicate(state, a, b));
+                step(format_args!("RaiseMark({a}, {b})"), self.raise_mark(state, a, b));
+                step(format_args!("Add({a}, {b})"), self.add(state, a, b));
+                step(format_args!("Promote({a}, {b})"), self.promote(state, a, b));
+                step(format_args!("Answer({a}, {b})"), self.answer(state, a, b));
+                step(format_args!("EndRolledBack({a}, {b})"), self.end_rolled_back(state, a, b));
+                step(format_args!("EndSuperseded({a}, {b})"), self.end_superseded(state, a, b));
+            }
+            for view @ View { group, index, .. } in &views {
+                step(format_args!("Bind({a}, {group}@{index})"), self.bind(state, a, view));
+                step(format_args!("EndRemoved({a}, {index})"), self.end_removed(state, a, view));
+            }
+            for &b in &self.moved {
+                step(format_args!("Move({a}, {b}, FALSE)"), self.move_folder(state, a, b, false));
+                step(format_args!("Move({a}, {b}, TRUE)"), self.move_folder(state, a, b, true));
+            }
+            for set in subsets_with(state, a) {
+                step(format_args!("Elect({a}, {set:?})"), self.elect(state, a, &set));
+                for &b in &self.restorers {
+                    step(
+                        format_args!("Recover({set:?}, {a}, {b})"),
+                        self.recover(state, &set, a, b),
+                    );
+                }
+            }
+        }
     }
-    append(state, candidate, state.disk(candidate).membership());
-}
 
-fn replicate(state: &mut State, leader: Address, follower: Address) {
-    let Disk { term, log, .. } = state.disk(leader).clone();
-    let disk = state.disk_mut(follower);
-    disk.term = term;
-    disk.leads = false;
-    let matches = |length: &usize| has_last_of(&disk.log, &log[..*length]);
-    let common = (1..=log.len()).rfind(matches).unwrap_or(0);
-    if common < log.len() {
-        disk.log = [&disk.log[..common], &log[common..]].concat().into();
+    fn commits(&self, state: &State) -> Vec<Commit> {
+        let mut commits = Vec::new();
+        for (&machine, folder) in &state.disk {
+            if folder.log.last().is_some_and(|entry| entry.term == 0) {
+                commits.push(Commit { group: folder.group, log: folder.log.clone() });
+            }
+            let holders = state.disk.iter().filter(|&(&other, theirs)| {
+                folder.leads
+                    && self.are_peers(state, machine, other)
+                    && theirs.term == folder.term
+                    && folder.latest().has_member(theirs.id)
+                    && folder.common(theirs) == folder.log.len()
+            });
+            if folder.latest().is_quorum(&holders.clone().map(|(_, holder)| holder.id).collect()) {
+                let logs = holders.map(|(_, holder)| holder.log[..folder.log.len()].into());
+                commits.extend(logs.map(|log| Commit { group: folder.group, log }));
+            }
+        }
+        commits
+    }
+
+    fn has_moved(&self, state: &State, at: Machine) -> bool {
+        self.follows(Rule::AddressInID) && !state.disk[&at].id.is_at(at)
+    }
+
+    fn is_bound(&self, state: &State, at: Machine) -> bool {
+        !state.disk[&at].is_blank() && !self.has_moved(state, at)
+    }
+
+    fn is_active(&self, state: &State, at: Machine) -> bool {
+        self.is_bound(state, at) && state.disk[&at].end.is_none()
+    }
+
+    fn id(&self, state: &State, at: Machine) -> ReplicaID {
+        let folder = &state.disk[&at];
+        folder.fresh_id.filter(|_| self.has_moved(state, at)).unwrap_or(folder.id)
+    }
+
+    fn former_ids(&self, state: &State, at: Machine) -> Replicas {
+        let folder = &state.disk[&at];
+        let stored = self.has_moved(state, at).then_some(folder.id);
+        folder.former_ids.iter().copied().chain(stored).collect()
+    }
+
+    /// A random ID. Each move leaves fewer moves, so no two get the same one.
+    fn fresh_id(&self, state: &State, at: Machine) -> ReplicaID {
+        let draw = if self.follows(Rule::FreshIDOnMove) { state.left.moves } else { 1 };
+        ReplicaID::new(SALT_FOR_RESTORE + u32::from(draw), at)
+    }
+
+    fn hears(&self, one: Machine, other: Machine) -> bool {
+        self.obeys(Rule::DialBack, (one > CLONE_OFFSET) == (other > CLONE_OFFSET))
+    }
+
+    fn are_peers(&self, state: &State, one: Machine, other: Machine) -> bool {
+        self.is_active(state, one)
+            && self.is_active(state, other)
+            && self.hears(one, other)
+            && self.obeys(Rule::SameGroup, state.disk[&one].group == state.disk[&other].group)
+    }
+
+    fn is_witness(&self, state: &State, witness: Machine, of: Machine) -> bool {
+        state.disk[&of].log.len() < state.disk[&witness].mark && self.id(state, of) == self.watched
+    }
+
+    fn talks(&self, state: &State, one: Machine, other: Machine) -> bool {
+        let is_exposed = self.is_witness(state, one, other) || self.is_witness(state, other, one);
+        self.are_peers(state, one, other) && self.obeys(Rule::CheckMarks, !is_exposed)
+    }
+
+    /// The state after `machines` have exchanged their marks, and have all moved on to `term`.
+    fn exchange(&self, state: &State, machines: &[Machine], leader: Machine, term: u8) -> State {
+        let mut next = state.clone();
+        let mark = machines.iter().map(|machine| state.disk[machine].mark).max().unwrap_or(0);
+        for &at in machines {
+            *next.folder_mut(at) =
+                Folder { mark, term, leads: at == leader, ..state.disk[&at].clone() };
+            let has_witness = machines.iter().any(|&other| self.is_witness(state, other, at));
+            next.unwitnessed |= state.rolled_back.contains(&state.disk[&at].id) && !has_witness;
+        }
+        next
+    }
+
+    fn elect(&self, state: &State, candidate: Machine, voters: &[Machine]) -> Option<State> {
+        let folder = &state.disk[&candidate];
+        require(state.left.elections > 0 && self.is_active(state, candidate))?;
+        require(folder.log.iter().any(|entry| entry.membership.has_voter(folder.id)))?;
+        for &voter in voters.iter().filter(|&&voter| voter != candidate) {
+            let theirs = &state.disk[&voter];
+            require(folder.latest().has_voter(theirs.id) && theirs.is_no_newer(folder))?;
+            require(self.talks(state, candidate, voter))?;
+        }
+        require(folder.latest().is_quorum(&voters.iter().map(|it| state.disk[it].id).collect()))?;
+        let term = 1 + voters.iter().map(|voter| state.disk[voter].term).max()?;
+        let mut next = self.exchange(state, voters, candidate, term);
+        next.left.elections -= 1;
+        next.folder_mut(candidate).append(candidate, folder.latest().clone());
+        Some(next)
+    }
+
+    fn replicate(&self, state: &State, leader: Machine, follower: Machine) -> Option<State> {
+        let (ours, theirs) = (&state.disk[&leader], &state.disk[&follower]);
+        require(ours.leads && follower != leader && self.talks(state, leader, follower))?;
+        require(ours.latest().has_member(theirs.id) && theirs.term <= ours.term)?;
+        let mut next = self.exchange(state, &[leader, follower], leader, ours.term);
+        let common = ours.common(theirs);
+        if common < ours.log.len() {
+            next.folder_mut(follower).log =
+                [&theirs.log[..common], &ours.log[common..]].concat().into();
+        }
+        Some(next)
+    }
+
+    fn raise_mark(&self, state: &State, at: Machine, of: Machine) -> Option<State> {
+        let (ours, theirs) = (&state.disk[&at], &state.disk[&of]);
+        require(theirs.id == self.watched && (ours.leads || at == of))?;
+        require(self.talks(state, at, of) && theirs.term == ours.term)?;
+        let mark = (ours.mark + 1..=ours.common(theirs)).rfind(|&index| {
+            self.obeys(Rule::CommittedMarks, state.is_committed(ours.group, &ours.log[..index]))
+        })?;
+        Some(state.with(at, |folder| folder.mark = mark))
+    }
+
+    fn add(&self, state: &State, leader: Machine, host: Machine) -> Option<State> {
+        let (ours, theirs) = (&state.disk[&leader], &state.disk[&host]);
+        require(state.left.changes > 0 && self.hears(leader, host) && theirs.end.is_none())?;
+        require(!self.is_bound(state, host) || theirs.group == ours.group)?;
+        let id = self.id(state, host);
+        require(!ours.latest().has_member(id))?;
+        let mut next = change(state, leader, |new| new.learners.extend([id]))?;
+        next.left.changes -= 1;
+        Some(next)
+    }
+
+    fn promote(&self, state: &State, leader: Machine, learner: Machine) -> Option<State> {
+        let (ours, theirs) = (&state.disk[&leader], &state.disk[&learner]);
+        let id = self.id(state, learner);
+        require(ours.latest().learners.contains(&id))?;
+        let has_caught_up = self.is_bound(state, learner) && theirs.log == ours.log;
+        require(self.obeys(Rule::CatchUpFirst, has_caught_up))?;
+        let former_ids = self.former_ids(state, learner);
+        change(state, leader, |new| {
+            new.voters.retain(|voter| !voter.is_at(learner) && !former_ids.contains(voter));
+            new.voters.insert(id);
+            new.learners.remove(&id);
+        })
+    }
+
+    pub(super) fn list(&self, state: &State, at: Machine) -> BTreeSet<Machine> {
+        if state.strays.contains(&at) {
+            [at].into()
+        } else {
+            self.founders.iter().copied().collect()
+        }
+    }
+
+    /// The list of `at`, if it may found a group.
+    fn may_found(&self, state: &State, at: Machine) -> Option<BTreeSet<Machine>> {
+        require(state.disk[&at].is_blank())?;
+        let list = self.list(state, at);
+        require(list.contains(&at) && self.obeys(Rule::LowestFounds, list.first() == Some(&at)))?;
+        Some(list)
+    }
+
+    fn answer(&self, state: &State, founder: Machine, from: Machine) -> Option<State> {
+        let list = self.may_found(state, founder)?;
+        require(from != founder && list.contains(&from) && state.disk[&from].is_blank())?;
+        require(self.obeys(Rule::SameList, self.list(state, from) == list))?;
+        Some(state.with(founder, |folder| {
+            folder.answers.retain(|id| !id.is_at(from));
+            folder.answers.insert(state.disk[&from].id);
+        }))
+    }
+
+    fn founded(&self, state: &State, blank: Folder, log: Log, is_lone_founder: bool) -> Folder {
+        let youngest = state.committed.last().map_or(NO_GROUP, |commit| commit.group);
+        Folder {
+            group: if self.follows(Rule::NewGroupID) { youngest + 1 } else { 1 },
+            admitted: log.len(),
+            log,
+            is_lone_founder: is_lone_founder || !self.follows(Rule::OnlyLoneFounders),
+            answers: self.leftover_answers(&blank),
+            ..blank
+        }
+    }
+
+    fn leftover_answers(&self, folder: &Folder) -> Replicas {
+        if self.follows(Rule::FreshAnswers) { Replicas::new() } else { folder.answers.clone() }
+    }
+
+    fn found(&self, state: &State, founder: Machine) -> Option<State> {
+        let list = self.may_found(state, founder)?;
+        let blank = state.disk[&founder].clone();
+        let voters: Replicas = blank.answers.iter().copied().chain([blank.id]).collect();
+        let answered = voters.iter().map(|voter| voter.address()).collect();
+        require(is_majority(&answered, &list) && self.obeys(Rule::Unanimous, answered == list))?;
+        let log = Log::from([Entry::snapshot(voters)]);
+        Some(state.with(founder, |it| *it = self.founded(state, blank, log, answered.len() == 1)))
+    }
+
+    fn bind(&self, state: &State, at: Machine, view: &View<'_>) -> Option<State> {
+        let id = self.id(state, at);
+        let is_own_group = view.group == state.disk[&at].group;
+        require(state.disk[&at].end.is_none() && view.membership.has_member(id))?;
+        require(!self.is_bound(state, at) || !(self.follows(Rule::BindOnce) || is_own_group))?;
+        require(!self.has_moved(state, at) || self.obeys(Rule::KeepGroup, is_own_group))?;
+        Some(state.with(at, |folder| {
+            folder.id = id;
+            folder.group = view.group;
+            folder.admitted = view.index;
+            folder.former_ids = self.former_ids(state, at);
+            folder.fresh_id = None;
+            folder.is_lone_founder = false;
+            folder.answers.clear();
+        }))
+    }
+
+    fn end_removed(&self, state: &State, at: Machine, view: &View<'_>) -> Option<State> {
+        let folder = &state.disk[&at];
+        require(view.group == folder.group && !view.membership.has_member(folder.id))?;
+        require(self.obeys(Rule::ViewAfterAdmission, view.index > folder.admitted))?;
+        require(self.obeys(Rule::ViewCoversLog, view.index >= folder.log.len()))?;
+        self.is_active(state, at).then(|| state.with(at, |it| it.stop(End::Removed)))
+    }
+
+    fn end_rolled_back(&self, state: &State, at: Machine, witness: Machine) -> Option<State> {
+        require(self.is_witness(state, witness, at) && self.are_peers(state, at, witness))?;
+        Some(state.with(at, |folder| folder.stop(End::RolledBack)))
+    }
+
+    fn end_superseded(&self, state: &State, at: Machine, sender: Machine) -> Option<State> {
+        let (ours, theirs) = (&state.disk[&at], &state.disk[&sender]);
+        require(ours.is_lone_founder && theirs.group != ours.group && self.hears(at, sender))?;
+        require(self.is_active(state, at) && self.is_active(state, sender))?;
+        require(self.obeys(Rule::CountsAddress, theirs.latest().members().any(|id| id.is_at(at))))?;
+        Some(state.with(at, |folder| folder.stop(End::Superseded)))
+    }
+
+    fn wipe(&self, state: &State, at: Machine) -> Option<State> {
+        require(self.wiped.contains(&at) && !state.wiped.contains(&at))?;
+        let salt = if self.follows(Rule::NewSaltOnWipe) { SALT_AFTER_WIPE } else { FIRST_SALT };
+        let answers = self.leftover_answers(&state.disk[&at]);
+        let mut next = state.with(at, |it| *it = Folder { answers, ..Folder::blank(salt, at) });
+        next.wiped.insert(at);
+        Some(next)
+    }
+
+    fn move_folder(&self, state: &State, from: Machine, to: Machine, copy: bool) -> Option<State> {
+        let folder = &state.disk[&from];
+        require(state.left.moves > 0 && self.moved.contains(&from))?;
+        require(to != from && !folder.is_blank())?;
+        let fresh_id = (!folder.id.is_at(to)).then(|| self.fresh_id(state, to));
+        let mut next = state.with(to, |it| *it = Folder { fresh_id, ..folder.restarted() });
+        next.left.moves -= 1;
+        next.disk.retain(|&at, _| copy || at != from);
+        let overwritten = state.disk.get(&to).filter(|old| {
+            self.is_bound(state, to)
+                && old.id == folder.id
+                && (old.log != folder.log || old.term != folder.term)
+        });
+        next.rolled_back.extend(overwritten.map(|old| old.id));
+        Some(next)
+    }
+
+    fn clone_machine(&self, state: &State, of: Machine) -> Option<State> {
+        require(self.cloned.contains(&of) && self.is_bound(state, of))?;
+        require(!state.disk.contains_key(&(of + CLONE_OFFSET)))?;
+        let next = state.with(of + CLONE_OFFSET, |it| *it = state.disk[&of].restarted());
+        let clones = next.disk.range(CLONE_OFFSET..).map(|(_, clone)| clone.id).collect();
+        self.obeys(Rule::FewClones, !state.disk[&of].latest().is_quorum(&clones)).then_some(next)
+    }
+
+    fn recover(
+        &self, state: &State, folders: &[Machine], newest: Machine, host: Machine,
+    ) -> Option<State> {
+        let newest = &state.disk[&newest];
+        require(state.left.recoveries > 0 && !newest.log.is_empty())?;
+        let mut ids = Vec::new();
+        for folder in folders.iter().map(|machine| &state.disk[machine]) {
+            require(folder.group == newest.group)?;
+            require(self.obeys(Rule::NewestLog, folder.is_no_newer(newest)))?;
+            let is_exposed = folder.end == Some(End::RolledBack);
+            let is_old_copy = state.rolled_back.contains(&folder.id)
+                || state.disk.values().any(|it| it.id == folder.id && !it.is_no_newer(folder));
+            require(self.obeys(Rule::NoOldCopies, is_exposed || !is_old_copy))?;
+            let is_distinct = self.obeys(Rule::DistinctIDs, !ids.contains(&folder.id));
+            if is_distinct && self.obeys(Rule::SkipRolledBack, !is_exposed) {
+                ids.push(folder.id);
+            }
+        }
+        let suffices =
+            |all: &Replicas| 2 * ids.iter().filter(|id| all.contains(id)).count() > all.len();
+        let Membership { voters, outgoing, .. } = newest.latest();
+        let has_outgoing = self.obeys(Rule::BothHalves, outgoing.is_empty() || suffices(outgoing));
+        require(self.obeys(Rule::RecoverQuorum, suffices(voters) && has_outgoing))?;
+
+        let mut next = state.clone();
+        next.left.recoveries -= 1;
+        for folder in next.disk.values_mut() {
+            if self.follows(Rule::OldMachinesOff) && ids.contains(&folder.id) {
+                folder.stop(End::Off);
+            }
+        }
+        let blank = Folder::blank(SALT_FOR_RESTORE, host);
+        let log = newest.log.iter().cloned().chain([Entry::snapshot([blank.id].into())]).collect();
+        next.disk.insert(host, self.founded(state, blank, log, false));
+        Some(next)
     }
 }
 
-/// Takes out the member with this node ID, if there is one, and adds `newcomers` as learners.
-fn replace(state: &mut State, leader: Address, node: Node, newcomers: Replicas) {
-    state.left.changes -= 1;
-    let Membership { voters, learners, .. } = state.disk(leader).membership();
-    change(state, leader, voters.without_node(node), learners.without_node(node) | newcomers);
+fn write(state: &State, leader: Machine) -> Option<State> {
+    require(state.left.writes > 0 && state.disk[&leader].leads)?;
+    let mut next = state.with(leader, |folder| folder.append(leader, folder.latest().clone()));
+    next.left.writes -= 1;
+    Some(next)
 }
 
-fn change(state: &mut State, leader: Address, voters: Replicas, learners: Replicas) {
-    let previous = state.disk(leader).membership().voters;
-    let outgoing = if voters == previous { Replicas::NONE } else { previous };
-    append(state, leader, Membership { voters, outgoing, learners });
+/// The membership of a leader that has committed its whole log.
+fn settled(state: &State, leader: Machine) -> Option<&Membership> {
+    let folder = &state.disk[&leader];
+    (folder.leads && state.is_committed(folder.group, &folder.log)).then(|| folder.latest())
 }
 
-fn copy(state: &mut State, from: Address) {
-    let copy = Disk { leads: false, ..state.disk(from).clone() };
-    state.set_disk(from.other(), Some(copy));
+fn change(state: &State, leader: Machine, edit: impl FnOnce(&mut Membership)) -> Option<State> {
+    let old = settled(state, leader).filter(|old| !old.is_joint())?;
+    let mut new = old.clone();
+    edit(&mut new);
+    require(new.voters.contains(&state.disk[&leader].id))?;
+    if new.voters != old.voters {
+        new.outgoing = old.voters.clone();
+    }
+    Some(state.with(leader, |folder| folder.append(leader, new)))
+}
+
+fn remove(state: &State, leader: Machine, member: ReplicaID) -> Option<State> {
+    require(state.left.changes > 0)?;
+    let mut next = change(state, leader, |new| {
+        new.voters.remove(&member);
+        new.learners.remove(&member);
+    })?;
+    next.left.changes -= 1;
+    Some(next)
+}
+
+fn end_change(state: &State, leader: Machine) -> Option<State> {
+    let old = settled(state, leader).filter(|old| old.is_joint())?;
+    let new = Membership { outgoing: Replicas::new(), ..old.clone() };
+    Some(state.with(leader, |folder| folder.append(leader, new)))
 }

@@ -1,8 +1,8 @@
 //! Searches the twin of `Identity.tla`, with all of its rules and without each of them.
 
 use crate::checks::{assert_fails, assert_passes, read};
-use spec::identity::Invariant::{self, EmptyDisksDoNotCount, NothingIsLost, OneLogPerCluster};
-use spec::identity::{Address, Identity, Place, Rule, Situation, State, Step};
+use spec::identity::Invariant::{self, EndsAreJustified, NothingIsLost, OneLogPerGroup};
+use spec::identity::{Identity, Rule, Situation};
 use stateright::Model;
 
 fn model(config: &str) -> Identity {
@@ -19,111 +19,108 @@ fn assert_needed(rule: Rule, config: &str, invariant: Invariant) {
 }
 
 #[test]
-fn competing_bootstraps_make_one_cluster() {
-    search("Bootstrap", &[Situation::LaterAttemptWins]);
+fn founders_start_one_group_unless_a_majority_is_wiped() {
+    search("Founding", &[Situation::SecondGroupCommits, Situation::StaleAnswerFoundsRival]);
 }
 
 #[test]
-fn a_lost_disk_is_replaced() {
-    search("LostDisk", &[Situation::NewDiskVotes]);
+fn a_lone_founder_that_was_wiped_is_superseded() {
+    search("LoneFounder", &[Situation::FounderIsSuperseded]);
 }
 
 #[test]
-fn a_directory_is_added_at_its_new_address() {
-    search("Move", &[Situation::MovedDirectoryVotes]);
+fn two_groups_do_not_mix() {
+    search("TwoGroups", &[Situation::SecondGroupCommits]);
 }
 
 #[test]
-fn founding_in_place_is_safe_while_the_old_cluster_runs() {
-    search("InPlace", &[Situation::SuccessorCommits]);
+fn a_wiped_host_comes_back_as_a_new_replica() {
+    search("Wipe", &[Situation::NewcomerReplacesVoter]);
 }
 
 #[test]
-fn the_only_voter_gets_a_new_address() {
-    search("SoleVoter", &[Situation::AllVotersHaveMoved, Situation::OldMachinesCommit]);
+fn a_moved_folder_replaces_its_predecessor() {
+    search("Move", &[Situation::NewcomerReplacesVoter]);
 }
 
 #[test]
-fn all_voters_get_new_addresses() {
-    search("AllMove", &[Situation::AllVotersHaveMoved]);
+fn a_clone_is_not_heard() {
+    search("Clone", &[]);
 }
 
 #[test]
-fn old_machines_that_boot_are_another_cluster() {
-    search("OldMachines", &[Situation::OldMachinesCommit]);
+fn a_rollback_loses_nothing_if_it_meets_a_witness_first() {
+    let situations =
+        [Situation::RollbackIsCaught, Situation::LossWithoutWitness, Situation::LossDespiteWitness];
+    search("Rollback", &situations);
 }
 
 #[test]
-fn a_second_attempt_loses_nothing() {
-    search("TwoAttempts", &[Situation::LaterAttemptWins, Situation::SecondSuccessorCommits]);
+fn only_a_removed_replica_ends_as_removed() {
+    search("Removal", &[Situation::RemovalIsLearned, Situation::ReaddedLearnerEnds]);
 }
 
 #[test]
-fn founding_in_place_is_safe_in_the_middle_of_a_move() {
-    search("DuringMove", &[Situation::MovedDirectoryVotes, Situation::FoundedDuringChange]);
+fn recovering_from_a_quorum_loses_nothing() {
+    search("Recover", &[Situation::SecondGroupCommits, Situation::RecoveredDuringChange]);
+    search("RecoverCopies", &[Situation::SecondGroupCommits, Situation::RollbackIsCaught]);
 }
 
 #[test]
-fn founding_in_place_is_safe_in_the_middle_of_other_changes() {
-    search("TwoChanges", &[Situation::FoundedDuringChange, Situation::FoundedWithoutVote]);
+fn each_rule_about_replica_ids_is_needed() {
+    assert_needed(Rule::AddressInID, "Move", OneLogPerGroup);
+    assert_needed(Rule::NewSaltOnWipe, "Wipe", OneLogPerGroup);
+    assert_needed(Rule::FreshIDOnMove, "Move", OneLogPerGroup);
+    assert_needed(Rule::DialBack, "Clone", OneLogPerGroup);
 }
 
 #[test]
-fn each_rule_about_members_is_needed() {
-    assert_needed(Rule::AddressInID, "Move", OneLogPerCluster);
-    assert_needed(Rule::NewDirectoryID, "LostDisk", OneLogPerCluster);
-    assert_needed(Rule::CatchUpFirst, "LostDisk", EmptyDisksDoNotCount);
-    assert_needed(Rule::SameCluster, "InPlace", NothingIsLost);
+fn each_rule_for_founding_is_needed() {
+    assert_needed(Rule::Unanimous, "Founding", NothingIsLost);
+    assert_needed(Rule::SameList, "Founding", NothingIsLost);
+    assert_needed(Rule::LowestFounds, "Founding", NothingIsLost);
+    assert_needed(Rule::FreshAnswers, "Founding", NothingIsLost);
 }
 
 #[test]
-fn each_rule_for_the_founder_is_needed() {
-    assert_needed(Rule::NewClusterID, "SoleVoter", OneLogPerCluster);
-    assert_needed(Rule::OneFounder, "TwoAttempts", OneLogPerCluster);
-    assert_needed(Rule::FinishFounding, "InPlace", OneLogPerCluster);
-    assert_needed(Rule::KeepDirectories, "InPlace", NothingIsLost);
-    assert_needed(Rule::KeepVacantSeats, "InPlace", NothingIsLost);
-    assert_needed(Rule::CompareLogs, "InPlace", NothingIsLost);
+fn each_rule_that_keeps_groups_apart_is_needed() {
+    assert_needed(Rule::NewGroupID, "LoneFounder", OneLogPerGroup);
+    assert_needed(Rule::SameGroup, "TwoGroups", OneLogPerGroup);
+    assert_needed(Rule::BindOnce, "TwoGroups", OneLogPerGroup);
+    assert_needed(Rule::KeepGroup, "TwoGroups", OneLogPerGroup);
 }
 
 #[test]
-fn each_rule_for_adopting_a_cluster_is_needed() {
-    assert_needed(Rule::SameLogEnd, "InPlace", NothingIsLost);
-    assert_needed(Rule::DirectPredecessor, "TwoAttempts", NothingIsLost);
-    assert_needed(Rule::RenewDirectoryID, "InPlace", OneLogPerCluster);
+fn each_rule_about_marks_is_needed() {
+    assert_needed(Rule::CheckMarks, "Rollback", OneLogPerGroup);
+    assert_needed(Rule::CommittedMarks, "Rollback", EndsAreJustified);
 }
 
 #[test]
-fn each_assumption_about_the_operator_is_needed() {
-    assert_needed(Rule::NoRollback, "Move", OneLogPerCluster);
-    assert_needed(Rule::OldMachinesOff, "OldMachines", NothingIsLost);
-}
-
-/// Takes steps, each of which has to be possible.
-fn walk(model: &Identity, state: &State, steps: impl IntoIterator<Item = Step>) -> State {
-    steps.into_iter().fold(state.clone(), |state, step| {
-        let next = model.next_steps(&state).into_iter().find(|(possible, _)| *possible == step);
-        next.unwrap_or_else(|| panic!("{step:?} is impossible in {state:?}")).1
-    })
+fn each_rule_that_protects_a_replica_from_ending_is_needed() {
+    assert_needed(Rule::CommittedViews, "Removal", EndsAreJustified);
+    assert_needed(Rule::ViewAfterAdmission, "Removal", EndsAreJustified);
+    assert_needed(Rule::ViewCoversLog, "Removal", EndsAreJustified);
+    assert_needed(Rule::CatchUpFirst, "Removal", EndsAreJustified);
+    assert_needed(Rule::OnlyLoneFounders, "RecoverCopies", EndsAreJustified);
+    assert_needed(Rule::CountsAddress, "TwoGroups", EndsAreJustified);
 }
 
 #[test]
-fn a_wrong_list_changes_nothing_and_can_be_undone() {
-    let model = model("AllMove");
-    let right = [1, 2, 3].map(|node| Address { node, place: Place::Here });
-    let wrong = right.map(|address| Address { place: Place::There, ..address });
-    let [founder, second, third] = right;
-    let bootstrap = [
-        Step::Bootstrap { founder, list: right.into() },
-        Step::Join { newcomer: second, member: founder },
-        Step::Join { newcomer: third, member: founder },
-    ];
-    let before = walk(&model, &model.init_states()[0], bootstrap);
+fn each_rule_for_recovering_is_needed() {
+    assert_needed(Rule::NewestLog, "Recover", NothingIsLost);
+    assert_needed(Rule::RecoverQuorum, "Recover", NothingIsLost);
+    assert_needed(Rule::BothHalves, "Recover", NothingIsLost);
+    assert_needed(Rule::DistinctIDs, "RecoverCopies", NothingIsLost);
+    assert_needed(Rule::SkipRolledBack, "RecoverCopies", NothingIsLost);
+}
 
-    let waiting = walk(&model, &before, right.map(|from| Step::Carry { from }));
-    for (step, _) in model.next_steps(&waiting) {
-        let is_by_operator = matches!(step, Step::Carry { .. } | Step::FoundInPlace { .. });
-        assert!(is_by_operator, "{step:?} happens by itself");
-    }
-    assert_eq!(walk(&model, &waiting, wrong.map(|from| Step::Carry { from })), before);
+#[test]
+fn each_assumption_is_needed() {
+    assert_needed(Rule::WitnessFirst, "Rollback", OneLogPerGroup);
+    assert_needed(Rule::ListsOverlap, "TwoGroups", NothingIsLost);
+    assert_needed(Rule::FewWipes, "LoneFounder", NothingIsLost);
+    assert_needed(Rule::FewClones, "Clone", OneLogPerGroup);
+    assert_needed(Rule::NoOldCopies, "RecoverCopies", NothingIsLost);
+    assert_needed(Rule::OldMachinesOff, "Recover", NothingIsLost);
 }

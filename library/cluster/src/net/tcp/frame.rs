@@ -7,7 +7,7 @@
 //! TCP's own checksum is weak, and proxies and NATs recompute it. The length is there twice so that
 //! we notice a corrupt one at once, rather than wait for bytes that never come.
 
-use little_raft::ReplicaID;
+use crate::address::Address;
 use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
@@ -25,6 +25,10 @@ const HEADER_BYTES: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ConnectionID(pub(super) u64);
 
+/// Tells a process from any other that has, or claims to have, the same address. It is random.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ProcessID(pub(super) u64);
+
 /// The first three variants are sent before the version is settled, so later releases may only
 /// append fields to them.
 #[derive(Serialize, Deserialize)]
@@ -32,7 +36,7 @@ pub(super) enum Frame<'a> {
     /// The first frame from the side that has dialed.
     Hello(Hello),
     /// The only frame from the other side, if it accepts the connection.
-    Welcome { version: u8 },
+    Welcome { version: u8, process: ProcessID },
     /// The only frame from the other side, if it does not.
     Refusal { reason: &'a str },
     /// A part of a packet. Groups take turns, so a long packet only holds up its own group.
@@ -44,25 +48,28 @@ pub(super) enum Frame<'a> {
     Streaming { group: &'a str },
     /// "This group is not running here." It becomes a `Hint::Down`.
     NotRunning { group: &'a str },
+    /// "The founding that your packet belongs to was dissolved."
+    Dissolved { group: &'a str, founding: u64 },
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Hello {
     pub(super) oldest_version: u8,
     pub(super) newest_version: u8,
-    pub(super) cluster: u64,
-    pub(super) from: ReplicaID,
-    pub(super) to: ReplicaID,
+    pub(super) cluster: String,
+    pub(super) from: Address,
+    pub(super) to: Address,
+    pub(super) process: ProcessID,
     pub(super) connection: ConnectionID,
-    /// All addresses that the sender knows, including the one at which it listens itself.
-    pub(super) addresses: BTreeMap<ReplicaID, String>,
+    /// If peers go by their IDs, where each of them listens, as far as the sender knows.
+    pub(super) locations: BTreeMap<Address, String>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Piece<'a> {
     pub(super) group: &'a str,
-    /// A checksum of the group's founders, as the sender knows them.
-    pub(super) founders_checksum: u32,
+    /// As in `Packet`.
+    pub(super) founding: u64,
     pub(super) is_first: bool,
     pub(super) is_last: bool,
     #[serde(serialize_with = "as_bytes")]

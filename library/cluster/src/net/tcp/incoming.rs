@@ -5,11 +5,11 @@ use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VER
 use super::frame::{invalid, read_array};
 use super::link::{Group, Link};
 use super::outgoing::ensure_dialer;
-use super::peers::Peers;
+use super::peers::{Naming, Peers};
 use super::transport::{TIMEOUT, Wire};
+use crate::address::Address;
+use crate::net::inbox::{News, Received};
 use crate::net::packet::MAX_PACKET_BYTES;
-use little_raft::{Hint, ReplicaID};
-use little_raft_disk::Identity;
 use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::streams::{Port, Stream};
@@ -27,6 +27,8 @@ use std::time::{Duration, Instant};
 const MAX_HANDSHAKES: Limit = Limit::new("handshakes", 32, 2);
 /// How often we report that a long packet is still arriving. Election timeouts are much longer.
 const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
+/// How often a connection that waits for our own dialer checks whether it was closed. Arbitrary.
+const DIAL_BACK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long we pause after `accept` fails. The value is arbitrary, and only keeps us from spinning.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Arbitrary, but large enough to fetch one of the sender's writes with one system call.
@@ -133,6 +135,7 @@ impl Incoming {
 
 impl Accepted {
     fn close(&self) {
+        self.is_in_handshake.store(false, Ordering::Relaxed);
         if let Some(socket) = self.socket.upgrade() {
             socket.shut_down();
         }
@@ -146,28 +149,69 @@ fn serve(
 ) -> io::Result<()> {
     let mut wire = peers.transport.prepare_accepted(&**socket)?;
     let hello = read_hello(&mut wire)?;
-    let Hello { from, connection, .. } = hello;
-    let version = hello.newest_version.min(NEWEST_VERSION);
-    let link = match admit(peers, &hello, socket) {
+    let link = match check(peers, &hello) {
         Ok(link) => link,
         Err(reason) => {
             answer(&mut wire, &Frame::Refusal { reason: &reason })?;
             return Err(invalid(reason));
         }
     };
-    peers.learn_addresses(hello, sender_ip);
-    answer(&mut wire, &Frame::Welcome { version })?;
-    is_in_handshake.store(false, Ordering::Relaxed);
-    // We dial a replica as soon as we have its address, because the handshake passes on all that we
-    // know. So two replicas that only know the same third one soon know each other.
-    for (id, link) in peers.links() {
-        ensure_dialer(peers, id, &link);
+    let from = hello.from.clone();
+    let connection = hello.connection;
+    let version = hello.newest_version.min(NEWEST_VERSION);
+    answer(&mut wire, &Frame::Welcome { version, process: peers.process })?;
+    match peers.naming {
+        Naming::ByAddress => dial_back(peers, &hello, &link, is_in_handshake)?,
+        Naming::ByID => exchange_locations(peers, hello, sender_ip),
     }
+    if !peers.admit(&from, &link, socket) {
+        return Ok(());
+    }
+    is_in_handshake.store(false, Ordering::Relaxed);
     link.update(|state| state.has_incoming_changed = true);
     let mut reader = Reader { peers, from, connection, link: &link, partial: BTreeMap::new() };
     let result = reader.run(BufReader::with_capacity(READ_BUFFER_BYTES, wire));
     link.update(|state| state.has_incoming_changed = true);
     result
+}
+
+/// Waits until the sender of `hello` is the process that answers at the address that it claims.
+///
+/// Somebody may start a copy of a whole machine in another network, from which it can still reach
+/// us. It has the original's name and replica IDs, and this is all that gives it away.
+fn dial_back(
+    peers: &Arc<Peers>, hello: &Hello, link: &Arc<Link>, is_in_handshake: &AtomicBool,
+) -> io::Result<()> {
+    let Hello { from, process, .. } = hello;
+    if link.wait_for_answer(*process, system::now()) {
+        return Ok(());
+    }
+    link.update(|state| state.has_incoming_changed = true);
+    let deadline = system::now() + TIMEOUT;
+    while system::now() < deadline {
+        // The deadline comes first. If nobody answers, our dialer gives up and closes the link at
+        // about the same time, which must not cost us the warning.
+        if !is_in_handshake.load(Ordering::Relaxed) || link.lock().is_closed {
+            return Err(ErrorKind::ConnectionAborted.into());
+        }
+        ensure_dialer(peers, from, link);
+        if link.wait_for_answer(*process, system::now() + DIAL_BACK_INTERVAL) {
+            return Ok(());
+        }
+    }
+    Err(invalid(format!(
+        "it claims to be {from}, but does not answer when we dial that address: check that the \
+         address leads to it, and that it is not a copy of another machine"
+    )))
+}
+
+/// We dial a replica as soon as we have its location, because the handshake passes on all that we
+/// know. So two replicas that only know the same third one soon know each other.
+fn exchange_locations(peers: &Arc<Peers>, hello: Hello, sender_ip: Option<IpAddr>) {
+    peers.learn_locations(hello, sender_ip);
+    for (name, link) in peers.links() {
+        ensure_dialer(peers, &name, &link);
+    }
 }
 
 fn read_hello(wire: &mut impl Wire) -> io::Result<Hello> {
@@ -187,36 +231,37 @@ fn answer(wire: &mut impl Write, frame: &Frame<'_>) -> io::Result<()> {
 }
 
 /// Returns the link to a peer, or why we refuse it, in words that suit the logs of both sides.
-fn admit(peers: &Peers, hello: &Hello, socket: &Arc<dyn Stream>) -> Result<Arc<Link>, String> {
-    let own = peers.identity;
-    let Hello { oldest_version, newest_version, from, to, .. } = *hello;
-    let sender = Identity { cluster: hello.cluster.into(), replica: from };
-    if newest_version < OLDEST_VERSION || oldest_version > NEWEST_VERSION {
+fn check(peers: &Peers, hello: &Hello) -> Result<Arc<Link>, String> {
+    let Hello { oldest_version, newest_version, cluster, from, to, .. } = hello;
+    let own = &peers.own;
+    if *newest_version < OLDEST_VERSION || *oldest_version > NEWEST_VERSION {
         return Err(format!(
-            "replica {from} speaks protocol versions {oldest_version} to {newest_version}, but \
-             replica {to} speaks {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade the older side, one \
-             release at a time"
+            "{from} speaks protocol versions {oldest_version} to {newest_version}, but {own} \
+             speaks {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade the older side, one release at a \
+             time"
         ));
     }
-    if sender.cluster != own.cluster {
+    if *cluster != peers.cluster {
+        // A peer's text has to fit into our answer.
+        let cluster = String::from_iter(cluster.chars().take(64));
         return Err(format!(
-            "{sender} has dialed a replica of another cluster: check its addresses, and whether \
-             one of the two has a data directory that is left over"
+            "{from} of the cluster {cluster:?} has dialed a process of another cluster: check its \
+             addresses"
         ));
     }
-    if to != own.replica || from == own.replica {
-        let own = own.replica;
+    if to != own || from == own {
         return Err(format!(
-            "replica {from} wants {to}, but has dialed {own}: check its addresses"
+            "{from} wants {to}, but has dialed {own}: check its addresses, and use only one name \
+             for each process"
         ));
     }
-    peers.admit(from, socket).ok_or("it cannot take any more peers".into())
+    peers.link_back(from).ok_or("it cannot take any more peers".into())
 }
 
 /// Reads from one peer's connection.
 struct Reader<'a> {
     peers: &'a Arc<Peers>,
-    from: ReplicaID,
+    from: Address,
     connection: ConnectionID,
     link: &'a Arc<Link>,
     /// The packet that each group is in the middle of.
@@ -239,7 +284,7 @@ impl Partial {
 
 impl Reader<'_> {
     fn run(&mut self, mut wire: impl Read) -> io::Result<()> {
-        let from = self.from;
+        let from = &self.from.clone();
         let mut body = Vec::new();
         loop {
             let frame = Frame::read(&mut wire, &mut body)?;
@@ -254,14 +299,19 @@ impl Reader<'_> {
                 }
                 Frame::Streaming { group } => {
                     if let Some(group) = self.peers.group(group) {
-                        group.replica.hint(Hint::Streaming(from));
+                        group.replica.tell(from, News::Streaming);
                     }
                 }
                 Frame::NotRunning { group } => {
                     if let Some(group) = self.peers.group(group) {
-                        group.replica.hint(Hint::Down(from));
+                        group.replica.tell(from, News::Down);
                         let text = format!("cannot reach {from}, whose process lacks that group");
                         group.replica.logger.warn_if_lasting(&text);
+                    }
+                }
+                Frame::Dissolved { group, founding } => {
+                    if let Some(group) = self.peers.group(group) {
+                        group.replica.tell_dissolved(founding);
                     }
                 }
                 _ => return Err(invalid("it has sent a second handshake")),
@@ -270,20 +320,17 @@ impl Reader<'_> {
     }
 
     fn handle_piece(&mut self, piece: Piece<'_>) -> io::Result<()> {
+        let founding = piece.founding;
+        if self.peers.tombstones.read().contains(&founding) {
+            self.partial.remove(piece.group);
+            self.link.update(|state| state.report_dissolved(piece.group, founding));
+            return Ok(());
+        }
         let Some(group) = self.peers.group(piece.group) else {
             self.partial.remove(piece.group);
             self.link.update(|state| state.report_not_running(piece.group));
             return Ok(());
         };
-        if piece.founders_checksum != group.founders_checksum {
-            let from = self.from;
-            let advice = "replace the one that is wrong";
-            group
-                .replica
-                .logger
-                .warn(&format!("ignores {from}, which has other founders: {advice}"));
-            return Ok(());
-        }
         let unfinished = self.partial.remove(piece.group);
         let partial = if piece.is_first { Some(Partial::new(&piece)) } else { unfinished };
         // If our replica has only just started, we have missed the beginning of this packet.
@@ -293,7 +340,11 @@ impl Reader<'_> {
             return Err(invalid("it has sent a packet of more than 1 GiB"));
         }
         if piece.is_last {
-            group.replica.deliver(self.from, partial.bytes);
+            group.replica.deliver(Received {
+                from: self.from.clone(),
+                founding,
+                bytes: partial.bytes,
+            });
             return Ok(());
         }
         if system::now() - partial.reported_at >= STREAMING_INTERVAL {
@@ -307,7 +358,7 @@ impl Reader<'_> {
     /// Tells the replicas on both sides why their heartbeats are held up. The sender learns it over
     /// the connection that carries our responses. If it cannot hear those, it gets no hint either.
     fn report_streaming(&self, group: &Group) {
-        group.replica.hint(Hint::Streaming(self.from));
+        group.replica.tell(&self.from, News::Streaming);
         self.link.update(|state| state.streaming.insert(group.name.clone()));
     }
 }

@@ -4,7 +4,7 @@
 //! Replicas add packets, and the thread that reads from the peer adds what it has seen. Each group
 //! has a queue of its own, so a busy one cannot crowd out the others.
 
-use super::frame::ConnectionID;
+use super::frame::{ConnectionID, ProcessID};
 use crate::net::local::LocalReplica;
 use crate::net::packet::Packet;
 use little_raft_system::Limit;
@@ -18,11 +18,12 @@ use std::time::Instant;
 const MAX_QUEUED_BYTES: Limit = Limit::new("queued bytes", 8 << 20, 512);
 /// What we count for each packet besides its bytes. It is about what its allocations cost.
 const PACKET_OVERHEAD: usize = 64;
+/// A faulty peer can name any number of groups. It will ask again about those that we skip.
+const MAX_ABSENT_GROUPS: Limit = Limit::new("groups reported as absent", 1024, 1);
 
 /// A group that is running in this process.
 pub(super) struct Group {
     pub(super) name: Arc<str>,
-    pub(super) founders_checksum: u32,
     pub(super) replica: Arc<LocalReplica>,
 }
 
@@ -30,6 +31,8 @@ pub(super) struct Group {
 pub(super) struct Link {
     state: Mutex<LinkState>,
     changed: Condvar,
+    /// Signals that the dialer has completed a handshake.
+    answered: Condvar,
 }
 
 #[derive(Default)]
@@ -40,6 +43,10 @@ pub(super) struct LinkState {
     pub(super) streaming: BTreeSet<Arc<str>>,
     /// The groups for which we owe the peer a `NotRunning` frame.
     pub(super) not_running: BTreeSet<String>,
+    /// The groups for which we owe the peer a `Dissolved` frame, each with its founding.
+    pub(super) dissolved: BTreeMap<String, u64>,
+    /// The process that answered when we last dialed the peer.
+    process: Option<ProcessID>,
     /// The connection from the peer on which something has arrived since our last report.
     pub(super) heard_by_us: Option<ConnectionID>,
     /// The connection to the peer that it has reported as heard since the dialer last looked.
@@ -87,6 +94,19 @@ impl Link {
         self.changed.wait_while(&mut state, Some(deadline), should_wait);
         state
     }
+
+    pub(super) fn on_answered(&self, process: ProcessID) {
+        self.state.lock().process = Some(process);
+        self.answered.notify_all();
+    }
+
+    /// Waits until this process is the one that answers our dialer. Returns false at the deadline.
+    pub(super) fn wait_for_answer(&self, process: ProcessID, deadline: Instant) -> bool {
+        let mut state = self.state.lock();
+        let is_other = |state: &LinkState| state.process != Some(process);
+        self.answered.wait_while(&mut state, Some(deadline), is_other);
+        !is_other(&state)
+    }
 }
 
 impl LinkState {
@@ -119,7 +139,8 @@ impl LinkState {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !self.queues.is_empty() || !self.streaming.is_empty() || !self.not_running.is_empty()
+        let has_absent_groups = !self.not_running.is_empty() || !self.dissolved.is_empty();
+        !self.queues.is_empty() || !self.streaming.is_empty() || has_absent_groups
     }
 
     /// Drops all that is waiting.
@@ -127,16 +148,22 @@ impl LinkState {
         self.queues.clear();
         self.streaming.clear();
         self.not_running.clear();
+        self.dissolved.clear();
     }
 
     /// Arranges to tell the peer that a group is not running here.
     pub(super) fn report_not_running(&mut self, group: &str) {
-        /// A faulty peer can name any number of groups. It will ask again about those we skip.
-        const MAX_NOT_RUNNING: Limit = Limit::new("groups reported as not running", 1024, 1);
         // A heartbeat that came after the news would make the group look alive again.
         self.queues.remove(group);
-        if self.not_running.len() < MAX_NOT_RUNNING.get() {
+        if self.not_running.len() < MAX_ABSENT_GROUPS.get() {
             self.not_running.insert(group.into());
+        }
+    }
+
+    /// Arranges to tell the peer that its group no longer exists.
+    pub(super) fn report_dissolved(&mut self, group: &str, founding: u64) {
+        if self.dissolved.len() < MAX_ABSENT_GROUPS.get() {
+            self.dissolved.insert(group.into(), founding);
         }
     }
 }

@@ -25,7 +25,7 @@ mod frame;
 mod incoming;
 mod link;
 mod outgoing;
-pub(crate) mod peers;
+mod peers;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 pub(crate) mod transport;
@@ -34,13 +34,14 @@ use super::endpoint::Endpoint;
 use super::local::LocalReplica;
 use super::messenger::{Attachment, Dropped, Messenger};
 use super::packet::Packet;
+use crate::address::Address;
 use incoming::{Incoming, Listener};
 use link::Group;
 use little_raft::ReplicaID;
 use little_raft_disk::Identity;
 use little_raft_system::streams::{self, Stream};
 use outgoing::ensure_dialer;
-use peers::{Addresses, Peers, StoreAddresses, is_plausible};
+use peers::{Naming, Peers};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -48,9 +49,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use transport::Transport;
 
-/// A process's connections to its peers, over TCP unless you choose another [`Transport`]. A
-/// [`Host`](crate::Host) has one, so you only have to create this for a
-/// [`Replica`](little_raft::Replica) of your own.
+/// The network for a [`Replica`](little_raft::Replica) that you run yourself, over TCP unless you
+/// choose another [`Transport`]. You choose the IDs here, and must never reuse that of a replica
+/// whose disk was lost. A [`Host`](crate::Host) takes care of that for you.
 ///
 /// ```
 /// use little_raft_cluster::{ClusterID, Identity, TcpNetwork};
@@ -86,7 +87,7 @@ struct Port {
 }
 
 struct TcpAttachment {
-    port: Arc<Port>,
+    network: TcpNetwork,
     group: Arc<Group>,
 }
 
@@ -104,32 +105,44 @@ impl TcpNetwork {
     /// # Errors
     /// The same as for [`bind`](Self::bind).
     pub fn bind_with(identity: Identity, address: &str, transport: Transport) -> io::Result<Self> {
-        TcpNetwork::start(identity, address, transport, Addresses::new(), Box::new(|_| {}))
+        let address = Address::parse(address)?;
+        let socket = listen(&transport, &address)?;
+        let bound = socket.as_ref().map(|socket| socket.local_addr()).transpose()?;
+        let own = Address::of(identity.replica);
+        let peers = Peers::new(identity.cluster.to_string(), own, Naming::ByID, transport);
+        peers.set_own_location(bound.map_or(address.to_string(), |bound| bound.to_string()));
+        TcpNetwork::start(peers, socket)
     }
 
-    /// `learned` are the addresses that `store` was last called with, before the restart.
-    pub(crate) fn start(
-        identity: Identity, address: &str, transport: Transport, learned: Addresses,
-        store: StoreAddresses,
+    /// The network of a host, on which peers go by their addresses.
+    pub(crate) fn for_host(
+        cluster: &str, mut address: Address, transport: Transport,
     ) -> io::Result<TcpNetwork> {
-        let id = identity.replica;
-        if !is_plausible(address) {
-            let text = format!(
-                "{address:?} cannot be an address: use 1 to 260 ASCII characters without spaces"
-            );
-            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        let socket = listen(&transport, &address)?;
+        if let Some(socket) = &socket {
+            address = Address::parse(&with_real_port(address.as_str(), socket.local_addr()?))?;
         }
-        let socket = transport.has_own_port().then(|| listen(id, address)).transpose()?;
-        let bound = socket.as_ref().map(|socket| socket.local_addr()).transpose()?;
-        let advertised = bound.map_or(address.into(), |bound| bound.to_string());
-        let peers = Arc::new(Peers::new(identity, transport, advertised, learned, store));
+        TcpNetwork::start(Peers::new(cluster.into(), address, Naming::ByAddress, transport), socket)
+    }
+
+    fn start(peers: Peers, socket: Option<Box<dyn streams::Port>>) -> io::Result<TcpNetwork> {
+        let peers = Arc::new(peers);
         let incoming = Arc::new(Incoming::new(peers.clone()));
         let listener =
             socket.map(|socket| Listener::start(socket, incoming.clone())).transpose()?;
-        for (id, link) in peers.links() {
-            ensure_dialer(&peers, id, &link);
+        if let Some(listener) = &listener {
+            log::info!("{} is listening at {}", peers.logger.name(), listener.address);
         }
         Ok(TcpNetwork { port: Arc::new(Port { incoming, peers, listener }) })
+    }
+
+    pub(crate) fn own_address(&self) -> &Address {
+        &self.port.peers.own
+    }
+
+    /// From now on, whoever sends us a packet of this founding is told that it was dissolved.
+    pub(crate) fn add_tombstone(&self, founding: u64) {
+        self.port.peers.tombstones.write().insert(founding);
     }
 
     /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
@@ -153,13 +166,14 @@ impl TcpNetwork {
     pub fn set_peer(&self, id: ReplicaID, address: impl Into<String>) {
         let peers = &self.port.peers;
         let address = address.into();
-        if id != peers.identity.replica {
-            let link = peers.configure(id, address);
-            ensure_dialer(peers, id, &link);
-        } else if let Some((host, bound)) = address.strip_suffix(":0").zip(self.local_addr()) {
-            peers.set_own_address(format!("{host}:{}", bound.port()));
+        let name = Address::of(id);
+        if name != peers.own {
+            let link = peers.configure(&name, address);
+            ensure_dialer(peers, &name, &link);
+        } else if let Some(bound) = self.local_addr() {
+            peers.set_own_location(with_real_port(&address, bound));
         } else {
-            peers.set_own_address(address);
+            peers.set_own_location(address);
         }
     }
 
@@ -172,41 +186,44 @@ impl TcpNetwork {
     pub fn endpoint(
         &self, group: &str, founders: impl IntoIterator<Item = ReplicaID>,
     ) -> io::Result<Endpoint> {
-        self.attach(group, &BTreeSet::from_iter(founders)).map(Endpoint::new)
+        let founders = postcard::to_stdvec(&BTreeSet::from_iter(founders));
+        let checksum = crc32fast::hash(&founders.map_err(io::Error::other)?);
+        let id = self.own_address().as_id().expect("users only get networks that go by ID");
+        Ok(Endpoint::new(self.attach(group, id)?, checksum.into()))
     }
 
-    pub(crate) fn attach(
-        &self, group: &str, founders: &BTreeSet<ReplicaID>,
-    ) -> io::Result<Messenger> {
+    pub(crate) fn attach(&self, group: &str, id: ReplicaID) -> io::Result<Messenger> {
         check_group_name(group)?;
-        let founders = postcard::to_stdvec(founders).map_err(io::Error::other)?;
-        let founders_checksum = crc32fast::hash(&founders);
         let mut groups = self.port.peers.groups.write();
         if groups.contains_key(group) {
             let text = format!("the group {group} is already running: stop it first");
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
-        let id = self.port.peers.identity.replica;
-        let replica = LocalReplica::new(id, format!("replica {id} of {group}"));
-        let group =
-            Arc::new(Group { name: group.into(), founders_checksum, replica: replica.clone() });
+        let address = self.own_address();
+        let replica =
+            LocalReplica::new(id, address.clone(), format!("replica {address} of {group}"));
+        let group = Arc::new(Group { name: group.into(), replica: replica.clone() });
         groups.insert(group.name.clone(), group.clone());
-        Ok(Messenger::new(replica, Box::new(TcpAttachment { port: self.port.clone(), group })))
+        Ok(Messenger::new(replica, Box::new(TcpAttachment { network: self.clone(), group })))
     }
 }
 
-fn listen(id: ReplicaID, address: &str) -> io::Result<Box<dyn streams::Port>> {
+/// Opens our port, unless the program supplies the streams.
+fn listen(transport: &Transport, own: &Address) -> io::Result<Option<Box<dyn streams::Port>>> {
+    let Some(address) = transport.listening_address(own.as_str()) else { return Ok(None) };
     let socket = little_raft_system::network().listen(address).map_err(|error| {
-        let text = format!("replica {id} cannot listen at {address}: {error}");
-        io::Error::new(error.kind(), text)
+        io::Error::new(error.kind(), format!("cannot listen at {address}: {error}"))
     })?;
-    let address = socket.local_addr()?;
-    log::info!("replica {id} is listening at {address}");
-    Ok(socket)
+    Ok(Some(socket))
+}
+
+/// Port 0 stands for the port that the operating system has chosen.
+fn with_real_port(address: &str, bound: SocketAddr) -> String {
+    address.strip_suffix(":0").map_or(address.into(), |host| format!("{host}:{}", bound.port()))
 }
 
 /// A group's name is also that of its directory, on file systems that may ignore case.
-fn check_group_name(name: &str) -> io::Result<()> {
+pub(crate) fn check_group_name(name: &str) -> io::Result<()> {
     let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
     if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(());
@@ -219,8 +236,8 @@ fn check_group_name(name: &str) -> io::Result<()> {
 }
 
 impl Attachment for TcpAttachment {
-    fn send(&self, to: ReplicaID, packet: Packet) -> Result<(), Dropped> {
-        let peers = &self.port.peers;
+    fn send(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {
+        let peers = &self.network.port.peers;
         let Some(link) = peers.link(to) else {
             let advice = format!("start replica {to} with the address of this one");
             self.group.replica.logger.warn(&format!("has no address for replica {to}: {advice}"));
@@ -235,11 +252,15 @@ impl Attachment for TcpAttachment {
         }
         Ok(())
     }
+
+    fn add_tombstone(&self, founding: u64) {
+        self.network.add_tombstone(founding);
+    }
 }
 
 impl Drop for TcpAttachment {
     fn drop(&mut self) {
-        let peers = &self.port.peers;
+        let peers = &self.network.port.peers;
         peers.groups.write().remove(&self.group.name);
         // If this replica was the leader, the others need not wait for their election timeout.
         for (_, link) in peers.links() {
@@ -260,7 +281,7 @@ impl Drop for Port {
 impl fmt::Debug for TcpNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("TcpNetwork");
-        fields.field("identity", &self.port.peers.identity).field("address", &self.local_addr());
+        fields.field("name", self.own_address()).field("address", &self.local_addr());
         fields.finish_non_exhaustive()
     }
 }

@@ -2,10 +2,11 @@
 
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
 use super::link::{Link, LinkState, Sending};
-use super::peers::Peers;
+use super::peers::{Naming, Peers};
 use super::transport::{TIMEOUT, Wire};
+use crate::address::Address;
 use crate::logger::LASTING;
-use little_raft::{Hint, ReplicaID};
+use crate::net::inbox::News;
 use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::streams::Stream;
@@ -33,12 +34,12 @@ const WRITE_BYTES: Limit = Limit::new("bytes in a write", 64 << 10, 256);
 
 /// Makes sure that a thread is serving this link. If none can be started, the next packet for that
 /// peer or the next report from it makes us try again.
-pub(super) fn ensure_dialer(peers: &Arc<Peers>, to: ReplicaID, link: &Arc<Link>) {
+pub(super) fn ensure_dialer(peers: &Arc<Peers>, to: &Address, link: &Arc<Link>) {
     let had_dialer = replace(&mut link.lock().has_dialer, true);
     if had_dialer {
         return;
     }
-    let dialer = Dialer { to, peers: peers.clone(), link: link.clone() };
+    let dialer = Dialer { to: to.clone(), peers: peers.clone(), link: link.clone() };
     if let Err(error) = thread::spawn(&format!("raft to {to}"), move || dialer.run()) {
         peers
             .logger
@@ -47,7 +48,7 @@ pub(super) fn ensure_dialer(peers: &Arc<Peers>, to: ReplicaID, link: &Arc<Link>)
 }
 
 struct Dialer {
-    to: ReplicaID,
+    to: Address,
     peers: Arc<Peers>,
     link: Arc<Link>,
 }
@@ -62,13 +63,16 @@ impl Drop for Dialer {
 /// A time during which we have no connection to the peer.
 struct Outage {
     since: Instant,
+    /// When we last had something to send.
+    needed_at: Instant,
     backoff: Duration,
     is_logged: bool,
 }
 
 impl Outage {
     fn begin() -> Outage {
-        Outage { since: system::now(), backoff: MIN_BACKOFF, is_logged: false }
+        let now = system::now();
+        Outage { since: now, needed_at: now, backoff: MIN_BACKOFF, is_logged: false }
     }
 }
 
@@ -86,6 +90,9 @@ impl Dialer {
                 return;
             }
             state.has_incoming_changed = false;
+            if state.has_work() {
+                outage.needed_at = system::now();
+            }
             // Whatever has piled up is stale by now.
             state.clear();
         }
@@ -98,12 +105,18 @@ impl Dialer {
             return;
         }
         // Forgetting a peer closes its link, which ends this thread.
-        if peers.forget_if_unused(*to) {
-            log::info!("{} has stopped dialing {to}, which left the cluster", peers.logger.name());
+        if system::now() - outage.needed_at > TIMEOUT && peers.forget_if_unused(to) {
+            log::info!(
+                "{} has stopped dialing {to}, which it no longer needs",
+                peers.logger.name()
+            );
         } else if !outage.is_logged {
             outage.is_logged = true;
-            let addresses = peers.addresses_of(*to).join(" or ");
-            peers.logger.warn(&format!("cannot reach {to} at {addresses}: {error}"));
+            let place = match peers.naming {
+                Naming::ByAddress => String::new(),
+                Naming::ByID => format!(" at {}", peers.locations_of(to).join(" or ")),
+            };
+            peers.logger.warn(&format!("cannot reach {to}{place}: {error}"));
         }
     }
 
@@ -111,7 +124,7 @@ impl Dialer {
     /// as long as it works. Fails if there is no such connection.
     fn dial_and_serve(&self) -> io::Result<()> {
         let mut last_error = io::Error::other("it has no address");
-        for address in self.peers.addresses_of(self.to) {
+        for address in self.peers.locations_of(&self.to) {
             match self.peers.transport.dial(&address).and_then(|socket| self.serve(&*socket)) {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error,
@@ -119,7 +132,7 @@ impl Dialer {
             // We don't wait for the next address, which may be stale and take seconds to fail. If
             // the peer is there after all, the hint costs an election at worst.
             if last_error.kind() == ErrorKind::ConnectionRefused {
-                self.peers.hint_all_groups(Hint::Down(self.to));
+                self.peers.tell_all_groups(&self.to, News::Down);
             }
         }
         Err(last_error)
@@ -130,7 +143,7 @@ impl Dialer {
         let id = ConnectionID(system::random());
         let mut wire = self.peers.transport.prepare_dialed(socket)?;
         self.handshake(&mut wire, id)?;
-        self.peers.hint_all_groups(Hint::Reconnected(self.to));
+        self.peers.tell_all_groups(&self.to, News::Reconnected);
         let now = system::now();
         let mut writer = Writer {
             id,
@@ -144,7 +157,7 @@ impl Dialer {
         if let Err(error) = writer.run(socket, &mut wire)
             && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
         {
-            let to = self.to;
+            let to = &self.to;
             self.peers
                 .logger
                 .warn(&format!("has no sign that {to} gets what it sends, so it reconnects"));
@@ -156,18 +169,22 @@ impl Dialer {
         let hello = Hello {
             oldest_version: OLDEST_VERSION,
             newest_version: NEWEST_VERSION,
-            cluster: self.peers.identity.cluster.into(),
-            from: self.peers.identity.replica,
-            to: self.to,
+            cluster: self.peers.cluster.clone(),
+            from: self.peers.own.clone(),
+            to: self.to.clone(),
+            process: self.peers.process,
             connection,
-            addresses: self.peers.advertised(),
+            locations: self.peers.advertised(),
         };
         let mut buffer = MAGIC.to_vec();
         Frame::Hello(hello).write(&mut buffer)?;
         wire.write_all(&buffer)?;
         wire.flush()?;
         let reason = match Frame::read(wire, &mut buffer) {
-            Ok(Frame::Welcome { version: OLDEST_VERSION..=NEWEST_VERSION }) => return Ok(()),
+            Ok(Frame::Welcome { version: OLDEST_VERSION..=NEWEST_VERSION, process }) => {
+                self.link.on_answered(process);
+                return Ok(());
+            }
             Ok(Frame::Refusal { reason }) => format!("it refuses the connection: {reason}"),
             Ok(_) => "it does not speak our protocol".to_string(),
             Err(error) => format!(
@@ -246,6 +263,9 @@ impl Writer<'_> {
         for group in take(&mut state.not_running) {
             Frame::NotRunning { group: &group }.write(&mut self.buffer)?;
         }
+        for (group, founding) in take(&mut state.dissolved) {
+            Frame::Dissolved { group: &group, founding }.write(&mut self.buffer)?;
+        }
         Ok(())
     }
 
@@ -261,9 +281,8 @@ impl Writer<'_> {
             let is_first = !*has_begun;
             *has_begun = true;
             let is_last = packet.remaining() == 0;
-            let founders_checksum = group.founders_checksum;
-            let piece =
-                Piece { group: name, founders_checksum, is_first, is_last, bytes: &self.piece };
+            let founding = packet.founding;
+            let piece = Piece { group: name, founding, is_first, is_last, bytes: &self.piece };
             Frame::Piece(piece).write(&mut self.buffer)?;
             if is_last {
                 finished.push(name.clone());

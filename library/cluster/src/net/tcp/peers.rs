@@ -1,59 +1,67 @@
-//! What the threads of a network share: its groups, and where the other processes are.
+//! What the threads of a network share: its groups, and its peers.
 //!
-//! Raft only knows IDs. If addresses came from the configuration alone, a process that is restarted
-//! with its old arguments would not know the members that were added since. It would look healthy,
-//! but its responses to such a leader would go nowhere, and the cluster would have one voter fewer
-//! than everybody thinks. So every handshake carries all the addresses that its sender knows.
+//! A host names its peers by address, so it can dial any of them as soon as it has a packet.
 //!
-//! Left at that, the address of a removed replica would be dialled and passed around forever. So a
-//! dialer that cannot reach a non-member gives up, and the address is forgotten with it. If that
-//! replica turns out to be alive after all, it tells us where it is when it next connects.
+//! An `Endpoint` names them by ID, and needs to know the *location* of each. If those came from the
+//! configuration alone, a process that is restarted with its old arguments would not know the
+//! members that were added since. It would look healthy, but its responses to such a leader would
+//! go nowhere. So every handshake carries all the locations that its sender knows.
+//!
+//! Either way, we don't want to dial a peer that has left forever. A dialer that gets neither an
+//! answer nor a packet gives up, and we forget the peer. If that turns out to be alive after all,
+//! it connects to us again.
 
-use super::frame::Hello;
+use super::frame::{Hello, ProcessID};
 use super::link::{Group, Link};
 use super::transport::Transport;
+use crate::address::{Address, is_plausible};
 use crate::logger::Logger;
-use little_raft::{Hint, ReplicaID};
-use little_raft_disk::Identity;
+use crate::net::inbox::News;
+use little_raft::ReplicaID;
+use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::{Mutex, RwLock};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
-/// We stop learning addresses at this many replicas, because each one can cost us two threads. No
+/// We accept no further peers once we have this many, because each one can cost us two threads. No
 /// real cluster comes close.
-const MAX_PEERS: Limit = Limit::new("peers", 128, 8);
-/// The longest host name, a colon and a port.
-const MAX_ADDRESS_BYTES: usize = 260;
+const MAX_PEERS: Limit = Limit::new("peers", 128, 16);
 
-pub(crate) type Addresses = BTreeMap<ReplicaID, String>;
-
-/// Called with all learned addresses whenever they have changed.
-pub(crate) type StoreAddresses = Box<dyn FnMut(Addresses) + Send>;
-
-pub(super) struct Peers {
-    pub(super) identity: Identity,
-    pub(super) transport: Transport,
-    pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
-    pub(super) logger: Logger,
-    table: Mutex<Table>,
-    store_addresses: Mutex<StoreAddresses>,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Naming {
+    ByAddress,
+    ByID,
 }
 
+pub(super) struct Peers {
+    pub(super) cluster: String,
+    pub(super) own: Address,
+    pub(super) naming: Naming,
+    pub(super) process: ProcessID,
+    pub(super) transport: Transport,
+    pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
+    /// The foundings of which we know that they were dissolved.
+    pub(super) tombstones: RwLock<BTreeSet<u64>>,
+    pub(super) logger: Logger,
+    table: Mutex<Table>,
+}
+
+#[derive(Default)]
 struct Table {
-    /// The address that we tell the others to dial.
-    own_address: String,
-    peers: BTreeMap<ReplicaID, Peer>,
+    /// If we go by an ID, where we tell the others to dial.
+    own_location: Option<String>,
+    peers: BTreeMap<Address, Peer>,
     is_closed: bool,
 }
 
 #[derive(Default)]
 struct Peer {
-    /// The address that the user has set. We always try this one first.
+    /// The location that the user has set. We always try this one first.
     configured: Option<String>,
-    /// The address that the peer itself advertised or, failing that, one that another replica
+    /// The location that the peer itself advertised or, failing that, one that another replica
     /// passed on.
     learned: Option<String>,
     link: Arc<Link>,
@@ -75,20 +83,19 @@ impl Drop for Peer {
 
 impl Peers {
     pub(super) fn new(
-        identity: Identity, transport: Transport, own_address: String, learned: Addresses,
-        store_addresses: StoreAddresses,
+        cluster: String, own: Address, naming: Naming, transport: Transport,
     ) -> Peers {
-        let mut peers: BTreeMap<ReplicaID, Peer> = BTreeMap::new();
-        for (id, address) in learned {
-            peers.entry(id).or_default().learned = Some(address);
-        }
+        let kind = if naming == Naming::ByID { "replica" } else { "host" };
         Peers {
-            identity,
+            logger: Logger::new(format!("{kind} {own}")),
+            cluster,
+            own,
+            naming,
+            process: ProcessID(system::random()),
             transport,
             groups: RwLock::default(),
-            logger: Logger::new(format!("replica {}", identity.replica)),
-            table: Mutex::new(Table { own_address, peers, is_closed: false }),
-            store_addresses: Mutex::new(store_addresses),
+            tombstones: RwLock::default(),
+            table: Mutex::default(),
         }
     }
 
@@ -96,18 +103,29 @@ impl Peers {
         self.groups.read().get(name).cloned()
     }
 
-    pub(super) fn hint_all_groups(&self, hint: Hint) {
+    pub(super) fn tell_all_groups(&self, about: &Address, news: News) {
         for group in self.groups.read().values() {
-            group.replica.hint(hint);
+            group.replica.tell(about, news);
         }
     }
 
-    pub(super) fn link(&self, id: ReplicaID) -> Option<Arc<Link>> {
-        self.table.lock().peers.get(&id).map(|peer| peer.link.clone())
+    /// The link on which to send to a peer. `None` if we don't know where it is.
+    pub(super) fn link(&self, to: &Address) -> Option<Arc<Link>> {
+        let mut table = self.table.lock();
+        if let Some(peer) = table.peers.get(to) {
+            return Some(peer.link.clone());
+        }
+        let can_dial = self.naming == Naming::ByAddress;
+        can_dial.then(|| table.peers.entry(to.clone()).or_default().link.clone())
     }
 
-    pub(super) fn links(&self) -> Vec<(ReplicaID, Arc<Link>)> {
-        self.table.lock().peers.iter().map(|(id, peer)| (*id, peer.link.clone())).collect()
+    /// The link to a peer that has dialed us. `None` if we cannot take any more peers.
+    pub(super) fn link_back(&self, to: &Address) -> Option<Arc<Link>> {
+        Some(self.table.lock().find_or_add(to)?.link.clone())
+    }
+
+    pub(super) fn links(&self) -> Vec<(Address, Arc<Link>)> {
+        self.table.lock().peers.iter().map(|(to, peer)| (to.clone(), peer.link.clone())).collect()
     }
 
     pub(super) fn close(&self) {
@@ -116,89 +134,31 @@ impl Peers {
         table.peers.clear();
     }
 
-    pub(super) fn set_own_address(&self, address: String) {
-        self.table.lock().own_address = address;
-    }
-
-    /// Records the address that the user has set for a peer, and returns the link to that peer.
-    pub(super) fn configure(&self, id: ReplicaID, address: String) -> Arc<Link> {
+    /// Records a peer's new connection, and closes its previous one. Returns false if we have
+    /// forgotten the peer since we got its `link`.
+    pub(super) fn admit(&self, from: &Address, link: &Arc<Link>, socket: &Arc<dyn Stream>) -> bool {
         let mut table = self.table.lock();
-        let peer = table.peers.entry(id).or_default();
-        peer.configured = Some(address);
-        peer.link.clone()
-    }
-
-    /// The addresses at which to look for a replica, the most trusted first.
-    pub(super) fn addresses_of(&self, id: ReplicaID) -> Vec<String> {
-        let table = self.table.lock();
-        let Some(peer) = table.peers.get(&id) else { return Vec::new() };
-        let mut addresses = Vec::from_iter(peer.configured.iter().chain(&peer.learned).cloned());
-        addresses.dedup();
-        addresses
-    }
-
-    /// The addresses that we tell the others, including our own.
-    pub(super) fn advertised(&self) -> Addresses {
-        let table = self.table.lock();
-        let mut addresses = Addresses::from([(self.identity.replica, table.own_address.clone())]);
-        for (id, peer) in &table.peers {
-            if let Some(address) = peer.configured.as_ref().or(peer.learned.as_ref()) {
-                addresses.insert(*id, address.clone());
-            }
-        }
-        addresses
-    }
-
-    /// Records a peer's new connection, and closes its previous one. Returns the link to that peer,
-    /// or `None` if we cannot take any more peers.
-    pub(super) fn admit(&self, id: ReplicaID, socket: &Arc<dyn Stream>) -> Option<Arc<Link>> {
-        let mut table = self.table.lock();
-        let peer = table.find_or_add(id)?;
+        let peer = table.peers.get_mut(from).filter(|peer| Arc::ptr_eq(&peer.link, link));
+        let Some(peer) = peer else { return false };
         if let Some(previous) = peer.incoming() {
             previous.shut_down();
         }
         peer.incoming = Some(Arc::downgrade(socket));
-        Some(peer.link.clone())
+        true
     }
 
-    pub(super) fn learn_addresses(&self, hello: Hello, sender_ip: Option<IpAddr>) {
-        let mut table = self.table.lock();
-        let before = table.learned();
-        for (id, address) in hello.addresses {
-            if id == self.identity.replica || !is_plausible(&address) {
-                continue;
-            }
-            let Some(peer) = table.find_or_add(id) else { continue };
-            if id == hello.from {
-                peer.learned = Some(reachable(address, sender_ip));
-            } else {
-                // Hearsay may be out of date, so it never replaces what we have heard before.
-                peer.learned.get_or_insert(address);
-            }
-        }
-        let has_changed = table.learned() != before;
-        drop(table);
-        if has_changed {
-            self.store_learned();
-        }
-    }
-
-    /// Forgets a replica and returns true, unless it may be a member of some group, the user has
-    /// set its address, or it is connected to us. A connected replica is clearly alive, and perhaps
-    /// its name just does not resolve yet. We have to keep its address, because it would not send
-    /// it again.
-    pub(super) fn forget_if_unused(&self, id: ReplicaID) -> bool {
-        if self.may_be_member(id) {
+    /// Forgets a peer and returns true, unless we could need its location again, or it is connected
+    /// to us. A connected peer is clearly alive, and perhaps its name just does not resolve yet.
+    pub(super) fn forget_if_unused(&self, name: &Address) -> bool {
+        if self.naming == Naming::ByID && name.as_id().is_some_and(|id| self.may_be_member(id)) {
             return false;
         }
         let mut table = self.table.lock();
         let is_used = |peer: &Peer| peer.configured.is_some() || peer.incoming().is_some();
-        if table.peers.get(&id).is_none_or(is_used) {
+        if table.peers.get(name).is_none_or(is_used) {
             return false;
         }
-        table.peers.remove(&id);
-        drop(table);
-        self.store_learned();
+        table.peers.remove(name);
         true
     }
 
@@ -214,35 +174,68 @@ impl Peers {
         groups.is_empty() || groups.values().any(may_have_it)
     }
 
-    fn store_learned(&self) {
-        // We take this lock first, so that an older list cannot be stored after a newer one.
-        let mut store_addresses = self.store_addresses.lock();
+    /// What to dial in order to reach a peer, the most trusted first.
+    pub(super) fn locations_of(&self, name: &Address) -> Vec<String> {
+        if self.naming == Naming::ByAddress {
+            return vec![name.to_string()];
+        }
         let table = self.table.lock();
-        if !table.is_closed {
-            let learned = table.learned();
-            drop(table);
-            store_addresses(learned);
+        let Some(peer) = table.peers.get(name) else { return Vec::new() };
+        let mut locations = Vec::from_iter(peer.configured.iter().chain(&peer.learned).cloned());
+        locations.dedup();
+        locations
+    }
+
+    pub(super) fn set_own_location(&self, location: String) {
+        self.table.lock().own_location = Some(location);
+    }
+
+    /// Records the location that the user has set for a peer, and returns the link to that peer.
+    pub(super) fn configure(&self, name: &Address, location: String) -> Arc<Link> {
+        let mut table = self.table.lock();
+        let peer = table.peers.entry(name.clone()).or_default();
+        peer.configured = Some(location);
+        peer.link.clone()
+    }
+
+    /// The locations that we tell the others, including our own. A host has none.
+    pub(super) fn advertised(&self) -> BTreeMap<Address, String> {
+        let table = self.table.lock();
+        let mut locations = BTreeMap::new();
+        locations.extend(table.own_location.clone().map(|own| (self.own.clone(), own)));
+        for (name, peer) in &table.peers {
+            if let Some(location) = peer.configured.as_ref().or(peer.learned.as_ref()) {
+                locations.insert(name.clone(), location.clone());
+            }
+        }
+        locations
+    }
+
+    pub(super) fn learn_locations(&self, hello: Hello, sender_ip: Option<IpAddr>) {
+        let mut table = self.table.lock();
+        for (name, location) in hello.locations {
+            if name == self.own || !is_plausible(&location) {
+                continue;
+            }
+            let Some(peer) = table.find_or_add(&name) else { continue };
+            if name == hello.from {
+                peer.learned = Some(reachable(location, sender_ip));
+            } else {
+                // Hearsay may be out of date, so it never replaces what we have heard before.
+                peer.learned.get_or_insert(location);
+            }
         }
     }
 }
 
 impl Table {
-    fn find_or_add(&mut self, id: ReplicaID) -> Option<&mut Peer> {
-        let has_room = self.peers.len() < MAX_PEERS.get() || self.peers.contains_key(&id);
-        if has_room && !self.is_closed { Some(self.peers.entry(id).or_default()) } else { None }
-    }
-
-    fn learned(&self) -> Addresses {
-        self.peers.iter().filter_map(|(id, peer)| Some((*id, peer.learned.clone()?))).collect()
+    fn find_or_add(&mut self, name: &Address) -> Option<&mut Peer> {
+        let has_room = self.peers.len() < MAX_PEERS.get() || self.peers.contains_key(name);
+        (has_room && !self.is_closed).then(|| self.peers.entry(name.clone()).or_default())
     }
 }
 
-pub(super) fn is_plausible(address: &str) -> bool {
-    (1..=MAX_ADDRESS_BYTES).contains(&address.len())
-        && address.bytes().all(|byte| byte.is_ascii_graphic())
-}
-
-/// A replica that listens on all interfaces announces an address such as `0.0.0.0:7001`. We can
+/// A replica that listens on all interfaces announces a location such as `0.0.0.0:7001`. We can
 /// reach it at the IP address that its connection came from.
 fn reachable(announced: String, sender_ip: Option<IpAddr>) -> String {
     match (announced.parse::<SocketAddr>(), sender_ip) {

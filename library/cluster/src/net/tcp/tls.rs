@@ -33,8 +33,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// use little_raft_cluster::{Host, Tls, Transport};
 ///
 /// let tls = Tls::open("ca.pem", "replica.pem", "replica.key")?;
-/// let addresses = [(1, "10.0.0.1:7000"), (2, "10.0.0.2:7000")];
-/// let host = Host::open_with("data", addresses, Transport::tcp().with_tls(tls))?;
+/// let host = Host::open_with("data", "shop", "10.0.0.1:7000", Transport::tcp().with_tls(tls))?;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 ///

@@ -42,11 +42,11 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 ///     stream.write_all(&[0])?;
 ///     Ok(stream)
 /// });
-/// let host = Host::open_with("data", [(1, "10.0.0.1:80"), (2, "10.0.0.2:80")], transport)?;
+/// let host = Host::open_with("data", "shop", "10.0.0.1:80", transport)?;
 ///
 /// // Start your groups, and then:
 /// for mut stream in TcpListener::bind("10.0.0.1:80")?.incoming().flatten() {
-///     let network = host.network().clone();
+///     let host = host.clone();
 ///     thread::spawn(move || {
 ///         let mut first = [1];
 ///         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
@@ -55,8 +55,7 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 ///             return serve_client(stream);
 ///         }
 ///         stream.read_exact(&mut first)?;
-///         let sender = stream.peer_addr()?;
-///         network.accept(stream, Some(sender.ip()))
+///         host.accept(stream)
 ///     });
 /// }
 /// # Ok::<(), io::Error>(())
@@ -67,6 +66,7 @@ type Dial = dyn Fn(&str) -> io::Result<Arc<dyn Stream>> + Send + Sync;
 #[derive(Clone)]
 pub struct Transport {
     custom: Option<Arc<Dial>>,
+    listening_address: Option<String>,
     #[cfg(feature = "tls")]
     tls: Option<Tls>,
 }
@@ -76,15 +76,24 @@ impl Transport {
     pub fn tcp() -> Transport {
         Transport {
             custom: None,
+            listening_address: None,
             #[cfg(feature = "tls")]
             tls: None,
         }
     }
 
+    /// Like [`tcp`](Self::tcp), but the host listens at this `host:port`, such as `0.0.0.0:7000`.
+    /// Use it if the host's own address belongs to a proxy or a NAT, or does not resolve yet.
+    pub fn tcp_at(address: impl Into<String>) -> Transport {
+        let mut transport = Transport::tcp();
+        transport.listening_address = Some(address.into());
+        transport
+    }
+
     /// The host opens no port, and calls `dial` with a peer's address whenever it needs a
     /// connection. At that peer, pass the other end to
-    /// [`TcpNetwork::accept`](crate::TcpNetwork::accept). An address can be any text of 1 to 260
-    /// ASCII characters without spaces.
+    /// [`Host::accept`](crate::Host::accept). An address can be any text of 1 to 260 ASCII
+    /// characters without spaces, and upper and lower case count as the same.
     ///
     /// `dial` runs on a thread that only serves that peer, so it may block. It must give up after a
     /// few seconds, because we don't try again until it has. If you can tell that the peer's
@@ -104,8 +113,9 @@ impl Transport {
         Transport { tls: Some(tls), ..self }
     }
 
-    pub(super) fn has_own_port(&self) -> bool {
-        self.custom.is_none()
+    /// Where a process with this address listens. `None` if the program supplies the streams.
+    pub(super) fn listening_address<'a>(&'a self, own: &'a str) -> Option<&'a str> {
+        self.custom.is_none().then(|| self.listening_address.as_deref().unwrap_or(own))
     }
 
     pub(super) fn dial(&self, address: &str) -> io::Result<Arc<dyn Stream>> {
@@ -155,6 +165,6 @@ fn configure(socket: &dyn Stream) -> io::Result<()> {
 impl fmt::Debug for Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Transport");
-        fields.field("has_own_port", &self.has_own_port()).finish_non_exhaustive()
+        fields.field("has_own_port", &self.custom.is_none()).finish_non_exhaustive()
     }
 }

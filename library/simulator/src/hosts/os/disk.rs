@@ -224,6 +224,13 @@ impl FileSystem for Files {
         Ok(())
     }
 
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        if !self.list(dir)?.is_empty() {
+            return Err(ErrorKind::DirectoryNotEmpty.into());
+        }
+        self.remove_file(dir)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         sync(with_own(|disk| disk.volume.find(dir))?, dir)
     }

@@ -11,6 +11,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +31,9 @@ pub(crate) struct Wires {
     pub(crate) buffer_bytes: usize,
     /// The names that point at another machine than their own, and until when.
     pub(crate) stale_names: BTreeMap<MachineID, (MachineID, Time)>,
+    /// For the machines in `private_network`, these names point at other machines than for the rest.
+    pub(crate) private_names: BTreeMap<MachineID, MachineID>,
+    pub(crate) private_network: Range<MachineID>,
     /// By sender and receiver.
     links: BTreeMap<(MachineID, MachineID), Link>,
     listeners: BTreeMap<MachineID, Listener>,
@@ -206,8 +210,13 @@ impl Network for Tcp {
         if let Ok(address) = address.parse() {
             return Ok(vec![address]);
         }
-        let number = address.strip_prefix('m').and_then(|rest| rest.split(':').next());
+        let number =
+            address.strip_prefix(['m', 'M']).and_then(|rest| rest.split(['.', ':']).next());
         let named = number.and_then(|number| number.parse().ok()).ok_or(ErrorKind::NotFound)?;
+        let is_private = with(|wires| wires.private_network.contains(&scheduler::machine()));
+        if is_private && let Some(other) = with(|wires| wires.private_names.get(&named).copied()) {
+            return Ok(vec![address_of(other)]);
+        }
         match with(|wires| wires.stale_names.get(&named).copied()) {
             Some((other, until)) if now() < until => Ok(vec![address_of(other)]),
             _ => Ok(vec![address_of(named)]),

@@ -103,6 +103,8 @@ pub(crate) struct Process {
     pub(crate) delays: Duration,
     /// How many errors we have made it see. They excuse the replicas that were running then.
     pub(crate) errors: usize,
+    /// Its disk was mounted over, so no replica can start in it any more.
+    pub(crate) has_lost_its_disk: bool,
     /// The library cannot start a thread until then.
     pub(crate) out_of_threads_until: Time,
 }
@@ -364,6 +366,11 @@ pub(crate) fn violate(invariant: &'static str, detail: String) {
 
 pub(crate) fn count(event: &'static str) {
     with(|scheduler| *scheduler.report.counts.entry(event).or_default() += 1);
+}
+
+/// How often an event has been counted so far.
+pub(crate) fn counted(event: &'static str) -> u64 {
+    with(|scheduler| scheduler.report.counts.get(event).copied().unwrap_or(0))
 }
 
 pub(crate) fn add_to_trace(text: Arguments<'_>) {

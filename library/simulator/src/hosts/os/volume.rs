@@ -177,6 +177,25 @@ impl Volume {
         self.nodes[inode].unsynced.retain(|(_, change)| !is_lost(change));
     }
 
+    /// Makes everything durable.
+    pub(crate) fn sync_all(&mut self) {
+        for inode in 0..self.nodes.len() {
+            self.finish_sync(inode, u64::MAX);
+        }
+    }
+
+    /// Copies the files in a directory of another volume into a new directory of this one.
+    pub(crate) fn import(&mut self, other: &Volume, from: &Path, to: &Path) -> io::Result<()> {
+        for dir in Vec::from_iter(to.ancestors()).into_iter().rev() {
+            self.find(dir).or_else(|_| self.create(dir, true))?;
+        }
+        for (path, original) in other.files(from) {
+            let copy = self.add_durable(false, other.nodes[original].cached.clone());
+            self.link(&to.join(path.file_name().unwrap_or_default()), copy)?;
+        }
+        Ok(())
+    }
+
     /// Mounts an exact and durable copy over the volume. Open files stay with the original.
     pub(crate) fn mount_copy(&mut self) {
         self.root = self.copy(self.root);

@@ -1,0 +1,149 @@
+//! How we notice a directory that was replaced with an older copy of itself.
+//!
+//! Such a replica has forgotten entries that it acknowledged, and could help to elect a leader that
+//! lacks them. It cannot tell by itself, so its peers have to remember for it.
+//!
+//! Each start of a replica is an *incarnation*, and its seat lists them, each with how long the log
+//! was afterwards. A member's *mark* says that in a certain incarnation, it held the log up to a
+//! certain committed index. Committed entries are never removed (§5.4), so its [`Lineage`] has to
+//! cover that for all time. A copy's does not, however long it has been running on its own:
+//!
+//! ```text
+//!     1 ────── 2 ────── 3 ──●──     the original, and the mark that a peer has
+//!              └─ 3' ────── 4' ──   a copy from the middle of incarnation 2
+//! ```
+//!
+//! Every packet carries all marks. So even a follower is a *witness* for another follower, and the
+//! copy ends at the first packet from a witness. But the copy's own packets must not make a witness
+//! forget. So we only move a mark on to a new incarnation once that has answered an `Ask` of ours,
+//! which shows that it has seen the old mark and is still running.
+
+use little_raft::{Index, ReplicaID, Role, Status};
+use little_raft_system as system;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+
+/// How many earlier incarnations a seat keeps, so that a crash loop cannot make it grow without end.
+/// We have to believe a mark that is older than these. The value is arbitrary.
+const MAX_EARLIER: usize = 1000;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Incarnation {
+    /// Counts the starts. A copy counts on from where it was made, so that alone is not enough.
+    pub(crate) number: usize,
+    pub(crate) nonce: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    pub(crate) incarnation: Incarnation,
+    pub(crate) index: Index,
+}
+
+pub(crate) type Marks = BTreeMap<ReplicaID, Mark>;
+
+/// The incarnations of one replica.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Lineage {
+    current: Incarnation,
+    /// Oldest first, each with the end of the log that it left behind.
+    earlier: VecDeque<Mark>,
+}
+
+impl Lineage {
+    /// Begins the next incarnation, whose log ends at `last`.
+    pub(crate) fn restart(&mut self, last: Index) {
+        if self.earlier.len() >= MAX_EARLIER {
+            self.earlier.pop_front();
+        }
+        self.earlier.push_back(Mark { incarnation: self.current, index: last });
+        let number = self.current.number + 1;
+        self.current = Incarnation { number, nonce: system::random() as u32 };
+    }
+
+    pub(crate) fn current(&self) -> Incarnation {
+        self.current
+    }
+
+    /// Whether this replica, whose log now ends at `last`, is the one that a mark is about.
+    pub(crate) fn covers(&self, mark: Mark, last: Index) -> bool {
+        if mark.incarnation == self.current {
+            return mark.index <= last;
+        }
+        let is_forgotten = |oldest: &Mark| mark.incarnation.number < oldest.incarnation.number;
+        let has_held = |own: &Mark| own.incarnation == mark.incarnation && mark.index <= own.index;
+        self.earlier.front().is_some_and(is_forgotten) || self.earlier.iter().rev().any(has_held)
+    }
+}
+
+/// What one replica remembers about all members, including itself.
+pub(crate) struct Witness {
+    own: ReplicaID,
+    marks: Marks,
+    /// The members of which we have heard that they are in a new incarnation, with its number.
+    unverified: BTreeMap<ReplicaID, usize>,
+}
+
+impl Witness {
+    pub(crate) fn new(own: ReplicaID, incarnation: Incarnation, mut marks: Marks) -> Witness {
+        marks.insert(own, Mark { incarnation, index: 0 });
+        Witness { own, marks, unverified: BTreeMap::new() }
+    }
+
+    pub(crate) fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
+    /// The members that we have to ask.
+    pub(crate) fn unverified(&self) -> impl Iterator<Item = ReplicaID> {
+        self.unverified.keys().copied()
+    }
+
+    /// Call this with the marks in each packet of our group.
+    pub(crate) fn on_marks(&mut self, heard: &Marks) {
+        for (id, heard) in heard.iter().filter(|(id, _)| **id != self.own) {
+            let known = self.marks.entry(*id).or_insert(*heard);
+            if known.incarnation == heard.incarnation {
+                known.index = known.index.max(heard.index);
+            } else if known.incarnation.number <= heard.incarnation.number {
+                let number = self.unverified.entry(*id).or_default();
+                *number = heard.incarnation.number.max(*number);
+            }
+        }
+    }
+
+    /// A member with this mark has answered an `Ask` of ours.
+    pub(crate) fn on_verified(&mut self, id: ReplicaID, mark: Mark) {
+        let number = mark.incarnation.number;
+        if let Some(known) = self.marks.get_mut(&id).filter(|it| it.incarnation.number < number) {
+            *known = mark;
+        }
+        if self.unverified.get(&id).is_some_and(|heard| *heard <= number) {
+            self.unverified.remove(&id);
+        }
+    }
+
+    /// Call this when our own log is durable. It also drops the marks of former members.
+    pub(crate) fn on_status(&mut self, status: &Status) {
+        self.raise(self.own, status.commit);
+        if let Role::Leader { peers, .. } = &status.role {
+            for (id, peer) in peers {
+                // Otherwise we would credit an earlier incarnation with what a later one holds.
+                if !self.unverified.contains_key(id) {
+                    self.raise(*id, peer.matched.min(status.commit));
+                }
+            }
+        }
+        let membership = &status.membership;
+        let roles = [&membership.voters, &membership.outgoing, &membership.learners];
+        let is_member = |id: &ReplicaID| roles.iter().any(|members| members.contains(id));
+        self.marks.retain(|id, _| *id == self.own || is_member(id));
+        self.unverified.retain(|id, _| is_member(id));
+    }
+
+    fn raise(&mut self, id: ReplicaID, index: Index) {
+        if let Some(mark) = self.marks.get_mut(&id) {
+            mark.index = index.max(mark.index);
+        }
+    }
+}

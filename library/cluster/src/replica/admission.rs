@@ -1,0 +1,201 @@
+//! What a replica's thread does until it is a member: it runs an [`Applicant`]. The core is not
+//! started yet, and the log is not even opened, so nothing that arrives can change our data.
+
+use super::home::{Home, Log, begin_log, encode_initial_state};
+use super::shared::Shared;
+use super::state_lock::Condition;
+use crate::address::Address;
+use crate::calls::Admission;
+use crate::calls::envelope::Envelope;
+use crate::config::Founding;
+use crate::error::{End, Error, Waiting};
+use crate::members::applicant::{Applicant, Decision};
+use crate::members::inquiry::{Ask, Offer};
+use crate::members::seat::{Binding, GroupID, Seat, founding_of};
+use crate::net::inbox::Received;
+use crate::net::messenger::Messenger;
+use crate::snapshot_data::SnapshotData;
+use crate::state::State;
+use little_raft::raft::Raft;
+use little_raft_codec::{structure::Between, values::state_digest};
+use little_raft_system as system;
+use little_raft_system::thread;
+use std::collections::BTreeSet;
+use std::io;
+use std::time::{Duration, Instant};
+
+/// How often an applicant looks into its inbox. It is arbitrary, and short enough that founding
+/// hardly takes longer than the first election.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A binding and its log. The binding is stored along with our first incarnation.
+pub(super) struct Admitted {
+    pub(super) binding: Binding,
+    pub(super) log: Log,
+}
+
+/// Returns once we belong to a group at our address, or `None` if the replica has to stop first.
+pub(super) fn get_admitted<S: State>(
+    shared: &Shared<S>, messenger: &mut Messenger, home: &mut Home, mut seat: Seat,
+) -> io::Result<Option<Admitted>> {
+    let snapshot_bytes = shared.config.snapshot_bytes;
+    if let Seat::Bound(binding) = &mut seat
+        && shared.config.founding == Founding::Restore
+    {
+        keep_instead_of_restoring(shared, binding);
+    }
+    let previous = seat.binding();
+    if let Some(end) = previous.and_then(|binding| binding.end) {
+        shared.end(end);
+        return Ok(None);
+    }
+    if let Some(binding) = previous.filter(|it| it.address == shared.replica.address).cloned() {
+        let log = home.open_log(&binding, snapshot_bytes)?;
+        return Ok(Some(Admitted { binding, log }));
+    }
+    let (offer, initial_state) = prepare_offer(shared, &seat)?.unzip();
+    let applicant = Applicant::new(
+        shared.replica.id,
+        shared.replica.address.clone(),
+        previous.cloned(),
+        &shared.config,
+        shared.seeds.clone(),
+        offer,
+        home.has_had_data(),
+    );
+    let founding = founding_of(previous.map(|binding| binding.group));
+    let mut application = Application { shared, messenger, applicant, founding, ask_at: None };
+    let (binding, initial_state) = match application.run() {
+        Outcome::Bind(binding) => (binding, None),
+        Outcome::Found(binding) => (binding, initial_state),
+        Outcome::Halted => return Ok(None),
+        Outcome::Dissolved => {
+            shared.end(End::Dissolved);
+            return Ok(None);
+        }
+    };
+    shared.state.set_condition(Condition::CatchingUp);
+    shared.update_calls(|calls, wakers| calls.set_admission(Admission::All, wakers));
+    if previous.is_none() {
+        home.create_log(&binding)?;
+    }
+    let mut log = home.open_log(&binding, snapshot_bytes)?;
+    let deed = if initial_state.is_some() { "founds" } else { "joins" };
+    if let Some(state) = initial_state {
+        begin_log(&mut log.storage, &binding.admission, state)?;
+    }
+    log::info!("{} {deed} the group, with the ID {}", shared.replica.logger.name(), binding.id);
+    Ok(Some(Admitted { binding, log }))
+}
+
+/// A restore never replaces data. It is also how the operator decides for a superseded group.
+fn keep_instead_of_restoring<S: State>(shared: &Shared<S>, binding: &mut Binding) {
+    shared.replica.logger.warn("has data, and keeps it: to restore a backup, erase that first");
+    binding.is_lone_founder = false;
+    binding.end.take_if(|end| *end == End::Superseded);
+}
+
+/// If we are a founder, returns our offer and the initial state.
+fn prepare_offer<S: State>(
+    shared: &Shared<S>, seat: &Seat,
+) -> io::Result<Option<(Offer, SnapshotData)>> {
+    let is_listed = shared.seeds.contains(&shared.replica.address);
+    if shared.config.founding == Founding::Never || !is_listed || seat.binding().is_some() {
+        return Ok(None);
+    }
+    let state = shared.state.inspect();
+    let encoded = encode_initial_state(&*state)?;
+    let digest = state_digest(&*state, Between::RoundTrip).map_err(io::Error::other)?;
+    Ok(Some((Offer { founders: shared.seeds.clone(), digest }, encoded)))
+}
+
+struct Application<'a, S: State> {
+    shared: &'a Shared<S>,
+    messenger: &'a mut Messenger,
+    applicant: Applicant,
+    founding: u64,
+    /// When we ask next. `None` before the first time.
+    ask_at: Option<Instant>,
+}
+
+enum Outcome {
+    Bind(Binding),
+    Found(Binding),
+    /// The group whose data we have no longer exists.
+    Dissolved,
+    Halted,
+}
+
+impl<S: State> Application<'_, S> {
+    fn run(&mut self) -> Outcome {
+        while !self.shared.replica.should_halt() {
+            let now = system::now();
+            for packet in self.messenger.receive_packets() {
+                self.handle(packet, now);
+            }
+            self.messenger.take_notices();
+            match self.messenger.dissolved() {
+                Some(founding) if founding == self.founding => return Outcome::Dissolved,
+                Some(founding) => self.applicant.on_dissolved(GroupID(founding)),
+                None => {}
+            }
+            match self.applicant.decide(now) {
+                Decision::Wait(reason) => self.publish(reason, now),
+                Decision::Bind(binding) => return Outcome::Bind(binding),
+                Decision::Found(binding) => return Outcome::Found(binding),
+            }
+            if self.ask_at.is_none_or(|at| now >= at) {
+                self.ask_at = Some(now + self.shared.config.heartbeat_timeout);
+                for address in self.applicant.whom_to_ask() {
+                    self.send(address, self.founding, Envelope::Ask(self.applicant.ask()));
+                }
+                // A host only tells us of a dissolution if we name the group.
+                for (GroupID(founding), member) in self.applicant.existing() {
+                    self.send(member, *founding, Envelope::Ask(Ask::default()));
+                }
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Outcome::Halted
+    }
+
+    fn handle(&mut self, Received { from, founding, bytes }: Received, now: Instant) {
+        let Ok((header, envelope)) = Envelope::from_packet(bytes.into()) else { return };
+        self.applicant.on_header(&from, founding, &header);
+        match envelope {
+            Envelope::Ask(ask) => {
+                let answer = self.applicant.on_ask(&from, &ask, now);
+                self.send(&from, self.founding, Envelope::Answer { answer, leadership: None });
+            }
+            Envelope::Answer { answer, .. } => {
+                self.applicant.on_answer(from, founding, &header, answer, now);
+            }
+            _ => {}
+        }
+    }
+
+    fn send(&self, to: &Address, founding: u64, envelope: Envelope) {
+        // We repeat our questions, and so does everybody else.
+        if let Ok(packet) = envelope.into_packet(founding, &self.applicant.header()) {
+            let _ = self.messenger.send_packet(to, packet);
+        }
+    }
+
+    /// Tells our callers and the log why we are waiting.
+    fn publish(&self, reason: Waiting, now: Instant) {
+        let shared = self.shared;
+        shared.replica.logger.warn_if_lasting(&format!("is not a member yet: {reason}"));
+        let error = Error::NotMember(reason.clone());
+        let admission = if reason.needs_operator() {
+            Admission::Nothing(error)
+        } else {
+            Admission::Soon(error)
+        };
+        shared.state.set_condition(Condition::Waiting(reason));
+        shared.update_calls(|calls, wakers| calls.set_admission(admission, wakers));
+        // Only the core can make a `Status`. This is that of a replica that knows of no members.
+        let timeout = shared.config.heartbeat_timeout;
+        let idle = Raft::<()>::new(0, BTreeSet::new(), (), timeout, timeout..=timeout, 0);
+        shared.replica.status.publish(idle.status(), now);
+    }
+}

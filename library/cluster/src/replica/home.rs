@@ -1,0 +1,117 @@
+//! Where a replica keeps its seat and its log: in a folder or, for tests, in memory.
+
+use crate::address::Address;
+use crate::disk::folder::Folder;
+use crate::disk::snapshots::SnapshotFiles;
+use crate::disk::storage::GroupStorage;
+use crate::entries::Transition;
+use crate::members::seat::{Binding, GroupID, ORIGIN, Seat, View};
+use crate::snapshot_data::SnapshotData;
+use crate::stack::with_large_stack;
+use crate::state::State;
+use little_raft::{LogUpdate, Membership, ReplicaID, Snapshot, Storage};
+use little_raft_codec::encode;
+use little_raft_system::sync::Mutex;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+pub(crate) type AnyStorage = Box<dyn Storage<Transition, SnapshotData>>;
+
+pub(crate) enum Home {
+    Disk(Folder),
+    /// The storage is there until the log is opened.
+    Memory {
+        seat: Arc<Mutex<Seat>>,
+        storage: Option<AnyStorage>,
+    },
+}
+
+pub(super) struct Log {
+    pub(super) storage: AnyStorage,
+    /// The storage's snapshot files, if it is on disk.
+    pub(super) files: Option<SnapshotFiles>,
+}
+
+impl Home {
+    pub(super) fn has_had_data(&self) -> bool {
+        matches!(self, Home::Disk(folder) if folder.has_had_data())
+    }
+
+    pub(super) fn has_left(&self, group: GroupID) -> bool {
+        matches!(self, Home::Disk(folder) if folder.has_left(group))
+    }
+
+    pub(super) fn store(&self, binding: Binding) -> io::Result<()> {
+        match self {
+            Home::Disk(folder) => return folder.store(&Seat::Bound(binding)),
+            Home::Memory { seat, .. } => *seat.lock() = Seat::Bound(binding),
+        }
+        Ok(())
+    }
+
+    pub(super) fn create_log(&self, binding: &Binding) -> io::Result<()> {
+        match self {
+            Home::Disk(folder) => folder.create_log(binding),
+            Home::Memory { .. } => Ok(()),
+        }
+    }
+
+    pub(super) fn open_log(&mut self, binding: &Binding, snapshot_bytes: usize) -> io::Result<Log> {
+        match self {
+            Home::Disk(folder) => {
+                let files = SnapshotFiles { dir: folder.log_dir(binding) };
+                let storage = Box::new(GroupStorage::open(files.clone(), snapshot_bytes)?);
+                Ok(Log { storage, files: Some(files) })
+            }
+            Home::Memory { storage, .. } => {
+                Ok(Log { storage: storage.take().expect("a log is opened once"), files: None })
+            }
+        }
+    }
+}
+
+pub(super) fn encode_initial_state(state: &impl State) -> io::Result<SnapshotData> {
+    // This runs on a short-lived thread, so that the allocator can release its temporary copies.
+    let encoded = with_large_stack(|| encode(state))?.map_err(|error| {
+        io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
+    })?;
+    Ok(SnapshotData::from_state(encoded))
+}
+
+/// Gives an empty log the initial state as its first snapshot, with the founders as its voters.
+pub(super) fn begin_log(
+    storage: &mut AnyStorage, founders: &View, data: SnapshotData,
+) -> io::Result<()> {
+    if storage.load()?.is_some() {
+        return Ok(());
+    }
+    let mut membership = Membership::default();
+    membership.voters.extend(founders.members.keys());
+    let snapshot =
+        Snapshot { last_included_index: ORIGIN.index, last_included_term: ORIGIN.term, data };
+    storage.persist(LogUpdate {
+        term: ORIGIN.term,
+        voted_for: None,
+        base: ORIGIN,
+        membership: Arc::new(membership),
+        first: ORIGIN.index + 1,
+        entries: Vec::new(),
+        snapshot: Some(snapshot),
+    })
+}
+
+/// Returns the first seat of a replica in a test, whose address is its ID. If it is among the
+/// founders, it is bound already and has the state, so that a test can begin with a partition.
+pub(crate) fn seat_for_test(
+    id: ReplicaID, founders: &BTreeSet<Address>, storage: &mut AnyStorage, state: &impl State,
+) -> io::Result<Seat> {
+    let address = Address::of(id);
+    if !founders.contains(&address) {
+        return Ok(Seat::blank());
+    }
+    let members = founders.iter().filter_map(|it| Some((it.as_id()?, it.clone()))).collect();
+    let view = View::of_founders(members);
+    begin_log(storage, &view, encode_initial_state(state)?)?;
+    Ok(Seat::Bound(Binding::new(GroupID(1), id, address, view)))
+}

@@ -1,0 +1,234 @@
+//! Founders that disagree, and founders that have lost their disks.
+
+use crate::operator::*;
+use crate::streams::Switchboard;
+use crate::support::*;
+use little_raft_cluster::{End, Error, Founding, Host, Waiting};
+use little_raft_cluster::{read_backup, recover, write_backup};
+use std::time::Duration;
+
+#[test]
+fn founders_wait_for_all_of_them_and_their_calls_say_who_is_missing() {
+    let disks = Disks::new(3, 0).impatient();
+    let [one, two] = [1, 2].map(|id| disks.boot(id));
+    let missing = Waiting::NoAnswer { addresses: disks.addresses_of(&[3]) };
+    wait_for_reason(&two, missing.clone());
+    wait_until_eq(|| one.submit(100).wait(), Err(Error::NotMember(missing)));
+
+    let three = disks.boot(3);
+    write(&three, 0..5);
+    assert_has(&one, 0..5);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn nobody_founds_a_group_without_being_told_to() {
+    let disks = Disks::new(2, 0);
+    let mut passive = disks.config.clone();
+    passive.founding = Founding::Never;
+    let one = disks.boot(1);
+    let two = disks.boot_with(2, passive);
+    wait_for_reason(&one, Waiting::NoOffer { addresses: disks.addresses_of(&[2]) });
+    wait_for_reason(&two, Waiting::NoGroup);
+
+    drop(two);
+    write(&disks.boot(2), 0..5);
+}
+
+#[test]
+fn a_wrong_list_of_founders_is_named_and_can_be_mended() {
+    let disks = Disks::new(3, 1);
+    let [one, two] = [1, 2].map(|id| disks.boot(id));
+    let three = disks.boot_with(3, disks.listing(&[1, 3, 4]));
+    let other_list = |id, founders| Waiting::OtherFounders {
+        address: disks.address(id).into(),
+        founders: disks.addresses_of(founders),
+    };
+    wait_for_reason(&one, other_list(3, &[1, 3, 4]));
+    wait_for_reason(&three, other_list(1, &[1, 2, 3]));
+
+    drop(three);
+    // The order makes no difference.
+    let three = disks.boot_with(3, disks.listing(&[3, 1, 2]));
+    write(&three, 0..5);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn the_list_of_founders_no_longer_matters_once_the_group_exists() {
+    let disks = Disks::new(2, 1);
+    let [one, two] = disks.found();
+    write(&one, 0..5);
+    drop((one, two));
+    let one = disks.boot_with(1, disks.listing(&[1]));
+    let two = disks.boot_with(2, disks.listing(&[2, 3]));
+    assert_has(&one, 0..5);
+    wait_for_voters(&[&one, &two]);
+}
+
+#[test]
+fn founders_that_lack_the_backup_cannot_make_the_group_start_empty() {
+    for lacking in [&[3][..], &[1, 2]] {
+        let disks = Disks::new(3, 0);
+        let file = disks.dir(1).with_file_name("backup");
+        write_backup(&file, &numbers(0..50)).unwrap();
+        let restore = |id| {
+            let state: Numbers = read_backup(&file).unwrap();
+            disks.host(id).start("main", disks.config.clone().restoring(), state).unwrap()
+        };
+        let mut replicas =
+            [1, 2, 3].map(|id| if lacking.contains(&id) { disks.boot(id) } else { restore(id) });
+        wait_for_reason(&replicas[0], Waiting::OtherState { address: disks.address(3).into() });
+        wait_for_reason(&replicas[2], Waiting::OtherState { address: disks.address(1).into() });
+
+        for id in lacking {
+            replicas[id - 1].stop().unwrap();
+            replicas[id - 1] = restore(*id);
+        }
+        for replica in &replicas {
+            assert_has(replica, 0..50);
+        }
+    }
+}
+
+#[test]
+fn founders_with_a_timestamp_in_their_states_work_once_it_is_gone() {
+    let disks = Disks::new(3, 0);
+    let stamped = [1, 2, 3].map(|id| disks.try_start(id, numbers(0..id as u32)).unwrap());
+    wait_for_reason(&stamped[0], Waiting::OtherState { address: disks.address(2).into() });
+    wait_for_reason(&stamped[2], Waiting::OtherState { address: disks.address(1).into() });
+    drop(stamped);
+
+    let replicas = [1, 2, 3].map(|id| disks.try_start(id, numbers(7..8)).unwrap());
+    assert_has(&replicas[0], 7..8);
+}
+
+#[test]
+fn a_founding_survives_a_restart_before_the_other_founder_has_heard_of_it() {
+    let disks = Disks::new(2, 0);
+    // This founder answers at once, but seldom asks, so it is slow to find that the group exists.
+    let mut sleepy = disks.config.clone();
+    sleepy.heartbeat_timeout = Duration::from_millis(900);
+    sleepy.election_timeout_range = (Duration::from_secs(1), Duration::from_secs(2));
+    let two = disks.host(2).start("main", sleepy, numbers(0..50)).unwrap();
+    let one = disks.try_start(1, numbers(0..50)).unwrap();
+    wait_until_eq(|| one.members().len(), 2);
+    drop((one, two));
+
+    let [_one, two] = [1, 2].map(|id| disks.boot(id));
+    assert_has(&two, 0..50);
+}
+
+#[test]
+fn a_majority_of_wiped_founders_does_not_found_a_second_group() {
+    let disks = Disks::new(3, 0);
+    write(&disks.found::<Numbers, 3>()[2], 0..20);
+    disks.wipe(1);
+    disks.wipe(2);
+    let [one, two] = [1, 2].map(|id| disks.boot(id));
+    wait_for_reason(&one, Waiting::NoAnswer { addresses: disks.addresses_of(&[3]) });
+
+    let three = disks.boot(3);
+    wait_for_reason(&one, Waiting::Wiped);
+    wait_for_reason(&two, Waiting::Wiped);
+    assert_eq!(insist(|| three.read_stale(Numbers::clone)), numbers(0..20));
+}
+
+#[test]
+fn a_rollout_that_gives_every_founder_an_empty_volume_founds_no_second_group() {
+    let disks = Disks::new(3, 0);
+    let mut pods: [Replica; 3] = disks.found();
+    for id in [1, 2, 3] {
+        pods[id - 1].stop().unwrap();
+        disks.wipe(id);
+        pods[id - 1] = disks.boot(id);
+        if id < 3 {
+            wait_for_reason(&pods[id - 1], Waiting::Wiped);
+        }
+    }
+    wait_until("the first founder to miss the group", || {
+        matches!(pods[0].read_stale(|_| ()), Err(Error::NotMember(Waiting::EarlierGroup { .. })))
+    });
+    wait_for_reason(&pods[2], Waiting::NoOffer { addresses: disks.addresses_of(&[1, 2]) });
+}
+
+/// A single founder grows to three voters, takes 20 writes, and is stopped along with its peers.
+fn grown_cluster() -> Disks {
+    let disks = Disks::new(1, 2);
+    let replicas = disks.grow_to_three();
+    write(&replicas[0], 0..20);
+    disks
+}
+
+#[test]
+fn a_wiped_lone_founder_that_its_peers_reach_in_time_waits_to_be_added() {
+    let disks = grown_cluster();
+    disks.wipe(1);
+    let [two, three] = [2, 3].map(|id| disks.boot(id));
+    // However busy the machine is, this gives the peers enough time.
+    let mut config = disks.config.clone();
+    config.election_timeout_range = (DEADLINE, DEADLINE);
+    let one = disks.boot_with(1, config);
+    wait_for_reason(&one, Waiting::Wiped);
+    assert_eq!(one.submit(100).wait(), Err(Error::NotMember(Waiting::Wiped)));
+
+    add(&two, &one);
+    assert_has(&one, 0..20);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn a_wiped_lone_founder_that_has_founded_again_ends_when_its_peers_reach_it() {
+    let disks = grown_cluster();
+    disks.wipe(1);
+    // The peers are healthy throughout, but at first nobody can dial the founder's new machine.
+    let board = Switchboard::default();
+    let hosts = [1, 2, 3].map(|id| {
+        Host::open_with(disks.dir(id), CLUSTER, disks.address(id), board.transport()).unwrap()
+    });
+    let _plugs = [board.plug(&hosts[1]), board.plug(&hosts[2])];
+    let [one, two, three] = hosts.each_ref().map(|host| run(host, "main", &disks.config));
+    write(&one, 100..105);
+    write(&two, 20..30);
+
+    let _plug = board.plug(&hosts[0]);
+    wait_for_end(&one, End::Superseded);
+    wait_for_end(&run(&hosts[0], "main", &disks.config), End::Superseded);
+    assert_has(&three, 0..30);
+
+    // The operator saves what the second group has acknowledged, and decides for the first.
+    assert_eq!(recover::<Numbers>([disks.dir(1)], "main").unwrap().state, numbers(100..105));
+    hosts[0].erase("main").unwrap();
+    let one = run(&hosts[0], "main", &disks.listing(&[2]));
+    add(&two, &one);
+    assert_has(&one, 0..30);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn a_superseded_founder_is_a_member_again_if_its_old_directory_turns_up() {
+    let disks = grown_cluster();
+    let original = Image::of(&disks.dir(1));
+    disks.wipe(1);
+    let one = disks.boot(1);
+    write(&one, 100..105);
+    let two = disks.boot(2);
+    wait_for_end(&one, End::Superseded);
+
+    original.write_to(&disks.dir(1));
+    assert_has(&disks.boot(1), 0..20);
+    drop(two);
+}
+
+#[test]
+fn an_explicit_restore_ignores_the_former_peers() {
+    keep_warnings();
+    let disks = grown_cluster();
+    let [two, _three] = [2, 3].map(|id| disks.boot(id));
+    assert_has(&two, 0..20);
+    let [one] = disks.restore([1], &numbers(100..105));
+    wait_for_warning(&format!("replica {} of main ignores", one.address()));
+    write(&one, 105..110);
+    assert_has(&one, 100..110);
+    assert_has(&two, 0..20);
+}

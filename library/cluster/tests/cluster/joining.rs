@@ -1,0 +1,216 @@
+//! How replicas on hosts join a group, and how they leave it.
+
+use crate::operator::*;
+use crate::support::*;
+use little_raft_cluster::{End, Error, Waiting};
+
+#[test]
+fn a_stateful_set_has_the_same_settings_at_every_start() {
+    let mut disks = Disks::new(3, 1);
+    disks.config = disks.config.joining();
+    let mut pods = [1, 2, 3].map(|id| disks.boot(id));
+    write(&pods[0], 0..5);
+    for id in [3, 2, 1] {
+        pods[id - 1].stop().unwrap();
+        pods[id - 1] = disks.boot(id);
+        assert_has(&pods[id - 1], 0..5);
+    }
+    drop(pods);
+
+    let pods = [1, 2, 3, 4].map(|id| disks.boot(id));
+    wait_for_voters(&pods.each_ref());
+    assert_has(&pods[3], 0..5);
+}
+
+#[test]
+fn a_single_replica_grows_with_the_same_settings_at_every_start() {
+    let mut disks = Disks::new(1, 2);
+    disks.config = disks.config.joining();
+    write(&disks.boot(1), 0..5);
+    let pods = [1, 2, 3].map(|id| disks.boot(id));
+    wait_for_voters(&pods.each_ref());
+    write(&pods[2], 5..10);
+    drop(pods);
+
+    // The others no longer need the founder, although it is their only seed.
+    let [two, three] = [2, 3].map(|id| disks.boot(id));
+    write(&two, 10..15);
+    let one = disks.boot(1);
+    assert_has(&one, 0..15);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn a_joiner_only_needs_the_address_of_a_follower_but_has_to_ask() {
+    let disks = Disks::new(2, 1);
+    let [one, two] = disks.found();
+    write(&one, 0..5);
+    make_leader(&one);
+    let shy = disks.boot_with(3, disks.listing(&[2]));
+    let not_added = Waiting::NotAdded { member: two.address().into() };
+    wait_for_reason(&shy, not_added.clone());
+    assert_eq!(shy.submit(100).wait(), Err(Error::NotMember(not_added)));
+    wait_for_voters(&[&one, &two]);
+    drop(shy);
+
+    let three = disks.boot_with(3, disks.listing(&[2]).joining());
+    assert_has(&three, 0..5);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn a_joiner_only_replaces_a_member_if_it_is_told_to() {
+    keep_warnings();
+    let disks = Disks::new(3, 0);
+    let [one, two, three] = disks.found();
+    write(&one, 0..5);
+    wait_for_voters(&[&one, &two, &three]);
+    let members = one.members();
+    drop(three);
+    disks.wipe(3);
+
+    let three = disks.boot_with(3, disks.listing(&[2]).joining());
+    // By the time that it logs this, it has asked many times.
+    wait_for_warning(&format!(
+        "{} of main is not a member yet: {}",
+        three.address(),
+        Waiting::Wiped
+    ));
+    assert_eq!(one.members(), members);
+    drop(three);
+
+    let three = disks.boot_with(3, disks.listing(&[2]).replacing());
+    assert_has(&three, 0..5);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn a_learner_serves_calls_and_can_be_promoted_later() {
+    let disks = Disks::new(1, 1);
+    let [one, two] = [1, 2].map(|id| disks.boot(id));
+    insist(|| one.add_learner(two.address()).wait());
+    write(&two, 0..5);
+    assert_eq!(two.status().unwrap().membership.learners, [two.id()].into());
+    add(&two, &two);
+    wait_for_voters(&[&one, &two]);
+}
+
+#[test]
+fn add_voter_says_why_it_cannot_add_an_address() {
+    let disks = Disks::new(1, 2).impatient();
+    let [one] = disks.found::<Numbers, 1>();
+    let try_adding = |id| one.add_voter(disks.address(id)).wait();
+    assert_eq!(one.add_voter("two words").wait(), Err(Error::UnknownAddress));
+    wait_until_eq(|| try_adding(2), Err(Error::NoAnswer));
+
+    let host = disks.host(2);
+    let _other_group = run(&host, "other", &disks.listing(&[2]));
+    wait_until_eq(|| try_adding(2), Err(Error::NoAnswer));
+
+    let stranger = disks.boot_with(3, disks.listing(&[3]));
+    write(&stranger, 100..105);
+    wait_until_eq(|| try_adding(3), Err(Error::OtherGroup));
+    assert_has(&stranger, 100..105);
+    wait_for_voters(&[&one]);
+}
+
+/// Replica 3 has been removed. It has to say so, also after a restart, until it is erased.
+fn stays_removed_until_it_is_erased(disks: &Disks, [one, two, three]: [Replica; 3]) {
+    let mut subscription = three.subscribe();
+    wait_for_end(&three, End::Removed);
+    assert_eq!(subscription.changed().wait(), Err(Error::Ended(End::Removed)));
+    write(&one, 5..10);
+    wait_for_end(&disks.boot_with(3, disks.config.clone().replacing()), End::Removed);
+    wait_for_voters(&[&one, &two]);
+
+    let three = disks.erase_and_add(3, &one);
+    assert_has(&three, 0..10);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn a_replica_that_is_removed_while_it_runs_ends() {
+    let disks = Disks::new(3, 0);
+    let [one, two, three] = disks.found();
+    write(&three, 0..5);
+    insist(|| one.remove_member(three.address()).wait());
+    stays_removed_until_it_is_erased(&disks, [one, two, three]);
+}
+
+#[test]
+fn a_replica_that_was_removed_while_it_was_off_finds_out_after_the_others_have_restarted() {
+    let disks = Disks::new(3, 0);
+    let [one, two, three] = disks.found();
+    write(&three, 0..5);
+    drop(three);
+    insist(|| one.remove_member(disks.address(3)).wait());
+    drop((one, two));
+    stays_removed_until_it_is_erased(&disks, [1, 2, 3].map(|id| disks.boot(id)));
+}
+
+#[test]
+fn a_call_and_a_subscriber_that_are_already_waiting_hear_of_the_removal() {
+    let disks = Disks::new(3, 0);
+    let [one, two, three] = disks.found::<Numbers, 3>();
+    drop(three);
+    insist(|| one.remove_member(disks.address(3)).wait());
+    drop((one, two));
+
+    let three = disks.boot(3);
+    let read = three.read(|_| ());
+    let mut subscription = three.subscribe();
+    let subscriber = std::thread::spawn(move || {
+        loop {
+            if let Err(error) = subscription.changed().wait() {
+                return error;
+            }
+        }
+    });
+    let _others = [1, 2].map(|id| disks.boot(id));
+    assert_eq!(read.wait(), Err(Error::Ended(End::Removed)));
+    assert_eq!(subscriber.join().unwrap(), Error::Ended(End::Removed));
+}
+
+#[test]
+fn a_replica_can_remove_itself() {
+    let disks = Disks::new(3, 0).calm();
+    let [one, two, three] = disks.found();
+    make_leader(&one);
+    for departing in [&three, &one] {
+        assert_eq!(departing.remove_member(departing.address()).wait(), Ok(()));
+        wait_for_end(departing, End::Removed);
+    }
+    wait_for_voters(&[&two]);
+}
+
+/// Machine 1 leads, and one of the three voters asks for all of them to be replaced.
+fn all_voters_are_replaced_at_the_request_of(caller: usize) {
+    let disks = Disks::new(3, 3).calm();
+    let old: [Replica; 3] = disks.found();
+    let new = [4, 5, 6].map(|id| disks.boot(id));
+    write(&old[0], 0..5);
+    make_leader(&old[0]);
+    for learner in &new {
+        insist(|| old[0].add_learner(learner.address()).wait());
+    }
+    for learner in &new {
+        assert_has(learner, 0..5);
+    }
+    let voters = new.each_ref().map(Replica::address);
+    assert_eq!(old[caller - 1].change_members(&voters, &[]).wait(), Ok(()));
+    wait_for_voters(&new.each_ref());
+    assert_has(&new[0], 0..5);
+    for replica in &old {
+        wait_for_end(replica, End::Removed);
+    }
+}
+
+#[test]
+fn a_follower_that_replaces_all_voters_is_told_that_it_has_worked() {
+    all_voters_are_replaced_at_the_request_of(2);
+}
+
+#[test]
+fn a_leader_that_replaces_all_voters_is_told_that_it_has_worked() {
+    all_voters_are_replaced_at_the_request_of(1);
+}

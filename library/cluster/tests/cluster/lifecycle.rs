@@ -1,0 +1,179 @@
+//! Groups that come and go, or lose their folders, while their hosts keep running.
+
+use crate::operator::*;
+use crate::support::*;
+use little_raft_cluster::{Config, End, Error, Host, Waiting, recover};
+use std::fs;
+
+fn run_all<const N: usize>(hosts: &[Host; N], group: &str, config: &Config) -> [Replica; N] {
+    let replicas = hosts.each_ref().map(|host| run(host, group, config));
+    wait_for_voters(&replicas.each_ref());
+    replicas
+}
+
+#[test]
+fn a_group_is_dissolved_and_created_again_while_another_one_runs() {
+    let disks = Disks::new(3, 0);
+    let hosts = [1, 2, 3].map(|id| disks.host(id));
+    let other = run_all(&hosts, "other", &disks.config);
+    let tenant = run_all(&hosts, "tenant", &disks.config);
+    write(&other[0], 200..205);
+    write(&tenant[0], 0..5);
+
+    assert_eq!(tenant[1].dissolve().wait(), Ok(()));
+    for (host, replica) in hosts.iter().zip(&tenant) {
+        wait_for_end(replica, End::Dissolved);
+        // The next tenant must never get to see this one's data.
+        wait_for_end(&run(host, "tenant", &disks.config), End::Dissolved);
+        host.erase("tenant").unwrap();
+    }
+    assert!(!disks.dir(1).join("groups/tenant").exists());
+
+    let start =
+        |host: &Host| host.start("tenant", disks.config.clone(), numbers(100..105)).unwrap();
+    let tenant = hosts.each_ref().map(start);
+    assert_has(&tenant[2], 100..105);
+    assert_has(&other[2], 200..205);
+}
+
+/// The group is dissolved while machine 3 is off, and the other two erase it and shut down.
+fn dissolved_without_the_third() -> Disks {
+    let disks = Disks::new(3, 0);
+    // The hosts outlive their replicas, so the first to end can still tell the second.
+    let hosts = [1, 2].map(|id| disks.host(id));
+    let replicas = hosts.each_ref().map(|host| run(host, "main", &disks.config));
+    write(&disks.boot(3), 0..5);
+    assert_eq!(replicas[0].dissolve().wait(), Ok(()));
+    for (host, replica) in hosts.iter().zip(&replicas) {
+        wait_for_end(replica, End::Dissolved);
+        host.erase("main").unwrap();
+    }
+    disks
+}
+
+#[test]
+fn a_host_that_was_off_is_told_of_the_dissolution_by_one_that_no_longer_has_the_group() {
+    let disks = dissolved_without_the_third();
+    let _host = disks.host(2);
+    wait_for_end(&disks.boot(3), End::Dissolved);
+}
+
+#[test]
+fn a_host_that_was_off_takes_part_in_the_new_founding_once_it_is_erased() {
+    let disks = dissolved_without_the_third();
+    let [one, two] = [1, 2].map(|id| disks.boot(id));
+    wait_for_end(&disks.boot(3), End::Dissolved);
+    disks.host(3).erase("main").unwrap();
+    let three = disks.boot(3);
+    write(&three, 100..105);
+    assert_has(&one, 100..105);
+    wait_for_voters(&[&one, &two, &three]);
+}
+
+#[test]
+fn a_member_of_a_dissolved_group_does_not_supersede_the_lone_founder_of_the_next() {
+    let disks = dissolved_without_the_third();
+    let one = disks.boot_with(1, disks.listing(&[1]));
+    write(&one, 100..105);
+    wait_for_end(&disks.boot(3), End::Dissolved);
+    assert_has(&disks.erase_and_add(3, &one), 100..105);
+}
+
+#[test]
+fn a_group_leaves_a_host_and_comes_back_while_another_one_runs() {
+    let disks = Disks::new(2, 0);
+    let hosts = [1, 2].map(|id| disks.host(id));
+    let other = run_all(&hosts, "other", &disks.config);
+    let [one, two] = run_all(&hosts, "main", &disks.config);
+    write(&two, 0..5);
+    insist(|| one.remove_member(two.address()).wait());
+    wait_for_end(&two, End::Removed);
+    hosts[1].erase("main").unwrap();
+    write(&one, 5..10);
+    write(&other[1], 200..205);
+
+    let two = run(&hosts[1], "main", &disks.config.clone().joining());
+    assert_has(&two, 0..10);
+    wait_for_voters(&[&one, &two]);
+    assert_has(&other[0], 200..205);
+}
+
+#[test]
+fn a_lost_folder_is_repaired_while_another_group_runs() {
+    let disks = Disks::new(3, 0);
+    let hosts = [1, 2, 3].map(|id| disks.host(id));
+    let other = run_all(&hosts, "other", &disks.config);
+    let [one, two, three] = run_all(&hosts, "main", &disks.config);
+    write(&three, 0..5);
+    drop(three);
+    fs::remove_dir_all(disks.folder(3)).unwrap();
+
+    let three = run(&hosts[2], "main", &disks.config);
+    wait_for_reason(&three, Waiting::Wiped);
+    write(&other[2], 200..205);
+    add(&one, &three);
+    assert_has(&three, 0..5);
+    wait_for_voters(&[&one, &two, &three]);
+    wait_for_voters(&other.each_ref());
+}
+
+#[test]
+fn a_lone_replica_whose_folder_is_lost_does_not_start_empty_until_it_is_erased() {
+    let disks = Disks::new(1, 0);
+    write(&disks.boot(1), 0..5);
+    let folder = Image::of(&disks.folder(1));
+    fs::remove_dir_all(disks.folder(1)).unwrap();
+    for _start in 0..2 {
+        assert_eq!(disks.boot(1).submit(100).wait(), Err(Error::NotMember(Waiting::Lost)));
+    }
+    folder.write_to(&disks.folder(1));
+    assert_has(&disks.boot(1), 0..5);
+
+    fs::remove_dir_all(disks.folder(1)).unwrap();
+    disks.host(1).erase("main").unwrap();
+    assert_has(&disks.boot(1), 0..0);
+}
+
+#[test]
+fn a_lone_replica_whose_folder_is_lost_can_be_restored() {
+    let disks = Disks::new(1, 0);
+    write(&disks.boot(1), 0..5);
+    fs::remove_dir_all(disks.folder(1)).unwrap();
+    let restore = || disks.host(1).start("main", disks.config.clone().restoring(), numbers(0..3));
+    write(&restore().unwrap(), 3..10);
+    // A start script that keeps restoring does no harm.
+    assert_has(&restore().unwrap(), 0..10);
+}
+
+#[test]
+fn one_group_is_recovered_while_another_one_runs() {
+    let disks = Disks::new(1, 0);
+    let host = disks.host(1);
+    let other = run(&host, "other", &disks.config);
+    write(&other, 200..205);
+    write(&run(&host, "main", &disks.config), 0..5);
+    assert_eq!(recover::<Numbers>([disks.dir(1)], "main").unwrap().state, numbers(0..5));
+    assert_has(&other, 200..205);
+}
+
+#[test]
+fn a_new_group_whose_listed_founders_were_replaced_works_once_the_list_is_corrected() {
+    let disks = Disks::new(3, 2);
+    let hosts = [3, 4, 5].map(|id| disks.host(id));
+    let retired = [1, 2].map(|id| disks.boot(id));
+    let main = hosts.each_ref().map(|host| run(host, "main", &disks.config));
+    write(&main[0], 0..5);
+    for (old, new) in retired.into_iter().zip(&main[1..]) {
+        add(&main[0], new);
+        insist(|| main[0].remove_member(old.address()).wait());
+    }
+
+    let stuck = hosts.each_ref().map(|host| run(host, "new", &disks.config));
+    for replica in &stuck {
+        wait_for_reason(replica, Waiting::NoAnswer { addresses: disks.addresses_of(&[1, 2]) });
+    }
+    drop(stuck);
+    let new = run_all(&hosts, "new", &disks.listing(&[3, 4, 5]));
+    write(&new[1], 100..105);
+    assert_has(&main[2], 0..5);
+}
