@@ -12,7 +12,7 @@ use std::sync::Arc;
 const MAX_BYTES: usize = 260;
 
 /// Usually `host:port`. Two addresses are equal if DNS treats them alike, so `DB-1.example.:7000`
-/// is the same as `db-1.example:7000`. We still dial and show an address as it was written, because
+/// is the same as `db-1.example:7000`. We still show and first dial it as it was written, because
 /// the final dot tells a resolver to skip its search list.
 #[derive(Clone)]
 pub(crate) struct Address(Arc<Spellings>);
@@ -55,6 +55,14 @@ impl Address {
     pub(crate) fn as_str(&self) -> &str {
         let Address(spellings) = self;
         &spellings.written
+    }
+
+    /// What to dial, in order. A name that needs the search list, or is in `/etc/hosts`, may only
+    /// resolve without a final dot.
+    pub(crate) fn spellings(&self) -> Vec<String> {
+        let mut spellings = vec![self.as_str().to_string(), self.canonical().to_string()];
+        spellings.dedup_by(|one, other| one.eq_ignore_ascii_case(other));
+        spellings
     }
 
     pub(crate) fn canonical(&self) -> &str {

@@ -168,7 +168,7 @@ impl fmt::Display for Error {
             }
             Error::OtherGroup => {
                 "the replica at this address belongs to another founding of the group: check the \
-                 address, or erase that replica"
+                 address, or erase that replica and start it without `Config::founding`"
             }
             Error::NotVoter => "the leadership can only be transferred to a voter",
             Error::TransferFailed => {
@@ -219,18 +219,18 @@ impl fmt::Display for Waiting {
                 "the group exists at {member}: call `add_voter` there with this replica's address"
             ),
             Waiting::Wiped => f.write_str(
-                "the group has a member at this address, but its data is not here: check that the \
-                 right volume is mounted. If the data is lost, call `add_voter` at another member, \
-                 or `recover_accepting_loss` if no quorum is left",
+                "the group has a member at this address, but its data is not here: restart it \
+                 with the right volume. If the data is lost, call `add_voter` at another member, or \
+                 `recover_accepting_loss` if no quorum is left",
             ),
             Waiting::EarlierGroup { member } => write!(
                 f,
-                "{member} has had this group: check that the right volumes are mounted. To found a \
-                 new one anyway, erase the old one everywhere, and then restart this replica"
+                "{member} has had this group: restart the replicas with the right volumes. To found \
+                 a new one anyway, erase the old one everywhere, and then restart this replica"
             ),
             Waiting::Lost => f.write_str(
-                "the group's folder is missing from its directory: put it back, or call `add_voter` \
-                 at another member. To found the group again, call `Host::erase` first",
+                "the group's folder is missing from its directory: put it back and restart, or call \
+                 `add_voter` at another member. To found the group again, call `Host::erase` first",
             ),
             Waiting::Moved { from } => write!(
                 f,
@@ -247,8 +247,8 @@ impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             End::Removed => {
-                "this replica was removed from the group: ask a member. To add it again, erase it \
-                 first"
+                "this replica was removed from the group: ask a member. To add it again, erase it, \
+                 and start it with a member among its seeds"
             }
             End::Dissolved => "the group was dissolved: erase this replica",
             End::RolledBack => {
@@ -258,9 +258,9 @@ impl fmt::Display for End {
             }
             End::Superseded => {
                 "this replica founded a new group, but an earlier one still has a member at its \
-                 address: put its old directory back, or erase it and call `add_voter` in the \
-                 earlier group. To keep the new group instead, start it once with \
-                 `Config::restoring`"
+                 address: stop any replicas that have joined it. Then put its old directory back, or \
+                 erase it and call `add_voter` in the earlier group. To keep the new group \
+                 instead, start it once with `Config::restoring`"
             }
         })
     }

@@ -69,7 +69,7 @@ impl Folder {
         self.reservation.directory.manifest().groups.contains(&self.reservation.name)
     }
 
-    /// Whether a replica of this host was ever removed from a group.
+    /// Whether a replica of this host was removed from a group, and none has joined it since.
     pub(crate) fn has_left(&self, group: GroupID) -> bool {
         self.reservation.directory.manifest().left.contains(&group)
     }
@@ -89,13 +89,20 @@ impl Folder {
             match end {
                 Some(End::Dissolved) => _ = manifest.tombstones.insert(*group),
                 Some(End::Removed) => _ = manifest.left.insert(*group),
-                _ => {}
+                Some(End::RolledBack | End::Superseded) => {}
+                None => _ = manifest.left.remove(group),
             }
         })
     }
 
-    /// Creates an empty log. The stored seat must still be blank.
+    /// Creates an empty log. Fails if the stored seat is no longer blank.
     pub(crate) fn create_log(&self, binding: &Binding) -> io::Result<()> {
+        if let Some(Seat::Bound(_)) = read_seat(&self.path, &self.reservation.name)? {
+            let path = self.path.display();
+            let text =
+                format!("{path} was given data while its replica was running: start it again");
+            return Err(io::Error::new(ErrorKind::AlreadyExists, text));
+        }
         self.reservation.directory.write(|| {
             // A crash may have interrupted an earlier attempt, perhaps for another group.
             self.delete_log()?;

@@ -200,12 +200,12 @@ impl Applicant {
         let ids = || view.members.keys().copied();
         if self.wants_to_join && !self.own.is_blocked_by(ids(), &view.members) {
             Waiting::Joining
-        } else if self.is_restore {
-            Waiting::NoOffer { addresses: vec![member.to_string()] }
         } else if let Some(previous) = &self.previous {
             Waiting::Moved { from: previous.address.to_string() }
         } else if ids().any(|id| self.own.replaces(id, &view.members)) {
             Waiting::Wiped
+        } else if self.is_restore {
+            Waiting::NoOffer { addresses: vec![member.to_string()] }
         } else {
             Waiting::NotAdded { member: member.to_string() }
         }

@@ -11,7 +11,7 @@ use super::seat::{Addresses, Binding, GroupID, View};
 use crate::address::Address;
 use crate::config::{Config, Joining};
 use crate::error::End;
-use little_raft::{LogId, Membership, ReplicaID, Status, Term};
+use little_raft::{Body, LogId, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,6 +103,13 @@ impl Bound {
         ids.into_iter().filter_map(|id| Some((id, self.addresses().get(&id)?.clone()))).collect()
     }
 
+    /// Call this before you send a message from the core.
+    pub(crate) fn on_sending<T, D>(&mut self, body: &Body<T, D>) {
+        if !matches!(body, Body::RequestVote { .. } | Body::Vote { .. } | Body::NewerTerm) {
+            self.witness.on_replication();
+        }
+    }
+
     /// `members` are those of the memberships in the envelope.
     pub(crate) fn header(&self, to: Option<ReplicaID>, members: BTreeSet<ReplicaID>) -> Header {
         let marks = self.marks().clone();
@@ -155,6 +162,11 @@ impl Bound {
         if is_conclusive && !self.view.members.contains_key(&self.binding.id) {
             self.finish(End::Removed);
         }
+    }
+
+    /// How many members have restarted, and have yet to answer us.
+    pub(crate) fn unverified_count(&self) -> usize {
+        self.witness.unverified().count()
     }
 
     /// Each address, with the member that we expect there.

@@ -17,6 +17,9 @@
 //! copy ends at the first packet from a witness. But the copy's own packets must not make a witness
 //! forget. So we only move a mark on to a new incarnation once that has answered an `Ask` of ours,
 //! which shows that it has seen the old mark and is still running.
+//!
+//! An incarnation only has a mark once it takes part in replication. Until then it has acknowledged
+//! nothing, so if it is a copy that was started by mistake, the original may still come back.
 
 use little_raft::{Index, ReplicaID, Role, Status};
 use little_raft_system as system;
@@ -79,6 +82,7 @@ impl Lineage {
 /// What one replica remembers about all members, including itself.
 pub(crate) struct Witness {
     own: ReplicaID,
+    incarnation: Incarnation,
     marks: Marks,
     /// The members of which we have heard that they are in a new incarnation, with its number.
     unverified: BTreeMap<ReplicaID, usize>,
@@ -86,8 +90,13 @@ pub(crate) struct Witness {
 
 impl Witness {
     pub(crate) fn new(own: ReplicaID, incarnation: Incarnation, mut marks: Marks) -> Witness {
-        marks.insert(own, Mark { incarnation, index: 0 });
-        Witness { own, marks, unverified: BTreeMap::new() }
+        marks.remove(&own);
+        Witness { own, incarnation, marks, unverified: BTreeMap::new() }
+    }
+
+    /// Call this before we send or acknowledge any part of the log.
+    pub(crate) fn on_replication(&mut self) {
+        self.marks.entry(self.own).or_insert(Mark { incarnation: self.incarnation, index: 0 });
     }
 
     pub(crate) fn marks(&self) -> &Marks {

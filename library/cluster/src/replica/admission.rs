@@ -90,7 +90,10 @@ pub(super) fn get_admitted<S: State>(
 
 /// A restore never replaces data. It is also how the operator decides for a superseded group.
 fn keep_instead_of_restoring<S: State>(shared: &Shared<S>, binding: &mut Binding) {
-    shared.replica.logger.warn("has data, and keeps it: to restore a backup, erase that first");
+    shared.replica.logger.warn(
+        "has data, and keeps it: switch `restoring` off if the restore is done, and only erase \
+         the data if the backup has yet to replace it",
+    );
     binding.is_lone_founder = false;
     binding.end.take_if(|end| *end == End::Superseded);
 }

@@ -74,6 +74,7 @@ impl<S: State> Gate<S> {
     pub(super) fn send_message(&mut self, message: RaftMessage) {
         let founding = self.founding();
         let Gate { shared, messenger, bound, .. } = self;
+        bound.on_sending(&message.body);
         let Some(address) = bound.addresses().get(&message.to_id) else { return };
         let size_of =
             |entry: &Entry<Transition>| entry.transitions.iter().map(Transition::size).sum();
@@ -112,6 +113,7 @@ impl<S: State> Gate<S> {
     pub(super) fn receive(&mut self, leadership: Option<Leadership>) -> Vec<Incoming> {
         let mut admitted = Vec::new();
         let last = *self.shared.last_entry.lock();
+        let unverified = self.bound.unverified_count();
         for Received { from, founding, bytes } in self.messenger.receive_packets() {
             let logger = &self.shared.replica.logger;
             let (header, envelope) = match Envelope::from_packet(bytes.into()) {
@@ -137,6 +139,10 @@ impl<S: State> Gate<S> {
                 }
                 _ => {}
             }
+        }
+        if self.bound.unverified_count() > unverified {
+            // A mark stands still until we have the answer, so we ask at once.
+            self.ask_at = system::now();
         }
         if self.messenger.dissolved() == Some(self.founding()) {
             self.bound.finish(End::Dissolved);

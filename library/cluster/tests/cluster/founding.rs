@@ -232,3 +232,104 @@ fn an_explicit_restore_ignores_the_former_peers() {
     assert_has(&one, 100..110);
     assert_has(&two, 0..20);
 }
+
+#[test]
+fn a_lone_founder_does_not_yield_to_the_group_that_it_founded_on_a_wrong_volume() {
+    keep_warnings();
+    let disks = Disks::new(1, 1);
+    write(&disks.boot(1), 0..5);
+    let right_volume = Image::of(&disks.dir(1));
+    disks.wipe(1);
+    let [one, two] = [1, 2].map(|id| disks.boot(id));
+    add(&one, &two);
+    drop(one);
+
+    right_volume.write_to(&disks.dir(1));
+    let one = disks.boot(1);
+    wait_for_warning(&format!("{} of main ignores {}", one.address(), two.address()));
+    write(&one, 5..10);
+    drop(two);
+    assert_has(&disks.erase_and_add(2, &one), 0..10);
+}
+
+#[test]
+fn a_lone_founder_that_was_once_removed_and_added_again_still_yields() {
+    let disks = Disks::new(1, 2);
+    let [one, two, three] = disks.grow_to_three();
+    insist(|| two.remove_member(one.address()).wait());
+    wait_for_end(&one, End::Removed);
+    disks.host(1).erase("main").unwrap();
+    let one = disks.boot_with(1, disks.listing(&[2]));
+    add(&two, &one);
+    wait_for_voters(&[&one, &two, &three]);
+    drop((one, two, three));
+
+    disks.host(1).erase("main").unwrap();
+    let one = disks.boot(1);
+    write(&one, 100..105);
+    let _two = disks.boot(2);
+    wait_for_end(&one, End::Superseded);
+}
+
+#[test]
+fn a_replica_that_is_wiped_long_after_a_restore_asks_to_be_added_rather_than_to_restore_again() {
+    let disks = Disks::new(3, 0);
+    let [one, _two, three] = disks.restore([1, 2, 3], &numbers(0..5));
+    write(&three, 5..10);
+    drop(three);
+    disks.wipe(3);
+    let three = disks.boot_with(3, disks.config.clone().restoring());
+    wait_for_reason(&three, Waiting::Wiped);
+    add(&one, &three);
+    assert_has(&three, 0..10);
+}
+
+#[test]
+fn an_operator_can_decide_for_a_superseded_group() {
+    let disks = grown_cluster();
+    disks.wipe(1);
+    let one = disks.boot(1);
+    write(&one, 100..105);
+    let _two = disks.boot(2);
+    wait_for_end(&one, End::Superseded);
+
+    let one = disks.boot_with(1, disks.config.clone().restoring());
+    write(&one, 105..110);
+    drop(one);
+    assert_has(&disks.boot(1), 100..110);
+}
+
+#[test]
+fn a_founder_that_lists_only_itself_waits_if_others_count_on_it() {
+    let disks = Disks::new(2, 0);
+    let two = disks.boot(2);
+    // However busy the machine is, this gives the other founder enough time.
+    let mut config = disks.listing(&[1]);
+    config.election_timeout_range = (Duration::from_secs(3), DEADLINE);
+    let one = disks.boot_with(1, config);
+    let founders = disks.addresses_of(&[1, 2]);
+    wait_for_reason(&one, Waiting::OtherFounders { address: disks.address(2).into(), founders });
+
+    drop(one);
+    wait_for_voters(&[&disks.boot(1), &two]);
+}
+
+#[test]
+fn a_founder_with_a_backup_does_not_join_a_group_that_lacks_it() {
+    let disks = Disks::new(1, 1);
+    let one = disks.boot(1);
+    write(&one, 100..105);
+    let config = disks.listing(&[1, 2]).restoring().joining();
+    let two = disks.host(2).start("main", config, numbers(0..50)).unwrap();
+    wait_for_reason(&two, Waiting::NoOffer { addresses: disks.addresses_of(&[1]) });
+}
+
+#[test]
+fn a_mistyped_cluster_name_can_be_corrected_until_there_is_data() {
+    let disks = Disks::new(2, 0);
+    let mistyped = Host::open(disks.dir(2), "mistyped", disks.address(2)).unwrap();
+    let two = run(&mistyped, "main", &disks.config);
+    wait_for_reason(&two, Waiting::NoAnswer { addresses: disks.addresses_of(&[1]) });
+    drop((two, mistyped));
+    write(&disks.found::<Numbers, 2>()[1], 0..5);
+}

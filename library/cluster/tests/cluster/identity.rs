@@ -70,6 +70,7 @@ fn a_copy_from_before_the_last_start_is_exposed_even_if_the_group_was_idle() {
     drop(two);
     let old = Image::of(&disks.dir(2));
     let two = disks.boot(2);
+    assert_has(&two, 0..0);
     // Replica 3 soon asks by itself whether 2 has restarted, but we cannot tell when. This call
     // makes it ask, and writes nothing to the log.
     add(&three, &two);
@@ -88,6 +89,26 @@ fn a_copy_of_a_running_replica_is_exposed() {
 }
 
 #[test]
+fn a_copy_is_exposed_even_if_its_log_has_since_grown_longer_than_the_original() {
+    let disks = Disks::new(1, 2);
+    write(&disks.boot(1), 0..5);
+    let old = Image::of(&disks.dir(1));
+    let replicas = disks.grow_to_three();
+    write(&replicas[1], 5..10);
+    drop(replicas);
+
+    // The copy still takes itself for the only voter.
+    old.write_to(&disks.dir(1));
+    let one = disks.boot(1);
+    for number in 100..150 {
+        write(&one, number..number + 1);
+    }
+    let [two, _three] = [2, 3].map(|id| disks.boot(id));
+    wait_for_end(&one, End::RolledBack);
+    assert_has(&two, 0..10);
+}
+
+#[test]
 fn a_rollback_is_undone_by_putting_the_current_directory_back() {
     let disks = Disks::new(2, 0);
     let [one, two] = disks.found();
@@ -103,6 +124,46 @@ fn a_rollback_is_undone_by_putting_the_current_directory_back() {
     wait_for_end(&disks.boot(2), End::RolledBack);
     current.write_to(&disks.dir(2));
     assert_has(&disks.boot(2), 0..5);
+}
+
+#[test]
+fn a_copy_that_never_had_a_leader_does_not_shut_out_the_current_directory() {
+    let disks = Disks::new(4, 0).impatient();
+    let [one, two, three, four] = disks.found();
+    write(&one, 0..5);
+    drop((three, two));
+    let old = Image::of(&disks.dir(2));
+    let two = disks.boot(2);
+    write(&two, 5..10);
+    drop((one, two, four));
+    let current = Image::of(&disks.dir(2));
+
+    // Replica 3 knows no better than the copy, and the two are no quorum.
+    old.write_to(&disks.dir(2));
+    let [copy, three] = [2, 3].map(|id| disks.boot(id));
+    assert_eq!(three.read(|_| ()).wait(), Err(Error::Timeout));
+    drop(copy);
+
+    current.write_to(&disks.dir(2));
+    let [two, _four] = [2, 4].map(|id| disks.boot(id));
+    assert_has(&two, 0..10);
+}
+
+#[test]
+fn data_that_is_put_back_under_a_waiting_replica_is_not_deleted() {
+    let disks = Disks::new(2, 0);
+    write(&disks.boot_with(1, disks.listing(&[1])), 0..5);
+    let folder = Image::of(&disks.folder(1));
+    disks.wipe(1);
+    let one = disks.boot(1);
+    wait_for_reason(&one, Waiting::NoAnswer { addresses: disks.addresses_of(&[2]) });
+
+    folder.write_to(&disks.folder(1));
+    let two = disks.boot(2);
+    wait_until_eq(|| one.read(|_| ()).wait(), Err(Error::Stopped));
+    assert_eq!(one.wait_until_stopped().unwrap_err().kind(), ErrorKind::AlreadyExists);
+    drop((one, two));
+    assert_has(&disks.boot(1), 0..5);
 }
 
 /// The cluster is started afresh while machine 3 is off, and keeps its old directory.

@@ -80,6 +80,31 @@ fn a_member_of_a_dissolved_group_does_not_supersede_the_lone_founder_of_the_next
 }
 
 #[test]
+fn a_founder_that_has_met_a_straggler_goes_ahead_once_that_knows_of_the_dissolution() {
+    let disks = Disks::new(2, 1);
+    let hosts = [1, 2].map(|id| disks.host(id));
+    let [one, two] = run_all(&hosts, "main", &disks.config);
+    let three = disks.boot(3);
+    add(&one, &three);
+    wait_for_voters(&[&one, &two, &three]);
+    drop(three);
+    assert_eq!(one.dissolve().wait(), Ok(()));
+    wait_for_end(&one, End::Dissolved);
+    wait_for_end(&two, End::Dissolved);
+    drop((one, two, hosts));
+
+    // With a new disk, this founder does not know of the dissolution either.
+    disks.wipe(1);
+    let [one, three] = [1, 3].map(|id| disks.boot(id));
+    wait_for_reason(&one, Waiting::Wiped);
+    disks.host(2).erase("main").unwrap();
+    let two = disks.boot(2);
+    wait_for_end(&three, End::Dissolved);
+    write(&one, 100..105);
+    wait_for_voters(&[&one, &two]);
+}
+
+#[test]
 fn a_group_leaves_a_host_and_comes_back_while_another_one_runs() {
     let disks = Disks::new(2, 0);
     let hosts = [1, 2].map(|id| disks.host(id));

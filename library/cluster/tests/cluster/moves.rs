@@ -35,6 +35,23 @@ fn a_new_port_behind_a_name_another_case_and_a_final_dot_need_nothing() {
 }
 
 #[test]
+fn a_final_dot_does_no_harm_where_only_the_name_without_it_resolves() {
+    let mut disks = Disks::new(2, 0);
+    disks.config.seeds = vec!["db-1.:7000".into(), "db-2.:7000".into()];
+    let board = Switchboard::default();
+    let hosts = [1, 2].map(|id| {
+        let board = board.clone();
+        let transport = Transport::custom(move |name| {
+            if name.contains(".:") { Err(ErrorKind::NotFound.into()) } else { board.dial(name) }
+        });
+        Host::open_with(disks.dir(id), CLUSTER, &format!("db-{id}:7000"), transport).unwrap()
+    });
+    let _plugs = hosts.each_ref().map(|host| board.plug(host));
+    let replicas = hosts.each_ref().map(|host| run(host, "main", &disks.config));
+    write(&replicas[0], 0..5);
+}
+
+#[test]
 fn a_member_moves_with_its_data_and_needs_no_snapshot() {
     let disks = Disks::new(3, 1);
     // No entry has this text, so it can only travel in a snapshot.
@@ -164,12 +181,22 @@ fn recovery_refuses_a_minority_unless_it_may_lose_writes() {
 }
 
 #[test]
+fn recovery_does_not_pass_over_a_mistyped_path() {
+    let disks = with_a_laggard(0);
+    let dirs = [disks.dir(1).with_file_name("mistyped"), disks.dir(3)];
+    let error = recover_accepting_loss::<Numbers>(&dirs, "main").unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NotFound);
+}
+
+#[test]
 fn recovery_does_not_count_a_directory_that_another_one_knows_to_be_rolled_back() {
     let disks = Disks::new(2, 0);
     drop(disks.found::<Numbers, 2>());
     let old = Image::of(&disks.dir(2));
     let [one, two] = disks.found();
     write(&two, 0..5);
+    // This only returns once replica 1 has had an answer from the new incarnation of replica 2.
+    add(&one, &two);
     write(&one, 5..10);
     drop((one, two));
     old.write_to(&disks.dir(2));

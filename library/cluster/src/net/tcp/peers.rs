@@ -177,7 +177,7 @@ impl Peers {
     /// What to dial in order to reach a peer, the most trusted first.
     pub(super) fn locations_of(&self, name: &Address) -> Vec<String> {
         if self.naming == Naming::ByAddress {
-            return vec![name.to_string()];
+            return name.spellings();
         }
         let table = self.table.lock();
         let Some(peer) = table.peers.get(name) else { return Vec::new() };
