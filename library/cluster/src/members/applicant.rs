@@ -102,8 +102,8 @@ impl Applicant {
         known.filter(|address| **address != self.own.address).collect()
     }
 
-    pub(crate) fn existing(&self) -> &BTreeMap<GroupID, Address> {
-        &self.existing
+    pub(crate) fn existing(&self) -> impl Iterator<Item = GroupID> {
+        self.existing.keys().copied()
     }
 
     pub(crate) fn on_dissolved(&mut self, dissolved: GroupID) {

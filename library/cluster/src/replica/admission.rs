@@ -151,10 +151,10 @@ impl<S: State> Application<'_, S> {
                 self.ask_at = Some(now + self.shared.config.heartbeat_timeout);
                 for address in self.applicant.whom_to_ask() {
                     self.send(address, self.founding, Envelope::Ask(self.applicant.ask()));
-                }
-                // A host only tells us of a dissolution if we name the group.
-                for (GroupID(founding), member) in self.applicant.existing() {
-                    self.send(member, *founding, Envelope::Ask(Ask::default()));
+                    // A host only tells us of a dissolution if we name the group.
+                    for GroupID(founding) in self.applicant.existing() {
+                        self.send(address, founding, Envelope::Ask(Ask::default()));
+                    }
                 }
             }
             thread::sleep(POLL_INTERVAL);

@@ -80,7 +80,7 @@ fn a_member_of_a_dissolved_group_does_not_supersede_the_lone_founder_of_the_next
 }
 
 #[test]
-fn a_founder_that_has_met_a_straggler_goes_ahead_once_that_knows_of_the_dissolution() {
+fn a_founder_that_has_met_a_straggler_goes_ahead_once_any_seed_knows_of_the_dissolution() {
     let disks = Disks::new(2, 1);
     let hosts = [1, 2].map(|id| disks.host(id));
     let [one, two] = run_all(&hosts, "main", &disks.config);
