@@ -166,7 +166,7 @@ fn next_step(change: &Change, record: &Record, status: &Status, addresses: &Addr
         }
         Change::Add(new) | Change::Promote(new) if current.voters.contains(&new.id) => {
             // A late application may have added a replica that used to run at its address.
-            wanted.learners.retain(|id| !new.replaces(*id, addresses));
+            wanted.learners.retain(|id| !(new.may_replace && new.replaces(*id, addresses)));
         }
         // Only a replica that asks for itself can be blocked, and nobody reads its result.
         Change::Add(new) | Change::Promote(new)

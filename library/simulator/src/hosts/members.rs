@@ -158,7 +158,10 @@ impl Call {
 
 /// Whether a replica may have asked for this change itself.
 fn is_joining(group: GroupID, before: &Membership, after: &Membership) -> bool {
-    let Some(step) = Step::between(group, before, after) else { return false };
+    let Some(step) = Step::between(group, before, after) else {
+        return scenario().config.joining == Joining::Replacing
+            && drops_predecessors(group, before, after);
+    };
     let is_ours =
         machine_of(group, step.newcomer).is_none_or(|it| scenario().machines().contains(&it));
     match scenario().config.joining {
@@ -168,6 +171,16 @@ fn is_joining(group: GroupID, before: &Membership, after: &Membership) -> bool {
         }
         _ => is_ours,
     }
+}
+
+/// Whether a change only drops learners whose place a voter has taken.
+fn drops_predecessors(group: GroupID, before: &Membership, after: &Membership) -> bool {
+    let is_succeeded = |id: &ReplicaID| {
+        replicas::with(group, |it| after.voters.iter().any(|voter| it.is_successor(*voter, *id)))
+    };
+    after.voters == before.voters
+        && after.learners.is_subset(&before.learners)
+        && before.learners.difference(&after.learners).all(is_succeeded)
 }
 
 /// A change that makes one replica a learner or a voter, and only drops those that it succeeds.
