@@ -49,15 +49,15 @@ fn start_in_a_pod() -> Result<little_raft_cluster::Handle<Show>> {
 }
 
 #[test]
-fn the_next_release_reads_the_data_of_this_one() -> Result<()> {
-    use little_raft_cluster::{State, read_backup, write_backup};
+fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Result<()> {
+    use little_raft_cluster::{State, read_backup, read_backup_exactly, write_backup};
 
     #[derive(Clone, serde::Serialize, serde::Deserialize)]
     struct NextShow {
         #[serde(rename = "seats")]
         capacity: usize,
         sold: std::collections::BTreeMap<String, usize>,
-        #[serde(default)]
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
         waiting_list: Vec<String>,
     }
 
@@ -69,7 +69,13 @@ fn the_next_release_reads_the_data_of_this_one() -> Result<()> {
     }
 
     let dir = tempfile::tempdir()?;
-    write_backup(dir.path().join("backup"), &Show::new(80))?;
-    assert_eq!(read_backup::<NextShow>(dir.path().join("backup"))?.capacity, 80);
+    let old_backup = dir.path().join("backup");
+    write_backup(&old_backup, &Show::new(80))?;
+
+    let show = read_backup_exactly::<NextShow>(&old_backup)?;
+    assert_eq!(show.capacity, 80);
+
+    write_backup(dir.path().join("next"), &show)?;
+    assert!(read_backup::<Show>(dir.path().join("next")).is_ok());
     Ok(())
 }

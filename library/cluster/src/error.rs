@@ -23,8 +23,8 @@ pub enum Error {
     Ended(End),
     /// This replica has just started, and has yet to catch up with what it may have shown before.
     NotCurrent,
-    /// The log has a command or a snapshot that this version of the program cannot read exactly,
-    /// for this reason. See [`State`](crate::State#changing-your-types).
+    /// The log has a command or a snapshot that this version of the program cannot read, for this
+    /// reason. See [`State`](crate::State#changing-your-types).
     Outdated(little_raft_codec::Error),
     /// The replica has stopped. [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped)
     /// says why.

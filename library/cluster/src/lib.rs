@@ -39,7 +39,7 @@ mod subscription;
 mod test_cluster;
 
 pub use config::{Config, Founding, Joining};
-pub use disk::backup::{read_backup, write_backup};
+pub use disk::backup::{read_backup, read_backup_exactly, write_backup};
 pub use disk::recovery::{Recovered, recover, recover_accepting_loss};
 pub use error::{End, Error, Waiting};
 pub use handle::{Handle, PendingRead};

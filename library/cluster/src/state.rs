@@ -10,16 +10,27 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// # Changing your types
 ///
-/// Commands and states are stored with the names of their fields and variants. Across a restart and
-/// in a rolling upgrade, you can reorder those, add a variant, widen a number up to 64 bits, and
-/// add a field that is an `Option` or has `#[serde(default)]`. An old replica skips a new field for
-/// as long as it has its default, unless its struct has `deny_unknown_fields` or a flattened map.
+/// Commands and states are stored with the names of their fields and variants, and a replica refuses
+/// a name that it does not know. Across a restart and in a rolling upgrade, you can reorder those,
+/// add a variant, widen a number up to 64 bits, and add a field that is an `Option` or has
+/// `#[serde(default)]`. That default must be the same at every replica.
+///
+/// Give a new field `#[serde(skip_serializing_if)]` too. Then it is only stored once you use it, and
+/// until then, old replicas carry on, and you can roll back. You can also add that attribute to an
+/// existing field that has always had a default, unless it holds a struct or an enum.
 ///
 /// To rename something, keep its stored name with `#[serde(rename)]`. To remove a field, first
 /// release a version in which it has a default, and then list it in
-/// [`UNCHECKED_FIELDS`](Self::UNCHECKED_FIELDS). Leave tuples and `untagged` enums as they are. Two
-/// changes go unnoticed, so don't make them: swapping parts of a tuple that have the same type, and
-/// turning a list into a set.
+/// [`UNCHECKED_FIELDS`](Self::UNCHECKED_FIELDS).
+///
+/// Some of serde's forms hide names from us, or change with their fields. So leave tuples, unit
+/// structs and `untagged` enums as they are, and add a new variant rather than give one its first
+/// field. In or beside anything flattened, don't use `#[serde(other)]`, and don't add
+/// `skip_serializing_if` to an existing field.
+///
+/// Replicas don't notice if a new release reads the same names but other values, for example after
+/// an upgrade of a dependency. Test that with [`read_backup_exactly`](crate::read_backup_exactly).
+/// Even that misses swapped parts of a tuple, and a change of order, as when a list becomes a set.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.
@@ -41,7 +52,7 @@ pub trait State: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
 
     /// The fields that you have removed or converted on purpose, in the state or in a command. Name
     /// each with the fields that lead to it, as in `users.address.street`. A replica reads these as
-    /// your `Deserialize` sees fit, rather than refuse what its types cannot hold exactly.
+    /// your `Deserialize` sees fit, rather than refuse the names that its types lack.
     const UNCHECKED_FIELDS: &[&str] = &[];
 
     /// Applies a committed command. This must be deterministic. It must not panic either, because

@@ -13,7 +13,7 @@ use crate::replica::start::Resources;
 use crate::snapshot_data::SnapshotData;
 use crate::state::State;
 use little_raft::ReplicaID;
-use little_raft_codec::encode;
+use little_raft_codec::{decode_exactly, encode};
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
@@ -28,7 +28,8 @@ use std::time::{Duration, Instant};
 /// text, such as `"2"`.
 ///
 /// Commands and snapshots are serialized and read back as in production, so a test fails if your
-/// types cannot be stored.
+/// types cannot be stored. It also fails if the final state would come back changed, apart from its
+/// [unchecked fields](State::UNCHECKED_FIELDS).
 ///
 /// Methods that wait return [`Error::Timeout`] after [`Config::call_timeout`]. Methods panic if you
 /// pass an id that the cluster never had, or if they find that a replica has panicked or failed.
@@ -298,7 +299,8 @@ impl<S: State> Drop for TestCluster<S> {
         for replica in self.running.values() {
             stop(replica);
             // A short test may end before a snapshot has been taken of its final state.
-            if let Ok(Err(error)) = replica.read_stale(encode) {
+            let round_trip = |state: &S| decode_exactly::<S>(&encode(state)?, S::UNCHECKED_FIELDS);
+            if let Ok(Err(error)) = replica.read_stale(round_trip) {
                 panic!("the state could not be stored in a snapshot: {error}");
             }
         }

@@ -1,21 +1,22 @@
 //! Lists what a value contains, in a form that two versions of a program can compare.
 //!
-//! A *place* is a field together with the fields and variants on the way to it, such as `users →
-//! address → street`. All users' streets are in the same place. For each place, the inventory has
-//! the sum of the hashes of everything that is directly in it. A sum does not care about order, and
-//! the hash of a number does not care about its width. So if another version has read the value
-//! without loss, its inventory has the same sums in the same places, whatever places it has added.
+//! A *place* is a field or a variant, together with the fields and variants on the way to it, such as
+//! `users → address → street`. All users' streets are in the same place. For each place, the
+//! inventory says how often it occurs, and has the sum of the hashes of everything that is directly
+//! in it. A sum does not care about order, and the hash of a number does not care about its width.
+//! So if another version has read the value without loss, its inventory has the same counts and sums
+//! in the same places, whatever places it has added.
 //!
-//! We take the inventory by standing between the value and a real serializer. That also lets us
-//! hide some places from the serializer, which is how `defaults` finds out what they can do
-//! without.
+//! We take the inventory by standing between the value and a real serializer.
 
 use crate::structure::{mix, mix_bytes};
-use serde::ser::{self, Serialize, Serializer};
+use serde::ser::{self, Serializer};
+use serde::{Deserialize, Serialize};
 use std::any::type_name;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
+use std::mem::replace;
 
 /// Identifies a place. It is a hash of the names on the way to it.
 pub(crate) type PlaceID = u32;
@@ -23,49 +24,56 @@ pub(crate) type PlaceID = u32;
 /// The place of the value as a whole.
 pub(crate) const ROOT: PlaceID = 0;
 
-/// The name that we give to a hidden field. The reader does not know it, and skips it.
-const HIDDEN: &str = "little_raft_hidden_field";
-
 pub(crate) type Inventory = BTreeMap<PlaceID, Place>;
 
 pub(crate) struct Place {
     pub(crate) name: String,
+    pub(crate) kind: Kind,
     /// The place of the enclosing field.
     pub(crate) parent: PlaceID,
-    /// The sum for all that is in this place, but not in a field further down.
+    pub(crate) count: Count,
+    /// For a field, the sum for all that is in it, but not in a field further down.
     pub(crate) sum: u64,
-    /// A hash of the field's whole content, or `None` if that is not the same in all its
-    /// occurrences.
-    pub(crate) content: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Kind {
+    Field,
+    Variant,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Count {
+    pub(crate) written: u64,
+    /// How often `skip_serializing_if` has left the field out.
+    skipped: u64,
+}
+
+impl Count {
+    pub(crate) fn known(self) -> u64 {
+        self.written.saturating_add(self.skipped)
+    }
 }
 
 /// Takes the inventory of a value, whose depth must have been checked.
 pub(crate) fn inventory_of(value: &impl Serialize) -> Result<Inventory, String> {
-    let root = Traced::root(value, &[]);
+    let walk = Walk::default();
+    let sum = Cell::new(0);
+    let position = Position { path: 0, place: ROOT };
+    let root = Context { walk: &walk, position, sum: &sum, rust_type: "" }.at(value);
     let serializer = rmp_serde::Serializer::new(io::sink()).with_struct_map();
     root.serialize(&mut serializer.with_human_readable()).map_err(|error| error.to_string())?;
+    let count = Count { written: 1, skipped: 0 };
     let place =
-        Place { name: String::new(), parent: ROOT, sum: root.sums.own.get(), content: None };
-    let mut inventory = root.walk.inventory.take();
+        Place { name: String::new(), kind: Kind::Field, parent: ROOT, count, sum: sum.get() };
+    let mut inventory = walk.inventory.take();
     inventory.insert(ROOT, place);
     Ok(inventory)
 }
 
-/// Serializes like `value`, except that the fields in the `hidden` places have a meaningless name.
-pub(crate) fn hiding<'a>(value: &'a impl Serialize, hidden: &'a [PlaceID]) -> impl Serialize {
-    Traced::root(value, hidden)
-}
-
-/// A value at the start of a walk.
-struct Traced<'a, V> {
-    value: &'a V,
-    walk: Walk<'a>,
-    sums: Sums,
-}
-
-struct Walk<'a> {
+#[derive(Default)]
+struct Walk {
     inventory: RefCell<Inventory>,
-    hidden: &'a [PlaceID],
     /// The structs and enums that we are inside of, outermost first, and where each began.
     types: RefCell<Vec<(Type, Position)>>,
 }
@@ -82,19 +90,12 @@ struct Position {
     place: PlaceID,
 }
 
-/// What we have found in one occurrence of a field.
-#[derive(Default)]
-struct Sums {
-    own: Cell<u64>,
-    /// Unlike the sum, this covers the fields further down too, and depends on the order.
-    content: Cell<u64>,
-}
-
 #[derive(Clone, Copy)]
 struct Context<'a> {
-    walk: &'a Walk<'a>,
+    walk: &'a Walk,
     position: Position,
-    sums: &'a Sums,
+    /// For this occurrence of the field that we are in.
+    sum: &'a Cell<u64>,
     /// The type of the value that is being serialized.
     rust_type: &'static str,
 }
@@ -114,22 +115,7 @@ struct Parts<'a, T> {
     /// Whether this is a struct with `#[serde(flatten)]`, which serde presents as a map of unknown
     /// length.
     is_flattened: bool,
-}
-
-impl<'a, V> Traced<'a, V> {
-    fn root(value: &'a V, hidden: &'a [PlaceID]) -> Self {
-        let walk = Walk { inventory: RefCell::default(), hidden, types: RefCell::default() };
-        Traced { value, walk, sums: Sums::default() }
-    }
-}
-
-impl<V: Serialize> Serialize for Traced<'_, V> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let position = Position { path: 0, place: ROOT };
-        Context { walk: &self.walk, position, sums: &self.sums, rust_type: "" }
-            .at(self.value)
-            .serialize(serializer)
-    }
+    has_had_field: bool,
 }
 
 impl<V: Serialize + ?Sized> Serialize for At<'_, &V> {
@@ -145,14 +131,7 @@ impl<'a> Context<'a> {
     }
 
     fn add(self, hash: u64) {
-        self.sums.own.update(|sum| sum.wrapping_add(hash));
-        self.add_detail(hash);
-    }
-
-    /// Adds something that tells two values of one program apart, but that another version may
-    /// lack.
-    fn add_detail(self, hash: u64) {
-        self.sums.content.update(|content| mix(content, hash));
+        self.sum.update(|sum| sum.wrapping_add(hash));
     }
 
     fn add_text(self, text: &[u8]) {
@@ -193,29 +172,37 @@ impl<'a> Context<'a> {
     }
 
     fn leave(self, depth: usize) {
-        self.add_detail(mix(0, 4));
         self.walk.types.borrow_mut().truncate(depth);
     }
 
-    /// Records one occurrence of a field. `write` serializes it, and is told whether to hide it.
-    fn field<E>(
-        self, name: &str, write: impl FnOnce(Context<'_>, bool) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let path = self.within(name).position.path;
-        let id = (path as PlaceID).max(ROOT + 1);
-        let sums = Sums::default();
-        let inside = Context { position: Position { path, place: id }, sums: &sums, ..self };
-        // Even an empty list is something that a reader could lose.
-        inside.add(1);
-        write(inside, self.walk.hidden.contains(&id))?;
-        let content = sums.content.get();
-        self.add_detail(mix(path, content));
-        let mut inventory = self.walk.inventory.borrow_mut();
+    /// The place of a field or a variant that begins here.
+    fn place_of(self, name: &str) -> PlaceID {
+        (self.within(name).position.path as PlaceID).max(ROOT + 1)
+    }
+
+    fn record(self, name: &str, kind: Kind, update: impl FnOnce(&mut Place)) {
         let parent = self.position.place;
-        let new = || Place { name: name.into(), parent, sum: 0, content: Some(content) };
-        let place = inventory.entry(id).or_insert_with(new);
-        place.sum = place.sum.wrapping_add(sums.own.get());
-        place.content.take_if(|earlier| *earlier != content);
+        let new = || Place { name: name.into(), kind, parent, count: Count::default(), sum: 0 };
+        update(self.walk.inventory.borrow_mut().entry(self.place_of(name)).or_insert_with(new));
+    }
+
+    /// Records one occurrence of a variant, and returns the context for its data.
+    fn variant(self, name: &str) -> Context<'a> {
+        self.record(name, Kind::Variant, |place| place.count.written += 1);
+        self.within(name)
+    }
+
+    /// Records one occurrence of a field, which `write` serializes.
+    fn field<E>(
+        self, name: &str, write: impl FnOnce(Context<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let position = Position { place: self.place_of(name), ..self.within(name).position };
+        let sum = Cell::new(0);
+        write(Context { position, sum: &sum, ..self })?;
+        self.record(name, Kind::Field, |place| {
+            place.count.written += 1;
+            place.sum = place.sum.wrapping_add(sum.get());
+        });
         Ok(())
     }
 }
@@ -229,9 +216,15 @@ impl<'a, S> At<'a, S> {
         let depth = context.enter(name);
         if let Some(variant) = variant {
             context.add_text(variant.as_bytes());
-            context = context.within(variant);
+            context = context.variant(variant);
         }
-        Ok(Parts { inner: begin(self.inner)?, context, depth, is_flattened: false })
+        Ok(Parts {
+            inner: begin(self.inner)?,
+            context,
+            depth,
+            is_flattened: false,
+            has_had_field: false,
+        })
     }
 }
 
@@ -282,7 +275,7 @@ impl<'a, S: Serializer> Serializer for At<'a, S> {
         serialize_char(char): |context, letter| context.add_text(letter.to_string().as_bytes());
         serialize_str(&str): |context, text| context.add_text(text.as_bytes());
         serialize_bytes(&[u8]): |context, bytes| context.add_text(bytes);
-        serialize_unit_struct(&'static str): |context, name| context.add_detail(mix_bytes(name.as_bytes()));
+        serialize_unit_struct(&'static str): |_, _| {};
     }
 
     fn serialize_unit(self) -> Result<S::Ok, S::Error> {
@@ -297,22 +290,21 @@ impl<'a, S: Serializer> Serializer for At<'a, S> {
     // `Some` and newtypes leave no trace in the sums, so that a later version can wrap a field in
     // them.
     fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<S::Ok, S::Error> {
-        self.context.add_detail(mix(0, 5));
         self.inner.serialize_some(&self.context.at(value))
     }
 
     fn serialize_newtype_struct<V: Serialize + ?Sized>(
         self, name: &'static str, value: &V,
     ) -> Result<S::Ok, S::Error> {
-        self.context.add_detail(mix_bytes(name.as_bytes()));
         self.inner.serialize_newtype_struct(name, &self.context.at(value))
     }
 
     fn serialize_unit_variant(
         self, name: &'static str, index: u32, variant: &'static str,
     ) -> Result<S::Ok, S::Error> {
-        self.context.add_text(variant.as_bytes());
-        self.inner.serialize_unit_variant(name, index, variant)
+        let Parts { inner, context, depth, .. } = self.parts(name, Some(variant), Ok)?;
+        context.leave(depth);
+        inner.serialize_unit_variant(name, index, variant)
     }
 
     fn serialize_newtype_variant<V: Serialize + ?Sized>(
@@ -368,18 +360,13 @@ impl<'a, S: Serializer> Serializer for At<'a, S> {
     }
 }
 
-impl<T> Parts<'_, T> {
-    /// An enum with `#[serde(tag)]` is presented as a struct whose first field names the variant.
-    /// If `value` is such a name, we add it to the path, so that each variant has places of its
-    /// own.
-    fn follow_tag<V: Serialize + ?Sized>(&mut self, value: &V) {
-        let is_adjacent_tag = type_name::<V>().ends_with("::AdjacentlyTaggedEnumVariant");
-        if (type_name::<V>() == "str" || is_adjacent_tag)
-            && let Some(variant) = as_text(value)
-        {
-            self.context = self.context.within(&variant);
-        }
-    }
+/// An enum with `#[serde(tag)]` is presented as a struct whose first field names the variant. Returns
+/// that name, if `value` looks like one.
+fn as_tag<V: Serialize + ?Sized>(value: &V) -> Option<String> {
+    let is_adjacent_tag = type_name::<V>().ends_with("::AdjacentlyTaggedEnumVariant");
+    let text = (type_name::<V>() == "str" || is_adjacent_tag).then(|| as_text(value))??;
+    // A handwritten `Serialize` may pass any text in just the same way, such as a list of words.
+    (!text.contains([' ', ','])).then_some(text)
 }
 
 /// The text, if the value is a string or a variant without data.
@@ -425,11 +412,18 @@ macro_rules! named_parts {
             fn serialize_field<V: Serialize + ?Sized>(
                 &mut self, name: &'static str, value: &V,
             ) -> Result<(), T::Error> {
-                self.follow_tag(value);
-                self.context.field(name, |inside, is_hidden| {
-                    let name = if is_hidden { HIDDEN } else { name };
+                self.context.field(name, |inside| {
                     self.inner.serialize_field(name, &inside.at(value))
-                })
+                })?;
+                if !replace(&mut self.has_had_field, true) && let Some(variant) = as_tag(value) {
+                    self.context = self.context.variant(&variant);
+                }
+                Ok(())
+            }
+
+            fn skip_field(&mut self, name: &'static str) -> Result<(), T::Error> {
+                self.context.record(name, Kind::Field, |place| place.count.skipped += 1);
+                self.inner.skip_field(name)
             }
         }
     )*};
@@ -447,6 +441,9 @@ impl<T: ser::SerializeMap> ser::SerializeMap for Parts<'_, T> {
     end!();
 
     fn serialize_key<K: Serialize + ?Sized>(&mut self, key: &K) -> Result<(), T::Error> {
+        if let Some(variant) = self.is_flattened.then(|| as_tag(key)).flatten() {
+            self.context.variant(&variant);
+        }
         self.context.add(1);
         self.inner.serialize_key(&self.context.within(":").at(key))
     }
@@ -464,8 +461,10 @@ impl<T: ser::SerializeMap> ser::SerializeMap for Parts<'_, T> {
             self.serialize_key(key)?;
             return self.serialize_value(value);
         };
-        self.context.field(&name, |inside, is_hidden| {
-            self.inner.serialize_entry(if is_hidden { HIDDEN } else { &name }, &inside.at(value))
-        })
+        // We cannot tell where the fields of a flattened variant end, so it is not in their path.
+        if let Some(variant) = as_tag(value) {
+            self.context.variant(&variant);
+        }
+        self.context.field(&name, |inside| self.inner.serialize_entry(&name, &inside.at(value)))
     }
 }

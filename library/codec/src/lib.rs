@@ -1,12 +1,12 @@
 #![doc = include_str!("../README.md")]
 
 // `structure` hashes a value, `values` writes and reads it, and `nesting` protects the stack. The
-// node is built directly on these three, which may change in any release. `exact` uses `inventory`
-// and `defaults` to make sure that a reader with other types loses nothing.
+// node is built directly on these three, which may change in any release. `named` uses `inventory`
+// to make sure that a reader with other types knows all names, and reads through `lenient`.
 
-mod defaults;
-mod exact;
 mod inventory;
+mod lenient;
+mod named;
 #[doc(hidden)]
 pub mod nesting;
 #[doc(hidden)]
@@ -14,4 +14,4 @@ pub mod structure;
 #[doc(hidden)]
 pub mod values;
 
-pub use exact::{Error, decode, encode, encode_and_drop};
+pub use named::{Error, decode, decode_exactly, encode, encode_and_drop};

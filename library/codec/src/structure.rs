@@ -50,6 +50,8 @@ pub enum Between {
     /// A value and a copy of it that has been serialized and decoded. We only want to know whether
     /// anything was lost, so a sequence may come back in a different order, as a `HashSet` does.
     RoundTrip,
+    /// Like `RoundTrip`, but all numbers and all texts count as the same.
+    Shapes,
 }
 
 /// Walks a value that may be nested at most `depth` levels deep.
@@ -132,6 +134,11 @@ impl<'a> Hasher<'a> {
         Ok(Hasher { depth, ..self })
     }
 
+    #[inline]
+    fn scalar(self, digest: u64) -> Structure {
+        Structure::new(if self.between == Between::Shapes { 0 } else { digest })
+    }
+
     /// Mixes in the name of the type, unless we are comparing versions. It may be the only thing
     /// that distinguishes two variants of an `untagged` enum.
     #[inline]
@@ -208,7 +215,7 @@ impl Parts<'_> {
 macro_rules! numbers {
     ($($name:ident: $type:ty),*) => {$(
         fn $name(self, value: $type) -> Result<Structure, Error> {
-            let structure = Structure::new(mix(value as u64, 3)).blank_if(value as u64 == 0);
+            let structure = self.scalar(mix(value as u64, 3)).blank_if(value as u64 == 0);
             Ok(self.of_type(stringify!($type), structure))
         }
     )*};
@@ -243,7 +250,7 @@ impl<'a> ser::Serializer for Hasher<'a> {
     }
 
     fn serialize_u128(self, value: u128) -> Result<Structure, Error> {
-        Ok(Structure::new(mix(value as u64, (value >> 64) as u64)).blank_if(value == 0))
+        Ok(self.scalar(mix(value as u64, (value >> 64) as u64)).blank_if(value == 0))
     }
 
     // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself.
@@ -260,7 +267,7 @@ impl<'a> ser::Serializer for Hasher<'a> {
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Result<Structure, Error> {
-        Ok(Structure::new(mix_bytes(value)).blank_if(value.is_empty()))
+        Ok(self.scalar(mix_bytes(value)).blank_if(value.is_empty()))
     }
 
     fn serialize_none(self) -> Result<Structure, Error> {
@@ -370,7 +377,7 @@ impl SerializeSeq for Parts<'_> {
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
         self.structure.is_blank = false;
-        if self.hasher.between != Between::RoundTrip {
+        if !matches!(self.hasher.between, Between::RoundTrip | Between::Shapes) {
             return self.in_order(value);
         }
         let entry = self.hash(value)?;

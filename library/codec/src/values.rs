@@ -46,7 +46,7 @@ pub enum Format {
 
 /// The encodings that we try for arguments and results, in order. The first one writes a sequence
 /// of bytes as one binary string, which is fast, but some types cannot read that back.
-const ATTEMPTS: [(Format, BytesMode); 3] = [
+pub(crate) const ATTEMPTS: [(Format, BytesMode); 3] = [
     (Format::MessagePack, BytesMode::ForceIterables),
     (Format::MessagePack, BytesMode::Normal),
     (Format::Ron, BytesMode::Normal),
@@ -76,7 +76,7 @@ pub fn pack<V: Serialize + ?Sized>(
     pack_with_structure(value, structure_of(value, Between::RoundTrip, MAX_DEPTH)?, read_back)
 }
 
-pub(crate) fn pack_with_structure<V: Serialize + ?Sized>(
+fn pack_with_structure<V: Serialize + ?Sized>(
     value: &V, original: Structure, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
     let mut first_error = None;

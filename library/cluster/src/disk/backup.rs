@@ -5,7 +5,7 @@ use crate::snapshot_data::{SnapshotData, write_with_checksum};
 use crate::stack::with_large_stack;
 use crate::state::State;
 use bytes::Bytes;
-use little_raft_codec::encode;
+use little_raft_codec::{decode_exactly, encode};
 use little_raft_disk::{Paced, write_atomically};
 use little_raft_system::files;
 use serde::{Serialize, de::DeserializeOwned};
@@ -53,29 +53,54 @@ pub fn write_backup<S: State>(file: impl AsRef<Path>, state: &S) -> io::Result<(
 /// state, along with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
-/// [`ErrorKind::InvalidData`] if the file is damaged, or if `S` cannot hold its content exactly.
+/// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
 pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     let path = file.as_ref();
+    let data = read_verified(path)?;
+    with_large_stack(|| decode(&data.state_to_load(), S::UNCHECKED_FIELDS, path))?
+}
+
+/// Like [`read_backup`], but also checks that each field has the content that was written. Use it in
+/// a test, on a backup of your previous release, to see whether this one reads it the same way.
+///
+/// Replicas only check names. So they would not notice that a number has become less precise, or that
+/// a new version of a dependency gives its stored form another meaning.
+///
+/// This ignores the order within collections, the [unchecked fields](State::UNCHECKED_FIELDS), and a
+/// field that only one of the two releases leaves out with `skip_serializing_if`.
+///
+/// # Errors
+/// As for [`read_backup`], or [`ErrorKind::InvalidData`] with the name of a field that has changed.
+/// That may be harmless, as with a decimal "-0.00" that comes back as "0.00".
+pub fn read_backup_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
+    let path = file.as_ref();
+    let data = read_verified(path)?;
+    let state = with_large_stack(|| decode_exactly(&data.state_to_load(), S::UNCHECKED_FIELDS))?;
+    state.map_err(|reason| unreadable(&reason, path))
+}
+
+fn read_verified(path: &Path) -> io::Result<SnapshotData> {
     let content = Bytes::from(files().read(path).map_err(|error| explain(error, "read", path))?);
     let data = strip_format_line(&content, MAGIC, path).ok();
-    let Some(data) = data.and_then(|data| SnapshotData::verify(content.slice_ref(data))) else {
+    data.and_then(|data| SnapshotData::verify(content.slice_ref(data))).ok_or_else(|| {
         let path = path.display();
         let text =
             format!("{path} is damaged, or is no backup that this release knows: use another one");
-        return Err(io::Error::new(ErrorKind::InvalidData, text));
-    };
-    with_large_stack(|| decode(&data.state_to_load(), S::UNCHECKED_FIELDS, path))?
+        io::Error::new(ErrorKind::InvalidData, text)
+    })
 }
 
 /// Decodes a state or a command that comes from `path`.
 pub(super) fn decode<V: Serialize + DeserializeOwned>(
     bytes: &[u8], unchecked: &[&str], path: &Path,
 ) -> io::Result<V> {
-    little_raft_codec::decode(bytes, unchecked).map_err(|reason| {
-        let path = path.display();
-        let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
-        io::Error::new(ErrorKind::InvalidData, text)
-    })
+    little_raft_codec::decode(bytes, unchecked).map_err(|reason| unreadable(&reason, path))
+}
+
+fn unreadable(reason: &little_raft_codec::Error, path: &Path) -> io::Error {
+    let path = path.display();
+    let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
+    io::Error::new(ErrorKind::InvalidData, text)
 }
 
 /// Unlike the errors of a data directory, this gives no advice about replacing a replica.

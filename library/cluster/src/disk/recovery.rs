@@ -53,7 +53,7 @@ struct Survivor {
 /// * [`ErrorKind::InvalidInput`] if the directories are no quorum, or belong to different groups.
 /// * [`ErrorKind::NotFound`] if one of them lacks the group, or none has a state.
 /// * [`ErrorKind::ResourceBusy`] if a replica is running.
-/// * [`ErrorKind::InvalidData`] if files are damaged, or `S` cannot hold their content exactly.
+/// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
 pub fn recover<S: State>(
     dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
 ) -> io::Result<Recovered<S>> {

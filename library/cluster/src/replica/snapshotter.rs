@@ -13,12 +13,13 @@ use super::shared::Shared;
 use super::state_lock::Condition;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::error::Error;
+use crate::logger::Logger;
 use crate::snapshot_data::SnapshotData;
 use crate::stack::STACK_BYTES;
 use crate::state::State;
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
 use little_raft::{LogId, Snapshot};
-use little_raft_codec::{encode, encode_and_drop};
+use little_raft_codec::{decode_exactly, encode, encode_and_drop};
 use little_raft_system::sync::Latch;
 use little_raft_system::thread::{self, JoinHandle};
 use std::io::{self, Cursor, Read, Seek, Write};
@@ -40,11 +41,11 @@ pub(super) struct Snapshotter<S: State> {
     job: Option<Job>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Encoder {
     /// Needs little memory, but fails for a few unusual types.
     Frugal,
-    /// Handles those too. We switch to it after the first failure.
+    /// Handles those too. We switch to it at the first failure, and try again.
     Thorough,
 }
 
@@ -121,7 +122,13 @@ impl<S: State> Snapshotter<S> {
                 locked.set(());
                 let clone = S::clone(&state);
                 drop(state);
-                let _ = send_result.send(take_snapshot(clone, last, encoder, files));
+                let _ = send_result.send(take_snapshot(
+                    clone,
+                    last,
+                    encoder,
+                    files,
+                    &shared.replica.logger,
+                ));
                 shared.replica.wake();
             }
         })?;
@@ -147,6 +154,12 @@ impl<S: State> Snapshotter<S> {
                 self.latest_size = snapshot.data.size();
                 Some(snapshot)
             }
+            Err(_) if self.encoder == Encoder::Frugal => {
+                self.encoder = Encoder::Thorough;
+                self.log_bytes = usize::MAX;
+                self.shared.replica.wake();
+                None
+            }
             Err(error) => {
                 self.fail(&error.to_string());
                 None
@@ -158,7 +171,6 @@ impl<S: State> Snapshotter<S> {
     fn fail(&mut self, reason: &str) {
         let name = self.shared.replica.logger.name();
         log::error!("{name} keeps its whole log, because a snapshot has failed: {reason}");
-        self.encoder = Encoder::Thorough;
         let error = Error::SnapshotFailed;
         self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
     }
@@ -174,13 +186,13 @@ impl<S: State> Drop for Snapshotter<S> {
 }
 
 fn take_snapshot<S: State>(
-    state: S, last: LogId, encoder: Encoder, files: Option<SnapshotFiles>,
+    state: S, last: LogId, encoder: Encoder, files: Option<SnapshotFiles>, logger: &Logger,
 ) -> io::Result<Snapshot<SnapshotData>> {
     let data = match files {
-        Some(files) => files.create(last, |file| encoder.write(state, file))?,
+        Some(files) => files.create(last, |file| encoder.write(state, file, logger))?,
         None => {
             let mut memory = Cursor::new(Vec::new());
-            encoder.write(state, &mut memory)?;
+            encoder.write(state, &mut memory, logger)?;
             SnapshotData::from_state(memory.into_inner())
         }
     };
@@ -189,10 +201,20 @@ fn take_snapshot<S: State>(
 
 impl Encoder {
     /// Both encoders also check that their output can be decoded again.
-    fn write(self, state: impl State, to: &mut (impl Read + Write + Seek)) -> io::Result<()> {
-        match self {
-            Encoder::Frugal => encode_and_drop(state, to),
-            Encoder::Thorough => to.write_all(&encode(&state).map_err(io::Error::other)?),
+    fn write<S: State>(
+        self, state: S, to: &mut (impl Read + Write + Seek), logger: &Logger,
+    ) -> io::Result<()> {
+        if self == Encoder::Frugal {
+            return encode_and_drop(state, to);
         }
+        let encoded = encode(&state).map_err(io::Error::other)?;
+        drop(state);
+        if let Err(change) = decode_exactly::<S>(&encoded, S::UNCHECKED_FIELDS) {
+            logger.warn(&format!(
+                "takes a snapshot, although {change}. A replica that loads it may differ from the \
+                 others: correct the type, or add the field to `UNCHECKED_FIELDS` if it is harmless"
+            ));
+        }
+        to.write_all(&encoded)
     }
 }

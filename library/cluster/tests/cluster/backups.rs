@@ -2,7 +2,9 @@
 
 use crate::restarts::files_with;
 use crate::support::*;
-use little_raft_cluster::{read_backup, recover, recover_accepting_loss, write_backup};
+use little_raft_cluster::{State, read_backup, recover, recover_accepting_loss, write_backup};
+use rust_decimal::Decimal;
+use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::ErrorKind;
 use test_support::fixtures;
@@ -82,4 +84,32 @@ fn a_founder_that_never_heard_from_a_leader_has_nothing_to_recover() {
         recover::<Sum>([disks.dir(1)], "main").err().map(|error| error.kind()),
         Some(ErrorKind::NotFound)
     );
+}
+
+/// rust_decimal 1.43.0 writes a negated zero as "-0.00", and reads that as 0.00.
+#[test]
+fn a_payment_of_zero_does_not_end_snapshots_and_backups() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Ledger(Vec<Decimal>);
+
+    impl State for Ledger {
+        type Command = Decimal;
+        type Outcome = ();
+
+        fn apply(&mut self, amount: Decimal) {
+            self.0.extend([amount, -amount]);
+        }
+    }
+
+    let disks = Disks::new(1, 1);
+    let replica = disks.start::<Ledger>(1);
+    replica.submit(Decimal::new(0, 2)).wait().unwrap();
+    assert_eq!(replica.snapshot().wait(), Ok(()));
+    let ledger = replica.read(Ledger::clone).wait().unwrap();
+    let file = disks.dir(1).with_file_name("backup");
+    write_backup(&file, &ledger).unwrap();
+    assert_eq!(read_backup::<Ledger>(&file).unwrap().0, ledger.0);
+
+    let restored = disks.host(2).start("main", disks.listing(&[2]).restoring(), ledger).unwrap();
+    assert_eq!(restored.read(|ledger| ledger.0.len()).wait(), Ok(2));
 }

@@ -198,37 +198,71 @@ fn a_follower_whose_disk_hangs_drops_what_it_cannot_hold_and_catches_up_later() 
     assert_eq!(replicas[1].read(|text| text.0.clone()).wait().unwrap(), "last");
 }
 
+/// Cannot be read back unless it is 0.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WriteOnly {
+    #[serde(skip_deserializing, skip_serializing_if = "is_default")]
+    count: u32,
+}
+
+/// Always comes back as 0.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Forgetful {
     #[serde(skip_deserializing)]
     count: u32,
 }
 
-impl State for Forgetful {
-    type Command = ();
-    type Outcome = u32;
+macro_rules! counters {
+    ($($name:ident),*) => {$(
+        impl State for $name {
+            type Command = ();
+            type Outcome = u32;
 
-    fn apply(&mut self, (): ()) -> u32 {
-        self.count += 1;
-        self.count
-    }
+            fn apply(&mut self, (): ()) -> u32 {
+                self.count += 1;
+                self.count
+            }
+        }
+    )*};
 }
+
+counters!(WriteOnly, Forgetful);
 
 #[test]
 fn a_replica_keeps_its_log_and_carries_on_if_its_state_cannot_be_read_back() {
     let disks = Disks::new(1, 0);
-    let replica = disks.start::<Forgetful>(1);
+    let replica = disks.start::<WriteOnly>(1);
     for count in 1..=20 {
         assert_eq!(replica.submit(()).wait(), Ok(count));
     }
     assert_eq!(replica.snapshot().wait(), Err(Error::SnapshotFailed));
     drop(replica);
-    assert_eq!(disks.start::<Forgetful>(1).submit(()).wait(), Ok(21));
+    assert_eq!(disks.start::<WriteOnly>(1).submit(()).wait(), Ok(21));
 }
 
 #[test]
 #[should_panic = "could not be stored in a snapshot"]
 fn a_test_cluster_notices_such_a_state() {
+    TestCluster::of(WriteOnly::default(), 1).submit(()).unwrap();
+}
+
+#[test]
+fn a_replica_warns_of_a_state_that_comes_back_changed() {
+    keep_warnings();
+    let disks = Disks::new(1, 0);
+    let replica = disks.start::<Forgetful>(1);
+    replica.submit(()).wait().unwrap();
+    assert_eq!(replica.snapshot().wait(), Ok(()));
+    let name = replica.address();
+    assert!(
+        warnings_with(&format!("{name} of main takes a snapshot, although its field `count`")) > 0
+    );
+}
+
+#[test]
+#[should_panic = "`count` comes back changed"]
+fn a_test_cluster_notices_a_state_that_comes_back_changed() {
     TestCluster::of(Forgetful::default(), 1).submit(()).unwrap();
 }
 

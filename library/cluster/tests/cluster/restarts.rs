@@ -159,3 +159,49 @@ fn a_log_that_has_lost_applied_entries_fails_the_start() {
     fs::write(&segment, older).unwrap();
     assert_eq!(disks.try_start(1, Sum::default()).unwrap_err().kind(), ErrorKind::InvalidData);
 }
+
+#[test]
+fn the_first_snapshot_succeeds_even_if_the_state_needs_another_format() {
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct Patch(Option<Option<u8>>);
+
+    impl little_raft_cluster::State for Patch {
+        type Command = ();
+        type Outcome = ();
+
+        fn apply(&mut self, (): ()) {
+            self.0 = Some(None);
+        }
+    }
+
+    let disks = Disks::new(1, 0);
+    let replica = disks.start::<Patch>(1);
+    replica.submit(()).wait().unwrap();
+    assert_eq!(replica.snapshot().wait(), Ok(()));
+    drop(replica);
+    assert_eq!(disks.start::<Patch>(1).read(|patch| patch.0).wait(), Ok(Some(None)));
+}
+
+#[test]
+fn the_first_start_drops_a_skipped_field_just_like_every_later_one() {
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Watched {
+        #[serde(skip)]
+        has_watcher: bool,
+    }
+
+    impl little_raft_cluster::State for Watched {
+        type Command = ();
+        type Outcome = bool;
+
+        fn apply(&mut self, (): ()) -> bool {
+            self.has_watcher
+        }
+    }
+
+    let disks = Disks::new(1, 0);
+    for _start in 0..2 {
+        let replica = disks.try_start(1, Watched { has_watcher: true }).unwrap();
+        assert_eq!(replica.submit(()).wait(), Ok(false));
+    }
+}

@@ -238,3 +238,8 @@ pub(crate) fn warnings_with(text: &str) -> usize {
 pub(crate) fn wait_for_warning(text: &str) {
     wait_until(text, || warnings_with(text) > 0);
 }
+
+/// For `#[serde(skip_serializing_if)]`.
+pub(crate) fn is_default<V: Default + PartialEq>(value: &V) -> bool {
+    *value == V::default()
+}

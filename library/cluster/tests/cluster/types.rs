@@ -1,8 +1,11 @@
 //! What one version of a program can read of what another one wrote.
 
-use little_raft_codec::{Error, decode, encode, encode_and_drop};
+use crate::support::is_default;
+use little_raft_codec::{Error, decode, decode_exactly, encode, encode_and_drop};
+use rust_decimal::Decimal;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::Cursor;
 
@@ -10,6 +13,18 @@ fn read_as<V: Serialize + DeserializeOwned>(
     value: &(impl Serialize + DeserializeOwned),
 ) -> Result<V, Error> {
     decode(&encode(value).unwrap(), &[])
+}
+
+fn read_exactly_as<V: Serialize + DeserializeOwned>(
+    value: &(impl Serialize + DeserializeOwned),
+) -> Result<V, Error> {
+    decode_exactly(&encode(value).unwrap(), &[])
+}
+
+#[track_caller]
+fn assert_names<V>(result: Result<V, Error>, name: &str) {
+    let error = result.err().expect("it is refused").to_string();
+    assert!(error.contains(&format!("`{name}`")), "{error}");
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -29,10 +44,11 @@ enum Speed {
 struct New {
     to: u64,
     from: Option<i64>,
+    #[serde(skip_serializing_if = "is_default")]
     note: Option<String>,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_default")]
     speed: Speed,
-    #[serde(default = "yes")]
+    #[serde(default = "yes", skip_serializing_if = "is_true")]
     is_taxed: bool,
 }
 
@@ -40,31 +56,49 @@ fn yes() -> bool {
     true
 }
 
+fn is_true(value: &bool) -> bool {
+    *value
+}
+
 const OLD: Old = Old { from: 1, to: 2 };
 const NEW: New = New { to: 2, from: Some(1), note: None, speed: Speed::Normal, is_taxed: true };
 
 #[test]
 fn fields_can_be_reordered_widened_and_added() {
-    assert_eq!(read_as(&OLD), Ok(NEW));
+    assert_eq!(read_exactly_as(&OLD), Ok(NEW));
 }
 
 #[test]
-fn an_old_program_may_only_skip_fields_that_have_their_default() {
+fn an_old_program_reads_a_value_until_a_new_field_is_written() {
     assert_eq!(read_as(&NEW), Ok(OLD));
-    assert!(read_as::<Old>(&New { note: Some(String::new()), ..NEW }).is_err());
-    assert!(read_as::<Old>(&New { speed: Speed::Express, ..NEW }).is_err());
-    // `false` looks empty, but the default is `true`.
-    assert!(read_as::<Old>(&New { is_taxed: false, ..NEW }).is_err());
+    assert_names(read_as::<Old>(&New { note: Some(String::new()), ..NEW }), "note");
+    assert_names(read_as::<Old>(&New { speed: Speed::Express, ..NEW }), "speed");
+    assert_names(read_as::<Old>(&New { is_taxed: false, ..NEW }), "is_taxed");
 }
 
 #[test]
-fn a_field_must_have_its_default_everywhere() {
+fn an_unknown_field_is_refused_however_empty_it_looks() {
+    #[derive(Serialize, Deserialize)]
+    struct Expiring {
+        from: u32,
+        to: u32,
+        #[serde(default)]
+        expires: serde_json::Value,
+    }
+    for text in ["null", "false", "0", "-0.0", "[]", "{}"] {
+        let expires = serde_json::from_str(text).unwrap();
+        assert_names(read_as::<Old>(&Expiring { from: 1, to: 2, expires }), "expires");
+    }
+}
+
+#[test]
+fn one_use_of_a_new_field_is_enough() {
     assert_eq!(read_as(&vec![NEW, NEW]), Ok(vec![OLD, OLD]));
     assert!(read_as::<Vec<Old>>(&vec![NEW, New { is_taxed: false, ..NEW }, NEW]).is_err());
 }
 
 #[test]
-fn a_default_in_one_struct_does_not_excuse_the_same_name_in_another() {
+fn a_field_of_one_struct_does_not_excuse_the_same_name_in_another() {
     #[derive(Serialize, Deserialize)]
     struct Letter {
         note: Option<String>,
@@ -73,7 +107,7 @@ fn a_default_in_one_struct_does_not_excuse_the_same_name_in_another() {
     struct Empty {}
 
     let letter = Letter { note: Some("fragile".into()) };
-    assert!(read_as::<(Old, Empty)>(&(NEW, letter)).is_err());
+    assert!(read_as::<(New, Empty)>(&(NEW, letter)).is_err());
     assert!(read_as::<(Old, Letter)>(&(NEW, Letter { note: Some("fragile".into()) })).is_ok());
 }
 
@@ -90,26 +124,26 @@ macro_rules! commands {
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         #[serde($($attribute)*)]
         enum $old {
-            Add { amount: u32, force: bool },
+            Add { amount: u32, #[serde(default, skip_serializing_if = "is_default")] force: bool },
             Reset { to: u32 },
         }
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         #[serde($($attribute)*)]
         enum $new {
-            Add { amount: u32, #[serde(default)] force: bool },
-            Reset { to: u32, #[serde(default = "yes")] force: bool },
+            Add { amount: u32, #[serde(default, skip_serializing_if = "is_default")] force: bool },
+            Reset { to: u32, #[serde(default = "yes", skip_serializing_if = "is_true")] force: bool },
         }
     };
 }
 
 #[test]
-fn the_variants_of_a_tagged_enum_each_have_their_own_defaults() {
+fn the_variants_of_a_tagged_enum_each_have_their_own_fields() {
     macro_rules! check {
         ($($attribute:tt)*) => {{
             commands!(Before, After, $($attribute)*);
-            let before = vec![Before::Add { amount: 1, force: false }, Before::Reset { to: 0 }];
-            let after = vec![After::Add { amount: 1, force: false }, After::Reset { to: 0, force: true }];
+            let before = vec![Before::Add { amount: 1, force: true }, Before::Reset { to: 0 }];
+            let after = vec![After::Add { amount: 1, force: true }, After::Reset { to: 0, force: true }];
             assert_eq!(read_as::<Vec<After>>(&before).as_ref(), Ok(&after));
             assert_eq!(read_as(&after), Ok(before));
             assert!(read_as::<Vec<Before>>(&vec![After::Reset { to: 0, force: false }]).is_err());
@@ -120,10 +154,70 @@ fn the_variants_of_a_tagged_enum_each_have_their_own_defaults() {
 }
 
 #[test]
-fn a_default_that_we_remember_from_another_variant_is_not_trusted() {
+fn a_field_of_one_untagged_variant_does_not_excuse_the_same_name_in_another() {
     commands!(Before, After, untagged);
-    assert!(read_as::<Before>(&After::Add { amount: 1, force: false }).is_ok());
-    assert!(read_as::<Before>(&After::Reset { to: 0, force: false }).is_err());
+    for force in [false, true] {
+        assert!(read_as::<Before>(&After::Add { amount: 1, force }).is_ok());
+        let both = vec![After::Add { amount: 1, force }, After::Reset { to: 0, force: false }];
+        assert_names(read_as::<Vec<Before>>(&both), "force");
+    }
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Flat<Inner> {
+    #[serde(flatten)]
+    inner: Inner,
+}
+
+#[test]
+fn a_flattened_variant_can_get_a_field_that_another_one_has() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Job<Print> {
+        Mail { retries: u32 },
+        Print(Print),
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Pages {
+        pages: u32,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Retried {
+        pages: u32,
+        #[serde(default)]
+        retries: u32,
+    }
+    let jobs =
+        [Job::Mail { retries: 3 }, Job::Print(Pages { pages: 1 })].map(|inner| Flat { inner });
+    let upgraded: [Flat<Job<Retried>>; 2] = read_exactly_as(&jobs).unwrap();
+    assert_names(read_as::<[Flat<Job<Pages>>; 2]>(&upgraded), "retries");
+}
+
+#[test]
+fn a_variant_can_get_its_first_field() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Explained {
+        Normal,
+        Express { reason: Option<String> },
+    }
+    let stored = BTreeMap::from([(1, Some((Speed::Express, vec![Speed::Normal])))]);
+    let express = || Explained::Express { reason: None };
+    let expected = BTreeMap::from([(1, Some((express(), vec![Explained::Normal])))]);
+    assert_eq!(read_exactly_as(&stored), Ok(expected));
+    assert!(read_as::<Speed>(&express()).is_err());
+}
+
+#[test]
+fn an_existing_field_can_be_left_out_from_now_on() {
+    #[derive(Serialize, Deserialize)]
+    struct Verbose {
+        from: u32,
+        to: u32,
+        note: Option<String>,
+    }
+    let notes = [None, Some("fragile".to_string())];
+    let stored = notes.clone().map(|note| Verbose { from: 1, to: 2, note });
+    assert_eq!(read_exactly_as(&stored), Ok(notes.map(|note| New { note, ..NEW })));
 }
 
 #[test]
@@ -137,6 +231,7 @@ fn map_keys_set_elements_and_flattened_structs_can_change_too() {
     struct NewKey {
         b: u8,
         a: u128,
+        #[serde(skip_serializing_if = "is_default")]
         c: Option<u8>,
     }
     let keys = || [Key { a: 1, b: 9 }, Key { a: 2, b: 8 }];
@@ -145,11 +240,6 @@ fn map_keys_set_elements_and_flattened_structs_can_change_too() {
     let map = BTreeMap::from(keys().map(|key| (key, 1)));
     assert_eq!(read_as(&map), Ok(BTreeMap::from(new_keys().map(|key| (key, 1)))));
 
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Flat<Inner> {
-        #[serde(flatten)]
-        inner: Inner,
-    }
     assert_eq!(read_as(&Flat { inner: OLD }), Ok(Flat { inner: NEW }));
     assert_eq!(read_as(&Flat { inner: NEW }), Ok(Flat { inner: OLD }));
     assert!(read_as::<Flat<Old>>(&Flat { inner: New { is_taxed: false, ..NEW } }).is_err());
@@ -171,41 +261,21 @@ fn a_new_field_is_noticed_at_the_bottom_of_a_tree() {
 }
 
 #[test]
-fn a_field_of_a_new_struct_is_skipped_along_with_it() {
-    #[derive(Default, Serialize, Deserialize)]
-    struct Limits {
-        max: u32,
-    }
+fn a_struct_that_is_left_out_does_not_excuse_a_new_field_inside_it() {
     #[derive(Serialize, Deserialize)]
-    struct Limited {
-        from: u32,
-        to: u32,
-        #[serde(default)]
+    #[serde(bound(serialize = "Limits: Serialize + Default + PartialEq"))]
+    struct Limited<Limits> {
+        #[serde(skip_serializing_if = "is_default")]
         limits: Limits,
     }
-    assert_eq!(read_as(&Limited { from: 1, to: 2, limits: Limits { max: 0 } }), Ok(OLD));
-    assert!(read_as::<Old>(&Limited { from: 1, to: 2, limits: Limits { max: 1 } }).is_err());
-}
-
-#[test]
-fn a_default_in_another_order_or_inside_some_is_not_the_default() {
-    fn regions() -> Vec<String> {
-        vec!["eu".into(), "us".into()]
+    #[derive(Default, PartialEq, Serialize, Deserialize)]
+    struct Unlimited {}
+    #[derive(Default, PartialEq, Serialize, Deserialize)]
+    struct Burst {
+        burst: u32,
     }
-    #[derive(Serialize, Deserialize)]
-    struct Before {
-        limit: Option<Option<u8>>,
-    }
-    #[derive(Serialize, Deserialize)]
-    struct After {
-        limit: Option<Option<u8>>,
-        #[serde(default = "regions")]
-        regions: Vec<String>,
-    }
-    assert!(read_as::<Before>(&After { limit: None, regions: regions() }).is_ok());
-    assert!(read_as::<Before>(&After { limit: Some(None), regions: regions() }).is_ok());
-    let reversed = regions().into_iter().rev().collect();
-    assert!(read_as::<Before>(&After { limit: None, regions: reversed }).is_err());
+    let limited = Limited { limits: Burst { burst: 5 } };
+    assert_names(read_as::<Limited<Unlimited>>(&limited), "limits.burst");
 }
 
 #[test]
@@ -239,29 +309,38 @@ fn an_unchecked_field_is_named_with_its_whole_path() {
 }
 
 #[test]
-fn numbers_keep_their_value_or_are_refused() {
-    assert_eq!(read_as(&51u32), Ok(51i32));
-    assert_eq!(read_as(&0.1f32), Ok(f64::from(0.1f32)));
-    assert_eq!(read_as(&7u32), Ok(7.0f64));
-    assert_eq!(read_as(&vec![1u8, 2]), Ok(vec![1u16, 2]));
-    assert_eq!(read_as(&u64::MAX), Ok(u128::from(u64::MAX)));
-    assert!(read_as::<u128>(&-5i128).is_err());
+fn numbers_keep_their_value_or_fail_the_test_for_upgrades() {
+    assert_eq!(read_exactly_as(&51u32), Ok(51i32));
+    assert_eq!(read_exactly_as(&0.1f32), Ok(f64::from(0.1f32)));
+    assert_eq!(read_exactly_as(&7u32), Ok(7.0f64));
+    assert_eq!(read_exactly_as(&vec![1u8, 2]), Ok(vec![1u16, 2]));
+    assert_eq!(read_exactly_as(&u64::MAX), Ok(u128::from(u64::MAX)));
     assert!(read_as::<u8>(&300u16).is_err());
-    assert!(read_as::<f32>(&0.1f64).is_err());
-    assert!(read_as::<f64>(&((1u64 << 53) + 1)).is_err());
+    assert!(read_exactly_as::<u128>(&-5i128).is_err());
+    assert!(read_exactly_as::<f32>(&0.1f64).is_err());
+    assert!(read_exactly_as::<f64>(&((1u64 << 53) + 1)).is_err());
 }
 
 #[test]
 fn a_catch_all_variant_is_a_guess() {
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    enum Lenient {
-        Normal,
-        #[serde(other)]
-        Unknown,
-    }
+    macro_rules! check {
+        ($wrap:expr, $wrapped:ty, $($attribute:tt)*) => {{
+            #[derive(Serialize, Deserialize)]
+            #[serde($($attribute)*)]
+            enum Lenient { Normal, #[serde(other)] Unknown }
 
-    assert_eq!(read_as(&Speed::Normal), Ok(Lenient::Normal));
-    assert!(read_as::<Lenient>(&Speed::Express).is_err());
+            #[derive(Serialize, Deserialize)]
+            #[serde($($attribute)*)]
+            enum Next { Normal, #[serde(rename = "mail.express")] Express }
+
+            assert!(read_as::<$wrapped>(&$wrap(Next::Normal)).is_ok());
+            assert_names(read_as::<$wrapped>(&$wrap(Next::Express)), "mail.express");
+        }};
+    }
+    check!(Some, Option<Lenient>,);
+    check!(Some, Option<Lenient>, tag = "kind");
+    check!(Some, Option<Lenient>, tag = "kind", content = "data");
+    check!(|inner| Flat { inner }, Flat<Lenient>, tag = "kind");
 }
 
 #[test]
@@ -274,7 +353,7 @@ fn hash_sets_and_nested_options_survive_a_new_field_beside_them() {
     struct Wider {
         from: u64,
         to: u64,
-        #[serde(default)]
+        #[serde(default, skip_serializing_if = "is_default")]
         fee: u64,
     }
     let nested: Option<Option<u8>> = Some(None);
@@ -310,15 +389,81 @@ fn deep_values_are_refused_by_the_writer_and_by_the_reader() {
 }
 
 #[test]
-fn a_value_that_would_come_back_changed_is_refused() {
+fn a_program_reads_its_own_value_even_if_names_get_lost_in_it() {
     #[derive(Serialize, Deserialize)]
     struct Forgetful {
         #[serde(skip_deserializing)]
-        count: u32,
+        cache: Vec<Old>,
+    }
+    let forgetful = || Forgetful { cache: vec![OLD] };
+    assert!(read_as::<Forgetful>(&forgetful()).is_ok());
+    assert_names(read_exactly_as::<Forgetful>(&forgetful()), "cache");
+    assert!(encode_and_drop(forgetful(), &mut Cursor::new(Vec::new())).is_err());
+}
+
+/// serde_with 3.25.0's `StringWithSeparator` stores a `HashSet` in this way.
+#[test]
+fn a_program_reads_its_own_value_even_if_it_would_write_it_differently_each_time() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(from = "BTreeMap<String, String>")]
+    struct Grant(HashSet<String>);
+
+    impl From<BTreeMap<String, String>> for Grant {
+        fn from(fields: BTreeMap<String, String>) -> Grant {
+            Grant(fields["scopes"].split(' ').map(String::from).collect())
+        }
+    }
+    impl Serialize for Grant {
+        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            let mut fields = serializer.serialize_struct("Grant", 1)?;
+            fields.serialize_field("scopes", Vec::from_iter(self.0.clone()).join(" ").as_str())?;
+            fields.end()
+        }
     }
 
-    assert!(encode(&Forgetful { count: 1 }).is_err());
-    assert!(encode_and_drop(Forgetful { count: 1 }, &mut Cursor::new(Vec::new())).is_err());
+    for _ in 0..100 {
+        let grant = Grant(["read", "write"].map(String::from).into());
+        assert_eq!(read_as(&grant), Ok(grant));
+    }
+}
+
+/// rust_decimal 1.43.0 writes a negated zero as "-0.00", and reads that as 0.00.
+#[test]
+fn a_harmless_change_does_not_cost_the_rest_of_a_value_its_format() {
+    type Mixed = (Decimal, Option<Option<u8>>);
+    let zero = -Decimal::new(0, 2);
+    assert!(read_exactly_as::<Decimal>(&zero).is_err());
+    assert_eq!(read_as::<Mixed>(&(zero, Some(None::<u8>))), Ok((zero, Some(None))));
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Content {
+        Text(String),
+        Bytes(Vec<u8>),
+    }
+    let mixed = (zero, Content::Bytes(b"abc".to_vec()));
+    assert_eq!(read_as(&mixed), Ok(mixed));
+}
+
+#[test]
+fn a_value_is_refused_if_it_is_our_formats_that_would_lose_something() {
+    #[derive(Serialize, Deserialize)]
+    struct Cents(u8);
+
+    // RON cannot read a newtype in a flattened struct, and MessagePack cannot keep `Some(None)`.
+    let price =
+        || Flat { inner: Some(Flat { inner: BTreeMap::from([("a".to_string(), Cents(1))]) }) };
+    assert!(encode(&(price(), Some(Some(1u8)))).is_ok());
+    assert!(encode(&(price(), Some(None::<u8>))).is_err());
+}
+
+#[test]
+fn an_unknown_variant_of_an_optional_flattened_enum_is_not_taken_for_none() {
+    #[derive(Serialize, Deserialize)]
+    enum Route {
+        Via(u8, u8),
+    }
+    assert_names(read_as::<Flat<Option<Speed>>>(&Flat { inner: Some(Route::Via(1, 2)) }), "Via");
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 use crate::support::*;
 use little_raft_cluster::{Config, Error, Handle, State};
+use little_raft_cluster::{read_backup, read_backup_exactly, write_backup};
 use serde::{Deserialize, Serialize};
+use std::io::ErrorKind;
 
 /// Defines one release of a program with an account.
 macro_rules! release {
@@ -38,8 +40,8 @@ release!(first, [], {}, { Deposit { amount: u32 }, Bonus }, |change| match chang
 // The second release adds a variant in front, widens a number, adds fields and drops `Bonus`.
 release!(
     second, [],
-    { #[serde(default)] pub(super) is_frozen: bool, },
-    { Charge(i64), Deposit { #[serde(default)] fee: i64, amount: i64 } },
+    { #[serde(default, skip_serializing_if = "is_default")] pub(super) is_frozen: bool, },
+    { Charge(i64), Deposit { #[serde(default, skip_serializing_if = "is_default")] fee: i64, amount: i64 } },
     |change| match change {
         Change::Charge(amount) => -amount,
         Change::Deposit { amount, fee } => amount - fee,
@@ -101,6 +103,40 @@ fn a_field_with_data_is_only_dropped_on_request() {
     disks.try_start(1, frozen).unwrap().read(|_| ()).wait().unwrap();
     assert!(is_outdated(disks.start::<first::Account>(1).read(|_| ()).wait()));
     assert_eq!(disks.start::<third::Account>(1).read(|account| account.balance).wait(), Ok(9));
+}
+
+#[test]
+fn a_release_can_be_rolled_back_until_its_new_field_is_used() {
+    let disks = Disks::new(1, 0);
+    let new = disks.start::<second::Account>(1);
+    new.submit(second::Change::Deposit { amount: 5, fee: 0 }).wait().unwrap();
+    new.snapshot().wait().unwrap();
+    new.submit(second::Change::Deposit { amount: 2, fee: 0 }).wait().unwrap();
+    drop(new);
+    assert_eq!(disks.start::<first::Account>(1).read(|account| account.balance).wait(), Ok(7));
+}
+
+#[test]
+fn a_test_finds_the_field_that_a_new_release_would_read_differently() {
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    struct Rounded {
+        balance: f32,
+    }
+    impl State for Rounded {
+        type Command = ();
+        type Outcome = ();
+
+        fn apply(&mut self, (): ()) {}
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup");
+    write_backup(&file, &first::Account { balance: (1 << 24) + 1 }).unwrap();
+    assert!(read_backup_exactly::<second::Account>(&file).is_ok());
+    assert!(read_backup::<Rounded>(&file).is_ok());
+    let error = read_backup_exactly::<Rounded>(&file).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidData);
+    assert!(error.to_string().contains("`balance`"), "{error}");
 }
 
 #[test]

@@ -55,9 +55,10 @@ fn nothing_is_persisted_after_a_failed_write() {
     assert!(error.to_string().contains("a write has failed"), "{error}");
 }
 
-/// A type that does not read back what it has written.
+/// A type that cannot read back what it has written.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Forgetful {
+#[serde(deny_unknown_fields)]
+struct WriteOnly {
     #[serde(skip_deserializing)]
     amount: u32,
 }
@@ -65,10 +66,10 @@ struct Forgetful {
 #[test]
 fn transitions_that_cannot_be_read_back_are_refused() {
     let dir = files::new_dir();
-    let mut storage: DiskStorage<Forgetful> =
+    let mut storage: DiskStorage<WriteOnly> =
         DiskStorage::open(dir.path(), files::identity()).expect("opened");
     storage.load().expect("loaded");
-    let transitions = Arc::new(vec![Forgetful { amount: 1 }]);
+    let transitions = Arc::new(vec![WriteOnly { amount: 1 }]);
     let error = storage.persist(LogUpdate {
         term: 1,
         voted_for: None,
@@ -85,7 +86,7 @@ fn transitions_that_cannot_be_read_back_are_refused() {
 #[test]
 fn a_snapshot_that_cannot_be_read_back_is_refused_and_the_log_stays() {
     let dir = files::new_dir();
-    let open = || DiskStorage::<Write, Forgetful>::open(&dir, files::identity()).unwrap();
+    let open = || DiskStorage::<Write, WriteOnly>::open(&dir, files::identity()).unwrap();
     let log = LogUpdate {
         term: 1,
         voted_for: None,
@@ -99,7 +100,7 @@ fn a_snapshot_that_cannot_be_read_back_is_refused_and_the_log_stays() {
     storage.load().expect("loaded");
     storage.persist(log.clone()).expect("persisted");
 
-    let data = Forgetful { amount: 3 };
+    let data = WriteOnly { amount: 3 };
     let snapshot = Snapshot { last_included_index: 1, last_included_term: 1, data };
     let base = snapshot.last();
     let snapshot = Some(snapshot);

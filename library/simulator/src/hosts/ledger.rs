@@ -55,7 +55,7 @@ pub(super) enum OldCommand {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct New {
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_zero")]
     bonuses: u64,
     ledger: Ledger,
 }
@@ -65,10 +65,14 @@ pub(super) enum NewCommand {
     /// Has a bonus of 1.
     Reward { item: Item },
     Add {
-        #[serde(default)]
+        #[serde(default, skip_serializing_if = "is_zero")]
         bonus: u64,
         item: Item,
     },
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// Now and then, takes longer than a time slice or even an election timeout.

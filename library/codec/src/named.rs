@@ -1,0 +1,314 @@
+//! Encodes a value so that another version of the program notices the names that it does not know.
+//!
+//! Suppose that a new version adds `dry_run` to a command. Serde would let an old replica skip that
+//! field, and carry the command out for real. So the writer lists its fields and variants in a
+//! [`Footer`], and the reader checks that it has them all:
+//!
+//! ```text
+//! value, as `values` writes it | footer, in postcard | length of the footer: u32
+//! ```
+//!
+//! The reader does not compare values, because a value that was read correctly need not be written
+//! the same way again. And the writer only lists the names that it gets back when it reads the
+//! value itself. So a program can read what it has written, unless its types come up with other
+//! names each time.
+
+use crate::inventory::{Count, Inventory, Kind, PlaceID, ROOT, inventory_of};
+use crate::lenient::Lenient;
+use crate::nesting::check_depth;
+use crate::structure::{Between, structure_of};
+use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
+use crate::values::{unpack, write_message_pack, write_value};
+use rmp_serde::config::BytesMode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::{fmt, iter};
+
+/// Serde reads and writes a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Why a value cannot be encoded or decoded. The text is the reason, such as "it is nested too
+/// deeply".
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Error(String);
+
+#[derive(Serialize, Deserialize)]
+struct Footer<'a> {
+    /// Nearly always, the reader's value has this digest too, and it need not look any further.
+    digest: u64,
+    #[serde(borrow)]
+    places: BTreeMap<PlaceID, Listed<'a>>,
+}
+
+/// A place of the writer's inventory.
+#[derive(Serialize, Deserialize)]
+struct Listed<'a> {
+    name: &'a str,
+    kind: Kind,
+    parent: PlaceID,
+    count: Count,
+    sum: u32,
+}
+
+/// What a reader compares.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    Names,
+    NamesAndValues,
+}
+
+/// How far we trust an encoding from which the value comes back changed. Later ones are better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fidelity {
+    Readable,
+    /// It is in the format that the fewest types have trouble with.
+    PlainFormat,
+    /// Only numbers and texts have changed.
+    SameShape,
+}
+
+/// Encodes a value with the names of its fields and variants, and checks that it can be decoded.
+///
+/// We take the format from which the value comes back most faithfully. A type may also change it by
+/// itself, as a decimal does that reads "-0.00" as 0.00, and we accept that.
+///
+/// # Errors
+/// If the value cannot be serialized or deserialized, or is nested more than 128 levels deep. Each
+/// struct, tuple, enum, collection and `Some` counts as a level. Also if it has a `Some(None)`, which
+/// needs RON, along with something that RON cannot hold.
+pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Error> {
+    let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
+    let inventory = inventory_of(value)?;
+    let mut best: Option<(Fidelity, Vec<u8>, Inventory)> = None;
+    let mut first_error = None;
+    for (format, mode) in ATTEMPTS {
+        let written = write_value(value, format, mode);
+        let (copy, bytes) = match written.and_then(|bytes| Ok((read::<V>(&bytes)?, bytes))) {
+            Ok(attempt) => attempt,
+            Err(error) => {
+                first_error.get_or_insert(error);
+                continue;
+            }
+        };
+        if digest_of(&copy)? == original.digest {
+            return Ok(Footer::new(original.digest, &inventory, &inventory).append_to(bytes));
+        }
+        let fidelity = match mode {
+            _ if shape_of(&copy)? == shape_of(value)? => Fidelity::SameShape,
+            BytesMode::Normal if format == Format::MessagePack => Fidelity::PlainFormat,
+            _ => Fidelity::Readable,
+        };
+        if best.as_ref().is_none_or(|(known, ..)| fidelity > *known) {
+            best = Some((fidelity, bytes, inventory_of(&copy)?));
+        }
+    }
+    let (fidelity, bytes, read_back) = best.ok_or_else(|| first_error.unwrap_or_default())?;
+    // Here it would be our formats that lose something, rather than the user's type.
+    if original.has_nested_none && fidelity < Fidelity::SameShape {
+        return Err(Error("no format keeps both its `Some(None)` and the rest of it".into()));
+    }
+    Ok(Footer::new(original.digest, &inventory, &read_back).append_to(bytes))
+}
+
+/// Like [`encode`], but for a large value. It goes straight into `file`, from the current position
+/// on, and is dropped before the check, which saves memory.
+///
+/// # Errors
+/// If the file fails, and otherwise as for [`encode`]. It also fails if the value does not come back
+/// unchanged, because there is no value left with which to try another format. Use [`encode`] then.
+pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
+    value: V, file: &mut (impl Read + Write + Seek),
+) -> io::Result<()> {
+    let structure =
+        structure_of(&value, Between::RoundTrip, MAX_DEPTH).map_err(io::Error::other)?;
+    let start = file.stream_position()?;
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &mut *file);
+    writer.write_all(&[Format::MessagePack as u8])?;
+    write_message_pack(&value, BytesMode::ForceIterables, &mut writer).map_err(io::Error::other)?;
+    writer.into_inner().map_err(|error| error.into_error())?;
+    let inventory = inventory_of(&value).map_err(io::Error::other)?;
+    drop(value);
+
+    file.seek(SeekFrom::Start(start + 1))?;
+    let from = rmp_serde::Deserializer::new(BufReader::with_capacity(BUFFER_BYTES, &mut *file));
+    let copy: V = read_message_pack(from).map_err(io::Error::other)?;
+    if digest_of(&copy) != Ok(structure.digest) {
+        return Err(io::Error::other("it would come back changed"));
+    }
+    file.seek(SeekFrom::End(0))?;
+    file.write_all(&Footer::new(structure.digest, &inventory, &inventory).append_to(Vec::new()))
+}
+
+/// Decodes a value, and makes sure that `V` knows all its fields and variants.
+///
+/// You may want to drop or convert something, for example because you have retired a field. Put
+/// such fields into `unchecked`, and they are read as your `Deserialize` sees fit. Name each with
+/// the fields that lead to it, as in `users.address.street`.
+///
+/// # Errors
+/// If the bytes are not a value of this type, or have a field or a variant that it lacks.
+pub fn decode<V: Serialize + DeserializeOwned>(
+    bytes: &[u8], unchecked: &[&str],
+) -> Result<V, Error> {
+    decode_and_check(bytes, unchecked, Check::Names)
+}
+
+/// Like [`decode`], but also fails if the content of a field has changed, apart from its order.
+///
+/// This is for tests and warnings. It also objects to harmless changes, such as a "-0.00" that comes
+/// back as "0.00".
+///
+/// # Errors
+/// As for [`decode`], or with the name of the field that has changed.
+pub fn decode_exactly<V: Serialize + DeserializeOwned>(
+    bytes: &[u8], unchecked: &[&str],
+) -> Result<V, Error> {
+    decode_and_check(bytes, unchecked, Check::NamesAndValues)
+}
+
+fn decode_and_check<V: Serialize + DeserializeOwned>(
+    bytes: &[u8], unchecked: &[&str], check: Check,
+) -> Result<V, Error> {
+    let malformed = || Error("it is not an encoded value".into());
+    let (written, footer) = split_footer(bytes).ok_or_else(malformed)?;
+    let value: V = read(written)?;
+    if postcard::from_bytes(footer) != Ok(digest_of(&value)?) {
+        let footer: Footer<'_> = postcard::from_bytes(footer).map_err(|_| malformed())?;
+        let inventory = inventory_of(&value)?;
+        footer.check_names(&inventory, unchecked)?;
+        if check == Check::NamesAndValues {
+            footer.check_values(&inventory, unchecked)?;
+        }
+    }
+    Ok(value)
+}
+
+impl<'a> Footer<'a> {
+    /// `read_back` is the inventory of what the writer gets when it decodes the value.
+    fn new(digest: u64, written: &'a Inventory, read_back: &Inventory) -> Footer<'a> {
+        let mut places = BTreeMap::new();
+        for (id, place) in written.iter().filter(|(_, place)| place.count.written > 0) {
+            let count = match read_back.get(id) {
+                Some(copy) if copy.count.known() >= place.count.known() => place.count,
+                Some(copy) => copy.count,
+                None => Count::default(),
+            };
+            let (kind, parent, sum) = (place.kind, place.parent, place.sum as u32);
+            places.insert(*id, Listed { name: &place.name, kind, parent, count, sum });
+        }
+        Footer { digest, places }
+    }
+
+    fn append_to(&self, bytes: Vec<u8>) -> Vec<u8> {
+        let start = bytes.len();
+        let mut bytes = postcard::to_extend(self, bytes).expect("postcard supports a footer");
+        let length = (bytes.len() - start) as u32;
+        bytes.extend(length.to_le_bytes());
+        bytes
+    }
+
+    /// We compare counts, because one variant of an `untagged` enum may have a field that another
+    /// one lacks.
+    fn check_names(&self, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
+        let known = |id| read.get(&id).map_or(0, |ours| ours.count.known());
+        let is_lost = |id, theirs: &Listed<'_>| known(id) < theirs.count.known();
+        let Some((path, place)) = self.find(unchecked, is_lost) else { return Ok(()) };
+        Err(match place.kind {
+            Kind::Field => format!("it has a field `{path}` that this program lacks"),
+            Kind::Variant => format!("it has a variant `{}` that this program lacks", place.name),
+        })
+    }
+
+    fn check_values(&self, read: &Inventory, unchecked: &[&str]) -> Result<(), String> {
+        // If we write a field more or less often than the writer did, the sums say nothing.
+        let has_changed = |id, theirs: &Listed<'_>| {
+            let ours = read.get(&id).filter(|ours| ours.count.written == theirs.count.written);
+            ours.is_some_and(|ours| ours.sum as u32 != theirs.sum)
+        };
+        match self.find(unchecked, has_changed) {
+            None => Ok(()),
+            Some((path, _)) if path.is_empty() => Err("it comes back changed".into()),
+            Some((path, _)) => Err(format!("its field `{path}` comes back changed")),
+        }
+    }
+
+    /// Returns the outermost place that is faulty and not unchecked, with its path.
+    fn find(
+        &self, unchecked: &[&str], is_faulty: impl Fn(PlaceID, &Listed<'_>) -> bool,
+    ) -> Option<(String, &Listed<'a>)> {
+        let is_unchecked = |path: &str| {
+            unchecked.iter().any(|field| path == *field || path.starts_with(&format!("{field}.")))
+        };
+        let faulty = self.places.iter().filter(|(id, place)| is_faulty(**id, place));
+        faulty
+            .map(|(_, place)| (self.path_of(place), place))
+            .filter(|(path, _)| !is_unchecked(path))
+            .min_by_key(|(path, place)| (path.len(), place.kind == Kind::Variant))
+    }
+
+    /// The names of the fields that lead to a place, such as `users.address.street`.
+    fn path_of(&self, place: &Listed<'_>) -> String {
+        let parent = |place: &&Listed<'_>| {
+            if place.parent == ROOT { None } else { self.places.get(&place.parent) }
+        };
+        // The limit only matters if a faulty writer has sent us a circle.
+        let ancestry = iter::successors(Some(place), parent).take(MAX_DEPTH);
+        let fields = ancestry.filter(|place| place.kind == Kind::Field);
+        let mut names = Vec::from_iter(fields.map(|place| place.name));
+        names.reverse();
+        names.join(".")
+    }
+}
+
+/// Returns the value and the footer.
+fn split_footer(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (rest, length) = bytes.split_last_chunk()?;
+    Some(rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?))
+}
+
+fn digest_of(value: &impl Serialize) -> Result<u64, String> {
+    Ok(structure_of(value, Between::RoundTrip, MAX_DEPTH)?.digest)
+}
+
+fn shape_of(value: &impl Serialize) -> Result<u64, String> {
+    Ok(structure_of(value, Between::Shapes, MAX_DEPTH)?.digest)
+}
+
+fn read<V: DeserializeOwned>(written: &[u8]) -> Result<V, String> {
+    match written.strip_prefix(&[Format::MessagePack as u8]) {
+        Some(bytes) => {
+            // Each level of an enum takes two bytes or more, so a short value needs no check.
+            if bytes.len() > 4 * MAX_DEPTH {
+                check_depth(bytes, MAX_DEPTH).map_err(message)?;
+            }
+            read_message_pack(rmp_serde::Deserializer::from_read_ref(bytes))
+        }
+        // RON's parser has a limit of its own.
+        None => unpack(written),
+    }
+}
+
+fn read_message_pack<'de, V: DeserializeOwned>(
+    from: rmp_serde::Deserializer<impl rmp_serde::decode::ReadSlice<'de>>,
+) -> Result<V, String> {
+    let mut from = from.with_human_readable();
+    from.set_max_depth(MAX_DEPTH);
+    V::deserialize(Lenient(&mut from)).map_err(message)
+}
+
+impl From<String> for Error {
+    fn from(reason: String) -> Error {
+        Error(reason)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Error(reason) = self;
+        f.write_str(reason)
+    }
+}
+
+impl std::error::Error for Error {}
