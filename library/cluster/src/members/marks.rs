@@ -156,3 +156,24 @@ impl Witness {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mark(number: usize, index: Index) -> Mark {
+        Mark { incarnation: Incarnation { number, nonce: 7 }, index }
+    }
+
+    #[test]
+    fn a_witness_keeps_its_mark_until_the_new_incarnation_has_answered() {
+        let mut witness = Witness::new(1, Incarnation::default(), [(2, mark(1, 50))].into());
+        witness.on_marks(&[(2, mark(4, 10))].into());
+        assert_eq!(witness.marks()[&2], mark(1, 50));
+        assert_eq!(Vec::from_iter(witness.unverified()), [2]);
+
+        witness.on_verified(2, mark(4, 60));
+        assert_eq!(witness.marks()[&2], mark(4, 60));
+        assert_eq!(witness.unverified().count(), 0);
+    }
+}
