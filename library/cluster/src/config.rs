@@ -123,8 +123,9 @@ impl Config {
     }
 
     /// Settings for a [`TestCluster`](crate::TestCluster) with the replicas 1 to `voters`, whose
-    /// addresses are "1", "2" and so on. Elections are quick, and a snapshot is taken every few commands, so that even a short test
-    /// exercises snapshots. Calls get 30 s, in case the machine is busy.
+    /// addresses are "1", "2" and so on. Elections are quick, and a snapshot is taken every few
+    /// commands, so that even a short test exercises snapshots. Calls get 30 s, in case the machine
+    /// is busy.
     pub fn for_tests(voters: usize) -> Config {
         Config {
             heartbeat_timeout: Duration::from_millis(20),

@@ -89,7 +89,7 @@ pub(crate) enum Change {
     Set { voters: BTreeSet<Address>, learners: BTreeSet<Address> },
     /// This voter is the leader.
     Transfer(Address),
-    /// The group has ended. No leader answers this, because its caller ends too.
+    /// The group is dissolved. No leader answers this, because the caller's replica stops too.
     Dissolve,
 }
 

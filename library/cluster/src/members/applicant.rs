@@ -123,7 +123,7 @@ impl Applicant {
         {
             self.dissent = Some((difference, now));
         }
-        let offer = self.offer.clone().filter(|_| self.objection(now).is_none());
+        let offer = if self.objection(now).is_none() { self.offer.clone() } else { None };
         let former_ids = self.own.former_ids.clone();
         Answer { nonce: ask.nonce, former_ids, presence: Presence::Applicant { offer } }
     }
@@ -225,7 +225,9 @@ impl Applicant {
         if self.is_lost && !self.is_restore {
             return Some(Waiting::Lost);
         }
-        if let Some(member) = self.existing.values().next().filter(|_| !self.is_restore) {
+        if !self.is_restore
+            && let Some(member) = self.existing.values().next()
+        {
             return Some(Waiting::EarlierGroup { member: member.to_string() });
         }
         (now < self.listens_until).then_some(Waiting::Founding)

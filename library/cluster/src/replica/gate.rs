@@ -67,7 +67,7 @@ impl<S: State> Gate<S> {
     }
 
     pub(super) fn leadership_after_removal(&self) -> Option<Leadership> {
-        self.reported_leadership.filter(|_| self.bound.end() == Some(End::Removed))
+        if self.bound.end() == Some(End::Removed) { self.reported_leadership } else { None }
     }
 
     /// Sends a message from the core.
@@ -256,7 +256,9 @@ impl<S: State> Gate<S> {
         if let Err(error) = self.home.store(binding) {
             self.shared.fail(error);
         }
-        if let Some(end) = self.bound.end().filter(|_| self.stop_at.is_none()) {
+        if self.stop_at.is_none()
+            && let Some(end) = self.bound.end()
+        {
             self.begin_to_stop(end);
         }
         !self.shared.has_failed()

@@ -21,7 +21,7 @@ pub(super) struct Machine<S: State> {
     /// The last entry of our log at the start. We cannot have shown anything later, so we have
     /// caught up once we have applied this entry, or one of a later term.
     last_at_start: LogId,
-    /// Whether we have come to the transition that ends the group.
+    /// Whether we have applied [`Transition::Dissolve`].
     is_dissolved: bool,
 }
 

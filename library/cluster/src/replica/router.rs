@@ -62,7 +62,7 @@ impl<S: State> Router<S> {
         let id = self.shared.replica.id;
         let term = status.term;
         self.gate.on_status(status, applied_term, now);
-        let leader = status.leader.filter(|_| !self.gate.has_ended());
+        let leader = if self.gate.has_ended() { None } else { status.leader };
         self.leadership = leader.map(|leader| Leadership { leader, term });
         if leader != Some(id) {
             self.leader = None;

@@ -90,14 +90,16 @@ fn a_founder_that_never_heard_from_a_leader_has_nothing_to_recover() {
 #[test]
 fn a_payment_of_zero_does_not_end_snapshots_and_backups() {
     #[derive(Clone, Default, Serialize, Deserialize)]
-    struct Ledger(Vec<Decimal>);
+    struct Ledger {
+        bookings: Vec<Decimal>,
+    }
 
     impl State for Ledger {
         type Command = Decimal;
         type Outcome = ();
 
         fn apply(&mut self, amount: Decimal) {
-            self.0.extend([amount, -amount]);
+            self.bookings.extend([amount, -amount]);
         }
     }
 
@@ -108,8 +110,8 @@ fn a_payment_of_zero_does_not_end_snapshots_and_backups() {
     let ledger = replica.read(Ledger::clone).wait().unwrap();
     let file = disks.dir(1).with_file_name("backup");
     write_backup(&file, &ledger).unwrap();
-    assert_eq!(read_backup::<Ledger>(&file).unwrap().0, ledger.0);
+    assert_eq!(read_backup::<Ledger>(&file).unwrap().bookings, ledger.bookings);
 
     let restored = disks.host(2).start("main", disks.listing(&[2]).restoring(), ledger).unwrap();
-    assert_eq!(restored.read(|ledger| ledger.0.len()).wait(), Ok(2));
+    assert_eq!(restored.read(|ledger| ledger.bookings.len()).wait(), Ok(2));
 }
