@@ -257,7 +257,7 @@ fn a_node_whose_state_cannot_be_loaded_does_not_start() {
     for file in fs::read_dir(nodes.directory(1).join("snapshots")).unwrap() {
         let path = file.unwrap().path();
         let mut snapshot = fs::read(&path).unwrap();
-        *snapshot.last_mut().unwrap() += 1;
+        *snapshot.last_mut().unwrap() ^= 1;
         fs::write(path, snapshot).unwrap();
     }
     let error = nodes.builder(1).start().err().unwrap();
