@@ -2,7 +2,7 @@ use crate::show::{Command, Show};
 use axum::extract::{Path, State};
 use axum::routing::{get, put};
 use axum::{Router, http::StatusCode};
-use little_raft_cluster::{Error, Handle, write_backup};
+use little_raft_cluster::{Error, Handle};
 use std::sync::Arc;
 
 type Replica = State<Arc<Handle<Show>>>;
@@ -56,8 +56,7 @@ async fn remove_member(replica: Replica, Path(address): Path<String>) -> Reply {
 }
 
 async fn back_up(replica: Replica) -> Reply {
-    let show = replica.read(Show::clone).await.map_err(failed)?;
-    match tokio::task::block_in_place(|| write_backup("show.backup", &show)) {
+    match tokio::task::block_in_place(|| replica.write_backup("show.backup")) {
         Ok(()) => Ok("wrote show.backup\n".into()),
         Err(error) => Err((StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"))),
     }

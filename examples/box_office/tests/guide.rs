@@ -6,7 +6,11 @@ use test_support::free_address;
 const GUIDE: &str = include_str!("../../../docs/guide.md");
 
 fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
-    GUIDE.split("```").skip(1).step_by(2).filter_map(move |block| block.strip_prefix(language))
+    // That chapter shows `examples/redb_store`.
+    let (before, rest) = GUIDE.split_once("## A store of your own").unwrap();
+    let (_, after) = rest.split_once("\n## ").unwrap();
+    let blocks = [before, after].into_iter().flat_map(|text| text.split("```").skip(1).step_by(2));
+    blocks.filter_map(move |block| block.strip_prefix(language))
 }
 
 #[test]

@@ -6,6 +6,9 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
+/// We cut timeouts down to this, because `Duration::MAX` would overflow the clock.
+const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
 /// The settings of a replica. [`Replica::new`](little_raft::Replica::new) explains the timeouts.
 ///
 /// ```
@@ -35,8 +38,24 @@ pub struct Config {
     pub election_timeout_range: (Duration, Duration),
     /// The replica takes a snapshot when the log has grown by this many bytes, or by the size of
     /// the previous snapshot if that is more. It keeps about twice as much of the log in memory,
-    /// and up to five times as much on disk. Default: 1 MiB.
+    /// and up to five times as much on disk. For a store that keeps its
+    /// [position](crate::Store::commit), the size of the snapshot does not count. Default: 1 MiB.
     pub snapshot_bytes: usize,
+    /// A leader keeps up to this many bytes of compacted entries on its disk, while it is sending a
+    /// snapshot, or while a member lags behind a store that keeps its position. If a snapshot
+    /// that it has sent was larger, that size counts instead. A member that misses more has to
+    /// start over with a new snapshot. Default: 512 MiB.
+    pub catch_up_bytes: usize,
+    /// How long after a change the replicas compare their states, or `None` if they should not. A
+    /// state that takes long to hash is compared less often. A replica that differs from a quorum
+    /// [ends](crate::End::Diverged). If no quorum agrees, they all warn, and nobody is sent a
+    /// snapshot. A [`Store`](crate::Store) is only compared if it has a
+    /// [digest](crate::Store::digest). Default: 5 s.
+    pub comparison_interval: Option<Duration>,
+    /// Replicas only compare their states if they run the same release. By default, that means the
+    /// same executable file. Name the release yourself if you build for several platforms, or if
+    /// your code is in a shared library.
+    pub release: Option<String>,
     /// How long a call may take, including any wait for an election. Default: 10 s.
     pub call_timeout: Duration,
     /// While this many bytes of calls are waiting for their outcome, further ones fail with
@@ -80,6 +99,9 @@ impl Config {
             heartbeat_timeout: Duration::from_millis(100),
             election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
             snapshot_bytes: 1 << 20,
+            catch_up_bytes: 512 << 20,
+            comparison_interval: Some(Duration::from_secs(5)),
+            release: None,
             call_timeout: Duration::from_secs(10),
             max_pending_bytes: 64 << 20,
         }
@@ -131,6 +153,8 @@ impl Config {
             heartbeat_timeout: Duration::from_millis(20),
             election_timeout_range: (Duration::from_millis(200), Duration::from_millis(400)),
             snapshot_bytes: 2 << 10,
+            catch_up_bytes: 8 << 10,
+            comparison_interval: Some(Duration::from_millis(200)),
             call_timeout: Duration::from_secs(30),
             ..Config::new((1..=voters).map(|id| id.to_string())).founding()
         }
@@ -151,13 +175,16 @@ impl Config {
 
     pub(crate) fn shortest_election_timeout(&self) -> Duration {
         let (shortest, _) = self.election_timeout_range;
-        shortest
+        shortest.min(CENTURY)
+    }
+
+    pub(crate) fn longest_election_timeout(&self) -> Duration {
+        let (_, longest) = self.election_timeout_range;
+        longest.min(CENTURY)
     }
 
     /// The deadline for a call that starts now.
     pub(crate) fn deadline(&self) -> Instant {
-        // `Duration::MAX` would overflow the clock.
-        const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
         system::now() + self.call_timeout.min(CENTURY)
     }
 }

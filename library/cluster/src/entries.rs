@@ -1,11 +1,15 @@
-//! What Raft's log holds for a [`State`](crate::State).
+//! What Raft's log holds for a [`Store`](crate::Store).
 //!
 //! Commands and states are only bytes here. A replica can therefore store them, vote on them and
 //! send them to others even if its own program cannot read them.
 
+use crate::health::divergence::{RoundID, Verdict};
 use bytes::Bytes;
-use little_raft::{LogId, LogUpdate, StateMachineTransition};
+use little_raft::{Entry, LogId, LogUpdate, Snapshot, StateMachineTransition};
 use serde::{Deserialize, Serialize};
+
+/// What we count for an entry besides its commands. On disk, each takes at least a sector.
+pub(crate) const ENTRY_BYTES: usize = 512;
 
 /// One item of a log entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -21,6 +25,10 @@ pub enum Transition {
         /// The encoded command.
         command: Bytes,
     },
+    /// Asks every replica for a digest of its state.
+    Compare(RoundID),
+    /// What has come of that.
+    Verdict(Verdict),
 }
 
 /// A *stream* is the sequence of commands that one replica sends to the leader of one term. Its ID
@@ -32,10 +40,14 @@ impl Transition {
     /// Roughly how many bytes this takes up in a queue or in the log.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Transition::Noop | Transition::Dissolve => 0,
             Transition::Command { command, .. } => queued_size(command),
+            _ => 0,
         }
     }
+}
+
+pub(crate) fn entry_size(entry: &Entry<Transition>) -> usize {
+    entry.transitions.iter().map(Transition::size).sum()
 }
 
 /// What we count for these bytes in a queue. Even an empty item needs some bookkeeping.
@@ -51,10 +63,32 @@ impl StateMachineTransition for Transition {
     fn get_id(&self) {}
 }
 
+pub(crate) fn snapshot_at<D>(last: LogId, data: D) -> Snapshot<D> {
+    Snapshot { last_included_index: last.index, last_included_term: last.term, data }
+}
+
+pub(crate) fn with_snapshot<D, NewD>(
+    update: LogUpdate<Transition, D>, snapshot: Option<Snapshot<NewD>>,
+) -> LogUpdate<Transition, NewD> {
+    let LogUpdate { term, voted_for, base, membership, first, entries, snapshot: _ } = update;
+    LogUpdate { term, voted_for, base, membership, first, entries, snapshot }
+}
+
 /// Whether a stored log has this entry, or has it as its base.
 pub(crate) fn contains<D>(log: &LogUpdate<Transition, D>, id: LogId) -> bool {
     let entry = id.index.checked_sub(log.first).and_then(|offset| log.entries.get(offset));
     id == log.base || entry.is_some_and(|entry| entry.term == id.term)
+}
+
+/// The last entry of a stored log that is more than a part of a comparison, or else its base.
+pub(crate) fn last_entry_before_comparisons<D>(log: &LogUpdate<Transition, D>) -> LogId {
+    let is_comparison =
+        |it: &Transition| matches!(it, Transition::Compare(_) | Transition::Verdict(_));
+    let offset = log.entries.iter().rposition(|entry| !entry.transitions.iter().all(is_comparison));
+    offset.map_or(log.base, |offset| LogId {
+        term: log.entries[offset].term,
+        index: log.first + offset,
+    })
 }
 
 /// The last entry of a stored log or an update, or its base if there are no entries after that.

@@ -1,7 +1,18 @@
 //! The ways in which a call to a replica can fail.
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use std::{fmt, io};
+
+/// Any error of a [`Store`](crate::Store), so that `?` works on those of your database.
+pub type StoreError = Box<dyn std::error::Error + Send + Sync>;
+
+/// What the methods of a [`Store`](crate::Store) return.
+pub type StoreResult<T> = Result<T, StoreError>;
+
+/// An I/O error of a store keeps its kind.
+pub(crate) fn to_io(error: StoreError) -> io::Error {
+    error.downcast().map_or_else(io::Error::other, |error| *error)
+}
 
 /// Why a call failed. [`is_definite`](Self::is_definite) says whether it could still take effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +32,8 @@ pub enum Error {
     NotMember(Waiting),
     /// This replica has stopped for good, for this reason.
     Ended(End),
-    /// This replica has just started, and has yet to catch up with what it may have shown before.
+    /// This replica is importing a snapshot, or has just started and has yet to catch up with what
+    /// it may have shown before.
     NotCurrent,
     /// The log has a command or a snapshot that this version of the program cannot read, for this
     /// reason. See [`State`](crate::State#changing-your-types).
@@ -31,9 +43,9 @@ pub enum Error {
     Stopped,
     /// The command cannot be serialized and read back, for this reason.
     Unserializable(little_raft_codec::Error),
-    /// The command has 1 GiB or more.
+    /// The command has 1 GiB or more, or the note has more than 4 KiB.
     TooLarge,
-    /// The snapshot could not be encoded or written. The reason was logged.
+    /// The snapshot could not be exported or written. The reason was logged.
     SnapshotFailed,
     /// After the membership change, too few voters would be up to date to form a quorum.
     NoQuorum,
@@ -79,7 +91,8 @@ pub enum Waiting {
     Wiped,
     /// We would be a founder, but since our start we have heard of a group of that name at `member`.
     EarlierGroup { member: String },
-    /// We would be a founder, but our host has had this group before, and its folder is missing.
+    /// We would be a founder, but our host or our store has had this group before, and its folder
+    /// is missing.
     Lost,
     /// Our data is that of the member at another address.
     Moved { from: String },
@@ -100,6 +113,9 @@ pub enum End {
     /// which had a member at its address. Most likely its disk was wiped. To keep the new
     /// group anyway, start it once with [`Config::restoring`](crate::Config::restoring).
     Superseded,
+    /// Its state differs from that of a quorum; see
+    /// [`Config::comparison_interval`](crate::Config::comparison_interval).
+    Diverged,
 }
 
 impl Waiting {
@@ -120,6 +136,11 @@ impl Error {
     pub fn is_definite(&self) -> bool {
         !matches!(self, Error::OutcomeUnknown | Error::TransferFailed)
     }
+
+    /// The error of ours that an I/O error was made from.
+    pub(crate) fn inside(error: &io::Error) -> Option<&Error> {
+        error.get_ref()?.downcast_ref()
+    }
 }
 
 impl fmt::Display for Error {
@@ -137,7 +158,7 @@ impl fmt::Display for Error {
             }
             Error::Ended(end) => return end.fmt(f),
             Error::NotCurrent => {
-                "this replica has just started and is still catching up: try again soon"
+                "this replica is still catching up: try again soon, or ask another one"
             }
             Error::Outdated(reason) => {
                 return write!(
@@ -150,7 +171,7 @@ impl fmt::Display for Error {
             Error::Unserializable(reason) => {
                 return write!(f, "the command cannot be stored ({reason}): change its type");
             }
-            Error::TooLarge => "the command must be smaller than 1 GiB: split it up",
+            Error::TooLarge => "a command must be smaller than 1 GiB, and a note at most 4 KiB",
             Error::SnapshotFailed => {
                 "the snapshot has failed: see the replica's log for the reason"
             }
@@ -230,7 +251,8 @@ impl fmt::Display for Waiting {
             ),
             Waiting::Lost => f.write_str(
                 "the group's folder is missing from its directory: put it back and restart, or call \
-                 `add_voter` at another member. To found the group again, call `Host::erase` first",
+                 `add_voter` at another member. To found the group again, call `Host::erase` \
+                 first, and use a new store",
             ),
             Waiting::Moved { from } => write!(
                 f,
@@ -261,6 +283,12 @@ impl fmt::Display for End {
                  address: stop any replicas that have joined it. Then put its old directory back, or \
                  erase it and call `add_voter` in the earlier group. To keep the new group \
                  instead, start it once with `Config::restoring`"
+            }
+            End::Diverged => {
+                "this replica's state differs from that of a quorum, although they have applied \
+                 the same commands. Look for an `apply` that is not deterministic, for a type \
+                 that behaves differently after it was loaded, or for damaged data. Then erase \
+                 this replica, and call `add_voter` at another member"
             }
         })
     }

@@ -3,21 +3,26 @@
 use crate::address::Address;
 use crate::calls::Calls;
 use crate::calls::envelope::Change;
+use crate::command::Encode;
 use crate::config::Config;
+use crate::disk::backup::write_export;
 use crate::entries::Transition;
-use crate::error::Error;
+use crate::error::{Error, to_io};
+use crate::health::notes::{MAX_NOTE_BYTES, Note};
 use crate::net::endpoint::Endpoint;
 use crate::pending::Pending;
+use crate::progress::Progress;
 use crate::replica::home::{AnyStorage, Home, seat_for_test};
 use crate::replica::shared::Shared;
 use crate::replica::start::{Resources, start};
 use crate::snapshot_data::SnapshotData;
-use crate::state::State;
+use crate::store::Store;
 use crate::subscription::Subscription;
 use little_raft::{ReplicaID, Status, Storage};
-use little_raft_codec::encode;
+use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -28,7 +33,7 @@ use std::{fmt, io};
 const MAX_COMMAND_BYTES: usize = 1 << 30;
 
 /// A running replica. Any number of threads and tasks may call it at once. Dropping it stops the
-/// replica.
+/// replica, and drops its store.
 ///
 /// All calls work at any member, whether it leads or not. They return right away, with a value that
 /// you can `.wait()` for or `.await`. A call waits out an election if it has to, but gives up after
@@ -53,14 +58,14 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 /// replica.stop()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-pub struct Handle<S: State> {
+pub struct Handle<S: Store> {
     shared: Arc<Shared<S>>,
 }
 
 /// A linearizable read that is in progress. Either [`wait`](Self::wait) for its result, or `.await`
 /// it on any runtime.
 #[must_use = "the closure only runs when you wait for the read"]
-pub struct PendingRead<S: State, F> {
+pub struct PendingRead<S: Store, F> {
     shared: Arc<Shared<S>>,
     stage: ReadStage,
     /// The user's closure, until it has run.
@@ -76,7 +81,7 @@ enum ReadStage {
     Lock { deadline: Instant },
 }
 
-impl<S: State> Handle<S> {
+impl<S: Store> Handle<S> {
     /// Starts a replica, and returns once it has loaded its storage.
     pub(crate) fn new(config: Config, resources: Resources, initial_state: S) -> io::Result<Self> {
         let handle = Handle { shared: start(config, resources, initial_state)? };
@@ -112,11 +117,11 @@ impl<S: State> Handle<S> {
     /// After [`Error::OutcomeUnknown`], submitting the command again may apply it twice. All other
     /// errors are safe to retry.
     pub fn submit(&self, command: S::Command) -> Pending<S::Outcome> {
-        let command = match encode(&command) {
+        let command = match command.encode() {
             Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
                 return Pending::failed(Error::TooLarge);
             }
-            Ok(bytes) => bytes.into(),
+            Ok(bytes) => bytes,
             Err(reason) => return Pending::failed(Error::Unserializable(reason)),
         };
         let mut calls = self.shared.calls.lock();
@@ -136,9 +141,9 @@ impl<S: State> Handle<S> {
     /// anywhere before this call.
     ///
     /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter
-    /// than an election timeout. The replica cannot apply anything meanwhile, and that holds up its
-    /// heartbeats. If a command is being applied when `read` is due, we wait for it for up to
-    /// another [`Config::call_timeout`].
+    /// than an election timeout. The replica cannot apply anything meanwhile, and for a
+    /// [`State`](crate::State), that holds up its heartbeats. If a command is being applied when
+    /// `read` is due, we wait for it for up to another [`Config::call_timeout`].
     ///
     /// # Errors
     /// A read is always safe to repeat.
@@ -160,7 +165,8 @@ impl<S: State> Handle<S> {
     /// being applied.
     ///
     /// # Errors
-    /// [`Error::NotCurrent`] after a start, until it has caught up, which may take a leader;
+    /// [`Error::NotCurrent`] during an import, and after a start until it has caught up, which may
+    /// take a leader;
     /// [`Error::NotMember`], [`Error::Ended`], [`Error::Outdated`], [`Error::Stopped`] if the
     /// replica stopped in the middle of applying, and [`Error::Timeout`] if `apply` hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
@@ -254,6 +260,46 @@ impl<S: State> Handle<S> {
         })
     }
 
+    /// Writes a backup with every command that was applied anywhere before this call, and blocks
+    /// until it is durable. The replica carries on meanwhile, and shows its
+    /// [`progress`](Self::progress). An existing file is replaced atomically, but two calls for one
+    /// path must not overlap.
+    ///
+    /// # Errors
+    /// If the export or the disk fails. If the replica cannot be [read](Self::read), the error
+    /// [contains](io::Error::downcast) that [`Error`].
+    pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
+        let export = self.read(S::export).wait().map_err(io::Error::other)?.map_err(to_io)?;
+        write_export(file.as_ref(), export, &self.shared.replica.meters)
+    }
+
+    /// The snapshots and backups that this replica is working on right now.
+    pub fn progress(&self) -> Vec<Progress> {
+        self.shared.replica.meters.read()
+    }
+
+    /// Replaces this replica's note, which all members can see in their [`notes`](Self::notes). It
+    /// bypasses the log, and is forgotten at a restart. Use it for a version, a reading of your
+    /// clock, or the address of your own API.
+    ///
+    /// # Errors
+    /// [`Error::TooLarge`] if it has more than 4 KiB.
+    pub fn publish_note(&self, note: impl Into<Vec<u8>>) -> Result<(), Error> {
+        let note = note.into();
+        if note.len() > MAX_NOTE_BYTES {
+            return Err(Error::TooLarge);
+        }
+        self.shared.notes.lock().publish(note.into(), system::now());
+        self.shared.replica.wake();
+        Ok(())
+    }
+
+    /// The latest [note](Self::publish_note) that we have of each member, including this one.
+    pub fn notes(&self) -> BTreeMap<ReplicaID, Note> {
+        let members = self.shared.members.lock().keys().copied().collect();
+        self.shared.notes.lock().of(&members, system::now())
+    }
+
     fn add(&self, address: &str, as_voter: bool) -> Pending<()> {
         self.call(|calls, deadline| {
             calls.admit_change()?;
@@ -330,7 +376,7 @@ impl<S: State> Handle<S> {
     /// [subscription](Self::subscribe) to end instead.
     ///
     /// # Errors
-    /// If the replica stopped by itself, because its storage failed or `apply` panicked. The same
+    /// If the replica stopped by itself, because its disk or its store failed or panicked. The same
     /// error was logged when it happened. If it has come to an [`End`](crate::End), the error
     /// [contains](io::Error::downcast) an [`Error::Ended`].
     pub fn wait_until_stopped(&self) -> io::Result<()> {
@@ -346,21 +392,22 @@ fn parse(address: &str) -> Result<Address, Error> {
     Address::parse(address).map_err(|_| Error::UnknownAddress)
 }
 
-impl<S: State> Drop for Handle<S> {
+impl<S: Store> Drop for Handle<S> {
     fn drop(&mut self) {
         // If the replica failed, the error has already been logged.
         let _ = self.stop();
+        self.shared.state.release();
     }
 }
 
-impl<S: State> fmt::Debug for Handle<S> {
+impl<S: Store> fmt::Debug for Handle<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Handle");
         fields.field("id", &self.id()).field("status", &self.status()).finish_non_exhaustive()
     }
 }
 
-impl<S: State, R, F: FnOnce(&S) -> R> PendingRead<S, F> {
+impl<S: Store, R, F: FnOnce(&S) -> R> PendingRead<S, F> {
     /// Blocks this thread until the read is done.
     ///
     /// # Errors
@@ -376,9 +423,9 @@ impl<S: State, R, F: FnOnce(&S) -> R> PendingRead<S, F> {
 }
 
 // We only ever move the closure out, and never pin it.
-impl<S: State, F> Unpin for PendingRead<S, F> {}
+impl<S: Store, F> Unpin for PendingRead<S, F> {}
 
-impl<S: State, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
+impl<S: Store, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
     type Output = Result<R, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -397,7 +444,7 @@ impl<S: State, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
     }
 }
 
-impl<S: State, F> fmt::Debug for PendingRead<S, F> {
+impl<S: Store, F> fmt::Debug for PendingRead<S, F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PendingRead").field("stage", &self.stage).finish_non_exhaustive()
     }

@@ -10,7 +10,7 @@ use crate::net::tcp::transport::Transport;
 use crate::net::tcp::{TcpNetwork, check_group_name};
 use crate::replica::home::Home;
 use crate::replica::start::Resources;
-use crate::state::State;
+use crate::store::Store;
 use little_raft_system::streams::Stream;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -23,7 +23,8 @@ const MAX_NAME_BYTES: usize = 64;
 /// A process's data directory and address, on which it runs its replicas of one or more groups.
 ///
 /// Most programs have one group. One that has outgrown a single leader splits its data among
-/// several. Each takes one thread, and can be started, stopped and erased while the others run.
+/// several. Each takes one thread, or two for a [`Store`], and can be started, stopped and erased
+/// while the others run.
 ///
 /// ```
 /// use little_raft_cluster::{Config, Host};
@@ -115,13 +116,15 @@ impl Host {
     /// whose calls say so.
     ///
     /// `initial_state` is what a new group starts with, for example the content of a backup. It
-    /// only matters while the group is being founded, and all founders must have the same.
+    /// only matters while the group is being founded, and all founders must have the same. A
+    /// [`Store`] is also the object that the replica works on, so open the same one at every start.
+    /// Its import and its replay go on after this returns.
     ///
     /// # Errors
-    /// If the group is running already, if its files are corrupt or belong to another group, if a
-    /// seed is malformed, if `initial_state` cannot be serialized and read back, or if the timeouts
-    /// do not satisfy 0 < heartbeat < shortest ≤ longest election timeout.
-    pub fn start<S: State>(
+    /// If the group is running already, if its files are corrupt, if they or the store belong to
+    /// another group, if a seed is malformed, if `initial_state` cannot be serialized and read
+    /// back, or if the timeouts do not satisfy 0 < heartbeat < shortest ≤ longest election timeout.
+    pub fn start<S: Store>(
         &self, group: &str, config: Config, initial_state: S,
     ) -> io::Result<Handle<S>> {
         config.check()?;

@@ -6,12 +6,14 @@
 //
 // Read the modules in this order. A directory's `mod.rs` gives the order of its files.
 //
-// 1. `address`, `state`, `config` and `error` are what a user provides and gets back.
-// 2. `pending` and `subscription` let a user wait. `logger`, `clock` and `stack` are small tools.
+// 1. `address`, `state`, `store`, `command`, `export`, `config` and `error` are what a user
+//    provides and gets back.
+// 2. `pending` and `subscription` let a user wait. `progress`, `logger`, `clock` and `stack` are
+//    small tools.
 // 3. `entries` and `snapshot_data` are what we store in Raft's log and snapshots.
 // 4. `net` carries packets between replicas, over channels or TCP.
 // 5. `members` decides who belongs to a group, and `calls` what happens to each call. Neither does
-//    any I/O.
+//    any I/O. `catch_up` transfers snapshots, and `health` compares states.
 // 6. `memory` and `disk` are the two storages.
 // 7. `replica` connects all of these to the core, on the replica's own thread.
 // 8. `handle` is what the user's threads call. `host` starts handles on TCP and a disk, and
@@ -19,32 +21,43 @@
 
 mod address;
 mod calls;
+mod catch_up;
 mod clock;
+mod command;
 mod config;
 mod disk;
 mod entries;
 mod error;
+mod export;
 mod handle;
+mod health;
 mod host;
 mod logger;
 mod members;
 mod memory;
 mod net;
 mod pending;
+mod progress;
 mod replica;
 mod snapshot_data;
 mod stack;
 mod state;
+mod store;
 mod subscription;
 mod test_cluster;
 
+pub use bytes::Bytes;
+pub use command::Encode;
 pub use config::{Config, Founding, Joining};
-pub use disk::backup::{read_backup, read_backup_exactly, write_backup};
+pub use disk::backup::{read_backup, read_backup_exactly, restore_backup, write_backup};
 pub use disk::recovery::{Recovered, recover, recover_accepting_loss};
-pub use error::{End, Error, Waiting};
+pub use disk::recovery::{recover_store, recover_store_accepting_loss};
+pub use error::{End, Error, StoreError, StoreResult, Waiting};
+pub use export::Export;
 pub use handle::{Handle, PendingRead};
+pub use health::notes::Note;
 pub use host::Host;
-pub use little_raft::{LogId, ReplicaID, Role, Status};
+pub use little_raft::{LogId, ReplicaID, Role, Status, Term};
 pub use little_raft_codec::Error as CodecError;
 pub use little_raft_system::streams::Stream;
 pub use net::channels::ChannelNetwork;
@@ -53,7 +66,9 @@ pub use net::tcp::TcpNetwork;
 pub use net::tcp::tls::Tls;
 pub use net::tcp::transport::Transport;
 pub use pending::Pending;
+pub use progress::{Progress, Task};
 pub use state::State;
+pub use store::{Position, Store, outdated};
 pub use subscription::{PendingUpdate, Subscription, Update};
 pub use test_cluster::TestCluster;
 

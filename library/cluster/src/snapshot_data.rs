@@ -1,157 +1,183 @@
-//! The content of a snapshot: an encoded state, followed by its CRC-32. The checksum stays with the
-//! state all the way from the replica that took the snapshot to the one that loads it.
+//! The content of a snapshot or a backup: an export, and its CRC-32. The checksum stays with the
+//! export all the way from the replica that wrote it to the one that imports it.
 //!
-//! The core holds on to the latest snapshot, in case a follower needs it. That should not cost as
-//! much memory again as the state itself, so a [`SnapshotData`] only refers to its bytes. They can
-//! move to a file while the core has it, as those of a snapshot from the leader do:
+//! An export can be larger than memory, so a [`SnapshotData`] only refers to its bytes, which are
+//! in a file unless the replica has no disk. It may also have none:
 //!
-//! ```text
-//!             the storage writes them                the replica loads the state
-//!     Memory ─────────────────────────► MemoryAndFile ───────────────────────────► File
-//! ```
-//!
-//! A snapshot that we read at a start begins in the middle, and one that we take of the running
-//! state begins at the end. Without a disk, they all stay in memory.
+//! * In a message, it only announces the size and the checksum, and the follower fetches the bytes.
+//! * A store that keeps its own position needs no export to compact the log. Such a snapshot is a
+//!   *checkpoint*, and only says that the store is durable up to there.
 
+use crate::export::{BUFFER_BYTES, Encoder, Export, Loss, Medium};
+use crate::progress::{Meter, Metered, Meters, Task};
 use bytes::Bytes;
 use little_raft_system::files::File;
 use little_raft_system::sync::Mutex;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufReader, Cursor, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 const CHECKSUM_BYTES: usize = size_of::<u32>();
 
 /// Refers to the bytes of a snapshot. Clones refer to the same ones.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct SnapshotData {
-    size: usize,
-    location: Arc<Mutex<Location>>,
+    pub(crate) size: u64,
+    pub(crate) checksum: u32,
+    #[serde(skip)]
+    location: Option<Location>,
 }
 
 #[derive(Clone)]
 enum Location {
     Memory(Bytes),
-    MemoryAndFile(Bytes, FileTail),
     File(FileTail),
 }
 
-/// An open file, from `position` to its end. Each clone reads at its own pace, so that we can send
-/// a snapshot to several followers at once, even after its file has been deleted.
+/// An open file, from `position` on. Each clone reads at its own pace, so that we can send a
+/// snapshot to several followers at once, even after its file has been deleted.
 #[derive(Clone)]
-pub(crate) struct FileTail {
-    file: Arc<Mutex<File>>,
+struct FileTail {
+    shared: Arc<SharedFile>,
     position: u64,
 }
 
+struct SharedFile {
+    file: Mutex<File>,
+    /// Only for errors.
+    path: PathBuf,
+    /// Whether a read has failed, or has found the file too short.
+    is_unreadable: AtomicBool,
+}
+
 impl SnapshotData {
-    fn new(size: usize, location: Location) -> SnapshotData {
-        SnapshotData { size, location: Arc::new(Mutex::new(location)) }
+    pub(crate) fn checkpoint() -> SnapshotData {
+        SnapshotData { size: 0, checksum: 0, location: None }
     }
 
-    /// Adds the checksum to an encoded state.
-    pub(crate) fn from_state(mut bytes: Vec<u8>) -> SnapshotData {
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        SnapshotData::new(bytes.len(), Location::Memory(bytes.into()))
+    pub(crate) fn in_memory(bytes: Vec<u8>) -> SnapshotData {
+        let size = bytes.len() as u64;
+        let checksum = crc32fast::hash(&bytes);
+        SnapshotData { size, checksum, location: Some(Location::Memory(bytes.into())) }
     }
 
-    /// Takes an encoded state with its checksum. `None` if the two don't match.
-    pub(crate) fn verify(bytes: Bytes) -> Option<SnapshotData> {
-        let (state, checksum) = bytes.split_last_chunk()?;
-        let is_intact = crc32fast::hash(state) == u32::from_le_bytes(*checksum);
-        is_intact.then(|| SnapshotData::new(bytes.len(), Location::Memory(bytes)))
-    }
-
-    /// Refers to what [`write_with_checksum`] has put into a file.
-    pub(crate) fn from_file(tail: FileTail) -> io::Result<SnapshotData> {
-        let size = tail.file.lock().metadata()?.len - tail.position;
-        Ok(SnapshotData::new(size as usize, Location::File(tail)))
-    }
-
-    /// How many bytes there are, including the checksum.
-    pub(crate) fn size(&self) -> usize {
-        self.size
-    }
-
-    pub(crate) fn reader(&self) -> Box<dyn Read + Send> {
-        match self.location.lock().clone() {
-            Location::Memory(bytes) => Box::new(Cursor::new(bytes)),
-            Location::MemoryAndFile(_, tail) | Location::File(tail) => Box::new(tail),
-        }
-    }
-
-    /// Unless the bytes have a file already, calls `file_for` to get one that contains them.
-    pub(crate) fn ensure_file(
-        &self, file_for: impl FnOnce(&[u8]) -> io::Result<FileTail>,
-    ) -> io::Result<()> {
-        let mut location = self.location.lock();
-        if let Location::Memory(bytes) = &*location {
-            *location = Location::MemoryAndFile(bytes.clone(), file_for(bytes)?);
-        }
-        Ok(())
-    }
-
-    /// Returns the encoded state, so that the replica can load it. If the bytes have a file, we
-    /// stop keeping them in memory, and this must not be called again.
-    pub(crate) fn state_to_load(&self) -> Bytes {
-        let mut location = self.location.lock();
-        let bytes = match location.clone() {
-            Location::Memory(bytes) => bytes,
-            Location::MemoryAndFile(bytes, tail) => {
-                *location = Location::File(tail);
-                bytes
-            }
-            Location::File(_) => unreachable!("we never load a snapshot that we took or loaded"),
+    /// Refers to an export that begins at `start`, and ends with its checksum, which is not
+    /// verified yet. Returns `None` if the file is too short for that.
+    pub(crate) fn in_file(
+        mut file: File, path: &Path, start: usize,
+    ) -> io::Result<Option<SnapshotData>> {
+        let Some(size) = file.metadata()?.len.checked_sub((start + CHECKSUM_BYTES) as u64) else {
+            return Ok(None);
         };
-        bytes.slice(..bytes.len() - CHECKSUM_BYTES)
+        let position = start as u64;
+        let mut checksum = [0; CHECKSUM_BYTES];
+        file.seek(SeekFrom::Start(position + size))?;
+        file.read_exact(&mut checksum)?;
+        let checksum = u32::from_le_bytes(checksum);
+        let shared =
+            SharedFile { file: Mutex::new(file), path: path.into(), is_unreadable: false.into() };
+        let tail = FileTail { shared: Arc::new(shared), position };
+        Ok(Some(SnapshotData { size, checksum, location: Some(Location::File(tail)) }))
+    }
+
+    pub(crate) fn has_bytes(&self) -> bool {
+        self.location.is_some()
+    }
+
+    /// Whether some reader has failed, perhaps on another thread.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        let Some(Location::File(tail)) = &self.location else { return false };
+        tail.shared.is_unreadable.load(Relaxed)
+    }
+
+    /// Reads from `offset` to the end.
+    pub(crate) fn reader(&self, offset: u64) -> Box<dyn Read + Send> {
+        let offset = offset.min(self.size);
+        match self.location.clone() {
+            None => Box::new(io::empty()),
+            Some(Location::Memory(bytes)) => Box::new(Cursor::new(bytes.slice(offset as usize..))),
+            Some(Location::File(mut tail)) => {
+                tail.position += offset;
+                Box::new(tail.take(self.size - offset))
+            }
+        }
+    }
+
+    /// Verifies the checksum, and only then lets `import` read the bytes. `advice` says what to do
+    /// about a corrupt file.
+    pub(crate) fn import<R>(
+        &self, meters: &Meters, advice: &str, import: impl FnOnce(&mut dyn Read) -> io::Result<R>,
+    ) -> io::Result<R> {
+        if let Some(Location::File(FileTail { shared, .. })) = &self.location {
+            let found = self.read(meters.start(Task::Verifying, Some(self.size)), hash)?;
+            if found.finalize() != self.checksum {
+                let text = format!("{} is corrupt: {advice}", shared.path.display());
+                return Err(io::Error::new(ErrorKind::InvalidData, text));
+            }
+        }
+        self.read(meters.start(Task::Importing, Some(self.size)), import)
+    }
+
+    fn read<R>(
+        &self, meter: Meter, read: impl FnOnce(&mut dyn Read) -> io::Result<R>,
+    ) -> io::Result<R> {
+        let mut metered = Metered::new(self.reader(0), meter);
+        let result = read(&mut BufReader::with_capacity(BUFFER_BYTES, &mut metered));
+        metered.finish(result)
     }
 }
 
-/// Lets `write_state` write an encoded state, and adds its checksum. It may seek and write again,
-/// so we only hash what is there afterwards.
-pub(crate) fn write_with_checksum<F: Read + Write + Seek>(
-    to: &mut F, write_state: impl FnOnce(&mut F) -> io::Result<()>,
-) -> io::Result<()> {
-    let start = to.stream_position()?;
-    write_state(to)?;
-    to.seek(SeekFrom::Start(start))?;
+/// Writes an export to memory.
+pub(crate) fn export_to_memory(
+    export: Export, encoder: Encoder, meter: Meter,
+) -> io::Result<(SnapshotData, Option<Loss>)> {
+    let mut memory = Cursor::new(Vec::new());
+    let mut metered = Metered::new(&mut memory, meter);
+    let result = export.write(&mut metered, encoder);
+    let loss = metered.finish(result)?;
+    Ok((SnapshotData::in_memory(memory.into_inner()), loss))
+}
+
+/// Writes an export and its checksum from the current position on. We hash what the file returns
+/// afterwards, because an encoder may seek and write again.
+pub(crate) fn export_to_file(
+    export: Export, encoder: Encoder, meter: Meter, file: &mut dyn Medium,
+) -> io::Result<Option<Loss>> {
+    let start = file.stream_position()?;
+    let mut file = Metered::new(file, meter);
+    let result = export.write(&mut file, encoder).and_then(|loss| {
+        file.seek(SeekFrom::Start(start))?;
+        let checksum = hash(&mut file)?.finalize();
+        file.write_all(&checksum.to_le_bytes())?;
+        Ok(loss)
+    });
+    file.finish(result)
+}
+
+/// Hashes everything up to the end.
+pub(crate) fn hash(from: &mut dyn Read) -> io::Result<crc32fast::Hasher> {
     let mut hasher = crc32fast::Hasher::new();
-    let mut buffer = [0; 64 << 10];
-    while let count @ 1.. = to.read(&mut buffer)? {
+    let mut buffer = [0; BUFFER_BYTES];
+    while let count @ 1.. = from.read(&mut buffer)? {
         hasher.update(&buffer[..count]);
     }
-    to.write_all(&hasher.finalize().to_le_bytes())
-}
-
-impl FileTail {
-    pub(crate) fn new(file: File, position: usize) -> FileTail {
-        FileTail { file: Arc::new(Mutex::new(file)), position: position as u64 }
-    }
+    Ok(hasher)
 }
 
 impl Read for FileTail {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut file = self.file.lock();
-        file.seek(SeekFrom::Start(self.position))?;
-        let count = file.read(buffer)?;
+        let mut file = self.shared.file.lock();
+        let result = file.seek(SeekFrom::Start(self.position)).and_then(|_| file.read(buffer));
+        // Nobody reads beyond the export, so we should never reach the end of the file.
+        if !matches!(result, Ok(1..)) && !buffer.is_empty() {
+            self.shared.is_unreadable.store(true, Relaxed);
+        }
+        let count = result?;
         self.position += count as u64;
         Ok(count)
-    }
-}
-
-// A serialized message only has an empty placeholder, and the bytes travel behind the message. That
-// way the sender need not read its file into memory, and the receiver need not copy them.
-impl Serialize for SnapshotData {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&[])
-    }
-}
-
-impl<'de> Deserialize<'de> for SnapshotData {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<SnapshotData, D::Error> {
-        let _placeholder = Bytes::deserialize(deserializer)?;
-        Ok(SnapshotData::from_state(Vec::new()))
     }
 }
 

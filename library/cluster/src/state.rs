@@ -4,9 +4,14 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// A value that is changed by commands. See the crate's front page for an example.
 ///
+/// All your data must be inside the value, and its clones must not share any that changes. For an
+/// object with files, channels or skipped fields, implement [`Store`](crate::Store) instead.
+/// Replicas [compare](crate::Config::comparison_interval) their states, and one that differs from a
+/// quorum ends.
+///
 /// A snapshot begins with a clone of the value, and the replica can neither apply nor send
-/// heartbeats until the clone is done. If that takes too long, keep the large parts in an `Arc` or
-/// a persistent collection.
+/// heartbeats until the clone is done. If that takes too long, keep the large parts in a persistent
+/// collection, or in an `Arc` that you change with `Arc::make_mut`.
 ///
 /// # Changing your types
 ///
@@ -28,9 +33,10 @@ use serde::{Serialize, de::DeserializeOwned};
 /// field. In or beside anything flattened, don't use `#[serde(other)]`, and don't add
 /// `skip_serializing_if` to an existing field.
 ///
-/// Replicas don't notice if a new release reads the same names but other values, for example after
-/// an upgrade of a dependency. Test that with [`read_backup_exactly`](crate::read_backup_exactly).
-/// Even that misses swapped parts of a tuple, and a change of order, as when a list becomes a set.
+/// Replicas that run different releases are not compared, so they don't notice if a new one reads
+/// the same names but other values, for example after an upgrade of a dependency. Test that with
+/// [`read_backup_exactly`](crate::read_backup_exactly). Even that misses swapped parts of a tuple,
+/// and a change of order, as when a list becomes a set.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only
 /// a new command, or a new field of a command, may touch a new field of the state.

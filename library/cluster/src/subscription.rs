@@ -3,7 +3,7 @@
 //! We only keep the latest update. A slow subscriber therefore costs no memory and holds up nobody.
 
 use crate::error::Error;
-use little_raft::{Index, ReplicaID};
+use little_raft::{Index, ReplicaID, Term};
 use little_raft_system::sync::{Mutex, MutexGuard};
 use little_raft_system::thread::block_on;
 use std::collections::BTreeMap;
@@ -18,6 +18,9 @@ use std::task::{Context, Poll, Waker};
 pub struct Update {
     /// The leader, if this replica is hearing from one.
     pub leader: Option<ReplicaID>,
+    /// The replica's current term. It shows that a leader has lost its office and won it back, and
+    /// it can fence a leader's commands; see [`Store::apply`](crate::Store::apply).
+    pub term: Term,
     /// The index up to which the log has been applied here. It grows whenever the state changes,
     /// and is 0 while [`Handle::read_stale`](crate::Handle::read_stale) has nothing to show.
     pub applied: Index,

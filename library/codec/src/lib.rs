@@ -14,4 +14,4 @@ pub mod structure;
 #[doc(hidden)]
 pub mod values;
 
-pub use named::{Error, decode, decode_exactly, encode, encode_and_drop};
+pub use named::{Error, decode, decode_exactly, digest_of_loaded_copy, encode, encode_and_drop};

@@ -141,6 +141,19 @@ pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
     file.write_all(&Footer::new(structure.digest, &inventory, &inventory).append_to(Vec::new()))
 }
 
+/// Hashes a value so that replicas can compare theirs. It ignores all order, and whatever a value
+/// loses when it is stored, because only some of the replicas may have loaded it.
+///
+/// # Errors
+/// If the value cannot be written to MessagePack and read back.
+pub fn digest_of_loaded_copy<V: Serialize + DeserializeOwned>(value: V) -> Result<u64, Error> {
+    // This also makes sure that it is not nested too deeply to be written.
+    digest_of(&value)?;
+    let written = write_value(&value, Format::MessagePack, BytesMode::Normal)?;
+    drop(value);
+    Ok(structure_of(&read::<V>(&written)?, Between::Replicas, MAX_DEPTH)?.digest)
+}
+
 /// Decodes a value, and makes sure that `V` knows all its fields and variants.
 ///
 /// You may want to drop or convert something, for example because you have retired a field. Put

@@ -52,6 +52,9 @@ pub enum Between {
     RoundTrip,
     /// Like `RoundTrip`, but all numbers and all texts count as the same.
     Shapes,
+    /// Like `RoundTrip`, but even the bytes of a text may be in any order, because a type may write
+    /// its `HashSet` as one text.
+    Replicas,
 }
 
 /// Walks a value that may be nested at most `depth` levels deep.
@@ -115,6 +118,12 @@ pub fn mix_bytes(bytes: &[u8]) -> u64 {
         .iter()
         .fold(mix(bytes.len() as u64, 1), |digest, word| mix(digest, u64::from_le_bytes(*word)));
     rest.iter().fold(digest, |digest, byte| mix(digest, u64::from(*byte)))
+}
+
+/// Hashes a string of bytes, whatever their order. The hash of two strings together is the sum of
+/// their hashes.
+pub fn hash_in_any_order(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0, |sum, byte| sum.wrapping_add(mix(u64::from(*byte), 15)))
 }
 
 impl Structure {
@@ -267,7 +276,9 @@ impl<'a> ser::Serializer for Hasher<'a> {
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Result<Structure, Error> {
-        Ok(self.scalar(mix_bytes(value)).blank_if(value.is_empty()))
+        let is_ordered = self.between != Between::Replicas;
+        let digest = if is_ordered { mix_bytes(value) } else { hash_in_any_order(value) };
+        Ok(self.scalar(digest).blank_if(value.is_empty()))
     }
 
     fn serialize_none(self) -> Result<Structure, Error> {
@@ -377,7 +388,7 @@ impl SerializeSeq for Parts<'_> {
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
         self.structure.is_blank = false;
-        if !matches!(self.hasher.between, Between::RoundTrip | Between::Shapes) {
+        if matches!(self.hasher.between, Between::SameProgram | Between::Versions) {
             return self.in_order(value);
         }
         let entry = self.hash(value)?;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-pub use parking_lot::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
+pub use parking_lot::{MappedRwLockReadGuard, MutexGuard, RwLockReadGuard, RwLockWriteGuard};
 
 /// Returns false if the deadline passes first. A real thread gets true at once, and then blocks in
 /// the usual way.

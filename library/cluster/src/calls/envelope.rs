@@ -2,13 +2,16 @@
 //! postcard.
 
 use crate::address::Address;
+use crate::catch_up::{Chunk, Fetch, SnapshotID};
 use crate::entries::{StreamID, Transition};
+use crate::health::divergence::Report;
+use crate::health::notes::Posting;
 use crate::members::inquiry::{Answer, Ask, Header, Newcomer};
 use crate::net::packet::Packet;
 use crate::pending::Wakers;
 use crate::snapshot_data::SnapshotData;
 use bytes::Bytes;
-use little_raft::{Body, Index, Message, ReplicaID, Term};
+use little_raft::{Index, Message, ReplicaID, Term};
 use little_raft_disk::encode_sized;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -37,6 +40,18 @@ pub(crate) enum Envelope {
     Ask(Ask),
     /// The answer to an `Ask`, with the leader that its sender hears from.
     Answer { answer: Answer, leadership: Option<Leadership> },
+    /// Asks the leader for a part of the snapshot that it has announced.
+    Fetch(Fetch),
+    /// The leader's answer to a `Fetch`.
+    Chunk(Chunk),
+    /// Tells the leader that its snapshot does not match its checksum.
+    Corrupt(SnapshotID),
+    /// Asks the leader to let the replicas compare their states.
+    Uncompared,
+    /// The sender's digest for such a comparison.
+    Report(Report),
+    /// The sender's latest note.
+    Note(Posting),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -123,14 +138,9 @@ impl Output {
     }
 }
 
-// The bytes of a snapshot travel behind the envelope, which only has a placeholder for them.
 impl Envelope {
-    pub(crate) fn into_packet(mut self, founding: u64, header: &Header) -> io::Result<Packet> {
-        let packet = Packet::new(founding, encode_sized(&(header, &self))?);
-        match self.snapshot_data() {
-            Some(data) => Ok(packet.followed_by(data.reader(), data.size())),
-            None => Ok(packet),
-        }
+    pub(crate) fn into_packet(self, founding: u64, header: &Header) -> io::Result<Packet> {
+        Ok(Packet::new(founding, encode_sized(&(header, &self))?))
     }
 
     /// Fails with a description of what was wrong with the packet.
@@ -138,15 +148,9 @@ impl Envelope {
         let decoded = postcard::take_from_bytes::<(Header, Envelope)>(&packet);
         let ((header, mut envelope), rest) =
             decoded.map_err(|_| "a packet from another kind of program")?;
-        if let Some(data) = envelope.snapshot_data() {
-            *data = SnapshotData::verify(packet.slice_ref(rest)).ok_or("a corrupt snapshot")?;
+        if let Envelope::Chunk(chunk) = &mut envelope {
+            chunk.bytes = packet.slice_ref(rest);
         }
         Ok((header, envelope))
-    }
-
-    fn snapshot_data(&mut self) -> Option<&mut SnapshotData> {
-        let Envelope::Raft(message) = self else { return None };
-        let Body::InstallSnapshot { snapshot, .. } = &mut message.body else { return None };
-        Some(&mut snapshot.data)
     }
 }

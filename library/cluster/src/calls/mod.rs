@@ -95,6 +95,13 @@ impl<O> Calls<O> {
         }
     }
 
+    /// Undoes [`Admission::OnlyChanges`].
+    pub(crate) fn admit_use_of_state_again(&mut self) {
+        if matches!(self.admission, Admission::OnlyChanges(_)) {
+            self.admission = Admission::All;
+        }
+    }
+
     /// Fails the calls that have run out of time.
     pub(crate) fn expire(&mut self, now: Instant, wakers: &mut Wakers) {
         let timeout = match &self.admission {

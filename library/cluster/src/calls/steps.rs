@@ -248,6 +248,11 @@ fn step_to_members(
     if wanted == *status.membership {
         return Step::Finish(Ok(()));
     }
+    // The core goes by the number of entries that a voter lacks, but a snapshot can take minutes.
+    if !wanted.reached_by_quorum(|id| peers.get(&id).is_none_or(|it| it.snapshot_sent_at.is_none()))
+    {
+        return Step::Finish(Err(ChangeError::NoQuorum));
+    }
     // A leader that removed itself would leave the group without one for an election timeout. So we
     // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2). If that has
     // failed, or no voter stays, we remove ourselves after all.

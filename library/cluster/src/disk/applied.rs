@@ -1,4 +1,5 @@
-//! A note of the last entry that a replica has applied, and of the members' marks.
+//! A note of the last entry that a replica has applied or queued for its store, and of the members'
+//! marks.
 //!
 //! Raft does not store the commit index, so after a restart a replica would have to wait for a
 //! leader before it could apply its log again. With the note, it can do that by itself.

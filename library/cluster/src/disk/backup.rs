@@ -1,21 +1,24 @@
 //! Gets a state out of a group, so that it can become the initial state of a new one.
 
-use super::format::strip_format_line;
-use crate::snapshot_data::{SnapshotData, write_with_checksum};
+use super::format::{read_header, strip_format_line};
+use crate::error::to_io;
+use crate::export::{Encoder, Export};
+use crate::progress::{Meters, Task};
+use crate::snapshot_data::{SnapshotData, export_to_file};
 use crate::stack::with_large_stack;
 use crate::state::State;
-use bytes::Bytes;
-use little_raft_codec::{decode_exactly, encode};
+use crate::store::{Position, Store, check_complete, position_of};
+use little_raft_codec::{decode, decode_exactly};
 use little_raft_disk::{Paced, write_atomically};
-use little_raft_system::files;
-use serde::{Serialize, de::DeserializeOwned};
-use std::io::{self, ErrorKind, Write};
+use little_raft_system::{files, files::Access};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, absolute};
 
 const MAGIC: &str = "little_raft_cluster backup";
 
-/// Writes a state to a file, and blocks until that is durable. An existing file is replaced
-/// atomically, but two calls for the same path must not overlap.
+/// Writes a state or a store to a file, and blocks until that is durable. An existing file is
+/// replaced atomically, but two calls for the same path must not overlap. For a running replica,
+/// use [`Handle::write_backup`](crate::Handle::write_backup).
 ///
 /// ```
 /// use little_raft_cluster::{TestCluster, read_backup, write_backup};
@@ -28,25 +31,49 @@ const MAGIC: &str = "little_raft_cluster backup";
 /// # }
 /// # let dir = tempfile::tempdir()?;
 /// # let file = dir.path().join("backup");
-/// # let cluster = TestCluster::of(Sum { value: 40 }, 1);
-/// # let replica = cluster.replica(1);
 ///
-/// write_backup(&file, &replica.read(Sum::clone).wait()?)?;
+/// write_backup(&file, &Sum { value: 40 })?;
 /// let restored = TestCluster::of(read_backup::<Sum>(&file)?, 3);
 /// assert_eq!(restored.submit(2)?, 42);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
 /// # Errors
-/// If the state cannot be serialized and read back, or if the disk fails.
-pub fn write_backup<S: State>(file: impl AsRef<Path>, state: &S) -> io::Result<()> {
-    let path = absolute(file)?;
+/// If the export or the disk fails, if a state cannot be serialized and read back, or if a store's
+/// position shows that its import was interrupted.
+pub fn write_backup<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
+    check_complete(store)?;
+    write_export(file.as_ref(), store.export().map_err(to_io)?, &Meters::default())
+}
+
+pub(crate) fn write_export(path: &Path, export: Export, meters: &Meters) -> io::Result<()> {
+    let path = absolute(path)?;
+    let meter = meters.start(Task::BackingUp, None);
     let written = write_atomically(&path, |file, _| {
-        let encoded = with_large_stack(|| encode(state))?.map_err(io::Error::other)?;
         writeln!(file, "{MAGIC} 1")?;
-        write_with_checksum(&mut Paced::unchecked(file), |file| file.write_all(&encoded))
+        with_large_stack(|| {
+            export_to_file(export, Encoder::Thorough, meter, &mut Paced::unchecked(file))
+        })?
     });
-    written.map_err(|error| explain(error, "write", &path))
+    written.map(drop).map_err(|error| explain(error, "write", &path))
+}
+
+/// Verifies a backup, and then streams it into a new store with [`Store::restore`]. Do that for
+/// every founder, and start each with [`Config::restoring`](crate::Config::restoring).
+///
+/// # Errors
+/// [`ErrorKind::InvalidData`] if the file is damaged, and [`ErrorKind::AlreadyExists`] if the store
+/// has a position in some group's log. Both leave it untouched. After an error of the store itself,
+/// don't use it until another restore has succeeded.
+pub fn restore_backup<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()> {
+    if position_of(store)?.is_some_and(|position| position != Position::RESTORING) {
+        let text = "this store belongs to a replica: restore the backup into a new one";
+        return Err(io::Error::new(ErrorKind::AlreadyExists, text));
+    }
+    read_verified(file.as_ref(), |from| {
+        store.commit(Position::RESTORING, true).and_then(|()| store.restore(from)).map_err(to_io)
+    })?;
+    store.commit(Position::NOWHERE, true).map_err(to_io)
 }
 
 /// Reads what [`write_backup`] has written. To restore it, give it to every founder as the initial
@@ -56,8 +83,7 @@ pub fn write_backup<S: State>(file: impl AsRef<Path>, state: &S) -> io::Result<(
 /// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
 pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     let path = file.as_ref();
-    let data = read_verified(path)?;
-    with_large_stack(|| decode(&data.state_to_load(), S::UNCHECKED_FIELDS, path))?
+    read_verified(path, |from| read_state(from, decode, path))
 }
 
 /// Like [`read_backup`], but also checks that each field has the content that was written. Use it in
@@ -74,30 +100,39 @@ pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 /// That may be harmless, as with a decimal "-0.00" that comes back as "0.00".
 pub fn read_backup_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     let path = file.as_ref();
-    let data = read_verified(path)?;
-    let state = with_large_stack(|| decode_exactly(&data.state_to_load(), S::UNCHECKED_FIELDS))?;
-    state.map_err(|reason| unreadable(&reason, path))
+    read_verified(path, |from| read_state(from, decode_exactly, path))
 }
 
-fn read_verified(path: &Path) -> io::Result<SnapshotData> {
-    let content = Bytes::from(files().read(path).map_err(|error| explain(error, "read", path))?);
-    let data = strip_format_line(&content, MAGIC, path).ok();
-    data.and_then(|data| SnapshotData::verify(content.slice_ref(data))).ok_or_else(|| {
+fn read_verified<R: Send>(
+    path: &Path, read: impl FnOnce(&mut dyn Read) -> io::Result<R> + Send,
+) -> io::Result<R> {
+    let open = || {
+        let mut file = files().open(path, Access::Read)?;
+        let header = read_header(&mut file)?;
+        let Ok(rest) = strip_format_line(&header, MAGIC, path) else { return Ok(None) };
+        SnapshotData::in_file(file, path, header.len() - rest.len())
+    };
+    let data = open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
         let path = path.display();
         let text =
             format!("{path} is damaged, or is no backup that this release knows: use another one");
         io::Error::new(ErrorKind::InvalidData, text)
-    })
+    })?;
+    with_large_stack(|| data.import(&Meters::default(), "use another backup", read))?
 }
 
-/// Decodes a state or a command that comes from `path`.
-pub(super) fn decode<V: Serialize + DeserializeOwned>(
-    bytes: &[u8], unchecked: &[&str], path: &Path,
-) -> io::Result<V> {
-    little_raft_codec::decode(bytes, unchecked).map_err(|reason| unreadable(&reason, path))
+type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::Error>;
+
+/// Decodes a state that comes from `path`.
+pub(super) fn read_state<S: State>(
+    from: &mut dyn Read, decode: Decode<S>, path: &Path,
+) -> io::Result<S> {
+    let mut bytes = Vec::new();
+    from.read_to_end(&mut bytes)?;
+    decode(&bytes, S::UNCHECKED_FIELDS).map_err(|reason| unreadable(&reason, path))
 }
 
-fn unreadable(reason: &little_raft_codec::Error, path: &Path) -> io::Error {
+pub(super) fn unreadable(reason: &little_raft_codec::Error, path: &Path) -> io::Error {
     let path = path.display();
     let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
     io::Error::new(ErrorKind::InvalidData, text)

@@ -89,7 +89,7 @@ impl Folder {
             match end {
                 Some(End::Dissolved) => _ = manifest.tombstones.insert(*group),
                 Some(End::Removed) => _ = manifest.left.insert(*group),
-                Some(End::RolledBack | End::Superseded) => {}
+                Some(End::RolledBack | End::Superseded | End::Diverged) => {}
                 None => _ = manifest.left.remove(group),
             }
         })

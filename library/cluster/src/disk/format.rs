@@ -3,8 +3,16 @@
 use little_raft_disk::{encode_sized, explain, open_patiently, write_atomically};
 use little_raft_system::files;
 use serde::{Serialize, de::DeserializeOwned};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
+
+/// Reads enough of a large file to cover any of our headers.
+pub(super) fn read_header(file: &mut impl Read) -> io::Result<Vec<u8>> {
+    const MAX_HEADER_BYTES: u64 = 256;
+    let mut header = Vec::new();
+    file.take(MAX_HEADER_BYTES).read_to_end(&mut header)?;
+    Ok(header)
+}
 
 /// Takes the line "`magic` `version`" off the start of a file, and returns the rest.
 pub(super) fn strip_format_line<'a>(

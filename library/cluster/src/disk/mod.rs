@@ -5,7 +5,8 @@
 //! lock
 //! groups/NAME/seat               who this replica of the group is
 //! groups/NAME/                   its write-ahead log, as `little_raft_disk` writes it
-//! groups/NAME/INDEX-TERM.state   its latest snapshot
+//! groups/NAME/INDEX-TERM.state   its latest snapshot, unless that is a checkpoint
+//! groups/NAME/*.part             a snapshot that is still arriving
 //! groups/NAME/applied            the last entry that it has applied, and the members' marks
 //! ```
 //!

@@ -4,20 +4,25 @@
 //! most up-to-date log of any quorum has all of them.
 
 use super::applied::AppliedNote;
-use super::backup::decode;
+use super::backup::{read_state, unreadable};
 use super::folder::{GroupDir, folder_path, read_seat};
 use super::snapshots::SnapshotFiles;
+use crate::command::Encode;
 use crate::entries::{Transition, last_entry};
-use crate::error::End;
+use crate::error::{End, StoreResult, to_io};
 use crate::members::marks::Marks;
 use crate::members::seat::{Binding, Seat};
 use crate::net::tcp::check_group_name;
+use crate::progress::Meters;
+use crate::snapshot_data::SnapshotData;
 use crate::stack::with_large_stack;
 use crate::state::State;
-use little_raft::{LogId, LogUpdate, Membership};
+use crate::store::{Owner, Position, Store, import_into, position_of};
+use little_raft::{LogId, LogUpdate, Membership, Snapshot};
+use little_raft_codec::decode;
 use little_raft_disk::{Wal, check_owner};
-use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
 
 /// What [`recover`] has found.
 #[derive(Debug)]
@@ -31,6 +36,8 @@ pub struct Recovered<S> {
 
 /// The folder of one stopped replica.
 struct Survivor {
+    /// The host's directory, as the user has named it.
+    host_dir: PathBuf,
     binding: Binding,
     dir: GroupDir,
     /// `None` if it has not received anything yet.
@@ -50,17 +57,15 @@ struct Survivor {
 /// [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
-/// * [`ErrorKind::InvalidInput`] if the directories are no quorum, or belong to different groups.
+/// * [`ErrorKind::InvalidInput`] if the directories are no quorum, belong to different groups, or
+///   include a replica that has [diverged](End::Diverged).
 /// * [`ErrorKind::NotFound`] if one of them lacks the group, or none has a state.
 /// * [`ErrorKind::ResourceBusy`] if a replica is running.
 /// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
 pub fn recover<S: State>(
     dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
 ) -> io::Result<Recovered<S>> {
-    let survivors = read_survivors(dirs, group)?;
-    let newest = newest(&survivors, group)?;
-    check_quorum(newest, &survivors)?;
-    newest.rebuild()
+    newest_of_quorum(&read_survivors(dirs, group)?, group)?.rebuild_state()
 }
 
 /// Like [`recover`], but for when a quorum is lost for good. It takes the most up-to-date log of
@@ -71,7 +76,31 @@ pub fn recover<S: State>(
 pub fn recover_accepting_loss<S: State>(
     dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
 ) -> io::Result<Recovered<S>> {
-    newest(&read_survivors(dirs, group)?, group)?.rebuild()
+    newest(&read_survivors(dirs, group)?, group)?.rebuild_state()
+}
+
+/// Like [`recover`], but for a [`Store`]. `open` gets the directory that has won, and returns the
+/// store that goes with it. **We apply the rest of the log to that store,** so if it keeps a
+/// position, its old replica can no longer use it. Give us a copy if you may want to go back.
+///
+/// # Errors
+/// As for [`recover`], or those of the store. The call is safe to repeat.
+pub fn recover_store<S: Store>(
+    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
+    open: impl FnOnce(&Path) -> StoreResult<S>,
+) -> io::Result<Recovered<S>> {
+    newest_of_quorum(&read_survivors(dirs, group)?, group)?.rebuild_store(open)
+}
+
+/// Like [`recover_accepting_loss`], but for a [`Store`], as with [`recover_store`].
+///
+/// # Errors
+/// The same as for [`recover_store`], except that it needs no quorum.
+pub fn recover_store_accepting_loss<S: Store>(
+    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
+    open: impl FnOnce(&Path) -> StoreResult<S>,
+) -> io::Result<Recovered<S>> {
+    newest(&read_survivors(dirs, group)?, group)?.rebuild_store(open)
 }
 
 fn read_survivors(
@@ -101,6 +130,11 @@ fn newest<'a>(survivors: &'a [Survivor], group: &str) -> io::Result<&'a Survivor
         .iter()
         .max_by_key(|survivor| survivor.last)
         .ok_or_else(|| no_state(format!("the group {group}")))
+}
+
+fn newest_of_quorum<'a>(survivors: &'a [Survivor], group: &str) -> io::Result<&'a Survivor> {
+    let newest = newest(survivors, group)?;
+    check_quorum(newest, survivors).map(|()| newest)
 }
 
 fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
@@ -133,6 +167,11 @@ impl Survivor {
         // If we skipped a path that is only mistyped, we might skip the newest log.
         let seat = read_seat(folder, group)?.ok_or_else(|| no_state(folder.display()))?;
         let Seat::Bound(binding) = seat else { return Ok(None) };
+        if binding.end == Some(End::Diverged) {
+            let text = format!("the state in {} has diverged: leave it out", folder.display());
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        let host_dir = dir.into();
         let dir = GroupDir::new(folder.into(), &binding);
         check_owner(folder, dir.identity)?;
         let log = Wal::<Transition, ()>::read(folder)?;
@@ -146,7 +185,7 @@ impl Survivor {
             );
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        Ok(Some(Survivor { binding, dir, log, last, marks: note.marks }))
+        Ok(Some(Survivor { host_dir, binding, dir, log, last, marks: note.marks }))
     }
 
     /// The latest membership in the log, committed or not (§6).
@@ -156,26 +195,95 @@ impl Survivor {
         Some(memberships.next_back().unwrap_or(&log.membership))
     }
 
-    /// Loads the snapshot, and applies all entries after it.
-    fn rebuild<S: State>(&self) -> io::Result<Recovered<S>> {
-        let path = &self.dir.path;
-        let log = self.log.as_ref().ok_or_else(|| no_state(path.display()))?;
-        let snapshot = SnapshotFiles { dir: self.dir.clone() }.newest_in(log)?;
-        let snapshot = snapshot.ok_or_else(|| no_state(path.display()))?;
+    fn log(&self) -> io::Result<&LogUpdate<Transition, ()>> {
+        self.log.as_ref().ok_or_else(|| no_state(self.dir.path.display()))
+    }
+
+    fn snapshot(&self) -> io::Result<Snapshot<SnapshotData>> {
+        let snapshot = SnapshotFiles { dir: self.dir.clone() }.newest_in(self.log()?)?;
+        snapshot.ok_or_else(|| no_state(self.dir.path.display()))
+    }
+
+    fn import<R>(
+        &self, data: &SnapshotData, import: impl FnOnce(&mut dyn Read) -> io::Result<R>,
+    ) -> io::Result<R> {
+        if !data.has_bytes() {
+            let text = format!(
+                "{} has lost its snapshot, or the store is not the one that goes with its log: use \
+                 another replica",
+                self.dir.path.display()
+            );
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        data.import(&Meters::default(), "use another replica", import)
+    }
+
+    fn rebuild_state<S: State>(&self) -> io::Result<Recovered<S>> {
+        let snapshot = self.snapshot()?;
         with_large_stack(|| {
-            let mut state: S = decode(&snapshot.data.state_to_load(), S::UNCHECKED_FIELDS, path)?;
-            let entries = log.entries.iter().skip(snapshot.last_included_index - log.base.index);
-            for transition in entries.flat_map(|entry| entry.transitions.iter()) {
-                match transition {
-                    Transition::Noop => {}
-                    Transition::Dissolve => break,
-                    Transition::Command { command, .. } => {
-                        state.apply(decode(command, S::UNCHECKED_FIELDS, path)?);
-                    }
+            let state = self.import(&snapshot.data, |it| read_state(it, decode, &self.dir.path))?;
+            self.apply_after(snapshot.last(), state)
+        })?
+    }
+
+    fn rebuild_store<S: Store>(
+        &self, open: impl FnOnce(&Path) -> StoreResult<S>,
+    ) -> io::Result<Recovered<S>> {
+        let snapshot = self.snapshot()?;
+        let mut store = open(&self.host_dir).map_err(to_io)?;
+        let position = position_of(&store)?;
+        if position.is_some_and(|it| it.owner.group != self.binding.owner().group) {
+            let text = format!("the store of {} belongs to another group", self.host_dir.display());
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        let owners = [self.binding.owner(), self.recovery_owner()];
+        let position = position.filter(|it| owners.contains(&it.owner));
+        if position.is_some_and(|it| it.last > self.last) {
+            let dir = self.host_dir.display();
+            let text = format!("{dir} is older than its store: use the current directory");
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        with_large_stack(|| match position {
+            Some(position) if position.continues(self.log()?, snapshot.last()) => {
+                self.apply_after(position.last, store)
+            }
+            _ => {
+                self.import(&snapshot.data, |from| {
+                    import_into(&mut store, self.recovery_owner(), from)
+                })?;
+                self.apply_after(snapshot.last(), store)
+            }
+        })?
+    }
+
+    /// We apply entries that may not be committed, so the old replica must not take the result for
+    /// its own.
+    fn recovery_owner(&self) -> Owner {
+        let own = self.binding.owner();
+        Owner { replica: !own.replica, ..own }
+    }
+
+    fn apply_after<S: Store>(&self, applied: LogId, mut store: S) -> io::Result<Recovered<S>> {
+        let log = self.log()?;
+        let mut position = Position { owner: self.recovery_owner(), last: applied };
+        for entry in log.entries.iter().skip(applied.index - log.base.index) {
+            let end = entry.transitions.iter().position(|it| matches!(it, Transition::Dissolve));
+            for transition in entry.transitions.iter().take(end.unwrap_or(usize::MAX)) {
+                if let Transition::Command { command, .. } = transition {
+                    let command = Encode::decode(command, S::UNCHECKED_FIELDS);
+                    let command = command.map_err(|reason| unreadable(&reason, &self.dir.path))?;
+                    store.apply(command, entry.term).map_err(to_io)?;
                 }
             }
-            Ok(Recovered { state, last: self.last })
-        })?
+            if end.is_some() {
+                position.last = self.last;
+                break;
+            }
+            position.last = LogId { term: entry.term, index: position.last.index + 1 };
+            store.commit(position, false).map_err(to_io)?;
+        }
+        store.commit(position, true).map_err(to_io)?;
+        Ok(Recovered { state: store, last: self.last })
     }
 }
 

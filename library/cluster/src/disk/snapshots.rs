@@ -3,18 +3,21 @@
 //! They are not part of the write-ahead log, so that another thread can write them. A file is
 //! complete and durable before the log is compacted up to it. At a start, the one that counts is
 //! the newest whose last entry is in the log. Any that are newer came from a leader, just before a
-//! crash.
+//! crash. A checkpoint has no file, so if there is none, the store itself has to be recent enough.
 
 use super::folder::GroupDir;
-use super::format::{corrupt, strip_format_line};
-use crate::entries::{Transition, contains};
-use crate::snapshot_data::{FileTail, SnapshotData, write_with_checksum};
-use bytes::Bytes;
+use super::format::{corrupt, read_header, strip_format_line};
+use crate::entries::{Transition, contains, snapshot_at};
+use crate::export::{Encoder, Export, Loss};
+use crate::progress::Meter;
+use crate::snapshot_data::{SnapshotData, export_to_file, hash};
 use little_raft::{LogId, LogUpdate, Snapshot};
-use little_raft_disk::{Paced, check_owner, explain, list_dir, open_patiently, write_atomically};
-use little_raft_system::{files, files::Access};
-use std::io::{self, ErrorKind, Read, Write};
-use std::path::PathBuf;
+use little_raft_disk::{Paced, check_owner, explain, list_dir, open_patiently};
+use little_raft_disk::{STEP, sync_dir, write_atomically};
+use little_raft_system::files::{Access, File};
+use little_raft_system::{self as system, files};
+use std::io::{self, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
 
 const MAGIC: &str = "little_raft_cluster state";
 
@@ -23,88 +26,132 @@ pub(crate) struct SnapshotFiles {
     pub(crate) dir: GroupDir,
 }
 
+/// The file of a snapshot that is still arriving. It outlives a restart, so that we need not fetch
+/// the same bytes again. If a crash has damaged it, the checksum tells us at the end.
+pub(crate) struct PartialFile {
+    files: SnapshotFiles,
+    last: LogId,
+    file: File,
+    path: PathBuf,
+    unsynced_bytes: u64,
+}
+
+/// What a [`PartialFile`] had when we opened it.
+#[derive(Default)]
+pub(crate) struct Prefix {
+    pub(crate) size: u64,
+    pub(crate) hasher: crc32fast::Hasher,
+}
+
 impl SnapshotFiles {
-    /// Lets `write_state` write the state after the entry `last` into a new file.
+    /// Writes a durable file with the state after the entry `last`. `Paced` does the fsync in small
+    /// steps, so that it does not hold up those of the log.
     pub(crate) fn create(
-        &self, last: LogId, write_state: impl FnOnce(&mut Paced<'_>) -> io::Result<()>,
-    ) -> io::Result<SnapshotData> {
-        SnapshotData::from_file(self.write(last, |file| write_with_checksum(file, write_state))?)
-    }
-
-    /// Makes sure that a snapshot has a file. The initial state and the leader's snapshots have none
-    /// yet.
-    pub(super) fn store(&self, snapshot: &Snapshot<SnapshotData>) -> io::Result<()> {
-        snapshot.data.ensure_file(|bytes| self.write(snapshot.last(), |file| file.write_all(bytes)))
-    }
-
-    /// Writes a durable file, and returns the part after its header. `Paced` does the fsync in
-    /// small steps, so that it does not hold up those of the log.
-    fn write(
-        &self, last: LogId, write_data: impl FnOnce(&mut Paced<'_>) -> io::Result<()>,
-    ) -> io::Result<FileTail> {
+        &self, last: LogId, export: Export, encoder: Encoder, meter: Meter,
+    ) -> io::Result<(SnapshotData, Option<Loss>)> {
         // Somebody may have replaced the directory since we opened it.
         check_owner(&self.dir.path, self.dir.identity)?;
         let path = self.path(last);
-        let header = format!("{MAGIC} 1\n{}", self.label(last));
         let written = write_atomically(&path, |file, _| {
-            file.write_all(header.as_bytes())?;
-            write_data(&mut Paced::unchecked(file))?;
-            open_patiently(|| file.try_clone())
+            file.write_all(self.header(last).as_bytes())?;
+            let loss = export_to_file(export, encoder, meter, &mut Paced::unchecked(file))?;
+            Ok((open_patiently(|| file.try_clone())?, loss))
         });
-        let file = written.map_err(|error| explain(error, "write", &path))?;
-        Ok(FileTail::new(file, header.len()))
+        let (file, loss) = written.map_err(|error| explain(error, "write", &path))?;
+        Ok((self.data_in(file, last)?, loss))
     }
 
-    /// Reads the snapshot that goes with this log.
+    /// Creates a file without a name, so its space is free again once nobody has it open.
+    pub(crate) fn scratch_file(&self) -> io::Result<File> {
+        let path = self.dir.path.join(format!("{:016x}.scratch", system::random()));
+        let file = files().open(&path, Access::Create);
+        let file = file.map_err(|error| explain(error, "create", &path))?;
+        remove(&path).map(|()| file)
+    }
+
+    /// Writes an export that only has to last for as long as we are sending it.
+    pub(crate) fn create_scratch(
+        &self, export: Export, meter: Meter,
+    ) -> io::Result<(SnapshotData, Option<Loss>)> {
+        let mut file = self.scratch_file()?;
+        let loss =
+            export_to_file(export, Encoder::Thorough, meter, &mut Paced::unchecked(&mut file))?;
+        let data = SnapshotData::in_file(file, &self.dir.path, 0)?;
+        Ok((data.ok_or_else(|| corrupt(&self.dir.path))?, loss))
+    }
+
+    /// Opens the file for a snapshot that the leader has announced, and deletes those for any
+    /// others.
+    pub(crate) fn open_partial(
+        &self, announced: &Snapshot<SnapshotData>,
+    ) -> io::Result<(PartialFile, Prefix)> {
+        let last @ LogId { term, index } = announced.last();
+        let name = format!("{index:012}-{term}.{:08x}.part", announced.data.checksum);
+        self.delete(|other| other.ends_with(".part") && other != name)?;
+        let path = self.dir.path.join(name);
+        let open = || {
+            let mut file = open_patiently(|| files().open(&path, Access::WriteOrCreate))?;
+            let header = self.header(last);
+            file.write_all(header.as_bytes())?;
+            let size = (file.metadata()?.len - header.len() as u64).min(announced.data.size);
+            file.set_len(header.len() as u64 + size)?;
+            let hasher = hash(&mut file)?;
+            Ok((file, Prefix { size, hasher }))
+        };
+        let (file, prefix) = open().map_err(|error| explain(error, "write", &path))?;
+        Ok((PartialFile { files: self.clone(), last, file, path, unsynced_bytes: 0 }, prefix))
+    }
+
+    /// Opens the snapshot that goes with this log.
     pub(super) fn newest_in(
         &self, log: &LogUpdate<Transition, ()>,
     ) -> io::Result<Option<Snapshot<SnapshotData>>> {
-        let newest = self.list()?.into_iter().filter(|last| contains(log, *last)).max();
-        if newest.is_none() && log.base.index > 0 {
-            let text =
-                format!("{} has lost its snapshot: replace this replica", self.dir.path.display());
-            return Err(io::Error::new(ErrorKind::InvalidData, text));
-        }
-        newest.map(|last| self.read(last)).transpose()
+        let names = list_dir(&self.dir.path)?;
+        let complete = names.iter().filter(|name| name.ends_with(".state"));
+        let newest =
+            complete.filter_map(|name| last_of(name)).filter(|it| contains(log, *it)).max();
+        Ok(match newest {
+            Some(last) => Some(snapshot_at(last, self.open(last)?)),
+            None if log.base.index > 0 => Some(snapshot_at(log.base, SnapshotData::checkpoint())),
+            None => None,
+        })
     }
 
-    fn read(&self, last: LogId) -> io::Result<Snapshot<SnapshotData>> {
+    fn open(&self, last: LogId) -> io::Result<SnapshotData> {
         let path = self.path(last);
         let file = files().open(&path, Access::Read);
         let mut file = file.map_err(|error| explain(error, "open", &path))?;
-        let mut content = Vec::new();
-        file.read_to_end(&mut content).map_err(|error| explain(error, "read", &path))?;
-        let content = Bytes::from(content);
-        let rest = strip_format_line(&content, MAGIC, &path)?;
-        let data = rest.strip_prefix(self.label(last).as_bytes());
-        let data = data.and_then(|data| SnapshotData::verify(content.slice_ref(data)));
-        let data = data.ok_or_else(|| corrupt(&path))?;
-        let header_size = content.len() - data.size();
-        data.ensure_file(|_| Ok(FileTail::new(file, header_size)))?;
-        Ok(Snapshot { last_included_index: last.index, last_included_term: last.term, data })
+        let header = read_header(&mut file).map_err(|error| explain(error, "read", &path))?;
+        if !strip_format_line(&header, MAGIC, &path)?.starts_with(self.label(last).as_bytes()) {
+            return Err(corrupt(&path));
+        }
+        self.data_in(file, last)
     }
 
-    /// The last entry of each snapshot that has a file.
-    fn list(&self) -> io::Result<Vec<LogId>> {
-        Ok(list_dir(&self.dir.path)?.iter().filter_map(|name| parse_name(name)).collect())
+    fn data_in(&self, file: File, last: LogId) -> io::Result<SnapshotData> {
+        let path = self.path(last);
+        let data = SnapshotData::in_file(file, &path, self.header(last).len());
+        data.map_err(|error| explain(error, "read", &path))?.ok_or_else(|| corrupt(&path))
     }
 
-    /// Deletes the snapshots that end before `last`.
+    /// Deletes the snapshots that end before `last`, even those that have only partly arrived.
     pub(super) fn delete_before(&self, last: LogId) -> io::Result<()> {
-        self.delete(|name| parse_name(name).is_some_and(|other| other.index < last.index))
+        let is_older = |name: &str| last_of(name).is_some_and(|other| other.index < last.index);
+        self.delete(|name| is_older(name) && !name.ends_with(".new"))
     }
 
-    /// Deletes all snapshots but one, and any that a crash has left unfinished.
+    /// Deletes all snapshots but one, and any files that a crash has left behind.
     pub(super) fn delete_all_but(&self, kept: Option<LogId>) -> io::Result<()> {
-        let is_other = |name: &str| parse_name(name).is_some_and(|last| Some(last) != kept);
-        self.delete(|name| is_other(name) || name.ends_with(".state.new"))
+        let is_other = |name: &str| name.ends_with(".state") && last_of(name) != kept;
+        self.delete(|name| {
+            is_other(name) || name.ends_with(".state.new") || name.ends_with(".scratch")
+        })
     }
 
     fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
         check_owner(&self.dir.path, self.dir.identity)?;
         for name in list_dir(&self.dir.path)?.iter().filter(|name| is_unwanted(name)) {
-            let path = self.dir.path.join(name);
-            files().remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
+            remove(&self.dir.path.join(name))?;
         }
         Ok(())
     }
@@ -113,13 +160,64 @@ impl SnapshotFiles {
         self.dir.path.join(format!("{index:012}-{term}.state"))
     }
 
+    fn header(&self, last: LogId) -> String {
+        format!("{MAGIC} 1\n{}", self.label(last))
+    }
+
     /// The second line of a file, which tells us if it was renamed or comes from elsewhere.
     fn label(&self, LogId { term, index }: LogId) -> String {
         format!("{} {index} {term}\n", self.dir.identity.cluster)
     }
 }
 
-fn parse_name(name: &str) -> Option<LogId> {
-    let (index, term) = name.strip_suffix(".state")?.split_once('-')?;
+impl PartialFile {
+    /// Like `Paced`, this does the fsync in small steps.
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let mut result = self.file.write_all(bytes);
+        self.unsynced_bytes += bytes.len() as u64;
+        if self.unsynced_bytes >= STEP {
+            self.unsynced_bytes = 0;
+            result = result.and_then(|()| self.file.sync_data());
+        }
+        self.give_up_on_error(result)
+    }
+
+    /// Makes the file durable, and turns it into a snapshot.
+    pub(crate) fn finish(mut self, checksum: u32) -> io::Result<SnapshotData> {
+        check_owner(&self.files.dir.path, self.files.dir.identity)?;
+        let mut complete = || {
+            self.file.seek(SeekFrom::End(0))?;
+            self.file.write_all(&checksum.to_le_bytes())?;
+            self.file.sync_all()?;
+            files().rename(&self.path, &self.files.path(self.last))
+        };
+        let result = complete();
+        self.give_up_on_error(result)?;
+        sync_dir(&self.files.dir.path)?;
+        self.files.data_in(self.file, self.last)
+    }
+
+    pub(crate) fn discard(self) -> io::Result<()> {
+        self.files.delete(|name| name.ends_with(".part"))
+    }
+
+    /// After a failed fsync, the file may show bytes that will never reach the disk, so we must not
+    /// resume it.
+    fn give_up_on_error(&self, result: io::Result<()>) -> io::Result<()> {
+        result.map_err(|error| {
+            let _ = remove(&self.path);
+            explain(error, "write", &self.path)
+        })
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    files().remove_file(path).map_err(|error| explain(error, "delete", path))
+}
+
+/// The last entry of the snapshot in a file of this name.
+fn last_of(name: &str) -> Option<LogId> {
+    let (stem, _) = name.split_once('.')?;
+    let (index, term) = stem.split_once('-')?;
     Some(LogId { term: term.parse().ok()?, index: index.parse().ok()? })
 }

@@ -1,7 +1,7 @@
 //! The [`Storage`] of one group: a write-ahead log, and snapshots in files beside it.
 
 use super::snapshots::SnapshotFiles;
-use crate::entries::Transition;
+use crate::entries::{Transition, with_snapshot};
 use crate::snapshot_data::SnapshotData;
 use little_raft::{LogUpdate, Snapshot, Storage};
 use little_raft_disk::Wal;
@@ -31,9 +31,9 @@ impl GroupStorage {
     }
 
     fn size_segments(&mut self, snapshot: Option<&Snapshot<SnapshotData>>) {
-        let interval = snapshot.map_or(0, |one| one.data.size()).max(self.snapshot_bytes);
-        let size = interval.max(MIN_SEGMENT_BYTES.get()).min(MAX_SEGMENT_BYTES.get());
-        self.wal.set_segment_size(size as u64);
+        let interval = snapshot.map_or(0, |one| one.data.size).max(self.snapshot_bytes as u64);
+        let size = interval.max(MIN_SEGMENT_BYTES.get() as u64).min(MAX_SEGMENT_BYTES.get() as u64);
+        self.wal.set_segment_size(size);
     }
 }
 
@@ -53,16 +53,9 @@ impl Storage<Transition, SnapshotData> for GroupStorage {
         let Some(snapshot) = update.snapshot.take() else {
             return self.wal.persist(with_snapshot(update, None));
         };
-        self.snapshots.store(&snapshot)?;
+        // Whoever has written or fetched the snapshot has made its file durable.
         self.wal.persist(with_snapshot(update, None))?;
         self.size_segments(Some(&snapshot));
         self.snapshots.delete_before(snapshot.last())
     }
-}
-
-fn with_snapshot<D, NewD>(
-    update: LogUpdate<Transition, D>, snapshot: Option<Snapshot<NewD>>,
-) -> LogUpdate<Transition, NewD> {
-    let LogUpdate { term, voted_for, base, membership, first, entries, snapshot: _ } = update;
-    LogUpdate { term, voted_for, base, membership, first, entries, snapshot }
 }

@@ -3,6 +3,7 @@
 use super::marks::Lineage;
 use crate::address::Address;
 use crate::error::End;
+use crate::store::Owner;
 use little_raft::{Index, LogId, ReplicaID};
 use little_raft_system as system;
 use serde::{Deserialize, Serialize};
@@ -121,6 +122,10 @@ impl Binding {
     /// The ID with which the files of our log were created.
     pub(crate) fn first_id(&self) -> ReplicaID {
         self.former_ids.first().copied().unwrap_or(self.id)
+    }
+
+    pub(crate) fn owner(&self) -> Owner {
+        Owner { group: founding_of(Some(self.group)), replica: self.first_id() }
     }
 }
 

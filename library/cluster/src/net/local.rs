@@ -4,6 +4,7 @@ use super::inbox::{Inbox, News, Received};
 use super::status::StatusBoard;
 use crate::address::Address;
 use crate::logger::Logger;
+use crate::progress::Meters;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
@@ -16,6 +17,7 @@ pub(crate) struct LocalReplica {
     pub(crate) address: Address,
     pub(crate) logger: Logger,
     pub(crate) status: StatusBoard,
+    pub(crate) meters: Meters,
     inbox: Mutex<Inbox>,
     should_halt: AtomicBool,
     /// The two ends of the channel that the core calls `recv_msg`.
@@ -31,6 +33,7 @@ impl LocalReplica {
             address,
             logger: Logger::new(name),
             status: StatusBoard::new(),
+            meters: Meters::default(),
             inbox: Mutex::default(),
             should_halt: AtomicBool::new(false),
             notify_msg,
@@ -67,9 +70,11 @@ impl LocalReplica {
         take(&mut self.inbox.lock())
     }
 
-    /// Tells the replica to stop at the end of its current iteration.
+    /// Tells the replica to stop at the end of its current iteration, and cuts its exports and
+    /// imports short.
     pub(crate) fn halt(&self) {
         self.should_halt.store(true, Ordering::Relaxed);
+        self.meters.cancel();
         self.wake();
     }
 

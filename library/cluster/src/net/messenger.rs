@@ -66,7 +66,7 @@ impl Messenger {
 
     pub(crate) fn send_packet(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {
         if packet.remaining() > MAX_PACKET_BYTES {
-            let text = format!("cannot send replica {to} a snapshot or entry over 1 GiB");
+            let text = format!("cannot send replica {to} a message over 1 GiB");
             self.replica.logger.warn(&text);
             return Err(Dropped);
         }

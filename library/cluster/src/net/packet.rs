@@ -8,12 +8,12 @@ use std::io::{self, Cursor, Read};
 /// default heartbeat timeout.
 pub(crate) const BATCH_BYTES: Limit = Limit::new("bytes in a batch", 1 << 20, 64);
 
-/// The hard limit for one packet, which matters for snapshots and for huge commands. It is
+/// The hard limit for one packet, which only matters for huge commands. It is
 /// arbitrary, and keeps a faulty peer from using up the memory of the receiver. On top of 1 GiB,
 /// it leaves room for two batches.
 pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + (2 << 20);
 
-/// A packet on its way out. It is a reader, so that a snapshot can be sent straight from its file.
+/// A packet on its way out. It is a reader, so that a chunk can be sent straight from its file.
 pub(crate) struct Packet {
     /// Tells groups of the same name apart. It is the group's ID or, for an `Endpoint`, a checksum
     /// of its founders.

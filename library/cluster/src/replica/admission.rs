@@ -1,23 +1,24 @@
 //! What a replica's thread does until it is a member: it runs an [`Applicant`]. The core is not
 //! started yet, and the log is not even opened, so nothing that arrives can change our data.
 
-use super::home::{Home, Log, begin_log, encode_initial_state};
+use super::home::{Home, Log, begin_log, cannot_store};
+use super::machine::write_snapshot;
 use super::shared::Shared;
 use super::state_lock::Condition;
 use crate::address::Address;
 use crate::calls::Admission;
 use crate::calls::envelope::Envelope;
 use crate::config::Founding;
-use crate::error::{End, Error, Waiting};
+use crate::error::{End, Error, Waiting, to_io};
+use crate::export::Encoder;
 use crate::members::applicant::{Applicant, Decision};
 use crate::members::inquiry::{Ask, Offer};
-use crate::members::seat::{Binding, GroupID, Seat, founding_of};
+use crate::members::seat::{Binding, GroupID, ORIGIN, Seat, founding_of};
 use crate::net::inbox::Received;
 use crate::net::messenger::Messenger;
-use crate::snapshot_data::SnapshotData;
-use crate::state::State;
+use crate::stack::with_large_stack;
+use crate::store::{Store, check_complete, position_of};
 use little_raft::raft::Raft;
-use little_raft_codec::{structure::Between, values::state_digest};
 use little_raft_system as system;
 use little_raft_system::thread;
 use std::collections::BTreeSet;
@@ -35,7 +36,7 @@ pub(super) struct Admitted {
 }
 
 /// Returns once we belong to a group at our address, or `None` if the replica has to stop first.
-pub(super) fn get_admitted<S: State>(
+pub(super) fn get_admitted<S: Store>(
     shared: &Shared<S>, messenger: &mut Messenger, home: &mut Home, mut seat: Seat,
 ) -> io::Result<Option<Admitted>> {
     let snapshot_bytes = shared.config.snapshot_bytes;
@@ -53,7 +54,8 @@ pub(super) fn get_admitted<S: State>(
         let log = home.open_log(&binding, snapshot_bytes)?;
         return Ok(Some(Admitted { binding, log }));
     }
-    let (offer, initial_state) = prepare_offer(shared, &seat)?.unzip();
+    let has_had_data = home.has_had_data() || shared.state.inspect(position_of)?.is_some();
+    let offer = prepare_offer(shared, &seat)?;
     let applicant = Applicant::new(
         shared.replica.id,
         shared.replica.address.clone(),
@@ -61,13 +63,13 @@ pub(super) fn get_admitted<S: State>(
         &shared.config,
         shared.seeds.clone(),
         offer,
-        home.has_had_data(),
+        has_had_data,
     );
     let founding = founding_of(previous.map(|binding| binding.group));
     let mut application = Application { shared, messenger, applicant, founding, ask_at: None };
-    let (binding, initial_state) = match application.run() {
-        Outcome::Bind(binding) => (binding, None),
-        Outcome::Found(binding) => (binding, initial_state),
+    let (binding, is_founding) = match application.run() {
+        Outcome::Bind(binding) => (binding, false),
+        Outcome::Found(binding) => (binding, true),
         Outcome::Halted => return Ok(None),
         Outcome::Dissolved => {
             shared.end(End::Dissolved);
@@ -80,16 +82,26 @@ pub(super) fn get_admitted<S: State>(
         home.create_log(&binding)?;
     }
     let mut log = home.open_log(&binding, snapshot_bytes)?;
-    let deed = if initial_state.is_some() { "founds" } else { "joins" };
-    if let Some(state) = initial_state {
-        begin_log(&mut log.storage, &binding.admission, state)?;
+    if is_founding {
+        let result = begin_log(&mut log.storage, &binding.admission, || {
+            let export = shared.state.inspect(S::export).map_err(to_io)?;
+            let files = log.files.clone();
+            let write = || write_snapshot(shared, files, ORIGIN, export, Encoder::Thorough);
+            Ok(with_large_stack(write)??.data)
+        });
+        // Stopping cuts the export short. Our seat is still blank, so we have founded nothing.
+        if shared.replica.should_halt() {
+            return Ok(None);
+        }
+        result?;
     }
+    let deed = if is_founding { "founds" } else { "joins" };
     log::info!("{} {deed} the group, with the ID {}", shared.replica.logger.name(), binding.id);
     Ok(Some(Admitted { binding, log }))
 }
 
 /// A restore never replaces data. It is also how the operator decides for a superseded group.
-fn keep_instead_of_restoring<S: State>(shared: &Shared<S>, binding: &mut Binding) {
+fn keep_instead_of_restoring<S: Store>(shared: &Shared<S>, binding: &mut Binding) {
     shared.replica.logger.warn(
         "has data, and keeps it: switch `restoring` off if the restore is done, and only erase \
          the data if the backup has yet to replace it",
@@ -98,21 +110,24 @@ fn keep_instead_of_restoring<S: State>(shared: &Shared<S>, binding: &mut Binding
     binding.end.take_if(|end| *end == End::Superseded);
 }
 
-/// If we are a founder, returns our offer and the initial state.
-fn prepare_offer<S: State>(
-    shared: &Shared<S>, seat: &Seat,
-) -> io::Result<Option<(Offer, SnapshotData)>> {
+/// If we are a founder, returns our offer.
+fn prepare_offer<S: Store>(shared: &Shared<S>, seat: &Seat) -> io::Result<Option<Offer>> {
     let is_listed = shared.seeds.contains(&shared.replica.address);
     if shared.config.founding == Founding::Never || !is_listed || seat.binding().is_some() {
         return Ok(None);
     }
-    let state = shared.state.inspect();
-    let encoded = encode_initial_state(&*state)?;
-    let digest = state_digest(&*state, Between::RoundTrip).map_err(io::Error::other)?;
-    Ok(Some((Offer { founders: shared.seeds.clone(), digest }, encoded)))
+    if shared.config.founding == Founding::Restore {
+        shared.state.inspect(check_complete)?;
+    }
+    // This runs on a short-lived thread, so that the allocator can release its temporary copies.
+    let digest = with_large_stack(|| match shared.state.inspect(S::digest).map_err(to_io)? {
+        Some(digest) => Ok(digest),
+        None => shared.state.inspect(S::export).map_err(to_io)?.fingerprint().map_err(cannot_store),
+    })??;
+    Ok(Some(Offer { founders: shared.seeds.clone(), digest }))
 }
 
-struct Application<'a, S: State> {
+struct Application<'a, S: Store> {
     shared: &'a Shared<S>,
     messenger: &'a mut Messenger,
     applicant: Applicant,
@@ -129,7 +144,7 @@ enum Outcome {
     Halted,
 }
 
-impl<S: State> Application<'_, S> {
+impl<S: Store> Application<'_, S> {
     fn run(&mut self) -> Outcome {
         while !self.shared.replica.should_halt() {
             let now = system::now();

@@ -1,71 +1,115 @@
 //! The core's two traits. Each method passes its news on to the part that it concerns.
 //!
-//! Whenever that news may let a call go on, which is after each entry and each status, we run
-//! [`Driver::settle_calls`] and [`Driver::begin_work`]. Both only look at how things stand, so it
+//! Whenever that news may let some work go on, which is after each entry and each status, we run
+//! [`Driver::handle_events`] and [`Driver::begin_work`]. Both only look at how things stand, so it
 //! does no harm to run them at any other time.
 
+use super::applier::{Applier, Work};
 use super::gate::Gate;
-use super::machine::Machine;
+use super::machine::{Event, Machine};
 use super::router::Router;
 use super::shared::Shared;
 use super::snapshotter::Snapshotter;
-use super::state_lock::Condition;
-use crate::calls::Admission;
-use crate::calls::envelope::{Output, RaftMessage};
+use crate::calls::envelope::{Change, Envelope, Output, RaftMessage};
+use crate::catch_up::upload::{Offer, Uploads};
 use crate::disk::applied::AppliedNote;
 use crate::disk::snapshots::SnapshotFiles;
-use crate::entries::{StreamID, Transition, contains};
-use crate::error::{End, Error};
+use crate::entries::{Transition, contains, entry_size};
+use crate::error::End;
+use crate::health::divergence::{Divergence, Verdict};
 use crate::members::seat::ORIGIN;
 use crate::snapshot_data::SnapshotData;
-use crate::state::State;
+use crate::store::{Owner, Store};
 use crate::subscription::Update;
-use little_raft::{Cluster, Hint, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
+use crossbeam_channel::{Receiver, unbounded};
+use little_raft::{Cluster, Hint, Index, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
 use little_raft::{Request, Snapshot, StateMachine, Status};
 use little_raft::{TransitionAbandonedReason::NotLeader, TransitionState};
 use little_raft_system as system;
 use little_raft_system::simulator::simulator;
+use std::io;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(super) struct Driver<S: State> {
+/// How many of the longest election timeouts a leader gives its store. It is long enough that a
+/// checkpoint or a migration, which all replicas have to sit through, causes no handover.
+const PATIENCE_IN_ELECTIONS: u32 = 10;
+
+pub(super) struct Driver<S: Store> {
     shared: Arc<Shared<S>>,
-    machine: Machine<S>,
+    applier: Applier<S>,
+    events: Receiver<Event>,
+    /// The last entry that the applier has got. For the core, that is the last applied one.
+    queued: LogId,
+    /// How far the store had got at our previous status as the leader.
+    applied_at_status: Index,
+    /// Whether the core has paused in the middle of the entry after it.
+    is_in_entry: bool,
+    /// Whether the state has changed since we last told `divergence`.
+    has_changed: bool,
+    /// Whether the core has given us [`Transition::Dissolve`]. The applier gets nothing from then
+    /// on.
+    is_dissolved: bool,
     snapshotter: Snapshotter<S>,
+    /// A snapshot that the core has yet to take from us.
+    finished: Option<Snapshot<SnapshotData>>,
+    divergence: Divergence,
     note: Option<AppliedNote>,
-    /// The outcomes of the commands that we have applied since we last settled our calls.
-    outcomes: Vec<(StreamID, S::Outcome)>,
     router: Router<S>,
 }
 
-impl<S: State> Driver<S> {
-    /// `last` is the last entry in the storage. Only a replica on disk has `files` and a `note`.
+impl<S: Store> Driver<S> {
+    /// `last` is the last entry that we may have shown. Only a replica on disk has `files` and a
+    /// `note`.
     pub(super) fn new(
-        shared: Arc<Shared<S>>, gate: Gate<S>, last: LogId, files: Option<SnapshotFiles>,
-        note: Option<AppliedNote>,
-    ) -> Driver<S> {
-        Driver {
-            machine: Machine::new(shared.clone(), last),
-            snapshotter: Snapshotter::new(shared.clone(), files),
+        shared: Arc<Shared<S>>, gate: Gate<S>, owner: Owner, last: LogId,
+        files: Option<SnapshotFiles>, note: Option<AppliedNote>,
+    ) -> io::Result<Driver<S>> {
+        let (send_event, events) = unbounded();
+        let machine = Machine::new(shared.clone(), files.clone(), owner, last, send_event);
+        Ok(Driver {
+            applier: Applier::start(&shared, machine)?,
+            events,
+            queued: LogId::default(),
+            applied_at_status: 0,
+            is_in_entry: false,
+            has_changed: false,
+            is_dissolved: false,
+            snapshotter: Snapshotter::new(shared.clone()),
+            finished: None,
+            divergence: Divergence::new(shared.config.comparison_interval),
             note,
-            outcomes: Vec::new(),
-            router: Router::new(shared.clone(), gate),
+            router: Router::new(shared.clone(), gate, files),
             shared,
-        }
+        })
     }
 
-    /// Before the core starts, loads the stored snapshot and applies the log up to `committed`.
+    /// Before the core starts, applies the log up to `committed`. It begins after `resumed` if the
+    /// store has got that far by itself, and otherwise with the stored snapshot.
     pub(super) fn replay(
-        &mut self, stored: &LogUpdate<Transition, SnapshotData>, committed: LogId,
+        &mut self, stored: &LogUpdate<Transition, SnapshotData>, resumed: Option<LogId>,
+        committed: LogId,
     ) {
         let Some(snapshot) = &stored.snapshot else { return };
-        self.set_snapshot(snapshot.clone());
-        // `committed` comes from the note, which may be lost, or older than the start of the log.
-        if !contains(stored, committed) {
-            return;
+        if let Some(last) = resumed {
+            self.snapshotter.on_restored(snapshot);
+            self.queued = last;
+            self.has_changed = true;
+            self.applier.push(Work::Resume(last));
+        } else {
+            self.set_snapshot(snapshot.clone());
         }
-        for (index, entry) in (stored.first..=committed.index).zip(&stored.entries) {
-            if index > snapshot.last_included_index {
+        // `committed` comes from the note, which may be lost, or older than the start of the log.
+        let committed = if contains(stored, committed) { committed } else { self.queued };
+        for (index, entry) in (stored.first..).zip(&stored.entries) {
+            if index <= snapshot.last_included_index {
+                continue;
+            }
+            if index <= self.queued.index {
+                self.snapshotter.count_bytes(entry_size(entry));
+                self.snapshotter.count_entry();
+            } else if index <= committed.index {
                 for transition in entry.transitions.iter() {
                     self.apply_borrowed(transition);
                 }
@@ -74,69 +118,139 @@ impl<S: State> Driver<S> {
         }
     }
 
-    /// Gives our callers the results that the state allows by now.
-    fn settle_calls(&mut self) {
-        let applied = self.machine.applied();
-        let condition = self.shared.state.condition();
-        let is_current = condition == Condition::Current;
-        let admission = match condition {
-            Condition::Broken => Admission::Nothing(Error::Stopped),
-            Condition::Ended(end) => Admission::Ended(end),
-            Condition::Outdated(reason) => Admission::OnlyChanges(Error::Outdated(reason)),
-            _ => Admission::All,
-        };
-        self.shared.update_calls(|calls, wakers| {
-            for (stream, outcome) in self.outcomes.drain(..) {
-                calls.writes.on_command(stream, outcome, wakers);
+    fn handle_events(&mut self, now: Instant) {
+        while let Ok(event) = self.events.try_recv() {
+            match event {
+                Event::Durable => self.snapshotter.on_durable(),
+                Event::Snapshot(taken) => {
+                    if let Some(snapshot) = self.snapshotter.on_taken(taken) {
+                        self.on_snapshot(snapshot);
+                    }
+                }
+                Event::Export(taken, membership) => {
+                    if let Some(snapshot) = self.snapshotter.on_exported(taken, now)
+                        && let Some(leader) = &mut self.router.leader
+                    {
+                        leader.uploads.on_export(Offer { snapshot, membership }, now);
+                    }
+                }
+                Event::Report(report) => {
+                    self.divergence.on_own_report(report, now);
+                    self.router.send_to_leader(Envelope::Report(report));
+                }
+                Event::Verdict(verdict) => self.on_verdict(verdict, now),
+                Event::NoDigest => self.divergence.abstain(),
             }
-            // If we have skipped commands of our own, this fails them with `OutcomeUnknown`, before
-            // `on_entry` could conclude that they are not in the log.
-            calls.set_admission(admission, wakers);
-            calls.writes.on_entry(applied.term);
-            if is_current {
-                calls.reads.on_applied(applied.index, wakers);
+            if self.divergence.is_outvoted() {
+                self.router.end(End::Diverged);
             }
-        });
+        }
+    }
+
+    fn on_snapshot(&mut self, snapshot: Snapshot<SnapshotData>) {
+        if let Some(leader) = &mut self.router.leader {
+            let membership = self.shared.log.lock().membership_at(snapshot.last_included_index);
+            leader.uploads.on_snapshot(Offer { snapshot: snapshot.clone(), membership });
+        }
+        self.finished = Some(snapshot);
+        // The core needs another iteration to persist it, and somebody may be waiting for that.
+        self.shared.replica.wake();
+    }
+
+    fn on_verdict(&mut self, verdict: Verdict, now: Instant) {
+        self.divergence.on_verdict(verdict, now);
+        // A dispute in the log that we replay may be long over.
+        if verdict == Verdict::Disputed && self.router.has_known_a_leader() {
+            self.shared.replica.logger.warn(
+                "sees that the replicas' states differ, and no quorum agrees. All carry on, but \
+                 none is sent a snapshot: check that `apply` is deterministic, and remove the \
+                 replicas that are wrong. If it is harmless, switch the comparison off in `Config`",
+            );
+        }
     }
 
     /// Sends the calls that are due, and begins a snapshot if one is needed.
     fn begin_work(&mut self, now: Instant) {
         self.router.send_calls(now);
-        self.router.schedule_work(now);
-        if self.machine.can_snapshot() {
-            self.snapshotter.begin_if_needed(self.machine.applied());
+        self.router.schedule_work(now, self.applier.is_full());
+        if self.is_in_entry || self.is_dissolved || self.finished.is_some() {
+            return;
+        }
+        let uploads = self.router.leader.as_ref().map(|leader| &leader.uploads);
+        if uploads.is_some_and(Uploads::needs_export) && self.snapshotter.begin_export(now) {
+            let membership = self.shared.log.lock().membership_at(self.queued.index);
+            self.applier.push(Work::Export(membership));
+        }
+        let is_catching_up = uploads.is_some_and(Uploads::has_followers);
+        if let Some(encoder) = self.snapshotter.begin_snapshot(self.queued, is_catching_up) {
+            self.applier.push(Work::Snapshot(encoder));
+        }
+    }
+
+    /// Hands the leadership over if our store holds up all writes, or a follower's recovery.
+    fn resign_if_failing(&mut self, status: &Status, now: Instant) {
+        let Some(leader) = &mut self.router.leader else { return };
+        let (applied, _) = self.shared.state.applied();
+        let has_advanced = replace(&mut self.applied_at_status, applied) != applied;
+        let is_stalled = !has_advanced && applied < self.queued.index;
+        let cannot_export = is_stalled || self.snapshotter.cannot_export();
+        let is_failing = (is_stalled && self.applier.is_full())
+            || (cannot_export && leader.uploads.needs_export());
+        let patience = self.shared.config.longest_election_timeout() * PATIENCE_IN_ELECTIONS;
+        if let Some(successor) = leader.successor(status, is_failing, patience, now)
+            && let Some(address) = self.router.gate.bound.addresses().get(&successor)
+        {
+            self.shared.replica.logger.warn(&format!(
+                "hands over to {address}, because its store is stuck or cannot be exported"
+            ));
+            self.router.gate.change_unattended(Change::Transfer(address.clone()));
+        }
+    }
+
+    /// Asks for a round if our state has changed, and there is anybody to compare it with.
+    fn ask_for_comparison(&mut self, status: &Status, now: Instant) {
+        if take(&mut self.has_changed) {
+            self.divergence.on_change(now);
+        }
+        if self.divergence.take_request(now) && status.membership.members().len() > 1 {
+            self.router.send_to_leader(Envelope::Uncompared);
         }
     }
 
     /// Updates the note, unless we have done that within the last `interval`.
     fn update_note(&mut self, now: Instant, interval: Duration) {
         if let Some(note) = &mut self.note {
-            note.update(self.machine.applied(), self.router.gate.bound.marks(), now, interval);
+            note.update(self.queued, self.router.gate.bound.marks(), now, interval);
         }
     }
 
-    fn publish(&self, status: Status, now: Instant) {
-        let leader = status.leader;
-        let is_current = self.shared.state.condition() == Condition::Current;
-        let applied = if is_current { self.machine.applied().index } else { 0 };
+    fn publish(&self, mut status: Status, now: Instant) {
+        let (applied, is_current) = self.shared.state.applied();
+        status.applied = applied;
+        let update = Update {
+            leader: status.leader,
+            term: status.term,
+            applied: if is_current { applied } else { 0 },
+        };
         self.shared.replica.status.publish(status, now);
-        self.shared.publisher.publish(|update| *update = Update { leader, applied });
+        self.shared.publisher.publish(|latest| *latest = update);
     }
 }
 
-impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
+impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
     fn send_message(&mut self, _to_id: ReplicaID, message: RaftMessage) {
-        self.router.gate.send_message(message);
+        self.router.send_message(message);
     }
 
     fn receive_messages(&mut self) -> Vec<RaftMessage> {
-        let messages = self.router.receive();
-        self.router.schedule_work(system::now());
+        let is_full = self.applier.is_full();
+        let messages = self.router.receive(is_full.then_some(self.queued));
+        self.router.schedule_work(system::now(), is_full);
         messages
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {
-        self.router.gate.take_hints()
+        self.router.take_hints()
     }
 
     fn halt(&self) -> bool {
@@ -149,20 +263,12 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
     // The core calls this at the end of each iteration, when its log is durable.
     fn register_status(&mut self, status: Status) {
         let now = system::now();
-        let mut answers = Output::default();
-        self.router.on_status(&status, self.machine.applied().term, now);
-        if let Some(leader) = &mut self.router.leader {
-            leader.pacer.on_persisted(now);
-            leader.steps.on_status(&status, self.router.gate.bound.addresses(), &mut answers);
-            if leader.steps.take_dissolution() {
-                leader.proposals.push(Transition::Dissolve);
-            }
-            // The core asks for requests along with messages, so we wake it as for a message.
-            if leader.steps.request().is_some() {
-                self.shared.replica.wake();
-            }
-        }
-        self.settle_calls();
+        self.router.on_status(&status, self.queued.term, now);
+        self.handle_events(now);
+        self.ask_for_comparison(&status, now);
+        let answers = self.router.lead(&status, self.snapshotter.is_durable(), now);
+        self.resign_if_failing(&status, now);
+        self.applier.settle_calls();
         // We publish before we answer, so that our own callers see their change in the status.
         self.publish(status, now);
         self.router.flush(answers);
@@ -186,13 +292,15 @@ impl<S: State> Cluster<Transition, SnapshotData> for Driver<S> {
     }
 }
 
-impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
+impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
     fn get_pending_transitions(&mut self) -> Vec<Transition> {
         let now = system::now();
         // If we lead, this turns our own writes into proposals.
         self.router.send_calls(now);
-        let Some(leader) = &mut self.router.leader else { return Vec::new() };
-        leader.offer(now)
+        match &mut self.router.leader {
+            Some(leader) if !self.applier.is_full() => leader.offer(now),
+            _ => Vec::new(),
+        }
     }
 
     fn register_transition_state(&mut self, _id: (), state: TransitionState) {
@@ -217,43 +325,61 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
     }
 
     fn apply_borrowed(&mut self, transition: &Transition) {
+        self.is_in_entry = true;
         self.snapshotter.count_bytes(transition.size());
-        self.outcomes.extend(self.machine.apply(transition));
+        match transition {
+            Transition::Command { .. } => self.has_changed = true,
+            Transition::Dissolve => self.is_dissolved = true,
+            Transition::Compare(round) => {
+                self.has_changed = false;
+                self.divergence.on_compare();
+                if let Some(tally) = self.router.tally() {
+                    tally.on_compare(*round);
+                }
+            }
+            Transition::Noop | Transition::Verdict(_) => {}
+        }
+        if !self.is_dissolved {
+            self.applier.add_transition(transition);
+        }
     }
 
     fn register_applied_index(&mut self, index: usize, term: usize) {
-        self.machine.finish_entry(LogId { term, index });
+        self.queued = LogId { term, index };
+        self.is_in_entry = false;
         self.snapshotter.count_entry();
-        self.settle_calls();
-        if self.machine.is_dissolved() {
-            self.router.gate.bound.finish(End::Dissolved);
-            self.router.gate.store_seat();
+        if self.is_dissolved {
+            self.applier.settle_calls();
+            self.router.gate.end(End::Dissolved);
+        } else {
+            self.applier.finish_entry(self.queued);
         }
-        self.begin_work(system::now());
+        let now = system::now();
+        self.handle_events(now);
+        self.begin_work(now);
     }
 
     fn get_applied_index(&mut self) -> usize {
-        self.machine.applied().index
+        self.queued.index
     }
 
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<SnapshotData>> {
-        let snapshot = self.snapshotter.take_finished()?;
-        // The core may need another iteration to persist it, and a caller may be waiting for that.
-        self.shared.replica.wake();
-        Some(snapshot)
+        self.handle_events(system::now());
+        self.finished.take()
     }
 
     fn set_snapshot(&mut self, snapshot: Snapshot<SnapshotData>) {
-        let LogId { term, index } = snapshot.last();
+        self.queued = snapshot.last();
+        self.is_in_entry = false;
+        self.has_changed = true;
+        self.finished = None;
         // The initial state, or the snapshot that we start from, is not worth a line.
-        if index > ORIGIN.index && self.router.has_known_a_leader() {
+        if self.queued.index > ORIGIN.index && self.router.has_known_a_leader() {
             let name = self.shared.replica.logger.name();
-            log::info!("{name} installed a snapshot up to index {index}");
+            log::info!("{name} installed a snapshot up to index {}", self.queued.index);
         }
-        self.shared.update_calls(|calls, wakers| calls.writes.on_snapshot(term, wakers));
         self.snapshotter.on_restored(&snapshot);
-        self.machine.restore(&snapshot);
-        self.settle_calls();
+        self.applier.push(Work::Import(snapshot));
     }
 
     // The core answers reads in order, so they need no IDs.
@@ -261,16 +387,18 @@ impl<S: State> StateMachine<Transition, SnapshotData> for Driver<S> {
         vec![(); self.router.begin_confirmations()]
     }
 
+    // The index has to be the core's. Our store may be behind what another replica has shown.
     fn register_read_state(&mut self, _id: (), answer: ReadState) {
-        self.router.end_confirmation(answer, self.machine.applied().index);
+        self.router.end_confirmation(answer, self.queued.index);
     }
 }
 
-impl<S: State> Drop for Driver<S> {
+impl<S: Store> Drop for Driver<S> {
     fn drop(&mut self) {
         self.update_note(system::now(), Duration::ZERO);
-        self.settle_calls();
-        // Our callers should not have to wait for a snapshot that is still being written.
+        self.applier.settle_calls();
+        // Our callers should not have to wait for the store, nor for a snapshot to be written.
+        self.shared.replica.halt();
         self.shared.close();
     }
 }

@@ -5,7 +5,8 @@ use super::home::Home;
 use super::shared::Shared;
 use crate::address::Address;
 use crate::calls::envelope::{Change, Envelope, Leadership, RaftMessage};
-use crate::entries::Transition;
+use crate::catch_up::upload::Reply;
+use crate::entries::entry_size;
 use crate::error::{End, Error};
 use crate::members::bound::{Bound, Sender};
 use crate::members::inquiry::{Answer, Ask, Header, Newcomer, Presence};
@@ -13,14 +14,14 @@ use crate::members::seat::{GroupID, founding_of};
 use crate::net::inbox::Received;
 use crate::net::messenger::{Dropped, Messenger};
 use crate::net::packet::Packet;
-use crate::state::State;
-use little_raft::{Body, Entry, Hint, Membership, ReplicaID, Status, Term};
+use crate::store::Store;
+use little_raft::{Body, Hint, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-pub(super) struct Gate<S: State> {
+pub(super) struct Gate<S: Store> {
     shared: Arc<Shared<S>>,
     messenger: Messenger,
     pub(super) bound: Bound,
@@ -42,7 +43,7 @@ pub(super) struct Incoming {
     pub(super) envelope: Envelope,
 }
 
-impl<S: State> Gate<S> {
+impl<S: Store> Gate<S> {
     pub(super) fn new(
         shared: Arc<Shared<S>>, messenger: Messenger, bound: Bound, home: Home,
     ) -> Gate<S> {
@@ -76,9 +77,7 @@ impl<S: State> Gate<S> {
         let Gate { shared, messenger, bound, .. } = self;
         bound.on_sending(&message.body);
         let Some(address) = bound.addresses().get(&message.to_id) else { return };
-        let size_of =
-            |entry: &Entry<Transition>| entry.transitions.iter().map(Transition::size).sum();
-        messenger.send_message(address, message, size_of, |part| {
+        messenger.send_message(address, message, entry_size, |part| {
             let header = bound.header(Some(part.to_id), members_in(&part));
             pack(shared, founding, &header, Envelope::Raft(part))
         });
@@ -87,6 +86,15 @@ impl<S: State> Gate<S> {
     pub(super) fn send(&self, to: ReplicaID, envelope: Envelope) {
         if let Some(address) = self.bound.addresses().get(&to) {
             self.send_to(address, Some(to), envelope);
+        }
+    }
+
+    pub(super) fn send_chunk(&self, to: ReplicaID, Reply { chunk, bytes, length }: Reply) {
+        let header = self.bound.header(Some(to), BTreeSet::new());
+        if let Some(address) = self.bound.addresses().get(&to)
+            && let Ok(packet) = pack(&self.shared, self.founding(), &header, Envelope::Chunk(chunk))
+        {
+            let _ = self.messenger.send_packet(address, packet.followed_by(bytes, length));
         }
     }
 
@@ -112,7 +120,7 @@ impl<S: State> Gate<S> {
     /// is what we tell those who ask.
     pub(super) fn receive(&mut self, leadership: Option<Leadership>) -> Vec<Incoming> {
         let mut admitted = Vec::new();
-        let last = *self.shared.last_entry.lock();
+        let last = self.shared.log.lock().last();
         let unverified = self.bound.unverified_count();
         for Received { from, founding, bytes } in self.messenger.receive_packets() {
             let logger = &self.shared.replica.logger;
@@ -208,8 +216,8 @@ impl<S: State> Gate<S> {
             .update_calls(|calls, wakers| calls.changes.on_found(answer.nonce, found, wakers));
     }
 
-    /// Begins a change on behalf of a replica that keeps asking for it.
-    fn change_unattended(&self, change: Change) {
+    /// Begins a change that no caller waits for. Whoever wants it keeps asking.
+    pub(super) fn change_unattended(&self, change: Change) {
         let mut calls = self.shared.calls.lock();
         if calls.admit_change().is_ok() && !calls.changes.is_waiting_for(&change) {
             let _ = calls.changes.begin(change, self.shared.config.deadline());
@@ -226,7 +234,7 @@ impl<S: State> Gate<S> {
     }
 
     pub(super) fn on_status(&mut self, status: &Status, applied_term: Term, now: Instant) {
-        self.bound.on_status(status, applied_term, *self.shared.last_entry.lock());
+        self.bound.on_status(status, applied_term, self.shared.log.lock().last());
         self.store_seat();
         if !Arc::ptr_eq(&self.published, &status.membership) {
             self.published = status.membership.clone();
@@ -247,6 +255,11 @@ impl<S: State> Gate<S> {
         if self.stop_at.is_some_and(|at| now >= at) && !awaits_answer() {
             self.shared.replica.halt();
         }
+    }
+
+    pub(super) fn end(&mut self, end: End) {
+        self.bound.finish(end);
+        self.store_seat();
     }
 
     /// Makes any change of the seat durable, and acts on an end. If the disk fails, it stops the
@@ -277,7 +290,7 @@ impl<S: State> Gate<S> {
     }
 }
 
-fn pack<S: State>(
+fn pack<S: Store>(
     shared: &Shared<S>, founding: u64, header: &Header, envelope: Envelope,
 ) -> Result<Packet, Dropped> {
     envelope.into_packet(founding, header).map_err(|error| {

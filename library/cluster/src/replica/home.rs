@@ -4,13 +4,15 @@ use crate::address::Address;
 use crate::disk::folder::Folder;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::disk::storage::GroupStorage;
-use crate::entries::Transition;
+use crate::entries::{Transition, snapshot_at};
+use crate::error::to_io;
+use crate::export::Encoder;
 use crate::members::seat::{Binding, GroupID, ORIGIN, Seat, View};
-use crate::snapshot_data::SnapshotData;
+use crate::progress::{Meters, Task};
+use crate::snapshot_data::{SnapshotData, export_to_memory};
 use crate::stack::with_large_stack;
-use crate::state::State;
-use little_raft::{LogUpdate, Membership, ReplicaID, Snapshot, Storage};
-use little_raft_codec::encode;
+use crate::store::Store;
+use little_raft::{LogUpdate, Membership, ReplicaID, Storage};
 use little_raft_system::sync::Mutex;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -71,25 +73,20 @@ impl Home {
     }
 }
 
-pub(super) fn encode_initial_state(state: &impl State) -> io::Result<SnapshotData> {
-    // This runs on a short-lived thread, so that the allocator can release its temporary copies.
-    let encoded = with_large_stack(|| encode(state))?.map_err(|error| {
-        io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
-    })?;
-    Ok(SnapshotData::from_state(encoded))
+pub(super) fn cannot_store(error: io::Error) -> io::Error {
+    io::Error::new(ErrorKind::InvalidInput, format!("the state cannot be stored: {error}"))
 }
 
 /// Gives an empty log the initial state as its first snapshot, with the founders as its voters.
 pub(super) fn begin_log(
-    storage: &mut AnyStorage, founders: &View, data: SnapshotData,
+    storage: &mut AnyStorage, founders: &View, export: impl FnOnce() -> io::Result<SnapshotData>,
 ) -> io::Result<()> {
     if storage.load()?.is_some() {
         return Ok(());
     }
     let mut membership = Membership::default();
     membership.voters.extend(founders.members.keys());
-    let snapshot =
-        Snapshot { last_included_index: ORIGIN.index, last_included_term: ORIGIN.term, data };
+    let snapshot = snapshot_at(ORIGIN, export()?);
     storage.persist(LogUpdate {
         term: ORIGIN.term,
         voted_for: None,
@@ -104,7 +101,7 @@ pub(super) fn begin_log(
 /// Returns the first seat of a replica in a test, whose address is its ID. If it is among the
 /// founders, it is bound already and has the state, so that a test can begin with a partition.
 pub(crate) fn seat_for_test(
-    id: ReplicaID, founders: &BTreeSet<Address>, storage: &mut AnyStorage, state: &impl State,
+    id: ReplicaID, founders: &BTreeSet<Address>, storage: &mut AnyStorage, state: &impl Store,
 ) -> io::Result<Seat> {
     let address = Address::of(id);
     if !founders.contains(&address) {
@@ -112,6 +109,13 @@ pub(crate) fn seat_for_test(
     }
     let members = founders.iter().filter_map(|it| Some((it.as_id()?, it.clone()))).collect();
     let view = View::of_founders(members);
-    begin_log(storage, &view, encode_initial_state(state)?)?;
+    begin_log(storage, &view, || {
+        let meter = Meters::default().start(Task::Exporting, None);
+        let written = with_large_stack(|| {
+            export_to_memory(state.export().map_err(to_io)?, Encoder::Thorough, meter)
+        });
+        let (data, _) = written?.map_err(cannot_store)?;
+        Ok(data)
+    })?;
     Ok(Seat::Bound(Binding::new(GroupID(1), id, address, view)))
 }

@@ -1,22 +1,26 @@
-//! What runs on a replica's own thread. Each of these owns those below it:
+//! What runs on a replica's own threads. Each of these owns those below it:
 //!
 //! ```text
 //!     the core's Replica
 //!     └── Driver            implements the core's two traits
-//!         ├── Machine       applies the log to the user's state
-//!         ├── Snapshotter   takes snapshots in the background
+//!         ├── Applier       queues the log for the machine, on a thread of its own if need be
+//!         │   └── Machine   calls the user's store
+//!         ├── Snapshotter   decides when to take a snapshot
+//!         ├── Divergence    checks our digests against those of a quorum
 //!         └── Router        sends and receives envelopes
 //!             ├── Gate      decides which packets we may act on, and whether we have ended
-//!             └── Leader    our part in everybody's calls, while we lead
+//!             ├── Downloads fetches a snapshot from the leader
+//!             └── Leader    our part in calls, transfers and comparisons, while we lead
 //!                 └── Pacer decides when to propose
 //! ```
 //!
 //! Begin with `state_lock` and `shared`, which are all that other threads see. `home` and
-//! `admission` get a replica as far as being a member. Then read `machine`, `snapshotter`, `pacer`,
-//! `leader`, `gate`, `router`, `driver`, and `start`, which puts them together. Only the simulator
-//! needs `simulated`.
+//! `admission` get a replica as far as being a member. Then read `snapshotter`, `machine`,
+//! `applier`, `pacer`, `leader`, `gate`, `router`, `driver`, and `start`, which puts them together.
+//! Only the simulator needs `simulated`.
 
 mod admission;
+mod applier;
 mod driver;
 mod gate;
 pub(crate) mod home;

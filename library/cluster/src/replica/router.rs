@@ -1,15 +1,21 @@
-//! Carries envelopes between the network, the core, our own calls and, if we lead, our [`Leader`].
+//! Carries envelopes between the network, the core, our own calls, our downloads and, if we
+//! lead, our [`Leader`].
 
 use super::gate::{Gate, Incoming};
 use super::leader::Leader;
 use super::shared::Shared;
 use crate::calls::envelope::{Change, Envelope, Leadership, Output, QuestionID, RaftMessage};
 use crate::calls::steps::Asked;
-use crate::state::State;
-use little_raft::{Index, ReadState, ReplicaID, Status, Term};
+use crate::catch_up::download::{Arrival, Downloads};
+use crate::disk::snapshots::SnapshotFiles;
+use crate::error::End;
+use crate::health::tally::Tally;
+use crate::store::Store;
+use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Status, Term};
 use little_raft_system as system;
 use little_raft_system::Limit;
 use std::collections::VecDeque;
+use std::io;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,7 +24,7 @@ use std::time::Instant;
 /// changes, which their senders repeat. The value is arbitrary.
 const MAX_UNCONFIRMED: Limit = Limit::new("unconfirmed reads", 1 << 16, 4);
 
-pub(super) struct Router<S: State> {
+pub(super) struct Router<S: Store> {
     shared: Arc<Shared<S>>,
     pub(super) gate: Gate<S>,
     /// The leader as of the core's latest status, if we hear from one.
@@ -31,6 +37,10 @@ pub(super) struct Router<S: State> {
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,
     confirming: VecDeque<Unconfirmed>,
+    downloads: Downloads,
+    files: Option<SnapshotFiles>,
+    /// Heartbeats queue up behind chunks, so we tell the core that those peers are alive.
+    hints: Vec<Hint>,
 }
 
 /// What we may only act on once a quorum has confirmed that we still lead. The core does that for
@@ -40,9 +50,15 @@ enum Unconfirmed {
     Change { term: Term, asked: Asked },
 }
 
-impl<S: State> Router<S> {
-    pub(super) fn new(shared: Arc<Shared<S>>, gate: Gate<S>) -> Router<S> {
+impl<S: Store> Router<S> {
+    pub(super) fn new(
+        shared: Arc<Shared<S>>, gate: Gate<S>, files: Option<SnapshotFiles>,
+    ) -> Router<S> {
+        let meters = shared.replica.meters.clone();
         Router {
+            downloads: Downloads::new(files.clone(), meters, shared.config.heartbeat_timeout),
+            files,
+            hints: Vec::new(),
             shared,
             gate,
             leadership: None,
@@ -67,23 +83,133 @@ impl<S: State> Router<S> {
         if leader != Some(id) {
             self.leader = None;
         } else if self.leader.as_ref().is_none_or(|leader| leader.term() != term) {
-            self.leader = Some(Leader::new(term));
+            self.leader = Some(Leader::new(id, term, self.files.clone(), &self.shared.config));
         }
         self.has_known_a_leader |= leader.is_some();
+        let mut output = Output::default();
+        self.downloads.on_status(term, status.commit, now, &mut output);
+        let interval = self.shared.config.shortest_election_timeout();
+        if let Some(posting) = self.shared.notes.lock().take_due(now, interval) {
+            for member in status.membership.members() {
+                output.send(member, Envelope::Note(posting.clone()));
+            }
+        }
+        self.flush(output);
     }
 
-    /// Handles all envelopes that have arrived, and returns the messages for the core.
-    pub(super) fn receive(&mut self) -> Vec<RaftMessage> {
+    /// If we lead, does what is due at the end of an iteration. Returns the answers to changes.
+    pub(super) fn lead(&mut self, status: &Status, is_durable: bool, now: Instant) -> Output {
+        let mut answers = Output::default();
+        let Some(leader) = &mut self.leader else {
+            self.shared.log.lock().take_compacted();
+            return answers;
+        };
+        // A store that is only exported on demand is too large to send to a follower that has
+        // merely been restarted.
+        let messages = leader.catch_up(status, &mut self.shared.log.lock(), is_durable, now);
+        match messages {
+            Ok(messages) => messages.into_iter().for_each(|it| self.gate.send_message(it)),
+            Err(error) => self.shared.replica.logger.warn(&format!(
+                "cannot keep old entries, so a follower that is behind needs a snapshot: {error}"
+            )),
+        }
+        leader.on_status(status, self.gate.bound.addresses(), now, &mut answers);
+        // The core asks for requests along with messages, so we wake it as for a message.
+        if leader.steps.request().is_some() {
+            self.shared.replica.wake();
+        }
+        answers
+    }
+
+    /// Ends this replica, which at once stops offering its snapshot and reporting its digests.
+    pub(super) fn end(&mut self, end: End) {
+        self.gate.end(end);
+        self.leadership = None;
+        self.leader = None;
+    }
+
+    /// Sends a message from the core. A snapshot goes its own way.
+    pub(super) fn send_message(&mut self, message: RaftMessage) {
+        let message = match &mut self.leader {
+            Some(leader) => leader.uploads.on_outgoing(message),
+            None => Some(message).filter(|it| !matches!(it.body, Body::InstallSnapshot { .. })),
+        };
+        if let Some(message) = message {
+            self.gate.send_message(message);
+        }
+    }
+
+    /// Sends an envelope that may get lost.
+    pub(super) fn send_to_leader(&mut self, envelope: Envelope) {
+        let Some(Leadership { leader, .. }) = self.leadership else { return };
+        let mut output = Output::default();
+        output.send(leader, envelope);
+        self.flush(output);
+    }
+
+    pub(super) fn take_hints(&mut self) -> Vec<Hint> {
+        let mut hints = self.gate.take_hints();
+        hints.append(&mut self.hints);
+        hints
+    }
+
+    /// Handles all envelopes that have arrived, and returns the messages for the core. If the
+    /// applier is full, `full_at` is the last entry that it has got.
+    pub(super) fn receive(&mut self, full_at: Option<LogId>) -> Vec<RaftMessage> {
         let mut messages = Vec::new();
         let mut output = Output::default();
         for Incoming { from, envelope } in self.gate.receive(self.leadership) {
             match envelope {
-                Envelope::Raft(message) if message.from_id == from => messages.push(message),
-                envelope => self.handle_call(from, envelope, &mut output),
+                Envelope::Raft(message) if message.from_id == from => {
+                    messages.extend(self.admit(message, full_at, &mut output));
+                }
+                Envelope::Chunk(chunk) => {
+                    self.hints.push(Hint::Streaming(from));
+                    let arrival = self.downloads.on_chunk(chunk, system::now(), &mut output);
+                    messages.extend(self.on_arrival(arrival));
+                }
+                envelope => self.handle(from, envelope, &mut output),
             }
         }
         self.flush(output);
         messages
+    }
+
+    /// Returns what the core gets in the place of a message.
+    fn admit(
+        &mut self, mut message: RaftMessage, full_at: Option<LogId>, output: &mut Output,
+    ) -> Option<RaftMessage> {
+        if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term() == message.term) {
+            leader.uploads.on_incoming(&message, system::now());
+        }
+        match (&mut message.body, full_at) {
+            // We turn it into a heartbeat that follows a committed entry. If we dropped it, the
+            // leader would think that we are down, and if we rejected it, the leader would send it
+            // again.
+            (Body::Append { prev, entries, .. }, Some(committed)) => {
+                *prev = committed;
+                entries.clear();
+                Some(message)
+            }
+            (Body::InstallSnapshot { .. }, Some(_)) => None,
+            (Body::InstallSnapshot { .. }, None) => {
+                let arrival = self.downloads.on_announcement(message, system::now(), output);
+                self.on_arrival(arrival)
+            }
+            _ => Some(message),
+        }
+    }
+
+    fn on_arrival(&self, arrival: io::Result<Arrival>) -> Option<RaftMessage> {
+        match arrival {
+            Ok(Arrival::Complete(message)) => return Some(message),
+            Ok(Arrival::Incomplete) => {}
+            Ok(Arrival::Corrupt) => {
+                self.shared.replica.logger.warn("has received a corrupt snapshot, and asks again");
+            }
+            Err(error) => self.shared.fail(error),
+        }
+        None
     }
 
     /// Sends our own calls to the leader, as far as that is due.
@@ -117,7 +243,7 @@ impl<S: State> Router<S> {
         while !output.envelopes.is_empty() {
             for (to, envelope) in take(&mut output.envelopes) {
                 if to == id {
-                    self.handle_call(id, envelope, &mut output);
+                    self.handle(id, envelope, &mut output);
                 } else {
                     self.gate.send(to, envelope);
                 }
@@ -125,11 +251,12 @@ impl<S: State> Router<S> {
         }
     }
 
-    /// Handles an envelope that is about a call.
-    fn handle_call(&mut self, from: ReplicaID, envelope: Envelope, output: &mut Output) {
+    /// Handles an envelope that is not for the core.
+    fn handle(&mut self, from: ReplicaID, envelope: Envelope, output: &mut Output) {
         let calls = &self.shared.calls;
         match envelope {
-            Envelope::Raft(_) | Envelope::Ask(_) | Envelope::Answer { .. } => {}
+            Envelope::Raft(_) | Envelope::Chunk(_) | Envelope::Ask(_) | Envelope::Answer { .. } => {
+            }
             Envelope::Forward(forward) => {
                 if let Some(leader) = &mut self.leader {
                     leader.proposals.on_forward(from, forward, output);
@@ -150,7 +277,38 @@ impl<S: State> Router<S> {
             Envelope::Changed { id, result } => {
                 calls.lock().changes.on_result(id, result, system::now(), &mut output.wakers);
             }
+            Envelope::Fetch(fetch) => {
+                let meters = &self.shared.replica.meters;
+                if let Some(leader) = &mut self.leader
+                    && let Some(reply) = leader.uploads.on_fetch(from, fetch, meters, system::now())
+                {
+                    self.hints.push(Hint::Streaming(from));
+                    self.gate.send_chunk(from, reply);
+                }
+            }
+            Envelope::Corrupt(snapshot) => {
+                if let Some(leader) = &mut self.leader {
+                    leader.uploads.on_corrupt(snapshot);
+                }
+            }
+            Envelope::Uncompared => {
+                if let Some(tally) = self.tally() {
+                    tally.on_request();
+                }
+            }
+            Envelope::Report(report) => {
+                if let Some(tally) = self.tally() {
+                    tally.on_report(from, report, system::now());
+                }
+            }
+            Envelope::Note(posting) => {
+                self.shared.notes.lock().on_posting(from, posting, system::now());
+            }
         }
+    }
+
+    pub(super) fn tally(&mut self) -> Option<&mut Tally> {
+        self.leader.as_mut()?.tally.as_mut()
     }
 
     fn confirm(&mut self, unconfirmed: Unconfirmed) {
@@ -168,7 +326,7 @@ impl<S: State> Router<S> {
         count
     }
 
-    /// The core has answered the oldest of those reads, and we have applied the log up to
+    /// The core has answered the oldest of those reads, and has given us the log up to
     /// `applied`.
     pub(super) fn end_confirmation(&mut self, answer: ReadState, applied: Index) {
         let Some(oldest) = self.confirming.pop_front() else { return };
@@ -191,10 +349,13 @@ impl<S: State> Router<S> {
         }
     }
 
-    /// If we lead, makes sure that the core comes back for our proposals and reads.
-    pub(super) fn schedule_work(&mut self, now: Instant) {
+    /// If we lead, makes sure that the core comes back for our proposals and reads. Proposals
+    /// wait while our applier `is_full`.
+    pub(super) fn schedule_work(&mut self, now: Instant, is_full: bool) {
         let Some(leader) = &mut self.leader else { return };
-        leader.schedule_offer(&self.shared, now);
+        if !is_full {
+            leader.schedule_offer(&self.shared, now);
+        }
         if !self.to_confirm.is_empty() {
             self.shared.wake_for_calls();
         }

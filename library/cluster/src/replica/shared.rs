@@ -3,23 +3,26 @@
 use super::state_lock::{Condition, StateLock};
 use crate::address::Address;
 use crate::calls::{Admission, Calls};
+use crate::catch_up::mirror::Mirror;
 use crate::clock::{Timed, set_alarm};
 use crate::config::Config;
-use crate::error::{End, Error};
+use crate::error::{End, Error, StoreResult};
+use crate::health::notes::Notes;
 use crate::members::seat::Addresses;
 use crate::net::local::LocalReplica;
 use crate::pending::Wakers;
-use crate::state::State;
+use crate::store::Store;
 use crate::subscription::Publisher;
 use crossbeam_channel::{Receiver, Sender, bounded};
-use little_raft::LogId;
 use little_raft_system::sync::{Latch, Mutex};
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 
-pub(crate) struct Shared<S: State> {
+pub(crate) struct Shared<S: Store> {
     pub(crate) config: Config,
     pub(super) seeds: BTreeSet<Address>,
     pub(crate) replica: Arc<LocalReplica>,
@@ -27,10 +30,11 @@ pub(crate) struct Shared<S: State> {
     /// Only ever locked for a moment, so that a call returns at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls<S::Outcome>>,
     pub(crate) publisher: Publisher,
+    pub(crate) notes: Mutex<Notes>,
     /// The addresses of the latest membership.
     pub(crate) members: Mutex<Addresses>,
-    /// The end of the log, as the storage has it.
-    pub(super) last_entry: Mutex<LogId>,
+    /// The log, as the storage has it.
+    pub(super) log: Mutex<Mirror>,
     /// An error or a panic that the core knows nothing of.
     failure: Mutex<Option<io::Error>>,
     /// Why the replica stopped. It is set once it has let go of its network and its storage.
@@ -41,19 +45,20 @@ pub(crate) struct Shared<S: State> {
     pub(super) recv_transition: Receiver<()>,
 }
 
-impl<S: State> Shared<S> {
+impl<S: Store> Shared<S> {
     pub(super) fn new(
         config: Config, replica: Arc<LocalReplica>, state: S,
     ) -> io::Result<Shared<S>> {
         let (notify_transition, recv_transition) = bounded(1);
         Ok(Shared {
             seeds: config.check()?,
+            notes: Mutex::new(Notes::new(replica.id)),
             replica,
             state: StateLock::new(state),
             calls: Mutex::new(Calls::new(&config)),
             publisher: Publisher::default(),
             members: Mutex::default(),
-            last_entry: Mutex::default(),
+            log: Mutex::default(),
             failure: Mutex::default(),
             ending: Arc::default(),
             notify_transition,
@@ -66,11 +71,15 @@ impl<S: State> Shared<S> {
     pub(super) fn end(&self, end: End) {
         let level = match end {
             End::Removed | End::Dissolved => log::Level::Warn,
-            End::RolledBack | End::Superseded => log::Level::Error,
+            End::RolledBack | End::Superseded | End::Diverged => log::Level::Error,
         };
         log::log!(level, "{} has ended: {end}", self.replica.logger.name());
-        self.state.set_condition(Condition::Ended(end));
-        self.update_calls(|calls, wakers| calls.set_admission(Admission::Ended(end), wakers));
+        // The machine skips commands from now on. If it saw the writes that we have sent before we
+        // have failed them, it would conclude that they are not in the log.
+        self.update_calls(|calls, wakers| {
+            self.state.set_condition(Condition::Ended(end));
+            calls.set_admission(Admission::Ended(end), wakers);
+        });
         self.publisher.stop(Error::Ended(end));
     }
 
@@ -94,6 +103,17 @@ impl<S: State> Shared<S> {
         log::error!("{} stopped: {error}", self.replica.logger.name());
         self.failure.lock().get_or_insert(error);
         self.replica.halt();
+    }
+
+    /// Stops the replica if `run` panics.
+    pub(super) fn catch_panic<R>(&self, run: impl FnOnce() -> R) -> Option<R> {
+        catch_unwind(AssertUnwindSafe(run)).map_err(|panic| self.fail(describe(&*panic))).ok()
+    }
+
+    /// A reader's closure may call `Handle::stop`, which waits for our threads. To avoid a
+    /// deadlock, we stop waiting for readers when we are told to halt.
+    pub(super) fn modify<R>(&self, modify: impl FnOnce(&mut S) -> StoreResult<R>) -> io::Result<R> {
+        self.state.modify(|| self.replica.should_halt(), modify)
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -125,7 +145,15 @@ impl<S: State> Shared<S> {
     }
 }
 
-impl<S: State> Timed for Shared<S> {
+/// Turns the panic that stopped a replica into an error.
+fn describe(panic: &(dyn Any + Send)) -> io::Error {
+    let literal = panic.downcast_ref::<&str>().copied();
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    let message = literal.or(formatted).unwrap_or("see stderr");
+    io::Error::other(format!("its state machine or storage panicked: {message}"))
+}
+
+impl<S: Store> Timed for Shared<S> {
     fn tick(&self, now: Instant) {
         self.update_calls(|calls, wakers| calls.expire(now, wakers));
         self.state.wake_tasks();
@@ -143,6 +171,9 @@ impl<S: State> Timed for Shared<S> {
     }
 
     fn warn_stuck(&self) {
-        self.replica.logger.warn("is stuck on its disk, in `apply` or behind a slow read");
+        self.replica.logger.warn(match S::IS_VALUE {
+            true => "is stuck on its disk, in `apply` or behind a slow read",
+            false => "is stuck on its disk",
+        });
     }
 }

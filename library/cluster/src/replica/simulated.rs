@@ -4,7 +4,7 @@ use super::driver::Driver;
 use super::shared::Shared;
 use crate::entries::Transition;
 use crate::snapshot_data::SnapshotData;
-use crate::state::State;
+use crate::store::Store;
 use crossbeam_channel::Receiver;
 use little_raft::Replica;
 use little_raft_system::simulator::LoadedReplica;
@@ -15,14 +15,14 @@ use std::time::Duration;
 
 type Core<S> = Replica<Driver<S>, Transition, Driver<S>, SnapshotData>;
 
-pub(super) struct Simulated<'a, S: State> {
+pub(super) struct Simulated<'a, S: Store> {
     core: Core<S>,
     shared: &'a Shared<S>,
     recv_msg: Receiver<()>,
     recv_transition: Receiver<()>,
 }
 
-impl<'a, S: State> Simulated<'a, S> {
+impl<'a, S: Store> Simulated<'a, S> {
     pub(super) fn new(core: Core<S>, shared: &'a Shared<S>) -> Self {
         let recv_msg = shared.replica.recv_msg.clone();
         let recv_transition = shared.recv_transition.clone();
@@ -30,7 +30,7 @@ impl<'a, S: State> Simulated<'a, S> {
     }
 }
 
-impl<S: State> LoadedReplica for Simulated<'_, S> {
+impl<S: Store> LoadedReplica for Simulated<'_, S> {
     fn raft(&mut self) -> &mut dyn Any {
         &mut self.core.raft
     }

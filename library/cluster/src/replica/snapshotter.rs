@@ -1,70 +1,74 @@
-//! Takes snapshots in the background (§7).
+//! Decides when to take a snapshot, and so when the log is compacted (§7).
 //!
-//! Each snapshot gets a thread of its own, so that a large or stuck group does not keep the others
-//! from compacting their logs. That thread clones the state, which the replica has to wait for.
-//! Then it writes the clone to a file, drops it, and checks that the file can be read back.
-//! Allocators keep memory by thread, so making all copies on this one lets each reuse the memory of
-//! the one before.
+//! If each snapshot is an export, the next one is due when the log has grown by the size of the
+//! last, which keeps the cost of snapshots proportional to the cost of the log.
 //!
-//! The next snapshot is due when the log has grown by the size of the last one, which keeps the
-//! cost of snapshots proportional to the cost of the log.
+//! A store that keeps its own position only needs a checkpoint, which is cheap, so its log stays
+//! short however large the store is. It is only exported when a follower needs that. Such an export
+//! is none of the core's business, and checkpoints go on while it is being written.
 
 use super::shared::Shared;
 use super::state_lock::Condition;
-use crate::disk::snapshots::SnapshotFiles;
+use crate::entries::ENTRY_BYTES;
 use crate::error::Error;
-use crate::logger::Logger;
+use crate::export::Encoder;
 use crate::snapshot_data::SnapshotData;
-use crate::stack::STACK_BYTES;
-use crate::state::State;
-use crossbeam_channel::{Receiver, TryRecvError, bounded};
+use crate::store::Store;
 use little_raft::{LogId, Snapshot};
-use little_raft_codec::{decode_exactly, encode, encode_and_drop};
-use little_raft_system::sync::Latch;
-use little_raft_system::thread::{self, JoinHandle};
-use std::io::{self, Cursor, Read, Seek, Write};
+use std::io;
+use std::mem::take;
 use std::sync::Arc;
+use std::time::Instant;
 
-/// What we count for an entry besides its commands. On disk, each takes at least a sector.
-const ENTRY_BYTES: usize = 512;
+/// The least interval between snapshots while a follower catches up. It has to reach the start of
+/// the log before that moves on, so this covers a round trip of 100 ms at 40 MB/s.
+const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
+/// Each attempt at an export may fill the disk that the log needs too, so we double the pause after
+/// a failure, up to this many times.
+const MAX_DOUBLINGS: u32 = 6;
 
-pub(super) struct Snapshotter<S: State> {
+pub(super) struct Snapshotter<S: Store> {
     shared: Arc<Shared<S>>,
-    /// Where snapshots go. Without files, they stay in memory.
-    files: Option<SnapshotFiles>,
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
+    /// After a restart, our latest checkpoint is the start of the log, so the next one drops
+    /// nothing.
+    is_at_base: bool,
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
+    is_durable: bool,
+    /// We switch to the thorough one at the first failure, and try again.
     encoder: Encoder,
-    job: Option<Job>,
+    is_taking: bool,
+    is_exporting: bool,
+    /// How many exports for a follower have failed in a row, and when we may try the next.
+    failures: u32,
+    retry_at: Option<Instant>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Encoder {
-    /// Needs little memory, but fails for a few unusual types.
-    Frugal,
-    /// Handles those too. We switch to it at the first failure, and try again.
-    Thorough,
+/// What has become of a snapshot or an export.
+pub(super) enum Taken {
+    Done(Snapshot<SnapshotData>),
+    /// The store is of no use at the moment.
+    Skipped,
+    Failed(io::Error),
 }
 
-/// A snapshot that is being taken.
-struct Job {
-    result: Receiver<io::Result<Snapshot<SnapshotData>>>,
-    thread: JoinHandle,
-}
-
-impl<S: State> Snapshotter<S> {
-    pub(super) fn new(shared: Arc<Shared<S>>, files: Option<SnapshotFiles>) -> Self {
+impl<S: Store> Snapshotter<S> {
+    pub(super) fn new(shared: Arc<Shared<S>>) -> Self {
         Snapshotter {
             shared,
-            files,
             latest: LogId::default(),
             latest_size: 0,
+            is_at_base: false,
             log_bytes: 0,
+            is_durable: false,
             encoder: Encoder::Frugal,
-            job: None,
+            is_taking: false,
+            is_exporting: false,
+            failures: 0,
+            retry_at: None,
         }
     }
 
@@ -76,145 +80,125 @@ impl<S: State> Snapshotter<S> {
         self.count_bytes(ENTRY_BYTES);
     }
 
-    /// Call this when the state is loaded from a snapshot.
-    pub(super) fn on_restored(&mut self, snapshot: &Snapshot<SnapshotData>) {
-        self.latest = snapshot.last();
-        self.latest_size = snapshot.data.size();
-        self.log_bytes = 0;
+    pub(super) fn on_durable(&mut self) {
+        self.is_durable = true;
     }
 
-    /// Begins a snapshot if one is due, or a caller is waiting for one. The state must be that
-    /// right after the entry `applied`.
-    pub(super) fn begin_if_needed(&mut self, applied: LogId) {
-        if self.job.is_some() {
-            return;
+    pub(super) fn is_durable(&self) -> bool {
+        self.is_durable
+    }
+
+    /// Call this with the snapshot that we start from, and with those from the leader.
+    pub(super) fn on_restored(&mut self, snapshot: &Snapshot<SnapshotData>) {
+        self.set_latest(snapshot);
+        self.log_bytes = 0;
+        self.is_at_base = !snapshot.data.has_bytes();
+    }
+
+    fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
+        self.latest = snapshot.last();
+        self.latest_size = snapshot.data.size.try_into().unwrap_or(usize::MAX);
+    }
+
+    /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued
+    /// right after the entry `queued`.
+    pub(super) fn begin_snapshot(
+        &mut self, queued: LogId, is_catching_up: bool,
+    ) -> Option<Encoder> {
+        let condition = self.shared.state.condition();
+        if self.is_taking || queued.index == 0 || !condition.is_applying() {
+            return None;
         }
-        let is_due = self.log_bytes >= self.shared.config.snapshot_bytes.max(self.latest_size);
-        // After a restart, a caller may have seen commands that we have yet to apply again.
-        let is_current = self.shared.state.condition() == Condition::Current;
         let is_wanted = self.shared.update_calls(|calls, wakers| {
-            if is_current {
-                calls.snapshots.set_goals(applied.index, wakers);
+            // After a restart, a caller may have seen commands that we have yet to apply again.
+            if condition == Condition::Current {
+                calls.snapshots.set_goals(queued.index, wakers);
             }
             calls.snapshots.has_goal_after(self.latest.index)
         });
-        if is_due || is_wanted {
-            self.log_bytes = 0;
-            match self.spawn(applied) {
-                Ok(job) => self.job = Some(job),
-                Err(error) => self.fail(&format!("cannot start a thread: {error}")),
-            }
+        let is_due = self.log_bytes >= self.interval(is_catching_up) && queued > self.latest;
+        if !is_due && !is_wanted {
+            return None;
         }
+        // Otherwise a replica that restarts often would never compact its log.
+        if !take(&mut self.is_at_base) {
+            self.log_bytes = 0;
+        }
+        self.is_taking = true;
+        Some(self.encoder)
     }
 
-    /// Returns once the new thread has locked the state, so that we cannot change it before that
-    /// thread has its clone.
-    fn spawn(&self, last: LogId) -> io::Result<Job> {
-        let (send_result, result) = bounded(1);
-        let locked = Arc::new(Latch::default());
-        let thread = thread::spawn_with_stack("raft snapshot", STACK_BYTES, {
-            let locked = locked.clone();
-            let shared = self.shared.clone();
-            let files = self.files.clone();
-            let encoder = self.encoder;
-            move || {
-                let state = shared.state.inspect();
-                locked.set(());
-                let clone = S::clone(&state);
-                drop(state);
-                let _ = send_result.send(take_snapshot(
-                    clone,
-                    last,
-                    encoder,
-                    files,
-                    &shared.replica.logger,
-                ));
-                shared.replica.wake();
-            }
-        })?;
-        locked.wait();
-        Ok(Job { result, thread })
+    /// By how many bytes the log may grow between two snapshots.
+    fn interval(&self, is_catching_up: bool) -> usize {
+        let config = &self.shared.config;
+        let mut interval = config.snapshot_bytes;
+        if !self.is_durable {
+            interval = interval.max(self.latest_size);
+        }
+        if is_catching_up {
+            interval = interval.max(CATCH_UP_INTERVAL_BYTES.min(config.catch_up_bytes));
+        }
+        interval
     }
 
-    /// Returns the new snapshot, if one has been finished since the last call.
-    pub(super) fn take_finished(&mut self) -> Option<Snapshot<SnapshotData>> {
-        let result = match self.job.as_ref()?.result.try_recv() {
-            Ok(result) => result,
-            Err(TryRecvError::Empty) => return None,
-            Err(TryRecvError::Disconnected) => {
-                Err(io::Error::other("serializing the state panicked"))
+    /// Returns the new snapshot, unless it has failed or one from the leader has overtaken it.
+    pub(super) fn on_taken(&mut self, taken: Taken) -> Option<Snapshot<SnapshotData>> {
+        self.is_taking = false;
+        match taken {
+            Taken::Done(snapshot) if snapshot.last() > self.latest => {
+                self.set_latest(&snapshot);
+                return Some(snapshot);
             }
-        };
-        self.job = None;
-        match result {
-            // A snapshot from the leader has overtaken it.
-            Ok(snapshot) if snapshot.last() <= self.latest => None,
-            Ok(snapshot) => {
-                self.latest = snapshot.last();
-                self.latest_size = snapshot.data.size();
-                Some(snapshot)
-            }
-            Err(_) if self.encoder == Encoder::Frugal => {
+            Taken::Done(_) | Taken::Skipped => {}
+            Taken::Failed(_) if S::IS_VALUE && self.encoder == Encoder::Frugal => {
                 self.encoder = Encoder::Thorough;
                 self.log_bytes = usize::MAX;
-                self.shared.replica.wake();
-                None
             }
-            Err(error) => {
-                self.fail(&error.to_string());
-                None
+            // The log is intact, so all we lose is the space that it takes.
+            Taken::Failed(error) => {
+                let name = self.shared.replica.logger.name();
+                log::error!("{name} keeps its whole log, because a snapshot has failed: {error}");
+                let error = Error::SnapshotFailed;
+                self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
             }
         }
+        None
     }
 
-    /// The log is intact, so all we lose is the space that it takes.
-    fn fail(&mut self, reason: &str) {
-        let name = self.shared.replica.logger.name();
-        log::error!("{name} keeps its whole log, because a snapshot has failed: {reason}");
-        let error = Error::SnapshotFailed;
-        self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
+    /// Whether an export is not to be expected, because the last two failed or the store is of no
+    /// use.
+    pub(super) fn cannot_export(&self) -> bool {
+        self.failures > 1 || !self.shared.state.condition().is_applying()
     }
-}
 
-// Once the replica has stopped, another one may use its directory, so the job must be over by then.
-impl<S: State> Drop for Snapshotter<S> {
-    fn drop(&mut self) {
-        if let Some(job) = self.job.take() {
-            job.thread.join();
+    /// Call this while a follower needs an export. Returns whether to begin one.
+    pub(super) fn begin_export(&mut self, now: Instant) -> bool {
+        let is_pausing = self.retry_at.is_some_and(|at| now < at);
+        if self.is_exporting || is_pausing || !self.shared.state.condition().is_applying() {
+            return false;
         }
+        self.is_exporting = true;
+        true
     }
-}
 
-fn take_snapshot<S: State>(
-    state: S, last: LogId, encoder: Encoder, files: Option<SnapshotFiles>, logger: &Logger,
-) -> io::Result<Snapshot<SnapshotData>> {
-    let data = match files {
-        Some(files) => files.create(last, |file| encoder.write(state, file, logger))?,
-        None => {
-            let mut memory = Cursor::new(Vec::new());
-            encoder.write(state, &mut memory, logger)?;
-            SnapshotData::from_state(memory.into_inner())
+    pub(super) fn on_exported(
+        &mut self, taken: Taken, now: Instant,
+    ) -> Option<Snapshot<SnapshotData>> {
+        self.is_exporting = false;
+        match taken {
+            Taken::Done(snapshot) => {
+                self.failures = 0;
+                return Some(snapshot);
+            }
+            Taken::Skipped => {}
+            Taken::Failed(error) => {
+                let name = self.shared.replica.logger.name();
+                log::error!("{name} cannot export its store for a follower: {error}");
+                let pause = self.shared.config.longest_election_timeout() * (1 << self.failures);
+                self.retry_at = now.checked_add(pause);
+                self.failures = MAX_DOUBLINGS.min(self.failures + 1);
+            }
         }
-    };
-    Ok(Snapshot { last_included_index: last.index, last_included_term: last.term, data })
-}
-
-impl Encoder {
-    /// Both encoders also check that their output can be decoded again.
-    fn write<S: State>(
-        self, state: S, to: &mut (impl Read + Write + Seek), logger: &Logger,
-    ) -> io::Result<()> {
-        if self == Encoder::Frugal {
-            return encode_and_drop(state, to);
-        }
-        let encoded = encode(&state).map_err(io::Error::other)?;
-        drop(state);
-        if let Err(change) = decode_exactly::<S>(&encoded, S::UNCHECKED_FIELDS) {
-            logger.warn(&format!(
-                "takes a snapshot, although {change}. A replica that loads it may differ from the \
-                 others: correct the type, or add the field to `UNCHECKED_FIELDS` if it is harmless"
-            ));
-        }
-        to.write_all(&encoded)
+        None
     }
 }

@@ -7,21 +7,20 @@ use super::home::{AnyStorage, Home, Log};
 use super::shared::Shared;
 use super::simulated::Simulated;
 use crate::clock::{self, Timed};
-use crate::config::Config;
+use crate::config::{Config, Founding};
 use crate::disk::applied::AppliedNote;
-use crate::entries::{Transition, last_entry};
+use crate::entries::{Transition, last_entry, last_entry_before_comparisons, with_snapshot};
+use crate::health::release::pin_release;
 use crate::members::bound::Bound;
 use crate::members::seat::Seat;
 use crate::net::messenger::Messenger;
 use crate::snapshot_data::SnapshotData;
 use crate::stack::STACK_BYTES;
-use crate::state::State;
+use crate::store::{Owner, Store, position_of};
 use little_raft::{LogId, LogUpdate, Replica, Storage};
 use little_raft_system::simulator::simulator;
 use little_raft_system::thread;
-use std::any::Any;
 use std::io::{self, ErrorKind};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, Weak};
 
 type Stored = LogUpdate<Transition, SnapshotData>;
@@ -34,11 +33,12 @@ pub(crate) struct Resources {
     pub(crate) seat: Seat,
 }
 
-pub(crate) fn start<S: State>(
+pub(crate) fn start<S: Store>(
     config: Config, resources: Resources, initial_state: S,
 ) -> io::Result<Arc<Shared<S>>> {
     let replica = resources.messenger.replica.clone();
     replica.status.set_election_timeout(config.shortest_election_timeout());
+    pin_release::<S>(&config);
     let name = replica.logger.name().to_string();
     let shared = Arc::new(Shared::new(config, replica, initial_state)?);
     clock::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
@@ -46,11 +46,7 @@ pub(crate) fn start<S: State>(
         let shared = shared.clone();
         let ending = shared.ending.clone();
         move || {
-            let result = catch_unwind(AssertUnwindSafe(|| run(&shared, resources)));
-            let result = result.unwrap_or_else(|panic| {
-                shared.fail(describe_panic(&*panic));
-                Ok(())
-            });
+            let result = shared.catch_panic(|| run(&shared, resources)).unwrap_or(Ok(()));
             shared.close();
             let result = shared.take_failure().map_or(result, Err);
             drop(shared);
@@ -61,7 +57,7 @@ pub(crate) fn start<S: State>(
 }
 
 /// Only returns the errors of the core, which logs them itself. All others go to [`Shared::fail`].
-fn run<S: State>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()> {
+fn run<S: Store>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()> {
     match load(shared, resources) {
         Ok(Some((driver, storage))) => return run_core(shared, driver, storage),
         Ok(None) => {}
@@ -72,7 +68,7 @@ fn run<S: State>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()
 
 /// Waits until we are a member, loads the stored snapshot, and applies the log as far as the
 /// [`AppliedNote`] allows. Returns `None` if the replica has to stop first.
-fn load<S: State>(
+fn load<S: Store>(
     shared: &Arc<Shared<S>>, resources: Resources,
 ) -> io::Result<Option<(Driver<S>, Preloaded<S>)>> {
     let Resources { mut messenger, mut home, seat } = resources;
@@ -84,7 +80,9 @@ fn load<S: State>(
     let Log { mut storage, files } = log;
     let stored = storage.load()?;
     let last = stored.as_ref().map(last_entry).unwrap_or_default();
-    *shared.last_entry.lock() = last;
+    if let Some(stored) = &stored {
+        shared.log.lock().on_update(with_snapshot(stored.clone(), None));
+    }
     let dir = files.as_ref().map(|files| &files.dir.path);
     let note = dir.map(|dir| AppliedNote::read(dir)).unwrap_or_default();
     // We only apply an entry once it is durable, and it is never removed from the end afterwards.
@@ -93,19 +91,59 @@ fn load<S: State>(
         let text = format!("{name} has lost the end of its log: replace this replica");
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
+    let owner = binding.owner();
+    let resumed = resume_point(shared, owner, stored.as_ref())?;
     let note_file = dir.map(|dir| AppliedNote::open(dir)).transpose()?;
     binding.lineage.restart(last.index);
     home.store(binding.clone())?;
     let bound = Bound::new(binding, &shared.config, shared.seeds.clone(), note.marks);
     let gate = Gate::new(shared.clone(), messenger, bound, home);
-    let mut driver = Driver::new(shared.clone(), gate, last, files, note_file);
+    // A comparison that was under way at our stop must not keep an idle replica from being read.
+    let shown = stored.as_ref().map(last_entry_before_comparisons).unwrap_or_default();
+    let mut driver = Driver::new(shared.clone(), gate, owner, shown, files, note_file)?;
     if let Some(stored) = &stored {
-        driver.replay(stored, note.applied);
+        driver.replay(stored, resumed, note.applied);
     }
     Ok(Some((driver, Preloaded { storage, stored, shared: shared.clone() })))
 }
 
-fn run_core<S: State>(
+/// Returns the entry after which the store can go on without an import.
+fn resume_point<S: Store>(
+    shared: &Shared<S>, owner: Owner, stored: Option<&Stored>,
+) -> io::Result<Option<LogId>> {
+    let refuse =
+        |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.replica.logger.name())));
+    let position = shared.state.inspect(position_of)?;
+    let is_foreign = position.is_some_and(|it| it.owner.group != owner.group);
+    if is_foreign && shared.config.founding != Founding::Restore {
+        let text = "was given the store of another group: start it with its own, or with a new one";
+        return refuse(ErrorKind::InvalidInput, text);
+    }
+    // The store of a replica that we replace may be the very reason for that.
+    let position = position.filter(|it| it.owner == owner);
+    if position.is_some_and(|it| it.last > stored.map(last_entry).unwrap_or_default()) {
+        let text = "has a log that is older than its store: put the current directory back, or \
+                    replace this replica";
+        return refuse(ErrorKind::InvalidData, text);
+    }
+    let Some((log, snapshot)) = stored.and_then(|log| Some((log, log.snapshot.as_ref()?))) else {
+        return Ok(None);
+    };
+    match position {
+        Some(position) if position.continues(log, snapshot.last()) => Ok(Some(position.last)),
+        _ if snapshot.data.has_bytes() => Ok(None),
+        _ if S::IS_VALUE => {
+            refuse(ErrorKind::InvalidData, "has lost its snapshot: replace this replica")
+        }
+        _ => {
+            let text = "has no snapshot, and its store is new, an old copy or another replica's: \
+                        start it with the right store, or replace this replica";
+            refuse(ErrorKind::InvalidData, text)
+        }
+    }
+}
+
+fn run_core<S: Store>(
     shared: &Shared<S>, driver: Driver<S>, storage: Preloaded<S>,
 ) -> io::Result<()> {
     // The core never locks both of its mutexes at once, so they can be the same.
@@ -131,13 +169,13 @@ fn run_core<S: State>(
 }
 
 /// The storage as the core gets it: we have loaded it already, and watch what it persists.
-struct Preloaded<S: State> {
+struct Preloaded<S: Store> {
     storage: AnyStorage,
     stored: Option<Stored>,
     shared: Arc<Shared<S>>,
 }
 
-impl<S: State> Preloaded<S> {
+impl<S: Store> Preloaded<S> {
     /// Tells the callers who are waiting for a snapshot that the storage has one up to `end`.
     fn report_snapshot(&self, end: Option<LogId>) {
         let Some(end) = end else { return };
@@ -149,7 +187,7 @@ fn snapshot_end(update: &Stored) -> Option<LogId> {
     Some(update.snapshot.as_ref()?.last())
 }
 
-impl<S: State> Storage<Transition, SnapshotData> for Preloaded<S> {
+impl<S: Store> Storage<Transition, SnapshotData> for Preloaded<S> {
     fn load(&mut self) -> io::Result<Option<Stored>> {
         self.report_snapshot(self.stored.as_ref().and_then(snapshot_end));
         Ok(self.stored.take())
@@ -157,22 +195,10 @@ impl<S: State> Storage<Transition, SnapshotData> for Preloaded<S> {
 
     fn persist(&mut self, update: Stored) -> io::Result<()> {
         let new_snapshot = snapshot_end(&update);
-        // An update without entries leaves the end of the log alone, unless it replaces the log.
-        let has_end = !update.entries.is_empty() || update.first == update.base.index + 1;
-        let last = has_end.then(|| last_entry(&update));
+        let mirrored = with_snapshot(update.clone(), None);
         self.storage.persist(update)?;
-        if let Some(last) = last {
-            *self.shared.last_entry.lock() = last;
-        }
+        self.shared.log.lock().on_update(mirrored);
         self.report_snapshot(new_snapshot);
         Ok(())
     }
-}
-
-/// Turns the panic that stopped a replica into an error.
-fn describe_panic(panic: &(dyn Any + Send)) -> io::Error {
-    let literal = panic.downcast_ref::<&str>().copied();
-    let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    let message = literal.or(formatted).unwrap_or("see stderr");
-    io::Error::other(format!("its state machine or storage panicked: {message}"))
 }

@@ -1,8 +1,10 @@
 //! Handles, hosts and networks, with real threads, files and sockets.
 
 mod addresses;
+mod audit;
 mod backups;
 mod calls;
+mod divergence;
 mod failures;
 mod formats;
 mod founding;
@@ -12,13 +14,17 @@ mod joining;
 mod lifecycle;
 mod members;
 mod moves;
+mod notes;
 mod operator;
 mod proxy;
 mod restarts;
+mod rows;
+mod stores;
 mod streams;
 mod support;
 mod tcp;
 mod tls;
+mod transfers;
 mod types;
 mod upgrades;
 mod wire;

@@ -2,7 +2,7 @@
 
 use little_raft::{LogUpdate, Storage};
 use little_raft_cluster::{ChannelNetwork, ClusterID, Config, Error, Handle, Host, Identity};
-use little_raft_cluster::{MemoryStorage, SnapshotData, State, Transition};
+use little_raft_cluster::{MemoryStorage, SnapshotData, State, Store, Transition};
 use log::{LevelFilter, Log, Metadata, Record};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -107,7 +107,7 @@ pub(crate) fn insist<V>(mut call: impl FnMut() -> Result<V, Error>) -> V {
 }
 
 #[track_caller]
-pub(crate) fn make_leader<S: State>(replica: &Handle<S>) {
+pub(crate) fn make_leader<S: Store>(replica: &Handle<S>) {
     insist(|| replica.transfer_leadership(replica.address()).wait());
 }
 
@@ -191,7 +191,7 @@ impl Disks {
         Host::open(self.dir(id), CLUSTER, self.address(id)).unwrap()
     }
 
-    pub(crate) fn try_start<S: State>(&self, id: usize, state: S) -> io::Result<Handle<S>> {
+    pub(crate) fn try_start<S: Store>(&self, id: usize, state: S) -> io::Result<Handle<S>> {
         self.host(id).start("main", self.config.clone(), state)
     }
 

@@ -7,17 +7,18 @@
 //! Some audits also damage the copy. Then the library may refuse it, but must not take it for less.
 
 use super::clients::{Client, backup_path};
-use super::history::{self, DONE, DURABLE, FOLLOWS_LOG, Floors, MISTAKES};
-use super::ledger::{Ledger, New, Old, Release};
+use super::database::{for_release, store_dir};
+use super::history::{self, DONE, DURABLE, FOLLOWS_LOG, Floors, MISTAKES, Summary};
+use super::ledger::{Ledger, Release};
 use super::logs::{self, Persisted};
 use super::os::dice::{self, chance};
 use super::os::scheduler::{self, MachineID, NEVER, check, count, machine, trace};
 use super::os::volume::{SECTOR, Volume};
 use super::os::{self, disk, network};
-use super::program::{self, CLUSTER, DATA, group_dir};
+use super::program::{self, CLUSTER, group_dir};
 use super::replicas::{self, Folder};
-use super::scenario::{GroupID, STRANGER, group_name, scenario};
-use little_raft_cluster::{Error, Host, Waiting, read_backup, recover, recover_accepting_loss};
+use super::scenario::{DATA, GroupID, STRANGER, group_name, scenario};
+use little_raft_cluster::{Error, Host, Waiting};
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -34,6 +35,8 @@ struct Audit {
     volume: Volume,
     persisted: Persisted,
     floors: Floors,
+    /// Which release looks at the copy.
+    is_new: bool,
 }
 
 /// Copies a machine's disk at once, and checks the copy in the background.
@@ -46,6 +49,7 @@ pub(super) fn begin(original: MachineID) {
         volume: disk::with(original, |disk| disk.volume.after_power_cut()),
         persisted: logs::with(group, |it| it.persisted.get(&original).copied().unwrap_or_default()),
         floors: history::with(group, |it| it.floors.get(&original).copied().unwrap_or_default()),
+        is_new: chance(0.75),
     };
     trace!("m{} gets what a power cut would leave of m{original}", LAST_MACHINE.get() + 1);
     run_on_spare(move || audit.run());
@@ -65,14 +69,16 @@ pub(super) fn begin_recovery() {
         let original = disk::with(*machine, |disk| disk.volume.after_power_cut());
         let copy = Path::new(&dir_of(machine)).join("groups").join(group_name(group));
         volume.import(&original, &group_dir(group), &copy).expect("the volume is empty");
+        let copy = store_dir(Path::new(&dir_of(machine)), group);
+        volume.import(&original, &store_dir(Path::new(DATA), group), &copy).expect("so is this");
     }
     let applied = history::with(group, |history| history.applied);
     run_on_spare(move || {
         disk::with(machine(), |disk| disk.volume = volume);
-        match recover::<New>(machines.iter().map(dir_of), &group_name(group)) {
-            Ok(recovered) => {
+        let dirs = Vec::from_iter(machines.iter().map(dir_of));
+        match for_release!(true, recover_from_quorum(&dirs, group)) {
+            Ok(state) => {
                 count("recoveries from a quorum");
-                let state = recovered.state.summary();
                 check!(state.count >= applied, DURABLE, "{machines:?} lack some of {applied}");
             }
             Err(error) => {
@@ -82,6 +88,10 @@ pub(super) fn begin_recovery() {
             }
         }
     });
+}
+
+fn recover_from_quorum<S: Release>(dirs: &[String], group: GroupID) -> io::Result<Summary> {
+    Ok(S::recover(dirs, group, true, true)?.state.summary())
 }
 
 /// Runs an audit in the background, on a machine that reaches no other.
@@ -106,11 +116,8 @@ impl Audit {
         logs::with(self.group, |logs| logs.persisted.insert(machine(), self.persisted));
         history::with(self.group, |history| *history.own_floors() = self.floors);
         // The old release may refuse what only the new one can read, but must not guess.
-        if chance(0.25) {
-            self.check::<Old>(is_damaged, history::with(self.group, |it| it.has_bonuses()));
-        } else {
-            self.check::<New>(is_damaged, false);
-        }
+        let is_outdated = !self.is_new && history::with(self.group, |it| it.has_bonuses());
+        for_release!(self.is_new, Audit::check(&self, is_damaged, is_outdated));
     }
 
     fn check<S: Release>(&self, is_damaged: bool, is_outdated: bool) {
@@ -125,7 +132,7 @@ impl Audit {
 
     fn read_backup<S: Release>(&self) -> io::Result<()> {
         let Some(floor) = self.floors.in_backup else { return Ok(()) };
-        let state = read_backup::<S>(backup_path(self.group))?.summary();
+        let state = S::read_backup(&backup_path(self.group), self.group, self.is_new)?.summary();
         history::with(self.group, |history| history.check_state(state));
         let is_recent = state.count >= floor;
         check!(is_recent, DONE, "{floor} were backed up, but we read {state:?}");
@@ -133,7 +140,7 @@ impl Audit {
     }
 
     fn recover<S: Release>(&self) -> io::Result<()> {
-        let recovered = match recover_accepting_loss::<S>([DATA], &group_name(self.group)) {
+        let recovered = match S::recover(&[DATA.into()], self.group, false, self.is_new) {
             Err(it) if it.kind() == ErrorKind::NotFound && self.floors.shown == 0 => return Ok(()),
             result => result?,
         };
@@ -155,14 +162,15 @@ impl Audit {
         }
         let host = Host::open(DATA, CLUSTER, &address)?;
         let typo = dice::one_of(["", ".", "..", "../g0", "g0/", "g 0", "g0\n", "G0"]);
-        let result = host.start(typo, scenario().config.clone(), S::new(Ledger::wrong(0)));
+        let open = || S::open(Ledger::wrong(self.group), self.is_new);
+        let result = host.start(typo, scenario().config.clone(), open()?);
         let is_refused = result.is_err_and(|error| error.kind() == ErrorKind::InvalidInput);
         check!(is_refused, MISTAKES, "{typo:?} was taken for the name of a group");
         // As a lone founder, it would start an empty group if it did not miss its data.
         let mut config = scenario().config.clone().founding();
         config.seeds = vec![address];
-        let state = S::new(Ledger::wrong(self.group));
-        let client = Client::new(host.start(&group_name(self.group), config, state)?, self.group);
+        let handle = host.start(&group_name(self.group), config, open()?)?;
+        let client = Client::new(handle, self.group, self.is_new);
         let result = client.read_stale(0);
         if self.folder.is_bound && self.folder.id != Some(client.handle.id()) {
             let is_noticed = is_damaged && result == Err(Error::NotMember(Waiting::Lost));

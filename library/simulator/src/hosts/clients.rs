@@ -7,9 +7,9 @@ use super::members::{self, Change};
 use super::os::dice::{self, chance};
 use super::os::network::name_of;
 use super::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
-use super::scenario::{GroupID, is_quiet, is_stormy, scenario};
+use super::scenario::{GroupID, Kind, is_quiet, is_stormy, scenario};
 use little_raft::{Index, ReplicaID};
-use little_raft_cluster::{Error, Handle, Pending, write_backup};
+use little_raft_cluster::{Error, Handle, Pending};
 use little_raft_system::thread::block_on;
 use std::cell::Cell;
 use std::pin::pin;
@@ -26,6 +26,7 @@ pub(super) struct Client<S: Release> {
     pub(super) handle: Handle<S>,
     group: GroupID,
     process: ProcessID,
+    is_new: bool,
     /// Set before a successor starts, which may show later states than this replica has.
     pub(super) is_retired: Cell<bool>,
     /// Its folder may be erased from now on, so what it has shown no longer binds its machine.
@@ -94,12 +95,13 @@ struct Write {
 }
 
 impl<S: Release> Client<S> {
-    pub(super) fn new(handle: Handle<S>, group: GroupID) -> Client<S> {
+    pub(super) fn new(handle: Handle<S>, group: GroupID, is_new: bool) -> Client<S> {
         let process = scheduler::process();
         Client {
             handle,
             group,
             process,
+            is_new,
             is_retired: false.into(),
             has_ended: false.into(),
             is_backing_up: false.into(),
@@ -130,13 +132,15 @@ impl<S: Release> Client<S> {
         while let Ok(update) = subscription.changed().wait() {
             let is_early = self.read_stale(update.applied) == Err(Error::NotCurrent);
             // An old release may have become outdated since, and then have loaded a snapshot.
-            let is_wrong = is_early && update.applied > 0 && S::IS_NEW;
+            // And a store shows nothing during an import.
+            let is_wrong =
+                is_early && update.applied > 0 && self.is_new && scenario().kind == Kind::State;
             check!(!is_wrong, TRUE_STATUS, "there is nothing to read after {update:?}");
         }
     }
 
     fn submit(&self) -> Write {
-        let has_bonus = S::IS_NEW && chance(scenario().new_commands);
+        let has_bonus = self.is_new && chance(scenario().new_commands);
         let bonus = if has_bonus { dice::within(1..=2) } else { 0 };
         let id = history::with(self.group, |history| history.submit(bonus));
         trace!("submits command {id} to g{}", self.group);
@@ -207,7 +211,7 @@ impl<S: Release> Client<S> {
             Err(_) => "errors: other",
         });
         if let Err(Error::Outdated(reason)) = &result {
-            let has_cause = !S::IS_NEW && history::with(self.group, |it| it.has_bonuses());
+            let has_cause = !self.is_new && history::with(self.group, |it| it.has_bonuses());
             check!(has_cause, HEALTHY, "the replica is outdated: {reason}");
         }
         Some(result)
@@ -266,12 +270,10 @@ impl<S: Release> Client<S> {
         if self.is_backing_up.replace(true) {
             return;
         }
-        if let Ok(state) = self.handle.read_stale(S::clone)
-            && write_backup(backup_path(self.group), &state).is_ok()
-            && is_alive()
-        {
+        let floor = history::with(self.group, |history| history.applied);
+        if self.handle.write_backup(backup_path(self.group)).is_ok() && is_alive() {
             count("backups");
-            history::with(self.group, |it| it.own_floors().in_backup = Some(state.summary().count));
+            history::with(self.group, |it| it.own_floors().in_backup = Some(floor));
         }
         self.is_backing_up.set(false);
     }

@@ -3,36 +3,46 @@
 
 use super::history::{self, CommandID, FOLLOWS_LOG, Summary};
 use super::os::dice;
-use super::os::scheduler::{self, ThreadID, check, count, is_alive, machine};
-use super::scenario::{GroupID, is_stormy, scenario};
-use little_raft_cluster::State;
+use super::os::scheduler::{self, MachineID, ThreadID, check, count, is_alive, machine};
+use super::scenario::{GroupID, group_name, is_stormy, scenario};
+use little_raft_cluster::{Recovered, State, read_backup, recover, recover_accepting_loss};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
+use std::io;
 
 thread_local! {
     /// The thread whose next command panics halfway.
     pub(super) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
+    /// The machine on which the next command makes the state differ from the others.
+    pub(super) static ROTS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
 }
 
 /// What it panics with.
 pub(super) struct PlannedPanic;
 
-pub(super) trait Release: State<Outcome = Summary> {
-    const IS_NEW: bool;
-
-    fn new(ledger: Ledger) -> Self;
+/// What a program replicates. `is_new` says which release it is, unless its type does.
+pub(super) trait Release: little_raft_cluster::Store<Outcome = Summary> + Sized {
+    fn open(ledger: Ledger, is_new: bool) -> io::Result<Self>;
 
     /// In the old release, `bonus` must be 0.
     fn command(item: Item, bonus: u64) -> Self::Command;
 
     fn summary(&self) -> Summary;
+
+    fn read_backup(file: &str, group: GroupID, is_new: bool) -> io::Result<Self>;
+
+    fn recover(
+        dirs: &[String], group: GroupID, needs_quorum: bool, is_new: bool,
+    ) -> io::Result<Recovered<Self>>;
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Ledger {
-    group: GroupID,
+    pub(super) group: GroupID,
     count: usize,
     hash: u64,
+    /// Where this state has diverged, if it has. Only a digest shows that.
+    rotten_on: Option<MachineID>,
     padding: String,
 }
 
@@ -98,7 +108,7 @@ impl Item {
 impl Ledger {
     pub(super) fn initial(group: GroupID) -> Ledger {
         let Summary { count, hash, .. } = Summary::initial(group);
-        Ledger { group, count, hash, padding: "x".repeat(scenario().state_bytes) }
+        Ledger { group, count, hash, rotten_on: None, padding: "x".repeat(scenario().state_bytes) }
     }
 
     /// An initial state that nobody must ever see.
@@ -123,8 +133,13 @@ impl Ledger {
             std::panic::resume_unwind(Box::new(PlannedPanic));
         }
         self.hash = after.hash;
+        if ROTS_ON.get() == Some(machine()) {
+            self.rotten_on = ROTS_ON.take();
+        }
         // An audit runs `recover` on another machine, which also applies what is not committed.
         if is_alive() && scenario().machines().contains(&machine()) {
+            let is_own = self.rotten_on.is_none_or(|origin| origin == machine());
+            check!(is_own, FOLLOWS_LOG, "a state that has diverged was passed on");
             history::with(self.group, |history| {
                 history.place(before, item.id);
                 history.check_state(after);
@@ -152,10 +167,8 @@ impl State for Old {
 }
 
 impl Release for Old {
-    const IS_NEW: bool = false;
-
-    fn new(ledger: Ledger) -> Old {
-        Old { ledger }
+    fn open(ledger: Ledger, _: bool) -> io::Result<Old> {
+        Ok(Old { ledger })
     }
 
     fn command(item: Item, _bonus: u64) -> OldCommand {
@@ -164,6 +177,16 @@ impl Release for Old {
 
     fn summary(&self) -> Summary {
         self.ledger.summary(0)
+    }
+
+    fn read_backup(file: &str, _: GroupID, _: bool) -> io::Result<Old> {
+        read_backup(file)
+    }
+
+    fn recover(
+        dirs: &[String], group: GroupID, needs_quorum: bool, _: bool,
+    ) -> io::Result<Recovered<Old>> {
+        recover_state(dirs, group, needs_quorum)
     }
 }
 
@@ -181,11 +204,19 @@ impl State for New {
     }
 }
 
-impl Release for New {
-    const IS_NEW: bool = true;
-
-    fn new(ledger: Ledger) -> New {
+impl New {
+    pub(super) fn with(ledger: Ledger) -> New {
         New { bonuses: 0, ledger }
+    }
+
+    pub(super) fn rotten_on(&self) -> Option<MachineID> {
+        self.ledger.rotten_on
+    }
+}
+
+impl Release for New {
+    fn open(ledger: Ledger, _: bool) -> io::Result<New> {
+        Ok(New::with(ledger))
     }
 
     fn command(item: Item, bonus: u64) -> NewCommand {
@@ -195,4 +226,21 @@ impl Release for New {
     fn summary(&self) -> Summary {
         self.ledger.summary(self.bonuses)
     }
+
+    fn read_backup(file: &str, _: GroupID, _: bool) -> io::Result<New> {
+        read_backup(file)
+    }
+
+    fn recover(
+        dirs: &[String], group: GroupID, needs_quorum: bool, _: bool,
+    ) -> io::Result<Recovered<New>> {
+        recover_state(dirs, group, needs_quorum)
+    }
+}
+
+fn recover_state<S: State>(
+    dirs: &[String], group: GroupID, needs_quorum: bool,
+) -> io::Result<Recovered<S>> {
+    let name = group_name(group);
+    if needs_quorum { recover(dirs, &name) } else { recover_accepting_loss(dirs, &name) }
 }

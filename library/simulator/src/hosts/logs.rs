@@ -33,6 +33,8 @@ pub(super) struct Logs {
     founders: Option<Arc<Membership>>,
     pub(super) leaders: BTreeMap<Term, Leader>,
     pub(super) persisted: BTreeMap<MachineID, Persisted>,
+    /// How many commands each machine's store had when it was opened, if it keeps its position.
+    pub(super) in_store: BTreeMap<MachineID, usize>,
     /// A thread that wants to hear of the next election, installed snapshot or new membership.
     pub(super) onlooker: Option<ThreadID>,
     /// Where the last of those happened.
@@ -156,7 +158,8 @@ impl Logs {
 
         let snapshot = raft.log.snapshot_last();
         let floor = history::floors(self.group).in_snapshot;
-        let is_recent = self.state_after(snapshot).unwrap_or_default().count >= floor;
+        let in_store = self.in_store.get(&machine()).copied().unwrap_or(0);
+        let is_recent = self.state_after(snapshot).unwrap_or_default().count.max(in_store) >= floor;
         check!(is_recent, DONE, "the snapshot at {snapshot:?} has fewer than {floor} commands");
     }
 

@@ -3,6 +3,7 @@
 //! No system survives the loss of a quorum's disks, so this operator only destroys data while a
 //! quorum has its own. `stories` has the mistakes that need a more careful setting.
 
+use super::database::for_release;
 use super::history::{self, Floors, MISTAKES};
 use super::ledger::{Ledger, New, Release};
 use super::logs::{self, Persisted};
@@ -11,9 +12,9 @@ use super::os::network::{self, name_of};
 use super::os::scheduler::{self, MachineID, Time, check, count, now, trace};
 use super::os::volume::Volume;
 use super::os::{self, disk};
-use super::program::{self, CLUSTER, DATA, group_dir};
+use super::program::{self, CLUSTER, group_dir};
 use super::replicas::{self, Folder};
-use super::scenario::{FIRST_CLONE, GroupID, STRANGER, group_name, scenario};
+use super::scenario::{DATA, FIRST_CLONE, GroupID, STRANGER, group_name, scenario};
 use little_raft_cluster::{Config, Error, Handle, Host};
 use std::io;
 
@@ -156,14 +157,20 @@ pub(super) fn start_clones(until: Time) {
         let mut config = scenario().config.clone().replacing();
         config.seeds = seeds.clone();
         run_outsider(FIRST_CLONE + original, move || {
-            let (_host, replica) = start(CLUSTER, &name, config)?;
-            scheduler::sleep_until(until);
-            let result = replica.read_stale(|_| ());
+            let result = for_release!(true, run_clone(&name, config, until))?;
             let is_out = matches!(result, Err(Error::NotMember(_) | Error::Ended(_)));
             check!(is_out || keeps_names, MISTAKES, "a copy at a new address reads {result:?}");
             Ok(())
         });
     }
+}
+
+/// Returns whether the clone can be read in the end.
+fn run_clone<S: Release>(name: &str, config: Config, until: Time) -> io::Result<Result<(), Error>> {
+    let host = Host::open(DATA, CLUSTER, name)?;
+    let replica = host.start(&group_name(0), config, S::open(Ledger::wrong(0), true)?)?;
+    scheduler::sleep_until(until);
+    Ok(replica.read_stale(|_| ()))
 }
 
 /// Runs a replica that has the name of our first group, and our founders as its seeds. It either
@@ -175,6 +182,7 @@ pub(super) fn start_stranger() {
         let mut config = scenario().config.clone();
         if chance(0.5) {
             let (_host, replica) = start("another", &name, config.replacing())?;
+            count("strangers");
             scheduler::sleep_until(end);
             let result = replica.read_stale(|_| ());
             check!(matches!(result, Err(Error::NotMember(_))), MISTAKES, "a stranger: {result:?}");
@@ -182,7 +190,9 @@ pub(super) fn start_stranger() {
         }
         config.seeds = vec![name.clone()];
         let (host, mut replica) = start(CLUSTER, &name, config.founding())?;
-        let _ = replica.wait_for(|status| status.leader.is_some());
+        if replica.wait_for(|status| status.leader.is_some()).is_ok() {
+            count("strangers");
+        }
         while now() < end && replica.status().is_some_and(|status| status.commit > 0) {
             // It only asks its seeds while it has no leader, which is right after a start.
             drop(replica);
@@ -196,7 +206,7 @@ pub(super) fn start_stranger() {
 }
 
 fn wrong_state() -> New {
-    New::new(Ledger::wrong(0))
+    New::with(Ledger::wrong(0))
 }
 
 /// Starts the first group, with a state that none of our machines must ever see.

@@ -1,8 +1,9 @@
 //! Simulates whole [`Host`](little_raft_cluster::Host)s, with their threads, files and connections.
 //!
-//! Each machine runs a small program that uses `little_raft_cluster` as you would. Beneath the
-//! library, `little_raft_system` sends every call for the operating system to our models. So all of
-//! a host's code runs here, except for TLS and the short loop around the core's iterations.
+//! Each machine runs a small program that uses `little_raft_cluster` as you would, with either a
+//! `State` or a `Store`. Beneath the library, `little_raft_system` sends every call for the
+//! operating system to our models. So all of a host's code runs here, except for TLS and the short
+//! loop around the core's iterations.
 //!
 //! ```
 //! use little_raft_simulator::hosts::Run;
@@ -13,7 +14,7 @@
 //!
 //! | invariant | |
 //! | --- | --- |
-//! | replicas follow the log | every state that is changed, read, loaded, backed up or recovered is exactly one that the log gives |
+//! | replicas follow the log | every state that is changed, read, loaded, exported, backed up or recovered is exactly one that the log gives, and one that has diverged is not passed on |
 //! | at most once | no command is applied at two places in the log |
 //! | callers get their own outcome | it is that of their command, and one caller's commands succeed in the order of its calls |
 //! | definite errors are definite | such a command is never applied, and such a change never made |
@@ -22,7 +23,7 @@
 //! | the status is true | neither it nor a subscription is ahead of the state |
 //! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
 //! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
-//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; founders that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded or dissolved ends |
+//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; founders that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded, dissolved or outvoted ends |
 //! | healthy replicas run | a replica only stops, ends, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
 //! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |
@@ -37,6 +38,7 @@
 //
 // 1. `os` models threads, disks and the network, and `scenario` says what kind of run this is.
 // 2. `history` checks the order of commands, and `ledger` is the state that reports to it.
+//    `database` turns that into a `Store`.
 // 3. `replicas`, `logs` and `members` check the rest. `clients` make calls, and `program` runs them
 //    on a host.
 // 4. `system` and `replica_loop` connect the library to the models.
@@ -44,6 +46,7 @@
 //    `stories` make more trouble, and `phases` directs them all.
 mod audit;
 mod clients;
+mod database;
 mod history;
 mod ledger;
 mod logs;

@@ -24,7 +24,8 @@ pub(super) fn ask(machine: MachineID, group: GroupID) {
         4..6 => Change::Remove(member),
         6 => Change::Set { voters: some_machines(0.7), learners: some_machines(0.5) },
         7 => Change::AddLearner(member),
-        8 if scenario().has_stranger => Change::Add(STRANGER),
+        // Until it has founded its own group, it is a blank replica, which anybody may add.
+        8 if scheduler::counted("strangers") > 0 => Change::Add(STRANGER),
         _ => Change::Transfer(member),
     };
     program::call(machine, group, "operator", move |client| client.change(&change));

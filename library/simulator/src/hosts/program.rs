@@ -1,13 +1,14 @@
 //! The program that each machine runs, and the supervisor that restarts it, like systemd.
 
 use super::clients::{AnyClient, Client, spell};
+use super::database::for_release;
 use super::history::{self, Floors, HEALTHY, MISTAKES};
-use super::ledger::{Ledger, New, Old, Release};
+use super::ledger::{Ledger, Release};
 use super::os::dice::{self, chance};
 use super::os::network::name_of;
 use super::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, now, trace};
 use super::os::{self, scheduler::machine};
-use super::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
+use super::scenario::{DATA, GroupID, STRANGER, group_name, is_stormy, scenario};
 use super::{logs, replicas};
 use little_raft::ReplicaID;
 use little_raft_cluster::{Config, End, Error, Host, Joining};
@@ -17,8 +18,6 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 
-/// Its parent does not exist at first either.
-pub(super) const DATA: &str = "/srv/data";
 pub(super) const CLUSTER: &str = "simulated";
 
 pub(super) fn group_dir(group: GroupID) -> PathBuf {
@@ -76,8 +75,7 @@ pub(super) fn supervise(id: MachineID) {
             });
             count("starts");
             trace!("starts the {} release on m{id}", if is_new { "new" } else { "old" });
-            let main = if is_new { main::<New> } else { main::<Old> };
-            let process = scheduler::start_process(id, main);
+            let process = scheduler::start_process(id, move || for_release!(is_new, main(is_new)));
             while scheduler::is_running(process) && is_alive() {
                 scheduler::park(NEVER);
             }
@@ -87,7 +85,7 @@ pub(super) fn supervise(id: MachineID) {
     }
 }
 
-fn main<S: Release>() {
+fn main<S: Release>(is_new: bool) {
     let id = machine();
     let is_mistyped = now() < with(id, |machine| machine.mistyped_until);
     let address = if is_mistyped { name_of(id) + "1" } else { spell(id) };
@@ -96,7 +94,9 @@ fn main<S: Release>() {
             let host = Rc::new(host);
             for group in 0..scenario().groups {
                 let host = host.clone();
-                scheduler::spawn("program", move || keep_running::<S>(host, group, is_mistyped));
+                scheduler::spawn("program", move || {
+                    keep_running::<S>(host, group, is_new, is_mistyped)
+                });
             }
         }
         Err(error) => {
@@ -107,10 +107,10 @@ fn main<S: Release>() {
 }
 
 /// Starts a group again whenever it has stopped, or else ends the process.
-fn keep_running<S: Release>(host: Rc<Host>, group: GroupID, is_mistyped: bool) {
+fn keep_running<S: Release>(host: Rc<Host>, group: GroupID, is_new: bool, is_mistyped: bool) {
     while is_alive() && !with(machine(), |machine| machine.is_shutting_down) {
         let earlier_errors = scheduler::errors();
-        if let Err(error) = run_replica::<S>(&host, group, is_mistyped) {
+        if let Err(error) = run_replica::<S>(&host, group, is_new, is_mistyped) {
             let has_lost_its_disk =
                 scheduler::with_process(scheduler::process(), |process| process.has_lost_its_disk);
             check_excused(&error, if has_lost_its_disk { 0 } else { earlier_errors });
@@ -155,12 +155,14 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     (config, if is_wrong { Ledger::wrong(group) } else { Ledger::initial(group) })
 }
 
-fn run_replica<S: Release>(host: &Host, group: GroupID, is_mistyped: bool) -> io::Result<()> {
+fn run_replica<S: Release>(
+    host: &Host, group: GroupID, is_new: bool, is_mistyped: bool,
+) -> io::Result<()> {
     let scenario = scenario();
     let id = machine();
     let (config, ledger) = configure(group, is_mistyped);
     let former_ids = replicas::folder(group, id).former_ids;
-    let handle = host.start(&group_name(group), config, S::new(ledger))?;
+    let handle = host.start(&group_name(group), config, S::open(ledger, is_new)?)?;
     replicas::with(group, |replicas| replicas.register(handle.id(), former_ids));
     if !is_alive() {
         return Ok(());
@@ -172,7 +174,7 @@ fn run_replica<S: Release>(host: &Host, group: GroupID, is_mistyped: bool) -> io
     } else {
         replicas::with(group, |replicas| replicas.on_running(handle.id()));
     }
-    let client = Rc::new(Client::new(handle, group));
+    let client = Rc::new(Client::new(handle, group, is_new));
     with(id, |machine| {
         machine.clients.insert(group, Rc::downgrade(&client) as Weak<dyn AnyClient>)
     });
@@ -216,6 +218,7 @@ fn on_end(host: &Host, group: GroupID, id: ReplicaID, end: End) -> io::Result<()
         End::Removed => ids.any(|id| logs.was_removed(*id)),
         End::Dissolved => logs.is_dissolved(),
         End::RolledBack => folder.is_rolled_back,
+        End::Diverged => folder.is_rotten,
         _ => false,
     });
     check!(has_reason, HEALTHY, "replica {id} has ended as {end:?}");

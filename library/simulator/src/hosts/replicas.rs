@@ -35,6 +35,8 @@ pub(super) struct Folder {
     /// Whether it is a copy that has not joined yet, so that its original may be further by now.
     pub(super) is_idle_copy: bool,
     pub(super) is_rolled_back: bool,
+    /// Whether we have made its state differ from the others.
+    pub(super) is_rotten: bool,
 }
 
 thread_local! {

@@ -11,6 +11,9 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
+/// Each host's directory. Its parent does not exist at first either.
+pub(super) const DATA: &str = "/srv/data";
+
 /// Groups are numbered from 0.
 pub(super) type GroupID = usize;
 
@@ -72,8 +75,19 @@ pub(super) enum Fault {
     Clones,
 }
 
+/// What the programs replicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    State,
+    /// A store with only the required methods.
+    PlainStore,
+    /// A store that keeps its position.
+    DurableStore,
+}
+
 #[derive(Debug)]
 pub(super) struct Scenario {
+    pub(super) kind: Kind,
     pub(super) known_fault: Option<KnownFault>,
     /// Its seeds are the founders. Each machine decides by itself whether it offers to found.
     pub(super) config: Config,
@@ -148,6 +162,8 @@ impl Scenario {
         config.heartbeat_timeout = heartbeat;
         config.election_timeout_range = (election, 2 * election);
         config.snapshot_bytes = one_of([0, 2 << 10, 2 << 10, 8 << 10, 32 << 10, 1 << 20]);
+        config.catch_up_bytes = one_of([16 << 10, 64 << 10]);
+        config.comparison_interval = chance(0.7).then(|| election * one_of([1, 4, 20]));
         config.call_timeout = election * one_of([1, 3, 8, 20]);
         config.max_pending_bytes = one_of([256, 4 << 10, 64 << 20, 64 << 20]);
         let share = one_of([0.1, 0.2, 0.4, 1.0]);
@@ -161,6 +177,13 @@ impl Scenario {
         let founding_time = 4 * election;
         let faults_end = founding_time + election * one_of([5, 15, 30, 50]);
         Scenario {
+            kind: one_of([
+                Kind::State,
+                Kind::State,
+                Kind::PlainStore,
+                Kind::DurableStore,
+                Kind::DurableStore,
+            ]),
             known_fault: None,
             config,
             founders,
@@ -192,6 +215,7 @@ impl Scenario {
     /// Three hosts with the default settings, little load, and no faults to begin with.
     fn make_plain(&mut self, groups: usize) {
         self.config = Config::new((1..=3).map(name_of));
+        self.kind = Kind::State;
         self.founders = 3;
         self.odd_founder = None;
         self.groups = groups;

@@ -148,7 +148,11 @@ fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
 /// Whether a replica has a recent snapshot, and has deleted its older ones.
 fn is_compact(id: MachineID, group: GroupID) -> bool {
     // The library counts at least 512 bytes for an entry. A few more arrive during a snapshot.
-    let allowed = (scenario().config.snapshot_bytes + scenario().state_bytes) / 512 + 20;
+    let scenario = scenario();
+    let is_leader = logs::with(group, |logs| logs.latest_leader()) == Some(id);
+    let for_laggards = if is_leader { scenario.config.catch_up_bytes } else { 0 };
+    let allowed =
+        (scenario.config.snapshot_bytes + scenario.state_bytes).max(for_laggards) / 512 + 20;
     let persisted = logs::with(group, |logs| logs.persisted.get(&id).copied().unwrap_or_default());
     let names = disk::with(id, |disk| disk.volume.list(&group_dir(group)));
     let snapshots = names.iter().flatten().filter(|name| name.ends_with(".state")).count();

@@ -2,6 +2,7 @@
 //! begins with a healthy cluster that has a single group, and ends the run.
 
 use super::history::{self, FOLLOWS_LOG, MISTAKES};
+use super::ledger::ROTS_ON;
 use super::logs;
 use super::mistakes::{self, Image};
 use super::os;
@@ -9,7 +10,7 @@ use super::os::dice::{self, chance};
 use super::os::network::{self, name_of};
 use super::os::scheduler::{self, MachineID, NEVER, Time, check, count, trace};
 use super::program::{self, CLUSTER};
-use super::replicas::Folder;
+use super::replicas::{self, Folder};
 use super::scenario::{FIRST_CLONE, scenario, set_quiet};
 use super::service::{expect, expect_repair, expect_service, machines};
 use little_raft_cluster::{End, Error, Joining, Waiting};
@@ -27,6 +28,8 @@ pub(super) fn tell_one() {
     let voters = machines(0, membership.voters.clone());
     if scenario().founders == 1 && members.contains(&1) && members.len() > 1 {
         wipe_lone_founder();
+    } else if voters.len() >= 3 && voters == members && is_comparison_reliable() && chance(0.7) {
+        diverge(&voters);
     } else if voters.len() >= 3 && chance(0.7) {
         roll_back(&voters);
     } else {
@@ -88,6 +91,44 @@ fn roll_back(voters: &BTreeSet<MachineID>) {
     [victim, witness].into_iter().for_each(switch_on);
     expect_end(&[victim].into(), End::RolledBack);
     scenario().machines().for_each(switch_on);
+    expect_repair();
+    expect_service(&BTreeSet::new());
+}
+
+/// With small queues, reports get lost, and the comparison is allowed to miss something then.
+fn is_comparison_reliable() -> bool {
+    scenario().config.comparison_interval.is_some() && scenario().small_limits == 0.0
+}
+
+/// The state of one voter, often the leader, goes wrong. Another may be so far behind that it needs
+/// a snapshot just then. With fewer than five voters, the rest are no quorum, and an operator has
+/// to step in.
+fn diverge(voters: &BTreeSet<MachineID>) {
+    count("diverged states");
+    let leader = dice::maybe(logs::with(0, |logs| logs.latest_leader()), 0.7);
+    let victim = leader.or(dice::any(voters.iter().copied())).expect("there are three");
+    let absent = dice::maybe(dice::any(voters.iter().copied().filter(|it| *it != victim)), 0.6);
+    if let Some(absent) = absent {
+        switch_off(absent);
+        scheduler::sleep(SETTLING_TIME);
+    }
+    trace!("the state of m{victim} diverges");
+    replicas::with(0, |replicas| replicas.folder(victim).is_rotten = true);
+    ROTS_ON.set(Some(victim));
+    while ROTS_ON.get().is_some() {
+        program::call(victim, 0, "client", |client| client.write_or_read());
+        scheduler::sleep(scenario().config.heartbeat_timeout);
+    }
+    if let Some(absent) = absent {
+        scheduler::sleep(dice::up_to(SETTLING_TIME));
+        switch_on(absent);
+    }
+    if absent.is_some() && voters.len() < 5 {
+        scheduler::sleep(SETTLING_TIME);
+        switch_off(victim);
+        return expect_service(&[victim].into());
+    }
+    expect_end(&[victim].into(), End::Diverged);
     expect_repair();
     expect_service(&BTreeSet::new());
 }

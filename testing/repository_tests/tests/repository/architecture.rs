@@ -128,8 +128,14 @@ fn the_library_only_reaches_the_operating_system_through_one_package() {
         "std::sync::Condvar",
     ];
     // The simulator does not run these.
-    const EXEMPT: [&str; 5] =
-        ["certificates.rs", "tls.rs", "test_cluster.rs", "channels.rs", "tests.rs"];
+    const EXEMPT: [&str; 6] = [
+        "certificates.rs",
+        "tls.rs",
+        "test_cluster/mod.rs",
+        "test_cluster/audit.rs",
+        "channels.rs",
+        "tests.rs",
+    ];
     for dir in ["library/cluster/src", "library/disk/src"] {
         for file in files(&root().join(dir), ".rs") {
             let text = std::fs::read_to_string(&file).unwrap().replace("fs::TryLockError", "");

@@ -1,9 +1,11 @@
 //! A whole cluster in one process.
 
+mod audit;
+
 use crate::address::Address;
 use crate::config::Config;
 use crate::entries::Transition;
-use crate::error::{End, Error};
+use crate::error::{End, Error, StoreResult};
 use crate::handle::Handle;
 use crate::members::seat::Seat;
 use crate::memory::MemoryStorage;
@@ -12,12 +14,15 @@ use crate::replica::home::{AnyStorage, Home, seat_for_test};
 use crate::replica::start::Resources;
 use crate::snapshot_data::SnapshotData;
 use crate::state::State;
-use little_raft::ReplicaID;
-use little_raft_codec::{decode_exactly, encode};
+use crate::store::Store;
+use audit::{Audit, Recorded, Spares};
+use little_raft::{Index, LogUpdate, ReplicaID, Storage};
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -28,20 +33,58 @@ use std::time::{Duration, Instant};
 /// text, such as `"2"`.
 ///
 /// Commands and snapshots are serialized and read back as in production, so a test fails if your
-/// types cannot be stored. It also fails if the final state would come back changed, apart from its
-/// [unchecked fields](State::UNCHECKED_FIELDS).
+/// types cannot be stored.
+///
+/// # The audit
+///
+/// Some mistakes only show if a snapshot is taken at just the wrong moment. So
+/// [`wait_until_converged`](Self::wait_until_converged), or else dropping the cluster, applies the
+/// test's commands again to a few new copies of your state, in their order and at random, with a
+/// snapshot before each. It panics, and names the likely cause, if it finds
+///
+/// * an `apply` that is not deterministic;
+/// * clones that share their data, or an export that is taken late;
+/// * a loaded copy that comes back changed or behaves differently, as with a skipped field;
+/// * an import that leaves old data, or whose data is gone when the store is opened again.
+///
+/// It can only find what your commands reach, so let them add, change and remove things. It
+/// compares the stored data and your view, but not the outcomes. It stops after about two seconds.
+///
+/// # Panics
 ///
 /// Methods that wait return [`Error::Timeout`] after [`Config::call_timeout`]. Methods panic if you
 /// pass an id that the cluster never had, or if they find that a replica has panicked or failed.
 /// Dropping the cluster checks for failed replicas one last time.
 ///
 /// See the [front page](crate#a-test) for an example.
-pub struct TestCluster<S: State> {
+pub struct TestCluster<S: Store> {
     config: Config,
-    initial_state: S,
+    open: Open<S>,
     network: ChannelNetwork,
     disks: BTreeMap<ReplicaID, Disk>,
     running: BTreeMap<ReplicaID, Handle<S>>,
+    commands: Commands,
+    /// The last entry that the audit has seen. `None` if it is switched off.
+    audited: Mutex<Option<Index>>,
+    /// The ID that `open` gets for the audit's next store.
+    next_spare: AtomicUsize,
+}
+
+type Open<S> = Box<dyn Fn(ReplicaID) -> StoreResult<S> + Send + Sync>;
+
+/// The commands of the entry that was last persisted at each index, by any replica.
+type Commands = Arc<Mutex<BTreeMap<Index, Vec<Recorded>>>>;
+
+/// The audit's stores get IDs from here on, which no test is likely to give a replica.
+const FIRST_SPARE: ReplicaID = 1_000_000;
+/// The audit would never get to later entries, and a long test should not fill its memory with
+/// them.
+const MAX_RECORDED_INDEX: Index = 4096;
+
+/// A storage that keeps the commands for the audit.
+struct Recorder {
+    storage: MemoryStorage<Transition, SnapshotData>,
+    commands: Commands,
 }
 
 /// What survives the crash of a replica.
@@ -61,13 +104,34 @@ impl<S: State> TestCluster<S> {
     /// # Panics
     /// If there are no seeds, or one is not a number.
     pub fn start(config: Config, initial_state: S) -> Self {
+        TestCluster::start_with(config, move |_| Ok(initial_state.clone()))
+    }
+}
+
+impl<S: Store> TestCluster<S> {
+    /// Like [`of`](Self::of), but for a [`Store`]. `open` is called at each start of a replica. If
+    /// your store keeps its position, it has to find the same data for the same ID, and none for a
+    /// new one. The audit calls it with IDs of its own.
+    pub fn with(
+        voters: usize, open: impl Fn(ReplicaID) -> StoreResult<S> + Send + Sync + 'static,
+    ) -> Self {
+        TestCluster::start_with(Config::for_tests(voters), open)
+    }
+
+    /// Like [`start`](Self::start), but for a [`Store`], as in [`with`](Self::with).
+    pub fn start_with(
+        config: Config, open: impl Fn(ReplicaID) -> StoreResult<S> + Send + Sync + 'static,
+    ) -> Self {
         assert!(!config.seeds.is_empty(), "the cluster has no replicas: set Config::seeds");
         let mut cluster = TestCluster {
             config,
-            initial_state,
+            open: Box::new(open),
             network: ChannelNetwork::default(),
             disks: BTreeMap::new(),
             running: BTreeMap::new(),
+            commands: Commands::default(),
+            audited: Mutex::new(Some(0)),
+            next_spare: AtomicUsize::new(FIRST_SPARE),
         };
         for seed in cluster.config.seeds.clone() {
             cluster.create(seed.parse().expect("the seeds of a test cluster are numbers"));
@@ -75,15 +139,52 @@ impl<S: State> TestCluster<S> {
         cluster
     }
 
+    /// Switches the [audit](Self#the-audit) off, for example because your test counts the calls of
+    /// `apply`, or makes them fail.
+    #[must_use]
+    pub fn without_audit(self) -> Self {
+        *self.audited.lock() = None;
+        self
+    }
+
     /// Starts a new replica.
     fn create(&mut self, id: ReplicaID) {
-        let storage = MemoryStorage::default();
-        let mut boxed: AnyStorage = Box::new(storage.clone());
-        let founders = self.config.check();
-        let seat = founders.and_then(|it| seat_for_test(id, &it, &mut boxed, &self.initial_state));
-        let seat = seat.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
-        self.disks.insert(id, Disk { seat: Arc::new(Mutex::new(seat)), storage });
-        self.restart(id);
+        let started = (self.open)(id).and_then(|store| {
+            let storage = MemoryStorage::default();
+            let mut boxed: AnyStorage = Box::new(storage.clone());
+            let seat = seat_for_test(id, &self.config.check()?, &mut boxed, &store)?;
+            self.disks.insert(id, Disk { seat: Arc::new(Mutex::new(seat)), storage });
+            self.run(id, store)
+        });
+        started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
+    }
+
+    fn run(&mut self, id: ReplicaID, store: S) -> StoreResult<()> {
+        let Disk { seat, storage } = &self.disks[&id];
+        let storage = Recorder { storage: storage.clone(), commands: self.commands.clone() };
+        let home = Home::Memory { seat: seat.clone(), storage: Some(Box::new(storage)) };
+        let resources =
+            Resources { messenger: self.network.attach(id), home, seat: seat.lock().clone() };
+        self.running.insert(id, Handle::new(self.config.clone(), resources, store)?);
+        Ok(())
+    }
+
+    /// Panics if the audit finds a mistake. Does nothing unless there are new commands.
+    fn audit<V: PartialEq + Debug>(&self, view: &dyn Fn(&S) -> V) {
+        let recorded = self.commands.lock().clone();
+        let last = recorded.keys().next_back().copied();
+        {
+            let mut audited = self.audited.lock();
+            if audited.is_none() || last <= *audited {
+                return;
+            }
+            *audited = last;
+        }
+        let commands = Vec::from_iter(recorded.into_values().flatten());
+        let stores = Spares { open: &*self.open, next_id: &self.next_spare };
+        if let Err(error) = Audit::run(&stores, view, &commands) {
+            panic!("the audit has failed: {error}");
+        }
     }
 
     /// Returns the handle of a replica.
@@ -179,12 +280,13 @@ impl<S: State> TestCluster<S> {
     /// [`Error::Timeout`] if there is no leader, or if a member is partitioned from it.
     ///
     /// # Panics
-    /// If the views differ, which means that the state machine is not deterministic or that its
-    /// snapshots leave something out.
+    /// If the [audit](Self#the-audit) fails, or if the views differ, which means that the state
+    /// machine is not deterministic or that its snapshots leave something out.
     pub fn wait_until_converged<V>(&self, view: impl Fn(&S) -> V) -> Result<V, Error>
     where
         V: PartialEq + Debug,
     {
+        self.audit(&view);
         let leader = self.at_leader()?;
         let expected = leader.read(&view).wait()?;
         let members = leader.status().ok_or(Error::Stopped)?.membership.members();
@@ -219,7 +321,8 @@ impl<S: State> TestCluster<S> {
     }
 
     /// Stops a replica between two iterations of its loop, leaving only its storage. If it was
-    /// running, returns its handle so that you can take a last look at its state.
+    /// running, returns its handle so that you can take a last look at its state. Drop it
+    /// before a restart if your store can only be opened once.
     pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S>> {
         self.expect_known(id);
         let replica = self.running.remove(&id)?;
@@ -230,13 +333,8 @@ impl<S: State> TestCluster<S> {
     /// Starts a replica from its storage, crashing it first if necessary.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
-        let Disk { seat, storage } = &self.disks[&id];
-        let home = Home::Memory { seat: seat.clone(), storage: Some(Box::new(storage.clone())) };
-        let resources =
-            Resources { messenger: self.network.attach(id), home, seat: seat.lock().clone() };
-        let started = Handle::new(self.config.clone(), resources, self.initial_state.clone());
-        let replica = started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
-        self.running.insert(id, replica);
+        let started = (self.open)(id).and_then(|store| self.run(id, store));
+        started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
     }
 
     /// Crashes all running replicas, as a power failure would, and then starts them again.
@@ -280,34 +378,57 @@ impl<S: State> TestCluster<S> {
     }
 }
 
-fn has_left<S: State>(replica: &Handle<S>) -> bool {
+impl Storage<Transition, SnapshotData> for Recorder {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
+        self.storage.load()
+    }
+
+    fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
+        for (index, entry) in (update.first..=MAX_RECORDED_INDEX).zip(&update.entries) {
+            let record = |transition: &Transition| {
+                let Transition::Command { command, .. } = transition else { return None };
+                Some(Recorded { term: entry.term, command: command.clone() })
+            };
+            let commands = Vec::from_iter(entry.transitions.iter().filter_map(record));
+            if !commands.is_empty() {
+                self.commands.lock().insert(index, commands);
+            }
+        }
+        self.storage.persist(update)
+    }
+}
+
+fn has_left<S: Store>(replica: &Handle<S>) -> bool {
     matches!(replica.read_stale(|_| ()), Err(Error::Ended(End::Removed | End::Dissolved)))
 }
 
 /// Panics if the replica had failed.
-fn stop<S: State>(replica: &Handle<S>) {
+fn stop<S: Store>(replica: &Handle<S>) {
     if let Err(error) = replica.stop() {
         assert!(has_left(replica), "replica {} had failed: {error}", replica.id());
     }
 }
 
-impl<S: State> Drop for TestCluster<S> {
+impl<S: Store> Drop for TestCluster<S> {
     fn drop(&mut self) {
         if thread::panicking() {
             return;
         }
+        self.audit(&|_| ());
         for replica in self.running.values() {
             stop(replica);
-            // A short test may end before a snapshot has been taken of its final state.
-            let round_trip = |state: &S| decode_exactly::<S>(&encode(state)?, S::UNCHECKED_FIELDS);
-            if let Ok(Err(error)) = replica.read_stale(round_trip) {
-                panic!("the state could not be stored in a snapshot: {error}");
+            // A long test may reach states that the audit does not.
+            if S::IS_VALUE
+                && let Ok(Ok(export)) = replica.read_stale(S::export)
+                && let Err(error) = audit::write(export)
+            {
+                panic!("{error}");
             }
         }
     }
 }
 
-impl<S: State> Debug for TestCluster<S> {
+impl<S: Store> Debug for TestCluster<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("TestCluster");
         fields.field("running", &self.running).field("network", &self.network).finish()

@@ -1,0 +1,37 @@
+use crate::db::Db;
+use crate::texts::{self, Command};
+use little_raft_cluster::{StoreResult, TestCluster};
+use redb::ReadableDatabase;
+
+fn get(db: &Db, key: &str) -> Option<String> {
+    texts::get(&db.database.begin_read().unwrap(), key).unwrap()
+}
+
+#[test]
+fn a_text_survives_a_restart() -> StoreResult<()> {
+    let dir = tempfile::tempdir()?;
+    let mut cluster = TestCluster::with(3, move |id| Db::open(&dir.path().join(id.to_string())));
+    cluster.submit(Command::Append { key: "a".into(), text: "apple".into() })?;
+    cluster.submit(Command::Append { key: "b".into(), text: "pear".into() })?;
+    cluster.submit(Command::Remove { key: "b".into() })?;
+    cluster.restart_all();
+    assert_eq!(cluster.wait_until_converged(|db| get(db, "a"))?, Some("apple".into()));
+    Ok(())
+}
+
+#[test]
+fn the_command_of_a_deposed_leader_does_nothing() -> StoreResult<()> {
+    let dir = tempfile::tempdir()?;
+    let cluster = TestCluster::with(3, move |id| Db::open(&dir.path().join(id.to_string())));
+    let cluster = cluster.without_audit();
+    let old = cluster.at_leader()?;
+    let term = old.subscribe().changed().wait()?.term;
+    cluster.partition([old.id()]);
+    cluster.submit(Command::Remove { key: "leader".into() })?;
+    cluster.heal();
+    // Like any replica, it forwards the command to the new leader.
+    old.wait_for(|status| status.term > term && status.leader.is_some())?;
+    assert!(!old.submit(Command::Announce { term, address: "old".into() }).wait()?);
+    assert_eq!(cluster.read(|db| get(db, "leader"))?, None);
+    Ok(())
+}

@@ -1,0 +1,23 @@
+//! The chapter of `docs/guide.md` about stores shows the code of this package.
+
+const GUIDE: &str = include_str!("../../../docs/guide.md");
+const GLUE: &str = include_str!("../src/db.rs");
+
+#[test]
+fn the_guide_shows_all_of_the_glue_and_no_code_from_elsewhere() {
+    let (_, rest) = GUIDE.split_once("## A store of your own").unwrap();
+    let (chapter, _) = rest.split_once("\n## ").unwrap();
+    let words = |code: &str| Vec::from_iter(code.split_whitespace()).join(" ");
+    let others = [
+        include_str!("../src/main.rs"),
+        include_str!("../src/texts.rs"),
+        include_str!("../src/tests.rs"),
+    ];
+    let program = words(&(others.concat() + GLUE));
+    for block in chapter.split("```rust").skip(1) {
+        let (code, _) = block.split_once("```").unwrap();
+        assert!(program.contains(&words(code)), "{code}");
+    }
+    assert!(words(chapter).contains(&words(GLUE)));
+    assert!(GLUE.lines().filter(|line| !line.is_empty()).count() <= 60);
+}

@@ -1,0 +1,156 @@
+//! The entries that a leader has compacted, for as long as a follower may need them.
+//!
+//! A large snapshot takes minutes to send and to import, and is of no use without all entries that
+//! were written meanwhile. The core has its log in memory, so it cannot keep that many. We put them
+//! into scratch files instead. Those need no fsync, because the next leader starts over anyway.
+
+use crate::disk::snapshots::SnapshotFiles;
+use crate::entries::{Transition, entry_size};
+use crate::export::Medium;
+use crate::net::packet::BATCH_BYTES;
+use little_raft::{Entry, Index, LogId};
+use little_raft_disk::encode_sized;
+use little_raft_system::Limit;
+use std::collections::VecDeque;
+use std::io::{self, Cursor, ErrorKind, SeekFrom};
+
+/// Space is freed a file at a time, and each takes a file descriptor. The value is arbitrary.
+const FILE_BYTES: Limit = Limit::new("bytes in a file of old entries", 64 << 20, 1024);
+
+/// Consecutive entries, and the one before them.
+pub(crate) struct Entries {
+    pub(crate) prev: LogId,
+    pub(crate) entries: Vec<Entry<Transition>>,
+}
+
+/// Unless it is empty, it has no gaps, and ends where the log begins.
+pub(crate) struct Archive {
+    /// Without files, entries stay in memory.
+    files: Option<SnapshotFiles>,
+    /// Oldest first. None is empty.
+    segments: VecDeque<Segment>,
+}
+
+struct Segment {
+    file: Box<dyn Medium + Send>,
+    size: u64,
+    blocks: Vec<Block>,
+}
+
+/// About a batch of entries, in postcard.
+struct Block {
+    prev: LogId,
+    offset: u64,
+    size: usize,
+    checksum: u32,
+}
+
+impl Archive {
+    pub(crate) fn new(files: Option<SnapshotFiles>) -> Archive {
+        Archive { files, segments: VecDeque::new() }
+    }
+
+    /// We have all entries after this index.
+    pub(crate) fn start(&self) -> Option<Index> {
+        Some(self.segments.front()?.blocks.first()?.prev.index)
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.segments.clear();
+    }
+
+    /// Adds what the log has just dropped, and then drops our oldest entries if we have more than
+    /// `max_bytes`. After an error, we are empty.
+    pub(crate) fn append(&mut self, compacted: &Entries, max_bytes: u64) -> io::Result<()> {
+        let mut prev = compacted.prev;
+        let mut rest = &compacted.entries[..];
+        while !rest.is_empty() {
+            let (block, later) = rest.split_at(batch_length(rest));
+            self.append_block(prev, block, max_bytes).inspect_err(|_| self.clear())?;
+            prev = LogId { term: block[block.len() - 1].term, index: prev.index + block.len() };
+            rest = later;
+        }
+        while self.segments.iter().map(|segment| segment.size).sum::<u64>() > max_bytes {
+            self.segments.pop_front();
+        }
+        Ok(())
+    }
+
+    fn append_block(
+        &mut self, prev: LogId, entries: &[Entry<Transition>], max_bytes: u64,
+    ) -> io::Result<()> {
+        // With several files, going over the limit only costs us a part of what we have.
+        let file_bytes = (FILE_BYTES.get() as u64).min(max_bytes / 4);
+        if self.segments.back().is_none_or(|segment| segment.size > file_bytes) {
+            let file: Box<dyn Medium + Send> = match &self.files {
+                Some(files) => Box::new(files.scratch_file()?),
+                None => Box::new(Cursor::new(Vec::new())),
+            };
+            self.segments.push_back(Segment { file, size: 0, blocks: Vec::new() });
+        }
+        let segment = self.segments.back_mut().expect("we have just made sure of that");
+        let bytes = encode_sized(&entries)?;
+        let offset = segment.file.seek(SeekFrom::End(0))?;
+        segment.file.write_all(&bytes)?;
+        segment.size += bytes.len() as u64;
+        let checksum = crc32fast::hash(&bytes);
+        segment.blocks.push(Block { prev, offset, size: bytes.len(), checksum });
+        Ok(())
+    }
+
+    /// Returns about a batch of the entries after an index, which must be at least our
+    /// [`start`](Self::start). After an error, we are empty.
+    pub(crate) fn read_after(&mut self, index: Index) -> io::Result<Entries> {
+        self.try_read_after(index).inspect_err(|_| self.clear())
+    }
+
+    fn try_read_after(&mut self, index: Index) -> io::Result<Entries> {
+        let mut found = Entries { prev: LogId::default(), entries: Vec::new() };
+        let mut bytes = 0;
+        let begins_early = |block: &Block| block.prev.index <= index;
+        let first = self.segments.partition_point(|segment| begins_early(&segment.blocks[0]));
+        for Segment { file, blocks, .. } in self.segments.range_mut(first.saturating_sub(1)..) {
+            for block in &blocks[blocks.partition_point(begins_early).saturating_sub(1)..] {
+                if bytes >= BATCH_BYTES.get() {
+                    return Ok(found);
+                }
+                if begins_early(block) {
+                    found.prev = block.prev;
+                }
+                for entry in block.read(file)? {
+                    if found.prev.index < index {
+                        found.prev = LogId { term: entry.term, index: found.prev.index + 1 };
+                    } else {
+                        bytes += entry_size(&entry);
+                        found.entries.push(entry);
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+}
+
+impl Block {
+    fn read(&self, file: &mut dyn Medium) -> io::Result<Vec<Entry<Transition>>> {
+        let mut bytes = vec![0; self.size];
+        file.seek(SeekFrom::Start(self.offset))?;
+        file.read_exact(&mut bytes)?;
+        if crc32fast::hash(&bytes) != self.checksum {
+            return Err(io::Error::new(ErrorKind::InvalidData, "a checksum is wrong"));
+        }
+        postcard::from_bytes(&bytes).map_err(io::Error::other)
+    }
+}
+
+/// How many of these entries make a batch. It is at least one.
+fn batch_length(entries: &[Entry<Transition>]) -> usize {
+    let mut bytes = 0;
+    for (position, entry) in entries.iter().enumerate() {
+        bytes += entry_size(entry);
+        if bytes >= BATCH_BYTES.get() {
+            return position + 1;
+        }
+    }
+    entries.len()
+}

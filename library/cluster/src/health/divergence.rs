@@ -1,0 +1,126 @@
+//! Finds a replica whose state differs from that of a quorum. Raft cannot, because it only sees the
+//! log. The usual causes are an `apply` that is not deterministic, and a type that behaves
+//! differently once it has been loaded from a snapshot.
+//!
+//! ```text
+//!  log:   command  Compare  command  command  Verdict  command
+//!                     │                          ▲
+//!                     └── each replica reports its digest to the leader,
+//!                         which logs the one that a quorum of voters has
+//! ```
+//!
+//! One `Compare` and what follows from it is a *round*. A replica that had another digest than the
+//! verdict ends. That includes the leader. A false alarm would cost a healthy replica, so digests
+//! only count if they come from the same release, and nobody ends unless a quorum agrees.
+//!
+//! This can only ever end a minority. A leader gives no verdict on a round once it has begun the
+//! next, so a replica that is outvoted ends before it could report again and outvote another.
+//!
+//! This file has every replica's part, and `tally` has the leader's.
+
+use serde::{Deserialize, Serialize};
+use std::time::{Duration, Instant};
+
+/// Tells one round from all others. It is random.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundID(#[serde(with = "postcard::fixint::le")] pub(crate) u64);
+
+/// A replica's state at the end of the entry with a `Compare`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    pub(crate) release: u64,
+    pub(crate) state: u64,
+}
+
+/// A replica's answer to a `Compare`. It has no digest if it cannot take part right now.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) round: RoundID,
+    pub(crate) digest: Option<Digest>,
+    /// How long that took. Only our own counts, so it does not travel.
+    #[serde(skip)]
+    pub(crate) cost: Duration,
+}
+
+/// The result of a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// A quorum of voters has this digest.
+    Agreed(RoundID, Digest),
+    /// Voters differ, and no quorum agrees.
+    Disputed,
+}
+
+impl Digest {
+    pub(crate) fn contradicts(self, other: Digest) -> bool {
+        self.release == other.release && self.state != other.state
+    }
+}
+
+/// Asks for rounds while our state has changes that were never compared, and checks our digests
+/// against the verdicts.
+pub(crate) struct Divergence {
+    /// `None` if we take no part.
+    interval: Option<Duration>,
+    /// When we ask the leader for a round. `None` if we need none, so that an idle group stays
+    /// idle.
+    ask_at: Option<Instant>,
+    /// Our latest digest, and that of the latest quorum. A slow replica gets them in either order.
+    own: Option<(RoundID, Digest)>,
+    agreed: Option<(RoundID, Digest)>,
+}
+
+impl Divergence {
+    pub(crate) fn new(interval: Option<Duration>) -> Divergence {
+        Divergence { interval, ask_at: None, own: None, agreed: None }
+    }
+
+    /// Call this when the state has been changed or loaded.
+    pub(crate) fn on_change(&mut self, now: Instant) {
+        if self.ask_at.is_none() {
+            self.ask_at = self.interval.and_then(|interval| now.checked_add(interval));
+        }
+    }
+
+    /// Call this for each `Compare` that is committed.
+    pub(crate) fn on_compare(&mut self) {
+        self.ask_at = None;
+    }
+
+    /// Call this if the store has no digests.
+    pub(crate) fn abstain(&mut self) {
+        self.interval = None;
+        self.ask_at = None;
+    }
+
+    /// Whether we should ask the leader for a round now. We repeat that until we see one.
+    pub(crate) fn take_request(&mut self, now: Instant) -> bool {
+        let is_due = self.ask_at.take_if(|at| now >= *at).is_some();
+        if is_due {
+            self.on_change(now);
+        }
+        is_due
+    }
+
+    pub(crate) fn on_own_report(&mut self, Report { round, digest, .. }: Report, now: Instant) {
+        match digest {
+            Some(digest) => self.own = Some((round, digest)),
+            None => self.on_change(now),
+        }
+    }
+
+    pub(crate) fn on_verdict(&mut self, verdict: Verdict, now: Instant) {
+        match verdict {
+            Verdict::Agreed(round, digest) => self.agreed = Some((round, digest)),
+            // Another round may have a quorum, and otherwise it repeats the warning.
+            Verdict::Disputed => self.on_change(now),
+        }
+    }
+
+    pub(crate) fn is_outvoted(&self) -> bool {
+        let Some(((own_round, own), (round, agreed))) = self.own.zip(self.agreed) else {
+            return false;
+        };
+        own_round == round && own.contradicts(agreed)
+    }
+}

@@ -1,0 +1,245 @@
+//! A short test with a `TestCluster` finds the traps of both traits, and names their causes.
+
+use crate::divergence::{JobCommand, Jobs};
+use little_raft_cluster::{Export, Position, State, Store, StoreResult, Term, TestCluster};
+use parking_lot::Mutex;
+use petgraph::stable_graph::StableGraph;
+use serde::{Deserialize, Serialize};
+use slotmap::SlotMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fmt::Debug;
+use std::io::Read;
+use std::sync::Arc;
+
+/// The test from the guide.
+fn short_test<S: Store, V: PartialEq + Debug>(
+    mut cluster: TestCluster<S>, commands: impl IntoIterator<Item = S::Command>, view: fn(&S) -> V,
+) {
+    for command in commands {
+        cluster.submit(command).unwrap();
+    }
+    cluster.restart_all();
+    cluster.wait_until_converged(view).unwrap();
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Edit {
+    Add(u8),
+    Remove(u8),
+}
+
+const EDITS: [Edit; 5] =
+    [Edit::Add(1), Edit::Add(2), Edit::Add(3), Edit::Remove(1), Edit::Remove(2)];
+
+/// Defines a state whose `apply` is `$add` or `$remove`.
+macro_rules! state {
+    ($name:ident { $($fields:tt)* }, |$state:ident, $key:ident| $add:expr, $remove:expr) => {
+        #[derive(Clone, Default, Serialize, Deserialize)]
+        struct $name { $($fields)* }
+
+        impl State for $name {
+            type Command = Edit;
+            type Outcome = ();
+
+            fn apply(&mut self, edit: Edit) {
+                let $state = self;
+                match edit {
+                    Edit::Add($key) => _ = $add,
+                    Edit::Remove($key) => _ = $remove,
+                }
+            }
+        }
+    };
+}
+
+fn test_state<S: State<Command = Edit> + Default>() {
+    short_test(TestCluster::of(S::default(), 3), EDITS, |_| ());
+}
+
+#[test]
+fn hash_maps_and_sets_pass() {
+    state!(
+        Hashed { set: HashSet<u8>, map: HashMap<u8, u8> },
+        |it, key| (it.set.insert(key), it.map.insert(key, key)),
+        (it.set.remove(&key), it.map.remove(&key))
+    );
+    test_state::<Hashed>();
+}
+
+#[test]
+#[should_panic = "data that clones share"]
+fn clones_that_share_their_data() {
+    state!(
+        Shared { set: Arc<std::sync::RwLock<BTreeSet<u8>>> },
+        |it, key| it.set.write().unwrap().insert(key),
+        it.set.write().unwrap().remove(&key)
+    );
+    test_state::<Shared>();
+}
+
+#[test]
+#[should_panic = "a skipped field"]
+fn a_skipped_field_that_apply_depends_on() {
+    state!(
+        Seen { count: usize, #[serde(skip)] seen: BTreeSet<u8> },
+        |it, key| it.count += usize::from(it.seen.insert(key)),
+        it.seen.remove(&key)
+    );
+    test_state::<Seen>();
+}
+
+#[test]
+#[should_panic = "a skipped field"]
+fn a_skipped_field_that_only_reads_depend_on() {
+    state!(
+        Outside { #[serde(skip)] set: BTreeSet<u8> },
+        |it, key| it.set.insert(key),
+        it.set.remove(&key)
+    );
+    short_test(TestCluster::of(Outside::default(), 3), EDITS, |it| it.set.clone());
+}
+
+#[test]
+#[should_panic = "not deterministic"]
+fn a_random_number() {
+    state!(
+        Random { map: BTreeMap<u8, u64> },
+        |it, key| it.map.insert(key, rand::random()),
+        it.map.remove(&key)
+    );
+    test_state::<Random>();
+}
+
+#[test]
+#[should_panic = "does not store all of its inner order"]
+fn a_priority_queue_that_breaks_ties_differently() {
+    let add = |job| JobCommand::Add { job, priority: job % 2 };
+    let commands = [add(1), add(2), add(3), add(4), add(5), JobCommand::Take];
+    short_test(TestCluster::of(Jobs::default(), 3), commands, |_| ());
+}
+
+/// slotmap 1.1.1 does not store the order of its free slots.
+#[test]
+#[should_panic = "does not store all of its inner order"]
+fn a_slot_map_that_reuses_other_slots() {
+    state!(
+        Slots { slots: SlotMap<slotmap::DefaultKey, u8> },
+        |it, key| it.slots.insert(key),
+        it.slots.retain(|_, value| *value != key)
+    );
+    test_state::<Slots>();
+}
+
+/// Neither does petgraph 0.8.3.
+#[test]
+#[should_panic = "does not store all of its inner order"]
+fn a_graph_that_reuses_other_nodes() {
+    state!(
+        Graph { graph: StableGraph<u8, ()> },
+        |it, key| it.graph.add_node(key),
+        it.graph.retain_nodes(|graph, node| graph[node] != key)
+    );
+    test_state::<Graph>();
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Quirk {
+    None,
+    /// Harmless: no two of its exports are the same.
+    SaltedExport,
+    LateExport,
+    KeepsOldData,
+    ForgetsItsCache,
+    /// It claims to have a position, although it keeps nothing.
+    ForgetsItsData,
+}
+
+struct Set {
+    keys: Arc<Mutex<HashSet<u8>>>,
+    cached_size: usize,
+    position: Arc<Mutex<Option<Position>>>,
+    quirk: Quirk,
+}
+
+impl Store for Set {
+    type Command = Edit;
+    type Outcome = ();
+
+    fn apply(&mut self, edit: Edit, _: Term) -> StoreResult<()> {
+        match edit {
+            Edit::Add(key) => self.keys.lock().insert(key),
+            Edit::Remove(key) => self.keys.lock().remove(&key),
+        };
+        self.cached_size = self.keys.lock().len();
+        Ok(())
+    }
+
+    fn export(&self) -> StoreResult<Export> {
+        let salt: u64 = if self.quirk == Quirk::SaltedExport { rand::random() } else { 0 };
+        let keys = match self.quirk {
+            Quirk::LateExport => self.keys.clone(),
+            _ => Arc::new(Mutex::new(self.keys.lock().clone())),
+        };
+        Ok(Export::new(move |to| Ok(serde_json::to_writer(to, &(salt, &*keys.lock()))?)))
+    }
+
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        let (_salt, keys): (u64, Vec<u8>) = serde_json::from_reader(from)?;
+        if self.quirk != Quirk::KeepsOldData {
+            self.keys.lock().clear();
+        }
+        self.keys.lock().extend(keys);
+        if self.quirk != Quirk::ForgetsItsCache {
+            self.cached_size = self.keys.lock().len();
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, position: Position, _: bool) -> StoreResult<()> {
+        *self.position.lock() = Some(position);
+        Ok(())
+    }
+
+    fn committed(&self) -> StoreResult<Option<Position>> {
+        Ok(if self.quirk == Quirk::ForgetsItsData { *self.position.lock() } else { None })
+    }
+}
+
+fn test_store<V: PartialEq + Debug>(quirk: Quirk, view: fn(&Set) -> V) {
+    let positions = Mutex::new(BTreeMap::new());
+    let open = move |id| {
+        let position = Arc::clone(positions.lock().entry(id).or_default());
+        Ok(Set { keys: Arc::default(), cached_size: 0, position, quirk })
+    };
+    short_test(TestCluster::with(3, open), EDITS, view);
+}
+
+#[test]
+fn a_correct_store_passes_even_if_its_exports_vary() {
+    test_store(Quirk::None, |set| set.cached_size);
+    test_store(Quirk::SaltedExport, |set| set.cached_size);
+}
+
+#[test]
+#[should_panic = "an export that is taken late"]
+fn an_export_that_is_taken_late() {
+    test_store(Quirk::LateExport, |_| ());
+}
+
+#[test]
+#[should_panic = "does not remove the old data"]
+fn an_import_that_leaves_old_data() {
+    test_store(Quirk::KeepsOldData, |_| ());
+}
+
+#[test]
+#[should_panic = "has kept its position, but not its data"]
+fn an_import_that_is_not_durable() {
+    test_store(Quirk::ForgetsItsData, |_| ());
+}
+
+#[test]
+#[should_panic = "a cache"]
+fn an_import_that_leaves_an_old_cache() {
+    test_store(Quirk::ForgetsItsCache, |set| set.cached_size);
+}

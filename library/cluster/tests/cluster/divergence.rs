@@ -1,0 +1,263 @@
+//! Replicas compare their states.
+
+use crate::rows::*;
+use crate::support::*;
+use little_raft_cluster::{End, Error, Handle, Role, State, Status, Store, recover};
+use priority_queue::PriorityQueue;
+use rust_decimal::Decimal;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::collections::{BTreeMap, HashSet};
+use std::io::ErrorKind;
+use std::time::Duration;
+
+const DISPUTE: &str = "sees that the replicas' states differ";
+
+fn wait_until_diverged<S: Store>(replica: &Handle<S>) {
+    wait_until_eq(|| replica.read_stale(|_| ()), Err(Error::Ended(End::Diverged)));
+}
+
+fn wait_for_dispute<S: Store>(replica: &Handle<S>) {
+    wait_for_warning(&format!("{} of main {DISPUTE}", replica.address()));
+}
+
+/// Waits until a change has been compared a few times. A round appends two entries.
+fn compare_a_few_times<S: Store>(replicas: &[&Handle<S>], change: impl Fn() -> S::Command) {
+    for _ in 0..5 {
+        insist(|| replicas[0].submit(change()).wait());
+        let commit = replicas[0].status().unwrap().commit;
+        replicas[0].wait_for(|status| status.applied >= commit + 2).unwrap();
+    }
+    for replica in replicas {
+        insist(|| replica.read(|_| ()).wait());
+        assert_eq!(warnings_with(&format!("{} of main {DISPUTE}", replica.address())), 0);
+    }
+}
+
+/// Restarts a replica after an edit of its store, such as a damaged disk might cause.
+fn tamper(group: &Group, id: usize, replica: Handle<Rows>) -> Handle<Rows> {
+    rows_at(&replica);
+    replica.snapshot().wait().unwrap();
+    drop(replica);
+    let mut disk = group.machine(id).disk.lock();
+    let (table, _) = &mut *disk;
+    table.insert(0, format!("damaged at {id}"));
+    drop(disk);
+    group.start(id)
+}
+
+#[test]
+fn a_store_that_differs_from_a_quorum_ends_for_good_even_if_nobody_writes() {
+    let group = Group::new(3, 0, true);
+    let [first, second, third] = group.found();
+    first.submit("row".into()).wait().unwrap();
+    let third = tamper(&group, 3, third);
+    wait_until_diverged(&third);
+    assert!(third.wait_until_stopped().unwrap_err().to_string().contains("differs from"));
+    drop(third);
+    let third = group.start(3);
+    assert_eq!(third.read_stale(Rows::len), Err(Error::Ended(End::Diverged)));
+    assert_eq!(second.submit("row".into()).wait(), Ok(2));
+
+    // Its replacement may get the same store, but must not trust it.
+    drop(third);
+    group.disks.host(3).erase("main").unwrap();
+    let third = group.start(3);
+    insist(|| first.add_voter(third.address()).wait());
+    assert_eq!(insist(|| third.read(|rows| rows.table[&0].clone()).wait()), "row");
+}
+
+#[test]
+fn a_leader_that_differs_ends_rather_than_pass_its_state_on() {
+    let mut group = Group::new(3, 1, true);
+    // Only the snapshot can cause a comparison.
+    group.disks.config.comparison_interval = Some(100 * DEADLINE);
+    let [first, second, _third] = group.found();
+    write_and_compact(&first);
+    let first = tamper(&group, 1, first);
+    make_leader(&first);
+    let fourth = group.start(4);
+    insist(|| second.add_learner(fourth.address()).wait());
+    wait_until_diverged(&first);
+    assert_eq!(insist(|| fourth.read(|rows| rows.table[&0].clone()).wait()), "row");
+}
+
+#[test]
+fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
+    keep_warnings();
+    let mut group = Group::new(3, 0, true);
+    group.disks.config.call_timeout = DEADLINE;
+    // A dispute is measured in the longest election timeout.
+    group.disks.config.election_timeout_range =
+        (Duration::from_secs(1), Duration::from_millis(1100));
+    let [first, second, third] = group.found();
+    first.submit("row".into()).wait().unwrap();
+    drop(third);
+    let second = tamper(&group, 2, second);
+    write_and_compact(&first);
+    write_and_compact(&second);
+    wait_for_dispute(&first);
+    wait_for_dispute(&second);
+    assert_eq!(insist(|| second.submit("row".into()).wait()), 6);
+
+    // With either one's snapshot, the third would settle the dispute for no good reason.
+    let imports = group.machine(3).import.calls();
+    let third = group.start(3);
+    let is_waiting = |status: &Status| match &status.role {
+        Role::Leader { peers, .. } => peers[&third.id()].snapshot_sent_at.is_some(),
+        _ => false,
+    };
+    let commit = first.wait_for(is_waiting).unwrap().commit;
+    // With three more entries, a whole round has begun and ended since.
+    first.wait_for(|status| status.applied >= commit + 3).unwrap();
+    assert_eq!(group.machine(3).import.calls(), imports);
+    assert_eq!(first.remove_member(second.address()).wait(), Err(Error::NoQuorum));
+    drop(second);
+    assert_eq!(insist(|| third.read(|rows| rows.table[&0].clone()).wait()), "row");
+}
+
+#[test]
+fn different_releases_are_not_compared() {
+    keep_warnings();
+    let mut group = Group::new(3, 0, true);
+    let [first, second, third] = group.found();
+    first.submit("row".into()).wait().unwrap();
+    group.disks.config.release = Some("the next one".into());
+    let third = tamper(&group, 3, third);
+    compare_a_few_times(&[&first, &second, &third], || "row".into());
+}
+
+#[test]
+fn an_idle_group_stops_comparing() {
+    let group = Group::new(3, 0, true);
+    let replicas: [_; 3] = group.found();
+    let interval = group.disks.config.comparison_interval.unwrap();
+    wait_until("the log to stand still", || {
+        let commit = replicas[0].status().unwrap().commit;
+        std::thread::sleep(10 * interval);
+        replicas[0].status().unwrap().commit == commit
+    });
+}
+
+/// A loaded queue of priority-queue 2.7.0 has the same content, but breaks ties in another order.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Jobs {
+    waiting: PriorityQueue<u32, u32>,
+    taken: BTreeMap<usize, u32>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum JobCommand {
+    Add { job: u32, priority: u32 },
+    Take,
+}
+
+impl State for Jobs {
+    type Command = JobCommand;
+    type Outcome = ();
+
+    fn apply(&mut self, command: JobCommand) {
+        match command {
+            JobCommand::Add { job, priority } => _ = self.waiting.push(job, priority),
+            JobCommand::Take => {
+                let worker = self.taken.len();
+                self.taken.extend(self.waiting.pop().map(|(job, _)| (worker, job)));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_state_that_behaves_differently_after_a_restart_ends_and_cannot_be_recovered_from() {
+    let mut disks = Disks::new(3, 0).calm();
+    disks.config.snapshot_bytes = usize::MAX;
+    let [first, second, third] = disks.found::<Jobs, 3>();
+    for job in 0..15 {
+        third.submit(JobCommand::Add { job, priority: job % 2 }).wait().unwrap();
+    }
+    for _ in 0..3 {
+        third.submit(JobCommand::Take).wait().unwrap();
+    }
+    third.snapshot().wait().unwrap();
+    drop(third);
+    let third = disks.start::<Jobs>(3);
+    for _ in 0..12 {
+        insist(|| first.submit(JobCommand::Take).wait());
+    }
+    wait_until_diverged(&third);
+    drop([first, second, third]);
+    let recovered = recover::<Jobs>([disks.dir(2), disks.dir(3)], "main");
+    assert_eq!(recovered.err().unwrap().kind(), ErrorKind::InvalidInput);
+}
+
+/// Equal states of this type are written in many ways.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Harmless {
+    numbers: HashSet<u32>,
+    #[serde(serialize_with = "as_one_text", deserialize_with = "from_one_text")]
+    words: HashSet<String>,
+    /// rust_decimal 1.43.0 reads "-0.00" as 0.00.
+    refund: Decimal,
+}
+
+fn as_one_text<S: Serializer>(words: &HashSet<String>, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(&Vec::from_iter(words.iter().cloned()).join(","))
+}
+
+fn from_one_text<'de, D: Deserializer<'de>>(from: D) -> Result<HashSet<String>, D::Error> {
+    Ok(String::deserialize(from)?.split_terminator(',').map(String::from).collect())
+}
+
+impl State for Harmless {
+    type Command = u32;
+    type Outcome = ();
+
+    fn apply(&mut self, number: u32) {
+        if self.numbers.is_empty() {
+            self.refund = -Decimal::new(0, 2);
+        }
+        self.numbers.insert(number);
+        self.words.insert(format!("word {}", number % 2));
+    }
+}
+
+#[test]
+fn order_and_what_a_value_loses_when_it_is_stored_raise_no_alarm() {
+    keep_warnings();
+    let mut disks = Disks::new(3, 0).calm();
+    disks.config.snapshot_bytes = usize::MAX;
+    let [first, second, third] = disks.found::<Harmless, 3>();
+    for number in 0..8 {
+        third.submit(number).wait().unwrap();
+    }
+    third.snapshot().wait().unwrap();
+    drop(third);
+    let third = disks.start::<Harmless>(3);
+    compare_a_few_times(&[&first, &second, &third], rand::random);
+}
+
+/// The release after [`Sum`], with a field whose default varies.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct StampedSum {
+    value: i64,
+    #[serde(default = "rand::random")]
+    stamp: u64,
+}
+
+impl State for StampedSum {
+    type Command = i64;
+    type Outcome = ();
+
+    fn apply(&mut self, amount: i64) {
+        self.value += amount;
+    }
+}
+
+#[test]
+fn an_upgrade_that_makes_the_replicas_differ_is_noticed() {
+    keep_warnings();
+    let disks = Disks::new(3, 0).calm();
+    drop(disks.found::<Sum, 3>());
+    let replicas = disks.found::<StampedSum, 3>();
+    replicas.iter().for_each(wait_for_dispute);
+    insist(|| replicas[0].submit(1).wait());
+}

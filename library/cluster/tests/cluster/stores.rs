@@ -1,0 +1,462 @@
+//! A store that the program owns: its restarts, its failures, its slowness and its backups.
+
+use crate::operator::Image;
+use crate::rows::*;
+use crate::support::*;
+use little_raft_cluster::{Config, Error, Handle, Position, Task, Transition, Waiting};
+use little_raft_cluster::{
+    recover_store, recover_store_accepting_loss, restore_backup, write_backup,
+};
+use little_raft_disk::Wal;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
+use std::{fs, thread};
+
+fn term_at(replica: &Handle<Rows>) -> usize {
+    replica.status().unwrap().term
+}
+
+fn snapshot_file(group: &Group, id: usize) -> PathBuf {
+    let files = fs::read_dir(group.disks.dir(id).join("groups/main")).unwrap();
+    let mut paths = files.map(|file| file.unwrap().path());
+    paths.find(|path| path.extension().is_some_and(|it| it == "state")).unwrap()
+}
+
+fn flip_a_bit(file: PathBuf) {
+    let mut content = fs::read(&file).unwrap();
+    let last_before_checksum = content.len() - 5;
+    content[last_before_checksum] ^= 1;
+    fs::write(file, content).unwrap();
+}
+
+#[test]
+fn a_store_without_a_position_is_imported_at_each_start() {
+    let group = Group::new(1, 0, false);
+    let [replica] = group.found();
+    write_and_compact(&replica);
+    replica.submit("row".into()).wait().unwrap();
+    drop(replica);
+    let imports = group.machine(1).import.calls();
+    assert_eq!(rows_at(&group.start(1)), 3);
+    assert_eq!(group.machine(1).import.calls(), imports + 1);
+}
+
+#[test]
+fn a_store_with_a_position_is_neither_exported_nor_imported_and_only_repeats_what_it_has_lost() {
+    let mut group = Group::new(1, 0, true);
+    group.disks.config.snapshot_bytes = usize::MAX;
+    let [replica] = group.found();
+    let machine = group.machine(1);
+    let at_founding = (machine.export.calls(), machine.import.calls());
+    write_and_compact(&replica);
+    replica.submit("row".into()).wait().unwrap();
+    drop(replica);
+    assert_eq!(machine.open_stores.load(SeqCst), 0);
+    assert_eq!(rows_at(&group.start(1)), 3);
+    assert_eq!((machine.export.calls(), machine.import.calls()), at_founding);
+    assert_eq!(machine.apply.calls(), 4);
+}
+
+#[test]
+fn a_failed_apply_stops_and_hides_that_replica_alone_and_loses_nothing() {
+    for keeps_position in [false, true] {
+        let group = Group::new(3, 0, keeps_position);
+        let [first, _second, third] = group.found();
+        group.machine(3).apply.fails.store(true, SeqCst);
+        assert_eq!(first.submit("row".into()).wait(), Ok(1));
+        assert!(third.wait_until_stopped().unwrap_err().to_string().contains("on fire"));
+        assert_eq!(third.read_stale(Rows::len), Err(Error::Stopped));
+        assert!(third.write_backup(group.disks.dir(3).join("backup")).is_err());
+        assert_eq!(first.submit("row".into()).wait(), Ok(2));
+        drop(third);
+        assert_eq!(rows_at(&group.start(3)), 2);
+    }
+}
+
+#[test]
+fn the_log_is_not_compacted_if_the_store_cannot_become_durable() {
+    let mut group = Group::new(1, 0, true);
+    group.disks.config.snapshot_bytes = usize::MAX;
+    let [mut replica] = group.found();
+    for rows in 1..=3 {
+        assert_eq!(replica.submit("row".into()).wait(), Ok(rows));
+        group.machine(1).sync.fails.store(true, SeqCst);
+        assert_eq!(replica.snapshot().wait(), Err(Error::Stopped));
+        drop(replica);
+        replica = group.start(1);
+        assert_eq!(rows_at(&replica), rows);
+    }
+}
+
+#[test]
+fn a_failed_export_only_keeps_the_log() {
+    let mut group = Group::new(1, 0, false);
+    group.disks.config.snapshot_bytes = usize::MAX;
+    let [replica] = group.found();
+    replica.submit("row".into()).wait().unwrap();
+    group.machine(1).export.fails.store(true, SeqCst);
+    assert_eq!(replica.snapshot().wait(), Err(Error::SnapshotFailed));
+    assert_eq!(replica.snapshot().wait(), Ok(()));
+}
+
+#[test]
+fn a_store_shows_nothing_during_an_import_and_repeats_one_that_was_interrupted() {
+    let group = Group::new(3, 0, true);
+    let [first, _second, third] = group.found();
+    drop(third);
+    write_and_compact(&first);
+    let import = &group.machine(3).import;
+    let gate = import.gate.lock();
+    let earlier_imports = import.calls();
+    let third = group.start(3);
+    wait_until("the import", || import.calls() > earlier_imports);
+    assert_eq!(third.read_stale(Rows::len), Err(Error::NotCurrent));
+    assert!(third.progress().iter().any(|it| it.task == Task::Importing && it.total.is_some()));
+    import.fails.store(true, SeqCst);
+    drop(gate);
+    third.wait_until_stopped().unwrap_err();
+    assert_eq!(third.read_stale(Rows::len), Err(Error::Stopped));
+    drop(third);
+    let backup = write_backup(group.disks.dir(3).join("backup"), &group.machine(3).open());
+    assert_eq!(backup.unwrap_err().kind(), ErrorKind::InvalidData);
+    assert_eq!(rows_at(&group.start(3)), 2);
+}
+
+#[test]
+fn a_corrupt_snapshot_never_reaches_the_store() {
+    let group = Group::new(1, 0, false);
+    let [replica] = group.found();
+    write_and_compact(&replica);
+    drop(replica);
+    flip_a_bit(snapshot_file(&group, 1));
+    let imports = group.machine(1).import.calls();
+    let started = group.disks.try_start(1, group.machine(1).open());
+    let error = started.and_then(|replica| replica.wait_until_stopped()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidData);
+    assert_eq!(group.machine(1).import.calls(), imports);
+}
+
+#[test]
+fn a_leader_whose_snapshot_is_corrupt_or_cut_off_exports_another() {
+    join_after_damage(flip_a_bit);
+    join_after_damage(|file| fs::write(file, "").unwrap());
+}
+
+fn join_after_damage(damage: fn(PathBuf)) {
+    let mut group = Group::new(1, 1, false);
+    group.disks.config.snapshot_bytes = usize::MAX;
+    let [first] = group.found();
+    write_and_compact(&first);
+    damage(snapshot_file(&group, 1));
+    let second = group.start(2);
+    insist(|| first.add_voter(second.address()).wait());
+    assert_eq!(second.read(|rows| rows.table[&1].clone()).wait(), Ok("row".into()));
+}
+
+#[test]
+fn a_store_that_does_not_go_with_the_log_is_refused_and_left_alone() {
+    let group = Group::new(1, 0, true);
+    let other = Group::new(1, 0, true);
+    write_and_compact(&other.start(1));
+    let [replica] = group.found();
+    write_and_compact(&replica);
+    let old_copy = Machine::new(true);
+    *old_copy.disk.lock() = group.machine(1).disk.lock().clone();
+    write_and_compact(&replica);
+    drop(replica);
+    for (machine, kind) in [
+        (other.machine(1), ErrorKind::InvalidInput),
+        (&old_copy, ErrorKind::InvalidData),
+        (&Machine::new(true), ErrorKind::InvalidData),
+    ] {
+        let before = machine.disk.lock().clone();
+        assert_eq!(group.disks.try_start(1, machine.open()).unwrap_err().kind(), kind);
+        assert_eq!(*machine.disk.lock(), before);
+    }
+    assert_eq!(rows_at(&group.start(1)), 4);
+}
+
+#[test]
+fn a_store_that_is_ahead_of_its_log_is_refused() {
+    let group = Group::new(1, 0, true);
+    drop(group.found::<1>());
+    let copy = Image::of(&group.disks.dir(1));
+    write_and_compact(&group.start(1));
+    copy.write_to(&group.disks.dir(1));
+    let error = group.disks.try_start(1, group.machine(1).open()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidData);
+    let recovered = recover_store([group.disks.dir(1)], "main", |_| Ok(group.machine(1).open()));
+    assert_eq!(recovered.err().unwrap().kind(), ErrorKind::InvalidData);
+}
+
+#[test]
+fn a_store_that_has_lost_its_host_only_founds_a_group_as_a_restore() {
+    let mut group = Group::new(1, 0, true);
+    write_and_compact(&group.start(1));
+    fs::remove_dir_all(group.disks.dir(1)).unwrap();
+    assert_eq!(group.start(1).read(Rows::len).wait(), Err(Error::NotMember(Waiting::Lost)));
+    group.disks.config = group.disks.config.clone().restoring();
+    assert_eq!(rows_at(&group.start(1)), 2);
+}
+
+/// Holds up a method of all three stores for longer than an election takes.
+fn assert_no_election(group: &Group, method: fn(&Machine) -> &Method, cause: fn(&Handle<Rows>)) {
+    let replicas: [_; 3] = group.found();
+    let term = term_at(&replicas[0]);
+    let gates = [1, 2, 3].map(|id| method(group.machine(id)).gate.lock());
+    let calls = method(group.machine(1)).calls();
+    cause(&replicas[0]);
+    wait_until("the call", || method(group.machine(1)).calls() > calls);
+    let (_, longest) = group.disks.config.election_timeout_range;
+    thread::sleep(2 * longest);
+    for replica in &replicas {
+        let status = replica.status().unwrap();
+        assert_eq!((status.term, status.leader), (term, Some(replicas[0].id())));
+    }
+    drop(gates);
+    assert_eq!(rows_at(&replicas[2]), 1);
+}
+
+#[test]
+fn a_slow_apply_causes_no_election() {
+    let write = |leader: &Handle<Rows>| drop(leader.submit("row".into()));
+    assert_no_election(&Group::new(3, 0, true), |machine| &machine.apply, write);
+}
+
+#[test]
+fn a_slow_checkpoint_causes_no_election() {
+    let write = |leader: &Handle<Rows>| drop(leader.submit("x".repeat(4096)));
+    assert_no_election(&Group::new(3, 0, true), |machine| &machine.sync, write);
+}
+
+#[test]
+fn a_slow_import_causes_no_election_even_if_the_quorum_needs_that_replica() {
+    let group = Group::new(3, 0, true);
+    let [first, second, third] = group.found();
+    let term = term_at(&first);
+    drop(third);
+    write_and_compact(&first);
+    let import = &group.machine(3).import;
+    let gate = import.gate.lock();
+    let imports = import.calls();
+    let third = group.start(3);
+    wait_until("the import", || import.calls() > imports);
+    drop(second);
+    assert_eq!(first.submit("row".into()).wait(), Ok(3));
+    drop(gate);
+    assert_eq!((rows_at(&third), term_at(&third)), (3, term));
+}
+
+#[test]
+fn a_follower_whose_store_hangs_holds_back_entries_and_catches_up_from_the_log() {
+    let mut group = Group::new(3, 0, true);
+    group.disks.config.catch_up_bytes = 64 << 20;
+    group.disks.config.snapshot_bytes = 1 << 20;
+    group.disks.config.comparison_interval = None;
+    let [first, _second, third] = group.found();
+    let imports = group.machine(3).import.calls();
+    let gate = group.machine(3).apply.gate.lock();
+    // Its queue takes 16 MiB.
+    for _ in 0..40 {
+        first.submit("x".repeat(1 << 20)).wait().unwrap();
+    }
+    let commit = first.status().unwrap().commit;
+    let status = third.wait_for(|status| status.leader.is_some()).unwrap();
+    assert!(status.commit + 8 < commit, "it has taken {} of {commit}", status.commit);
+    drop(gate);
+    assert_eq!(rows_at(&third), 40);
+    assert_eq!(group.machine(3).import.calls(), imports);
+}
+
+#[test]
+fn a_follower_that_was_down_gets_compacted_entries_unless_they_exceed_the_limit() {
+    let mut group = Group::new(3, 0, true);
+    group.disks.config.catch_up_bytes = 100 << 10;
+    let [first, _second, mut third] = group.found();
+    let imports = group.machine(3).import.calls();
+    for (row_bytes, new_imports) in [(1 << 10, 0), (10 << 10, 1)] {
+        rows_at(&third);
+        drop(third);
+        for _ in 0..20 {
+            first.submit("x".repeat(row_bytes)).wait().unwrap();
+        }
+        write_and_compact(&first);
+        third = group.start(3);
+        assert_eq!(rows_at(&third), rows_at(&first));
+        assert_eq!(group.machine(3).import.calls(), imports + new_imports);
+    }
+}
+
+/// A group whose leader runs out of patience with its store after four seconds.
+fn hasty_group() -> Group {
+    let mut group = Group::new(3, 0, true);
+    group.disks.config.election_timeout_range = Config::for_tests(3).election_timeout_range;
+    group
+}
+
+#[test]
+fn a_leader_whose_store_hangs_hands_over_once_that_holds_up_the_writes() {
+    let mut group = hasty_group();
+    group.disks.config.snapshot_bytes = usize::MAX;
+    group.disks.config.comparison_interval = None;
+    let [_first, second, _third] = group.found();
+    let _gate = group.machine(1).apply.gate.lock();
+    for _ in 0..24 {
+        second.submit("x".repeat(1 << 20)).wait().unwrap();
+    }
+}
+
+#[test]
+fn a_leader_that_cannot_export_hands_over() {
+    let group = hasty_group();
+    let [first, second, third] = group.found();
+    drop(third);
+    write_and_compact(&first);
+    write_and_compact(&second);
+    group.machine(1).export.fails.store(true, SeqCst);
+    let third = group.start(3);
+    wait_until("the follower", || {
+        group.machine(1).export.fails.store(true, SeqCst);
+        third.read_stale(Rows::len) == Ok(4)
+    });
+}
+
+#[test]
+fn one_export_serves_a_follower_while_the_leader_goes_on_writing() {
+    let mut group = Group::new(1, 1, true);
+    group.disks.config.catch_up_bytes = 1 << 20;
+    let [first] = group.found();
+    write_and_compact(&first);
+    let export = &group.machine(1).export;
+    let exports = export.calls();
+    let export_gate = export.gate.lock();
+    let import_gate = group.machine(2).import.gate.lock();
+    let second = group.start(2);
+    first.add_learner(second.address()).wait().unwrap();
+    let write_a_lot = || (0..50).for_each(|_| _ = first.submit("row".into()).wait().unwrap());
+    wait_until("the export", || export.calls() > exports);
+    assert!(first.progress().iter().any(|it| it.task == Task::Exporting && it.bytes > 0));
+    write_a_lot();
+    write_and_compact(&first);
+    drop(export_gate);
+    wait_until("the import", || group.machine(2).import.calls() > 0);
+    write_a_lot();
+    write_and_compact(&first);
+    drop(import_gate);
+    assert_eq!(rows_at(&second), 106);
+    assert_eq!((export.calls(), group.machine(2).import.calls()), (exports + 1, 1));
+}
+
+fn restore_into_a_new_group(backup: &Path) -> usize {
+    let mut group = Group::new(2, 0, true);
+    group.disks.config = group.disks.config.clone().restoring();
+    let replicas = [1, 2].map(|id| {
+        let mut rows = group.machine(id).open();
+        restore_backup(backup, &mut rows).unwrap();
+        group.disks.try_start(id, rows).unwrap()
+    });
+    rows_at(&replicas[1])
+}
+
+#[test]
+fn a_backup_of_a_running_store_founds_a_new_group() {
+    let group = Group::new(1, 0, true);
+    let [replica] = group.found();
+    write_and_compact(&replica);
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    let gate = group.machine(1).export.gate.lock();
+    thread::scope(|scope| {
+        scope.spawn(|| replica.write_backup(&backup).unwrap());
+        wait_until("the backup", || replica.progress().iter().any(|it| it.task == Task::BackingUp));
+        assert_eq!(replica.submit("later".into()).wait(), Ok(3));
+        drop(gate);
+    });
+    assert_eq!(restore_into_a_new_group(&backup), 2);
+
+    let in_use = restore_backup(&backup, &mut group.machine(1).open());
+    assert_eq!(in_use.unwrap_err().kind(), ErrorKind::AlreadyExists);
+    flip_a_bit(backup.clone());
+    let machine = Machine::new(true);
+    assert_eq!(
+        restore_backup(&backup, &mut machine.open()).unwrap_err().kind(),
+        ErrorKind::InvalidData
+    );
+    assert_eq!(machine.import.calls(), 0);
+}
+
+#[test]
+fn a_store_is_recovered_from_its_log_and_then_no_longer_fits_its_replica() {
+    for keeps_position in [false, true] {
+        let group = Group::new(3, 0, keeps_position);
+        let replicas: [_; 3] = group.found();
+        write_and_compact(&replicas[0]);
+        replicas[0].submit("row".into()).wait().unwrap();
+        drop(replicas);
+        let id_of = |dir: &Path| (1..=3).find(|id| group.disks.dir(*id) == dir).unwrap();
+        let open = |dir: &Path| Ok(group.machine(id_of(dir)).open());
+        let dirs = |ids: &[usize]| Vec::from_iter(ids.iter().map(|id| group.disks.dir(*id)));
+        let too_few = recover_store(dirs(&[1]), "main", open).err().unwrap();
+        assert_eq!(too_few.kind(), ErrorKind::InvalidInput);
+        assert_eq!(recover_store(dirs(&[2, 3]), "main", open).unwrap().state.len(), 3);
+        for _ in 0..2 {
+            assert_eq!(
+                recover_store_accepting_loss(dirs(&[1]), "main", open).unwrap().state.len(),
+                3
+            );
+        }
+        assert_eq!(group.disks.try_start(1, group.machine(1).open()).is_err(), keeps_position);
+    }
+}
+
+#[test]
+fn a_restore_that_was_interrupted_founds_no_group_and_can_be_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    let mut original = Machine::new(true).open();
+    original.table.insert(0, "row".into());
+    write_backup(&backup, &original).unwrap();
+    let mut group = Group::new(1, 0, true);
+    group.disks.config = group.disks.config.clone().restoring();
+    let machine = group.machine(1);
+    machine.import.fails.store(true, SeqCst);
+    restore_backup(&backup, &mut machine.open()).unwrap_err();
+    assert_eq!(
+        group.disks.try_start(1, machine.open()).unwrap_err().kind(),
+        ErrorKind::InvalidData
+    );
+    restore_backup(&backup, &mut machine.open()).unwrap();
+    assert_eq!(rows_at(&group.start(1)), 1);
+}
+
+/// The first entry that a stopped replica still has is the one after this.
+fn base_of_log(group: &Group, id: usize) -> usize {
+    let log = Wal::<Transition, ()>::read(group.disks.dir(id).join("groups/main"));
+    log.unwrap().unwrap().base.index
+}
+
+#[test]
+fn a_store_that_restarts_more_often_than_it_needs_a_checkpoint_still_compacts_its_log() {
+    let mut group = Group::new(1, 0, true);
+    group.disks.config.snapshot_bytes = 8 << 10;
+    group.disks.config.election_timeout_range = Config::for_tests(1).election_timeout_range;
+    wait_until("a compaction", || {
+        let replica = group.start(1);
+        for _ in 0..4 {
+            replica.submit("row".into()).wait().unwrap();
+        }
+        drop(replica);
+        base_of_log(&group, 1) > 1
+    });
+}
+
+#[test]
+fn a_position_survives_as_bytes() {
+    let group = Group::new(1, 0, true);
+    write_and_compact(&group.start(1));
+    let (_, position) = group.machine(1).disk.lock().clone();
+    let bytes = position.unwrap().to_bytes();
+    assert_eq!(Position::from_bytes(&bytes).ok(), position);
+    assert_eq!(Position::from_bytes(&bytes[1..]).unwrap_err().kind(), ErrorKind::InvalidData);
+}

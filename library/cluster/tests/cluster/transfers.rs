@@ -1,0 +1,94 @@
+//! Snapshots that take many packets.
+
+use crate::proxy::proxy;
+use crate::rows::*;
+use crate::support::*;
+use little_raft_cluster::{Handle, Host, Task, Transport};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+const MIB: usize = 1 << 20;
+/// The size of the store, in rows of a MiB.
+const ROWS: usize = 32;
+
+/// A lone leader with a large store, and a second host behind a proxy.
+struct Setup {
+    group: Group,
+    leader: Handle<Rows>,
+    proxy: String,
+    /// How many bytes the proxy has got for the second host.
+    sent: Arc<AtomicUsize>,
+}
+
+impl Setup {
+    /// `harm` gets some bytes on their way, and how many have come before them.
+    fn new(harm: impl Fn(usize, &mut Vec<u8>) + Send + Sync + 'static) -> Setup {
+        let mut group = Group::new(1, 1, true);
+        group.disks.config.snapshot_bytes = usize::MAX;
+        group.disks.config.comparison_interval = None;
+        let [leader] = group.found();
+        for _ in 0..ROWS - 2 {
+            leader.submit("x".repeat(MIB)).wait().unwrap();
+        }
+        write_and_compact(&leader);
+        let sent = Arc::new(AtomicUsize::new(0));
+        let counter = sent.clone();
+        let filter =
+            move |_, bytes: &mut Vec<u8>| harm(counter.fetch_add(bytes.len(), SeqCst), bytes);
+        let proxy = proxy(group.disks.address(2).into(), Arc::new(filter));
+        Setup { group, leader, proxy, sent }
+    }
+
+    fn start_follower(&self) -> Handle<Rows> {
+        let disks = &self.group.disks;
+        let transport = Transport::tcp_at(disks.address(2));
+        let host = Host::open_with(disks.dir(2), CLUSTER, &self.proxy, transport).unwrap();
+        host.start("main", disks.config.clone(), self.group.machine(2).open()).unwrap()
+    }
+}
+
+#[test]
+fn a_transfer_ends_although_no_connection_lasts_long_enough_for_it() {
+    const LIFETIME: usize = 12 * MIB;
+    let setup = Setup::new(|before, bytes| {
+        // A frame with a wrong checksum makes its receiver hang up.
+        if before / LIFETIME != (before + bytes.len()) / LIFETIME {
+            bytes[0] ^= 1;
+        }
+    });
+    let follower = setup.start_follower();
+    insist(|| setup.leader.add_learner(&setup.proxy).wait());
+    assert_eq!(rows_at(&follower), ROWS);
+    assert_eq!(setup.group.machine(2).import.calls(), 1);
+}
+
+#[test]
+fn a_transfer_shows_its_progress_and_goes_on_after_a_restart_of_the_follower() {
+    const HELD_AT: usize = 24 * MIB;
+    let gate = Arc::new(Mutex::new(()));
+    let proxys_gate = gate.clone();
+    let setup = Setup::new(move |before, _| {
+        if before > HELD_AT {
+            drop(proxys_gate.lock());
+        }
+    });
+    let gate = gate.lock();
+    let follower = setup.start_follower();
+    insist(|| setup.leader.add_learner(&setup.proxy).wait());
+    for (replica, task) in
+        [(&follower, Task::Receiving), (&setup.leader, Task::Sending(follower.id()))]
+    {
+        wait_until("most of the snapshot", || {
+            let mut progress = replica.progress().into_iter().filter(|it| it.task == task);
+            progress.any(|it| it.bytes as usize > HELD_AT - 2 * MIB && it.total > Some(it.bytes))
+        });
+    }
+    drop(follower);
+    drop(gate);
+    let follower = setup.start_follower();
+    assert_eq!(rows_at(&follower), ROWS);
+    let sent = setup.sent.load(SeqCst);
+    assert!(sent < ROWS * MIB + HELD_AT * 2 / 3, "{sent} bytes were sent");
+    wait_until_eq(|| (setup.leader.progress(), follower.progress()), (vec![], vec![]));
+}
