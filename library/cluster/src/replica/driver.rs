@@ -46,7 +46,7 @@ pub(super) struct Driver<S: Store> {
     applied_at_status: Index,
     /// Whether the core has paused in the middle of the entry after it.
     is_in_entry: bool,
-    /// Whether the state has changed since we last told `divergence`.
+    /// Whether the state needs a comparison that `divergence` does not know of yet.
     has_changed: bool,
     /// Whether the core has given us [`Transition::Dissolve`]. The applier gets nothing from then
     /// on.
@@ -95,7 +95,6 @@ impl<S: Store> Driver<S> {
         if let Some(last) = resumed {
             self.snapshotter.on_restored(snapshot);
             self.queued = last;
-            self.has_changed = true;
             self.applier.push(Work::Resume(last));
         } else {
             self.set_snapshot(snapshot.clone());
@@ -116,6 +115,8 @@ impl<S: Store> Driver<S> {
                 self.register_applied_index(index, entry.term);
             }
         }
+        // The rounds that we have replayed were about the state that we had before our start.
+        self.has_changed = true;
     }
 
     fn handle_events(&mut self, now: Instant) {
@@ -328,7 +329,8 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
         self.is_in_entry = true;
         self.snapshotter.count_bytes(transition.size());
         match transition {
-            Transition::Command { .. } => self.has_changed = true,
+            // A new leader knows nothing of the round that its predecessor may have begun.
+            Transition::Command { .. } | Transition::Noop => self.has_changed = true,
             Transition::Dissolve => self.is_dissolved = true,
             Transition::Compare(round) => {
                 self.has_changed = false;
@@ -337,7 +339,7 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
                     tally.on_compare(*round);
                 }
             }
-            Transition::Noop | Transition::Verdict(_) => {}
+            Transition::Verdict(_) => {}
         }
         if !self.is_dissolved {
             self.applier.add_transition(transition);

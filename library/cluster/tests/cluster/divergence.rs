@@ -20,13 +20,17 @@ fn wait_for_dispute<S: Store>(replica: &Handle<S>) {
     wait_for_warning(&format!("{} of main {DISPUTE}", replica.address()));
 }
 
-/// Waits until a change has been compared a few times. A round appends two entries.
+/// Keeps changing the state until there have been a few rounds, each of which appends two entries.
 fn compare_a_few_times<S: Store>(replicas: &[&Handle<S>], change: impl Fn() -> S::Command) {
-    for _ in 0..5 {
+    let commit = || replicas[0].status().unwrap().commit;
+    let mut without_rounds = commit();
+    wait_until("five rounds", || {
         insist(|| replicas[0].submit(change()).wait());
-        let commit = replicas[0].status().unwrap().commit;
-        replicas[0].wait_for(|status| status.applied >= commit + 2).unwrap();
-    }
+        without_rounds += 1;
+        // Otherwise a round would often share its entries with our commands.
+        std::thread::sleep(Duration::from_millis(20));
+        commit() >= without_rounds + 10
+    });
     for replica in replicas {
         insist(|| replica.read(|_| ()).wait());
         assert_eq!(warnings_with(&format!("{} of main {DISPUTE}", replica.address())), 0);
@@ -256,7 +260,13 @@ impl State for StampedSum {
 fn an_upgrade_that_makes_the_replicas_differ_is_noticed() {
     keep_warnings();
     let disks = Disks::new(3, 0).calm();
-    drop(disks.found::<Sum, 3>());
+    let old = disks.found::<Sum, 3>();
+    // The upgrade must be noticed although the log ends with a round, or with the first half of
+    // one.
+    let commit = old[0].status().unwrap().commit;
+    old[0].submit(1).wait().unwrap();
+    old[0].wait_for(|status| status.commit >= commit + 2).unwrap();
+    drop(old);
     let replicas = disks.found::<StampedSum, 3>();
     replicas.iter().for_each(wait_for_dispute);
     insist(|| replicas[0].submit(1).wait());

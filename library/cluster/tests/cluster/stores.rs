@@ -204,8 +204,8 @@ fn a_store_that_has_lost_its_host_only_founds_a_group_as_a_restore() {
 fn assert_no_election(group: &Group, method: fn(&Machine) -> &Method, cause: fn(&Handle<Rows>)) {
     let replicas: [_; 3] = group.found();
     let term = term_at(&replicas[0]);
-    let gates = [1, 2, 3].map(|id| method(group.machine(id)).gate.lock());
     let calls = method(group.machine(1)).calls();
+    let gates = [1, 2, 3].map(|id| method(group.machine(id)).gate.lock());
     cause(&replicas[0]);
     wait_until("the call", || method(group.machine(1)).calls() > calls);
     let (_, longest) = group.disks.config.election_timeout_range;
