@@ -22,7 +22,7 @@ struct Setup {
 }
 
 impl Setup {
-    /// `harm` gets some bytes on their way, and how many have come before them.
+    /// The proxy calls `harm` with the offset of each chunk in the stream, and the chunk itself.
     fn new(harm: impl Fn(usize, &mut Vec<u8>) + Send + Sync + 'static) -> Setup {
         let mut group = Group::new(1, 1, true);
         group.disks.config.snapshot_bytes = usize::MAX;
