@@ -46,13 +46,19 @@ impl Store for Db {
     }
 
     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        let changes = self.take_changes()?;
+        let mut changes = self.take_changes()?;
         changes.delete_table(TEXTS)?;
-        let mut texts = self.changes.insert(changes).open_table(TEXTS)?;
-        while let Some::<(String, String)>((key, text)) = rmp_serde::from_read(&mut *from)? {
-            texts.insert(key.as_str(), text.as_str())?;
+        for count in 1_u64.. {
+            let row: Option<(String, String)> = rmp_serde::from_read(&mut *from)?;
+            let Some((key, text)) = row else { break };
+            changes.open_table(TEXTS)?.insert(key.as_str(), text.as_str())?;
+            if count % 10_000 == 0 {
+                changes.commit()?;
+                changes = self.database.begin_write()?;
+            }
         }
-        Ok(())
+        changes.open_table(TEXTS)?;
+        Ok(changes.commit()?)
     }
 
     fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {

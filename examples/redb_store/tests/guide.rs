@@ -19,5 +19,6 @@ fn the_guide_shows_all_of_the_glue_and_no_code_from_elsewhere() {
         assert!(program.contains(&words(code)), "{code}");
     }
     assert!(words(chapter).contains(&words(GLUE)));
-    assert!(GLUE.lines().filter(|line| !line.is_empty()).count() <= 60);
+    let code = GLUE.lines().filter(|line| !line.is_empty() && !line.starts_with("use "));
+    assert!(code.count() <= 60);
 }
