@@ -64,9 +64,9 @@ pub trait Cluster<T, D = Vec<u8>> {
     fn register_request_result(&mut self, _result: Result<(), RejectionReason>) {}
 }
 
-/// Something that the transport knows about another replica. Hints only affect timers, so a wrong
-/// hint never compromises safety. They are optional: without them, a replica relies on its timeouts
-/// alone.
+/// Something that you know about the other replicas or the disks. Hints only affect timers, so a
+/// wrong hint never compromises safety. They are optional: without them, a replica relies on its
+/// timeouts alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Hint {
@@ -82,4 +82,8 @@ pub enum Hint {
     /// behind that message, so the hint stands in for them: a follower postpones its election, and
     /// a leader postpones stepping down. Unlike a heartbeat, it never confirms a read.
     Streaming(ReplicaID),
+    /// From now on, these are the shortest and the longest election timeout, and the election timer
+    /// starts over. Use it to allow for disks that have become slow (§5.6). It is ignored if the
+    /// first is greater than the second.
+    ElectionTimeout(std::time::Duration, std::time::Duration),
 }

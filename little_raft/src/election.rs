@@ -139,7 +139,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Handles a hint from the transport about another replica.
+    /// Handles a hint from the cluster.
     pub fn hint(&mut self, hint: Hint) {
         match (hint, &mut self.role) {
             // The peer's responses are held up by a long message, so don't count it as silent.
@@ -154,6 +154,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             (Hint::Streaming(id), _) if self.leader == Some(id) => self.follow(Some(id)),
             // We forget our leader, and so begin to suspect it.
             (Hint::Down(id), Role::Follower) if self.leader == Some(id) => self.follow(None),
+            (Hint::ElectionTimeout(min, max), _) if min <= max => {
+                self.election_timeout = min..=max;
+                self.election_at = self.now.saturating_add(self.random.random_range(min..=max));
+            }
             _ => {}
         }
     }

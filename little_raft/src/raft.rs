@@ -8,8 +8,7 @@
 //! packages and the simulators use it.
 
 pub use crate::log::Log;
-use crate::{Body, Entry, Index, LogId, LogUpdate, Membership, Message};
-use crate::{ReplicaID, Role, Snapshot, Status, Term};
+use crate::{ReplicaID, Snapshot, message::*};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::{collections::BTreeSet, io, mem::take, ops::RangeInclusive, sync::Arc, time::Duration};
 

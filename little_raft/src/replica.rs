@@ -177,10 +177,6 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// we come round without sleeping, start a slice with a new flag, and have the timer set that
     /// flag when the slice is over. We don't wait for the timer before we start the next one,
     /// because it follows the wall clock, and rings late if that is set back.
-    ///
-    /// `Select` spins for a few microseconds before it sleeps, so we call `yield_now` first, in
-    /// case the thread that picks up our messages is waiting for this core. Its response has often
-    /// arrived by the time we are back.
     fn run(&mut self, mut messages: Receiver<()>, mut transitions: Receiver<()>) -> Result<()> {
         let began = std::time::Instant::now();
         // A heartbeat waits for two slices at most, which is half of its timeout.
@@ -190,9 +186,6 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         let mut slice_ends_at = Duration::ZERO;
         let mut wake_at = Duration::ZERO;
         while !lock(&self.cluster)?.halt() {
-            if messages.is_empty() && transitions.is_empty() {
-                std::thread::yield_now();
-            }
             if self.raft.next_to_apply().is_none() && messages.len() + transitions.len() == 0 {
                 let mut select = Select::new();
                 select.recv(&messages);

@@ -15,8 +15,7 @@
 //! messages sent after some moment, we know that nobody had replaced us by that moment, which is
 //! what a linearizable read needs (thesis §6.4).
 
-use crate::{Body, Entry, Index, LogId, Membership, Message, Progress, ReadState, ReplicaID};
-use crate::{Role, Snapshot, log::Log, raft::Raft, raft::ReadIndex};
+use crate::{ReadState, ReplicaID, Snapshot, log::Log, message::*, raft::Raft, raft::ReadIndex};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// How long we wait for new entries that can carry a new commit index, before we send a heartbeat

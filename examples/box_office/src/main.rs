@@ -5,39 +5,27 @@ mod show;
 mod tests;
 mod web;
 
-use little_raft_cluster::{Config, Host, read_backup, write_backup};
-use little_raft_cluster::{recover, recover_accepting_loss};
+use little_raft_admin::Admin;
+use little_raft_cluster::{Config, Host};
 use show::Show;
-use std::{env, error::Error, io, sync::Arc};
+use std::{env, io, process::ExitCode};
 use tokio::{net::TcpListener, runtime::Runtime};
 
-fn main() -> Result<(), Box<dyn Error>> {
+fn main() -> io::Result<ExitCode> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
-    let arguments: Vec<String> = env::args().skip(1).collect();
+    let arguments: Vec<String> = env::args().collect();
     match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
-        ["run", dir, http, address, ref seeds @ ..] => {
-            run(dir, http, address, Config::new(seeds).founding(), Show::new(3))?
-        }
-        ["restore", file, dir, http, address, ref seeds @ ..] => {
-            run(dir, http, address, Config::new(seeds).restoring(), read_backup(file)?)?
-        }
-        ["recover", file, ref dirs @ ..] => {
-            write_backup(file, &recover::<Show>(dirs, "show")?.state)?
-        }
-        ["salvage", file, ref dirs @ ..] => {
-            write_backup(file, &recover_accepting_loss::<Show>(dirs, "show")?.state)?
-        }
-        _ => return Err("the commands are run, restore, recover and salvage".into()),
+        [_, "run", dir, http, address, ref seeds @ ..] => run(dir, http, address, seeds),
+        _ => Ok(little_raft_admin::run(&arguments, |_| Ok(Show::default()))),
     }
-    Ok(())
 }
 
-fn run(dir: &str, http: &str, address: &str, config: Config, show: Show) -> io::Result<()> {
-    let host = Host::open(dir, "box-office", address)?;
-    let replica = Arc::new(host.start("show", config, show)?);
+fn run(dir: &str, http: &str, address: &str, seeds: &[&str]) -> io::Result<ExitCode> {
+    let admin = Admin::open(Host::open(dir, "box-office", address)?)?;
+    let replica = admin.start("show", Config::new(seeds).founding(), Show::new(3))?;
     let runtime = Runtime::new()?;
     let listener = runtime.block_on(TcpListener::bind(http))?;
     runtime.spawn(axum::serve(listener, web::routes(replica.clone())).into_future());
     // If its disk fails or it is removed, the replica stops, and so should this process.
-    replica.wait_until_stopped()
+    replica.wait_until_stopped().map(|()| ExitCode::SUCCESS)
 }

@@ -13,8 +13,6 @@ pub(crate) fn routes(replica: Arc<Handle<Show>>) -> Router {
         .route("/orders/{order}", put(buy))
         .route("/free", get(free_seats))
         .route("/sold-out", get(sold_out))
-        .route("/members/{address}", put(add_member).delete(remove_member))
-        .route("/backup", put(back_up))
         .with_state(replica)
 }
 
@@ -43,21 +41,4 @@ async fn sold_out(replica: Replica) -> Reply {
         subscription.changed().await.map_err(failed)?;
     }
     Ok("sold out\n".into())
-}
-
-async fn add_member(replica: Replica, Path(address): Path<String>) -> Reply {
-    replica.add_voter(&address).await.map_err(failed)?;
-    Ok(format!("added {address}\n"))
-}
-
-async fn remove_member(replica: Replica, Path(address): Path<String>) -> Reply {
-    replica.remove_member(&address).await.map_err(failed)?;
-    Ok(format!("removed {address}\n"))
-}
-
-async fn back_up(replica: Replica) -> Reply {
-    match tokio::task::block_in_place(|| replica.write_backup("show.backup")) {
-        Ok(()) => Ok("wrote show.backup\n".into()),
-        Err(error) => Err((StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"))),
-    }
 }

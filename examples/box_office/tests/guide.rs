@@ -1,9 +1,11 @@
-//! `docs/guide.md` shows the code of this package, and its commands print what it says.
+//! `docs/guide.md` shows the code of this package. Its commands print what it says, and so do those
+//! of `docs/runbook.md`.
 
 use std::process::Command;
 use test_support::free_address;
 
 const GUIDE: &str = include_str!("../../../docs/guide.md");
+const RUNBOOK: &str = include_str!("../../../docs/runbook.md");
 
 fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
     // That chapter shows `examples/redb_store`.
@@ -46,19 +48,30 @@ curl() {
 #[test]
 #[cfg(unix)]
 fn the_commands_print_what_the_guide_says() {
+    follow(blocks("console\n"));
+}
+
+#[test]
+#[cfg(unix)]
+fn the_procedures_of_the_runbook_work() {
+    follow(RUNBOOK.split("```console\n").skip(1).filter_map(|rest| rest.split("```").next()));
+}
+
+#[cfg(unix)]
+fn follow(blocks: impl Iterator<Item = &'static str>) {
     if Command::new("curl").arg("--version").output().is_err() {
         return test_support::skip("curl is missing");
     }
     let mut script = String::from(PREAMBLE);
     let mut expected = String::new();
-    for line in blocks("console\n").flat_map(str::lines) {
+    for line in blocks.flat_map(str::lines) {
         match line.strip_prefix("$ ") {
             Some(command) => script += &format!("{command}\n"),
             None => expected += &format!("{line}\n"),
         }
     }
     script = script.replace("target/debug/box_office", env!("CARGO_BIN_EXE_box_office"));
-    for port in (7001..=7004).chain(8001..=8004) {
+    for port in (7001..=7007).chain(8001..=8007) {
         let written = format!("127.0.0.1:{port}");
         let free = free_address();
         script = script.replace(&written, &free);

@@ -33,18 +33,23 @@ pub struct Config {
     pub joining: Joining,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_timeout: Duration,
-    /// The shortest and the longest election timeout. An election takes two fsyncs and a round
-    /// trip, and never ends if these are shorter than that. Default: 500 ms and 1 s.
+    /// The shortest and the longest election timeout. They must be much longer than a round trip.
+    /// While disks are slow, a replica stretches them by itself, up to 16 times. Default: 500 ms
+    /// and 1 s.
     pub election_timeout_range: (Duration, Duration),
+    /// A healthy leader hands over to a healthy voter with a higher priority. Among equals, the
+    /// hosts spread their groups evenly. Give a distant replica a negative one, so that it only
+    /// leads if it has to. Default: 0.
+    pub leader_priority: i32,
     /// The replica takes a snapshot when the log has grown by this many bytes, or by the size of
     /// the previous snapshot if that is more. It keeps about twice as much of the log in memory,
     /// and up to five times as much on disk. For a store that keeps its
     /// [position](crate::Store::commit), the size of the snapshot does not count. Default: 1 MiB.
     pub snapshot_bytes: usize,
-    /// A leader keeps up to this many bytes of compacted entries on its disk, while it is sending a
-    /// snapshot, or while a member lags behind a store that keeps its position. If a snapshot
-    /// that it has sent was larger, that size counts instead. A member that misses more has to
-    /// start over with a new snapshot. Default: 512 MiB.
+    /// A leader keeps up to this many bytes of compacted entries on its disk while it is sending a
+    /// snapshot, or as many as that snapshot has. With a store that keeps its position, every
+    /// replica does so while some member is down or behind. A member that misses more has to start
+    /// over with a new snapshot. Default: 512 MiB.
     pub catch_up_bytes: usize,
     /// How long after a change the replicas compare their states, or `None` if they should not. A
     /// state that takes long to hash is compared less often. A replica that differs from a quorum
@@ -98,6 +103,7 @@ impl Config {
             joining: Joining::Never,
             heartbeat_timeout: Duration::from_millis(100),
             election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
+            leader_priority: 0,
             snapshot_bytes: 1 << 20,
             catch_up_bytes: 512 << 20,
             comparison_interval: Some(Duration::from_secs(5)),

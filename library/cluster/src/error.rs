@@ -242,7 +242,7 @@ impl fmt::Display for Waiting {
             Waiting::Wiped => f.write_str(
                 "the group has a member at this address, but its data is not here: restart it \
                  with the right volume. If the data is lost, call `add_voter` at another member, or \
-                 `recover_accepting_loss` if no quorum is left",
+                 `recover` if no quorum is left",
             ),
             Waiting::EarlierGroup { member } => write!(
                 f,

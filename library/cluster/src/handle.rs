@@ -9,16 +9,17 @@ use crate::disk::backup::write_export;
 use crate::entries::Transition;
 use crate::error::{Error, to_io};
 use crate::health::notes::{MAX_NOTE_BYTES, Note};
+use crate::health::placement::HostLoad;
+use crate::health::status::Health;
 use crate::net::endpoint::Endpoint;
 use crate::pending::Pending;
-use crate::progress::Progress;
 use crate::replica::home::{AnyStorage, Home, seat_for_test};
 use crate::replica::shared::Shared;
 use crate::replica::start::{Resources, start};
 use crate::snapshot_data::SnapshotData;
 use crate::store::Store;
 use crate::subscription::Subscription;
-use little_raft::{ReplicaID, Status, Storage};
+use little_raft::{Index, ReplicaID, Status, Storage};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,7 +104,8 @@ impl<S: Store> Handle<S> {
         let seat = seat_for_test(endpoint.id(), &config.check()?, &mut storage, &initial_state)?;
         let home =
             Home::Memory { seat: Arc::new(Mutex::new(seat.clone())), storage: Some(storage) };
-        let resources = Resources { messenger: endpoint.messenger, home, seat };
+        let resources =
+            Resources { messenger: endpoint.messenger, home, seat, host: HostLoad::default() };
         Handle::new(config, resources, initial_state)
     }
 
@@ -157,6 +159,30 @@ impl<S: Store> Handle<S> {
             stage: ReadStage::Permission(permission),
             read: Some(read),
         }
+    }
+
+    /// Reads the local state once that has got as far as `index`, without asking anybody. If a
+    /// client remembers the [`index`](Self::index) after each of its calls, it always sees its own
+    /// writes and never an older state, whichever replica it turns to.
+    ///
+    /// # Errors
+    /// As for [`read`](Self::read).
+    pub fn read_at<R, F: FnOnce(&S) -> R>(&self, index: Index, read: F) -> PendingRead<S, F> {
+        let permission = self.shared.update_calls(|calls, wakers| {
+            calls.admit_use_of_state()?;
+            calls.reads.begin_at(index, self.shared.config.deadline(), wakers)
+        });
+        PendingRead {
+            shared: self.shared.clone(),
+            stage: ReadStage::Permission(permission.unwrap_or_else(Pending::failed)),
+            read: Some(read),
+        }
+    }
+
+    /// An index of the log that covers all that this replica has returned so far, from writes and
+    /// from reads. It only means something within this group, and not in one that was restored.
+    pub fn index(&self) -> Index {
+        self.shared.state.shown()
     }
 
     /// Reads the local state without asking anybody, so this also works without a quorum, and after
@@ -229,7 +255,8 @@ impl<S: Store> Handle<S> {
     }
 
     /// Makes the voter at `address` the leader (thesis §3.10). Commands have to wait during the
-    /// transfer.
+    /// transfer. It then keeps the leadership for as long as it is healthy, whatever its
+    /// [priority](Config::leader_priority), and however many groups its host leads.
     ///
     /// # Errors
     /// [`Error::NotVoter`] or [`Error::TransferFailed`].
@@ -262,7 +289,7 @@ impl<S: Store> Handle<S> {
 
     /// Writes a backup with every command that was applied anywhere before this call, and blocks
     /// until it is durable. The replica carries on meanwhile, and shows its
-    /// [`progress`](Self::progress). An existing file is replaced atomically, but two calls for one
+    /// [progress](Health::progress). An existing file is replaced atomically, but two calls for one
     /// path must not overlap.
     ///
     /// # Errors
@@ -273,9 +300,10 @@ impl<S: Store> Handle<S> {
         write_export(file.as_ref(), export, &self.shared.replica.meters)
     }
 
-    /// The snapshots and backups that this replica is working on right now.
-    pub fn progress(&self) -> Vec<Progress> {
-        self.shared.replica.meters.read()
+    /// Tells an operator how this replica and its group are doing. It asks nobody, so it also
+    /// answers at once while the replica is stuck, and after it has stopped.
+    pub fn health(&self) -> Health {
+        self.shared.health()
     }
 
     /// Replaces this replica's note, which all members can see in their [`notes`](Self::notes). It
@@ -344,9 +372,9 @@ impl<S: Store> Handle<S> {
         self.members().remove(&self.status()?.leader?)
     }
 
-    /// The replica's latest status, or `None` once it has stopped. If the replica has been stuck
-    /// for an election timeout, for example on its disk, the status shows a follower without a
-    /// leader.
+    /// The latest status of the replica's core, or `None` once it has stopped. If the replica has
+    /// been stuck for an election timeout, for example on its disk, this shows a follower without a
+    /// leader. For people, [`health`](Self::health) is more useful.
     pub fn status(&self) -> Option<Status> {
         self.shared.replica.status.get()
     }

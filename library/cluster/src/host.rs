@@ -4,7 +4,9 @@ use crate::address::Address;
 use crate::config::Config;
 use crate::disk::directory::Directory;
 use crate::disk::folder::Folder;
+use crate::disk::space::check_descriptors;
 use crate::handle::Handle;
+use crate::health::placement::HostLoad;
 use crate::members::seat::GroupID;
 use crate::net::tcp::transport::Transport;
 use crate::net::tcp::{TcpNetwork, check_group_name};
@@ -24,7 +26,7 @@ const MAX_NAME_BYTES: usize = 64;
 ///
 /// Most programs have one group. One that has outgrown a single leader splits its data among
 /// several. Each takes one thread, or two for a [`Store`], and can be started, stopped and erased
-/// while the others run.
+/// while the others run. Hosts spread the leaders of their groups evenly.
 ///
 /// ```
 /// use little_raft_cluster::{Config, Host};
@@ -57,6 +59,7 @@ const MAX_NAME_BYTES: usize = 64;
 pub struct Host {
     network: TcpNetwork,
     directory: Arc<Directory>,
+    load: HostLoad,
 }
 
 impl Host {
@@ -103,7 +106,7 @@ impl Host {
         for GroupID(founding) in directory.manifest().tombstones {
             network.add_tombstone(founding);
         }
-        Ok(Host { network, directory })
+        Ok(Host { network, directory, load: HostLoad::default() })
     }
 
     /// Starts this process's replica of a group, and returns once it has loaded its log. A name has
@@ -124,14 +127,19 @@ impl Host {
     /// If the group is running already, if its files are corrupt, if they or the store belong to
     /// another group, if a seed is malformed, if `initial_state` cannot be serialized and read
     /// back, or if the timeouts do not satisfy 0 < heartbeat < shortest ≤ longest election timeout.
+    /// The error is [`ErrorKind::QuotaExceeded`] if the process could run out of file descriptors.
+    /// It needs eight for each group, and 64 to spare.
     pub fn start<S: Store>(
         &self, group: &str, config: Config, initial_state: S,
     ) -> io::Result<Handle<S>> {
         config.check()?;
         let folder = self.reserve(group)?;
+        check_descriptors(self.directory.groups_in_use())?;
         let seat = folder.open()?;
         let messenger = self.network.attach(group, seat.id_at(self.network.own_address()))?;
-        Handle::new(config, Resources { messenger, home: Home::Disk(folder), seat }, initial_state)
+        let host = self.load.clone();
+        let resources = Resources { messenger, home: Home::Disk(folder), seat, host };
+        Handle::new(config, resources, initial_state)
     }
 
     /// **Deletes this host's data of a group,** even if it is damaged. Nothing else ever does that.
@@ -153,6 +161,12 @@ impl Host {
     /// The address by which the others know this host. If you asked for port 0, it has the real one.
     pub fn address(&self) -> &str {
         self.network.own_address().as_str()
+    }
+
+    /// The absolute path of the data directory. We never touch a folder `admin` in it, which is for
+    /// an operator's tools.
+    pub fn dir(&self) -> &Path {
+        &self.directory.path
     }
 
     /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,

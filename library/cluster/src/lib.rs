@@ -13,7 +13,7 @@
 // 3. `entries` and `snapshot_data` are what we store in Raft's log and snapshots.
 // 4. `net` carries packets between replicas, over channels or TCP.
 // 5. `members` decides who belongs to a group, and `calls` what happens to each call. Neither does
-//    any I/O. `catch_up` transfers snapshots, and `health` compares states.
+//    any I/O. `catch_up` transfers snapshots, and `health` watches over replicas and leaders.
 // 6. `memory` and `disk` are the two storages.
 // 7. `replica` connects all of these to the core, on the replica's own thread.
 // 8. `handle` is what the user's threads call. `host` starts handles on TCP and a disk, and
@@ -49,15 +49,18 @@ mod test_cluster;
 pub use bytes::Bytes;
 pub use command::Encode;
 pub use config::{Config, Founding, Joining};
-pub use disk::backup::{read_backup, read_backup_exactly, restore_backup, write_backup};
-pub use disk::recovery::{Recovered, recover, recover_accepting_loss};
-pub use disk::recovery::{recover_store, recover_store_accepting_loss};
+pub use disk::backup::{read_backup, read_backup_exactly, restore_backup};
+pub use disk::backup::{verify_backup, write_backup};
+pub use disk::inspection::{Inspection, inspect, list_groups};
+pub use disk::journal::CommandPlace;
+pub use disk::recovery::{Recovered, Recovery, recover, recover_store};
 pub use error::{End, Error, StoreError, StoreResult, Waiting};
 pub use export::Export;
 pub use handle::{Handle, PendingRead};
 pub use health::notes::Note;
+pub use health::status::{Health, Member, Phase};
 pub use host::Host;
-pub use little_raft::{LogId, ReplicaID, Role, Status, Term};
+pub use little_raft::{Index, LogId, ReplicaID, Role, Status, Term};
 pub use little_raft_codec::Error as CodecError;
 pub use little_raft_system::streams::Stream;
 pub use net::channels::ChannelNetwork;

@@ -36,6 +36,14 @@ impl Logger {
         &self.name
     }
 
+    /// The warnings that we have logged in the last few seconds.
+    pub(crate) fn recent(&self) -> Vec<String> {
+        let now = system::now();
+        let is_current = |problem: &Problem| problem.is_logged && now - problem.since < INTERVAL;
+        let recent = self.recent.lock();
+        recent.iter().filter(|(_, it)| is_current(it)).map(|(text, _)| text.clone()).collect()
+    }
+
     pub(crate) fn warn(&self, text: &str) {
         self.warn_after(Duration::ZERO, text);
     }

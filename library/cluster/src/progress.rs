@@ -4,13 +4,13 @@
 use crate::error::Error;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
+use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
-/// How far a replica has got with a snapshot or a backup; see
-/// [`Handle::progress`](crate::Handle::progress).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// How far a replica has got with a snapshot or a backup; see [`Health`](crate::Health).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Progress {
     /// What it is doing.
@@ -22,7 +22,8 @@ pub struct Progress {
 }
 
 /// What a replica is doing with a snapshot or a backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Task {
     /// It is writing its store to a snapshot.

@@ -69,8 +69,8 @@ use std::io::{self, ErrorKind, Read};
 /// If a method fails or panics, this replica stops and hides its store, and the others carry on.
 /// Nothing is lost, because the log still has the command. Drop the [`Handle`](crate::Handle), open
 /// the store again, and start it once the cause is gone. The exceptions are a failed export, which
-/// we try again later, and the error [`outdated`]. A leader hands over to another replica if its
-/// store has held up all writes, or failed to export for a follower, for ten election timeouts.
+/// we try again later, and the error [`outdated`]. A leader hands over if its store has been stuck,
+/// behind or unable to export for ten election timeouts, and another voter's has not.
 #[diagnostic::on_unimplemented(note = "for a plain value, implement `State`")]
 pub trait Store: Send + Sync + 'static {
     /// The commands that change the store: any type with serde's two traits, or your own

@@ -44,8 +44,9 @@ pub fn create_empty(dir: &Path, identity_file: &str) -> io::Result<Lock> {
 
 /// Fails if a replica has ever used this directory, or if it contains unrelated files.
 fn check_unused(dir: &Path, identity_file: &str) -> io::Result<()> {
-    // An interrupted `create` leaves the first two, and a new file system has the third.
-    let harmless = ["lock", &format!("{identity_file}.new"), "lost+found"];
+    // An interrupted `create` leaves the first two, a new file system has the third, and the fourth
+    // belongs to an operator's tools.
+    let harmless = ["lock", &format!("{identity_file}.new"), "lost+found", "admin"];
     for name in list_dir(dir)? {
         let path = dir.join(&name);
         // An interrupted `create` may also leave the first segment, but with nothing in it.

@@ -35,6 +35,15 @@ pub struct Metadata {
     pub id: u128,
 }
 
+/// The size of a file system, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Space {
+    /// How much of it this process may still use.
+    pub free: u64,
+    /// All of it.
+    pub total: u64,
+}
+
 /// The files of one machine.
 pub trait FileSystem {
     /// Opens a file at its beginning.
@@ -60,6 +69,9 @@ pub trait FileSystem {
 
     /// Makes the creation, renaming and deletion of a directory's files durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Measures the file system with this directory. `None` if that fails, and on Windows.
+    fn space(&self, dir: &Path) -> Option<Space>;
 
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -145,6 +157,20 @@ impl FileSystem for RealFiles {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         // `File::open` cannot open a directory on Windows, which needs no such fsync.
         if cfg!(windows) { Ok(()) } else { fs::File::open(dir)?.sync_all() }
+    }
+
+    #[cfg(unix)]
+    fn space(&self, dir: &Path) -> Option<Space> {
+        let found = rustix::fs::statvfs(dir).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        // Some file systems have no size, and report zeros.
+        let space = Space { free: bytes(found.f_bavail), total: bytes(found.f_blocks) };
+        (space.total > 0).then_some(space)
+    }
+
+    #[cfg(not(unix))]
+    fn space(&self, _dir: &Path) -> Option<Space> {
+        None
     }
 }
 

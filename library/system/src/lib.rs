@@ -48,6 +48,32 @@ pub fn executable() -> io::Result<Box<dyn Read>> {
     Ok(Box::new(std::fs::File::open(path)?))
 }
 
+/// The file descriptors of a process.
+#[derive(Clone, Copy, Debug)]
+pub struct Descriptors {
+    /// How many it has open, or 0 if they cannot be listed.
+    pub open: u64,
+    /// How many it may have open.
+    pub limit: u64,
+}
+
+/// Counts this process's file descriptors. `None` if it has no limit.
+pub fn descriptors() -> Option<Descriptors> {
+    simulator().map_or_else(real_descriptors, |simulator| simulator.descriptors())
+}
+
+#[cfg(unix)]
+fn real_descriptors() -> Option<Descriptors> {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current?;
+    let open = std::fs::read_dir("/dev/fd").map_or(0, Iterator::count) as u64;
+    Some(Descriptors { open, limit })
+}
+
+#[cfg(not(unix))]
+fn real_descriptors() -> Option<Descriptors> {
+    None
+}
+
 /// This machine's network.
 pub fn network() -> &'static dyn Network {
     simulator().map_or(&Tcp, |simulator| simulator.network())

@@ -3,6 +3,7 @@
 //! It runs all threads of all its processes on one real thread, and switches between them only
 //! within the methods below. So code that it runs must never block in any other way.
 
+use crate::Descriptors;
 use crate::files::FileSystem;
 use crate::streams::Network;
 use std::any::Any;
@@ -28,6 +29,27 @@ pub fn simulator() -> Option<&'static dyn Simulator> {
     SIMULATOR.get()
 }
 
+/// What passes between a replica's core and the outside. This package does not know its types.
+#[derive(Clone, Copy, Debug)]
+pub enum Traffic<'a> {
+    /// The core is about to get this message.
+    Delivering(&'a dyn Any),
+    /// This message is going to the network, whether the core or the library has made it.
+    Sending(&'a dyn Any),
+    /// The storage is about to get this update.
+    Writing(&'a dyn Any),
+    /// That update is durable.
+    Written,
+}
+
+/// Shows the simulator what the caller's replica is doing. Does nothing in a real process.
+#[inline]
+pub fn observe(traffic: Traffic<'_>) {
+    if let Some(simulator) = simulator() {
+        simulator.observe(traffic);
+    }
+}
+
 /// Where a simulated process keeps what a real one has in a `static`.
 pub type Static = Arc<OnceLock<Arc<dyn Any + Send + Sync>>>;
 
@@ -47,6 +69,12 @@ pub trait Simulator {
 
     /// The network, as the caller's machine sees it.
     fn network(&self) -> &'static dyn Network;
+
+    /// The file descriptors of the caller's process.
+    fn descriptors(&self) -> Option<Descriptors>;
+
+    /// Takes note of what the caller's replica is doing.
+    fn observe(&self, traffic: Traffic<'_>);
 
     /// Starts a thread in the caller's process.
     ///

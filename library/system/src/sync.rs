@@ -164,6 +164,11 @@ impl<T> Latch<T> {
         let _ = self.value.set(value);
     }
 
+    /// The value, if it has been set.
+    pub fn get(&self) -> Option<&T> {
+        self.value.get()
+    }
+
     /// Blocks until the value is set.
     pub fn wait(&self) -> &T {
         wait_in_simulator(None, || self.value.get().is_some());

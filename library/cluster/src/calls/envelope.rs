@@ -6,6 +6,7 @@ use crate::catch_up::{Chunk, Fetch, SnapshotID};
 use crate::entries::{StreamID, Transition};
 use crate::health::divergence::Report;
 use crate::health::notes::Posting;
+use crate::health::overview::Overview;
 use crate::members::inquiry::{Answer, Ask, Header, Newcomer};
 use crate::net::packet::Packet;
 use crate::pending::Wakers;
@@ -52,6 +53,8 @@ pub(crate) enum Envelope {
     Report(Report),
     /// The sender's latest note.
     Note(Posting),
+    /// How the members are doing, according to the leader of `term`.
+    Overview { term: Term, overview: Overview },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -22,6 +22,8 @@ const READ_BYTES: usize = 128;
 pub(crate) struct Reads {
     /// Oldest first, so those that have their index are in front.
     waiting: VecDeque<Read>,
+    /// The reads whose callers have brought an index along, in no particular order.
+    at_index: Vec<Read>,
     next_question: QuestionID,
     /// Whom we asked last, and when.
     asked: Option<(Leadership, Instant)>,
@@ -44,6 +46,7 @@ impl Reads {
     pub(crate) fn new(config: &Config) -> Reads {
         Reads {
             waiting: VecDeque::new(),
+            at_index: Vec::new(),
             next_question: QuestionID { incarnation: system::random(), number: 0 },
             asked: None,
             applied: 0,
@@ -60,6 +63,20 @@ impl Reads {
         let (promise, pending) = promise();
         let question = self.next_question.number;
         self.waiting.push_back(Read { promise, deadline, question, index: None });
+        Ok(pending)
+    }
+
+    /// The result resolves once the local state has got as far as `index`.
+    pub(crate) fn begin_at(
+        &mut self, index: Index, deadline: Instant, wakers: &mut Wakers,
+    ) -> Result<Pending<()>, Error> {
+        if self.at_index.len() >= self.max_reads {
+            return Err(Error::Busy);
+        }
+        let (promise, pending) = promise();
+        // Until we may be read at all, `applied` is 0.
+        self.at_index.push(Read { promise, deadline, question: 0, index: Some(index.max(1)) });
+        self.release(wakers);
         Ok(pending)
     }
 
@@ -113,6 +130,9 @@ impl Reads {
     fn resolve_while(
         &mut self, is_done: impl Fn(&Read) -> bool, result: Result<(), Error>, wakers: &mut Wakers,
     ) {
+        for read in self.at_index.extract_if(.., |read| is_done(read)) {
+            read.promise.resolve(result.clone(), wakers);
+        }
         while self.waiting.front().is_some_and(&is_done)
             && let Some(read) = self.waiting.pop_front()
         {

@@ -3,6 +3,9 @@
 
 use super::envelope::{Change, ChangeError, ChangeID, Envelope, Output};
 use crate::address::Address;
+use crate::entries::Transition;
+use crate::health::overview::Overview;
+use crate::health::status::Phase;
 use crate::members::seat::Addresses;
 use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -14,10 +17,12 @@ pub(crate) struct Steps {
     sessions: HashMap<u64, Session>,
     /// The changes that callers have asked for since the last status.
     asked: Vec<Asked>,
-    /// What we want the core to do, until it has accepted or rejected that.
-    request: Option<(ChangeID, Request)>,
-    /// Whether somebody has asked for the end of the group, and we have yet to propose that.
-    should_dissolve: bool,
+    /// What we want the core to do, until it has accepted or rejected that, and for which change.
+    request: Option<(Option<ChangeID>, Request)>,
+    /// What we have yet to propose.
+    proposals: Vec<Transition>,
+    /// Whether somebody has asked for us to be the leader.
+    is_chosen: bool,
 }
 
 pub(crate) struct Asked {
@@ -43,6 +48,8 @@ struct Record {
     caller: ReplicaID,
     /// The commit index at its first step. A learner that has reached it has caught up.
     first_commit: Index,
+    /// Once we have proposed a probe, an index that was not committed yet at that time.
+    probe: Option<Index>,
     stage: Stage,
 }
 
@@ -58,6 +65,7 @@ enum Stage {
 
 enum Step {
     Wait,
+    Probe,
     Transfer(ReplicaID),
     ChangeMembers(Membership),
     Dissolve,
@@ -74,17 +82,18 @@ impl Steps {
     /// Takes the next step of the changes that were asked for. The core handles one request at a
     /// time, so once we have one, the remaining callers have to ask again.
     pub(crate) fn on_status(
-        &mut self, status: &Status, addresses: &Addresses, output: &mut Output,
+        &mut self, status: &Status, addresses: &Addresses, overview: &Overview, output: &mut Output,
     ) {
         for asked in take(&mut self.asked) {
             if self.request.is_none() {
-                self.take_step(asked, status, addresses, output);
+                self.take_step(asked, status, addresses, overview, output);
             }
         }
     }
 
     fn take_step(
-        &mut self, asked: Asked, status: &Status, addresses: &Addresses, output: &mut Output,
+        &mut self, asked: Asked, status: &Status, addresses: &Addresses, overview: &Overview,
+        output: &mut Output,
     ) {
         let Asked { caller, id, oldest, change } = asked;
         let session = self.sessions.entry(id.incarnation).or_default();
@@ -93,24 +102,40 @@ impl Steps {
         if id.number < session.oldest {
             return;
         }
-        let new = Record { caller, first_commit: status.commit, stage: Stage::Begun };
+        let new = Record { caller, first_commit: status.commit, probe: None, stage: Stage::Begun };
         let record = session.records.entry(id.number).or_insert(new);
-        match next_step(&change, record, status, addresses) {
+        match next_step(&change, record, status, addresses, overview) {
             Step::Wait => {}
+            Step::Probe => {
+                record.probe = Some(status.commit + 1);
+                self.proposals.push(Transition::Noop);
+            }
             Step::Transfer(to) => {
                 record.stage = Stage::TriedTransfer;
-                self.request = Some((id, Request::TransferLeadership(to)));
+                self.request = Some((Some(id), Request::TransferLeadership(to)));
             }
             Step::ChangeMembers(Membership { voters, learners, .. }) => {
-                self.request = Some((id, Request::ChangeMembers { voters, learners }));
+                self.request = Some((Some(id), Request::ChangeMembers { voters, learners }));
             }
-            Step::Dissolve => self.should_dissolve = true,
-            Step::Finish(result) => self.finish(id, result, output),
+            Step::Dissolve => self.proposals.push(Transition::Dissolve),
+            Step::Finish(result) => {
+                self.is_chosen |= result.is_ok() && matches!(change, Change::Transfer(_));
+                self.finish(id, result, output);
+            }
         }
     }
 
-    pub(crate) fn take_dissolution(&mut self) -> bool {
-        take(&mut self.should_dissolve)
+    pub(crate) fn take_proposals(&mut self) -> Vec<Transition> {
+        take(&mut self.proposals)
+    }
+
+    pub(crate) fn is_chosen(&self) -> bool {
+        self.is_chosen
+    }
+
+    /// Transfers the leadership although no caller has asked for that, unless we are busy.
+    pub(crate) fn hand_over(&mut self, to: ReplicaID) {
+        self.request.get_or_insert((None, Request::TransferLeadership(to)));
     }
 
     pub(crate) fn request(&self) -> Option<Request> {
@@ -120,7 +145,7 @@ impl Steps {
     pub(crate) fn on_request_result(
         &mut self, result: Result<(), RejectionReason>, output: &mut Output,
     ) {
-        let Some((id, request)) = self.request.take() else { return };
+        let Some((Some(id), request)) = self.request.take() else { return };
         let Some(record) = self.record(id) else { return };
         match (result, request) {
             (Ok(()), Request::ChangeMembers { .. }) => record.stage = Stage::Appended,
@@ -144,7 +169,9 @@ impl Steps {
     }
 }
 
-fn next_step(change: &Change, record: &Record, status: &Status, addresses: &Addresses) -> Step {
+fn next_step(
+    change: &Change, record: &Record, status: &Status, addresses: &Addresses, overview: &Overview,
+) -> Step {
     if let Stage::Finished(result) = record.stage {
         return Step::Finish(result);
     }
@@ -210,7 +237,7 @@ fn next_step(change: &Change, record: &Record, status: &Status, addresses: &Addr
     if !wanted.voters.difference(&current.voters).all(has_caught_up) {
         return Step::Wait;
     }
-    step_to_members(wanted, record.stage, status, peers)
+    step_to_members(wanted, record, status, peers, overview)
 }
 
 fn member_at(
@@ -243,15 +270,28 @@ fn step_to_leader(voter: Option<ReplicaID>, stage: Stage, status: &Status) -> St
 }
 
 fn step_to_members(
-    wanted: Membership, stage: Stage, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
+    wanted: Membership, record: &Record, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
+    overview: &Overview,
 ) -> Step {
     if wanted == *status.membership {
         return Step::Finish(Ok(()));
     }
     // The core goes by the number of entries that a voter lacks, but a snapshot can take minutes.
-    if !wanted.reached_by_quorum(|id| peers.get(&id).is_none_or(|it| it.snapshot_sent_at.is_none()))
-    {
+    let is_available = |id| {
+        let awaits_snapshot = peers.get(&id).is_some_and(|it| it.snapshot_sent_at.is_some());
+        !awaits_snapshot && overview.phase_of(id) != Phase::Unreachable
+    };
+    if !wanted.reached_by_quorum(is_available) {
         return Step::Finish(Err(ChangeError::NoQuorum));
+    }
+    // In an idle group, a voter whose disk has hung still answers heartbeats. If the new quorum
+    // needed it, we could neither commit the change nor take it back. So the new voters first have
+    // to write an entry, which we call a *probe*.
+    if wanted.voters != status.membership.voters {
+        let Some(probe) = record.probe else { return Step::Probe };
+        if !wanted.reached_by_quorum(|id| peers.get(&id).is_none_or(|it| it.matched >= probe)) {
+            return Step::Wait;
+        }
     }
     // A leader that removed itself would leave the group without one for an election timeout. So we
     // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2). If that has
@@ -260,7 +300,7 @@ fn step_to_members(
     let staying = &wanted.voters & &status.membership.voters;
     let successors = peers.iter().filter(|(id, _)| staying.contains(id));
     match successors.max_by_key(|(_, peer)| (peer.matched, peer.acked_at)) {
-        Some((id, _)) if removes_us && stage != Stage::TriedTransfer => Step::Transfer(*id),
+        Some((id, _)) if removes_us && record.stage != Stage::TriedTransfer => Step::Transfer(*id),
         _ => Step::ChangeMembers(wanted),
     }
 }

@@ -312,7 +312,7 @@ fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
         }
         let id = ChangeID { incarnation: 7, number };
         steps.on_asked(Asked { caller: FOLLOWER, id, oldest, change });
-        steps.on_status(&raft.status(), &addresses, &mut output);
+        steps.on_status(&raft.status(), &addresses, &Default::default(), &mut output);
         if let Some(request) = steps.request() {
             steps.on_request_result(raft.request(request), &mut output);
         }

@@ -1,10 +1,14 @@
-//! The entries that a leader has compacted, for as long as a follower may need them.
+//! The entries that a replica has compacted, for as long as a member may need them.
 //!
 //! A large snapshot takes minutes to send and to import, and is of no use without all entries that
 //! were written meanwhile. The core has its log in memory, so it cannot keep that many. We put them
-//! into scratch files instead. Those need no fsync, because the next leader starts over anyway.
+//! into scratch files instead. Those need no fsync, because we only lose time if we lose them.
+//!
+//! Only a leader sends them. But if it were the only one to keep them, each election during a long
+//! import would make the member start over.
 
 use crate::disk::snapshots::SnapshotFiles;
+use crate::disk::space::check_room;
 use crate::entries::{Transition, entry_size};
 use crate::export::Medium;
 use crate::net::packet::BATCH_BYTES;
@@ -13,6 +17,7 @@ use little_raft_disk::encode_sized;
 use little_raft_system::Limit;
 use std::collections::VecDeque;
 use std::io::{self, Cursor, ErrorKind, SeekFrom};
+use std::mem::replace;
 
 /// Space is freed a file at a time, and each takes a file descriptor. The value is arbitrary.
 const FILE_BYTES: Limit = Limit::new("bytes in a file of old entries", 64 << 20, 1024);
@@ -29,6 +34,8 @@ pub(crate) struct Archive {
     files: Option<SnapshotFiles>,
     /// Oldest first. None is empty.
     segments: VecDeque<Segment>,
+    /// The index of the last entry that we were given.
+    end: Index,
 }
 
 struct Segment {
@@ -47,7 +54,7 @@ struct Block {
 
 impl Archive {
     pub(crate) fn new(files: Option<SnapshotFiles>) -> Archive {
-        Archive { files, segments: VecDeque::new() }
+        Archive { files, segments: VecDeque::new(), end: 0 }
     }
 
     /// We have all entries after this index.
@@ -63,6 +70,9 @@ impl Archive {
     /// `max_bytes`. After an error, we are empty.
     pub(crate) fn append(&mut self, compacted: &Entries, max_bytes: u64) -> io::Result<()> {
         let mut prev = compacted.prev;
+        if replace(&mut self.end, prev.index + compacted.entries.len()) != prev.index {
+            self.clear();
+        }
         let mut rest = &compacted.entries[..];
         while !rest.is_empty() {
             let (block, later) = rest.split_at(batch_length(rest));
@@ -79,6 +89,9 @@ impl Archive {
     fn append_block(
         &mut self, prev: LogId, entries: &[Entry<Transition>], max_bytes: u64,
     ) -> io::Result<()> {
+        if let Some(files) = &self.files {
+            check_room(&files.dir.path)?;
+        }
         // With several files, going over the limit only costs us a part of what we have.
         let file_bytes = (FILE_BYTES.get() as u64).min(max_bytes / 4);
         if self.segments.back().is_none_or(|segment| segment.size > file_bytes) {

@@ -2,7 +2,7 @@
 //! core, so this takes little memory.
 
 use super::archive::Entries;
-use crate::entries::{Transition, last_entry};
+use crate::entries::{Transition, contains, last_entry};
 use little_raft::{Index, LogId, LogUpdate, Membership};
 use little_raft_sans_io::append;
 use std::sync::Arc;
@@ -21,7 +21,11 @@ impl Mirror {
             && update.base.index > log.base.index
         {
             let entries = log.entries.iter().take(update.base.index - log.base.index);
-            self.compacted = Some(Entries { prev: log.base, entries: entries.cloned().collect() });
+            // If a snapshot has replaced the log, its entries may not even have been committed.
+            self.compacted = Some(match contains(log, update.base) {
+                true => Entries { prev: log.base, entries: entries.cloned().collect() },
+                false => Entries { prev: update.base, entries: Vec::new() },
+            });
         }
         append(&mut self.log, update);
     }

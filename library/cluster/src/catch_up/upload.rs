@@ -10,7 +10,6 @@ use super::archive::{Archive, Entries};
 use super::{Chunk, Fetch, SnapshotID};
 use crate::calls::envelope::RaftMessage;
 use crate::config::Config;
-use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::Transition;
 use crate::progress::{Meter, Meters, Task};
 use crate::snapshot_data::SnapshotData;
@@ -85,12 +84,12 @@ pub(crate) struct Reply {
 type RaftBody = Body<Transition, SnapshotData>;
 
 impl Uploads {
-    pub(crate) fn new(files: Option<SnapshotFiles>, config: &Config) -> Uploads {
+    pub(crate) fn new(archive: Archive, config: &Config) -> Uploads {
         Uploads {
             offer: None,
             latest: None,
             corrupt: None,
-            archive: Archive::new(files),
+            archive,
             base: 0,
             followers: BTreeMap::new(),
             sent_at: Duration::ZERO,
@@ -98,6 +97,10 @@ impl Uploads {
             max_archive_bytes: config.catch_up_bytes as u64,
             needed_at: None,
         }
+    }
+
+    pub(crate) fn into_archive(self) -> Archive {
+        self.archive
     }
 
     /// Call this for each message that the core sends. We keep an `InstallSnapshot`, and return all

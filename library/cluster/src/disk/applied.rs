@@ -76,12 +76,12 @@ impl AppliedNote {
     }
 }
 
-fn to_line(numbers: &[usize]) -> String {
+pub(super) fn to_line(numbers: &[usize]) -> String {
     let numbers = String::from_iter(numbers.iter().map(|number| format!("{number:020} ")));
     format!("{numbers}{:08x}\n", crc32fast::hash(numbers.as_bytes()))
 }
 
-fn parse_line(line: &str) -> Option<Vec<usize>> {
+pub(super) fn parse_line(line: &str) -> Option<Vec<usize>> {
     let (numbers, _checksum) = line.rsplit_once(' ')?;
     let numbers: Vec<usize> =
         numbers.split(' ').map(|it| it.parse().ok()).collect::<Option<_>>()?;

@@ -1,6 +1,7 @@
 //! Gets a state out of a group, so that it can become the initial state of a new one.
 
 use super::format::{read_header, strip_format_line};
+use super::space::check_room;
 use crate::error::to_io;
 use crate::export::{Encoder, Export};
 use crate::progress::{Meters, Task};
@@ -40,7 +41,8 @@ const MAGIC: &str = "little_raft_cluster backup";
 ///
 /// # Errors
 /// If the export or the disk fails, if a state cannot be serialized and read back, or if a store's
-/// position shows that its import was interrupted.
+/// position shows that its import was interrupted. Rather than fill a disk that a log may need, it
+/// fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny disk.
 pub fn write_backup<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     check_complete(store)?;
     write_export(file.as_ref(), store.export().map_err(to_io)?, &Meters::default())
@@ -52,10 +54,19 @@ pub(crate) fn write_export(path: &Path, export: Export, meters: &Meters) -> io::
     let written = write_atomically(&path, |file, _| {
         writeln!(file, "{MAGIC} 1")?;
         with_large_stack(|| {
-            export_to_file(export, Encoder::Thorough, meter, &mut Paced::unchecked(file))
+            let check = || path.parent().map_or(Ok(()), check_room);
+            export_to_file(export, Encoder::Thorough, meter, &mut Paced::new(file, &check))
         })?
     });
     written.map(drop).map_err(|error| explain(error, "write", &path))
+}
+
+/// Checks the format and the checksum of a backup.
+///
+/// # Errors
+/// [`ErrorKind::InvalidData`] if the file is damaged, or any error of the disk.
+pub fn verify_backup(file: impl AsRef<Path>) -> io::Result<()> {
+    read_verified(file.as_ref(), |_| Ok(()))
 }
 
 /// Verifies a backup, and then streams it into a new store with [`Store::restore`]. Do that for

@@ -16,7 +16,7 @@ const MAGIC: &str = "little_raft_cluster manifest";
 /// An open data directory. It stays locked for as long as this exists.
 #[derive(Debug)]
 pub(crate) struct Directory {
-    pub(super) path: PathBuf,
+    pub(crate) path: PathBuf,
     manifest: Mutex<Manifest>,
     /// The names of the groups that are running or being erased.
     reserved: Mutex<BTreeSet<String>>,
@@ -88,6 +88,10 @@ impl Directory {
         self.lock.check_not_replaced(&self.path)?;
         write()?;
         self.lock.check_not_replaced(&self.path)
+    }
+
+    pub(crate) fn groups_in_use(&self) -> usize {
+        self.reserved.lock().len()
     }
 
     pub(super) fn reserve(self: &Arc<Self>, name: &str) -> io::Result<Reservation> {

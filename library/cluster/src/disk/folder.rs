@@ -19,7 +19,7 @@ const SEAT: &str = "seat";
 const MAGIC: &str = "little_raft_cluster seat";
 
 pub(crate) struct Folder {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     reservation: Reservation,
 }
 

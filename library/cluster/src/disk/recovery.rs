@@ -3,14 +3,14 @@
 //! This is an election among directories (§5.4.1). Every committed entry is on a quorum, so the
 //! most up-to-date log of any quorum has all of them.
 
-use super::applied::AppliedNote;
+use super::applied::{AppliedNote, Note};
 use super::backup::{read_state, unreadable};
 use super::folder::{GroupDir, folder_path, read_seat};
+use super::journal::{CommandPlace, Journal};
 use super::snapshots::SnapshotFiles;
 use crate::command::Encode;
 use crate::entries::{Transition, last_entry};
 use crate::error::{End, StoreResult, to_io};
-use crate::members::marks::Marks;
 use crate::members::seat::{Binding, Seat};
 use crate::net::tcp::check_group_name;
 use crate::progress::Meters;
@@ -34,49 +34,73 @@ pub struct Recovered<S> {
     pub last: LogId,
 }
 
+/// What [`recover`] may give up.
+///
+/// ```
+/// let recovery = little_raft_cluster::Recovery::from_quorum().before_fatal_command();
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct Recovery {
+    needs_quorum: bool,
+    stops_at_fatal_command: bool,
+}
+
+impl Recovery {
+    /// Needs the directories of a quorum, and keeps every write that was ever acknowledged. Use it
+    /// if that quorum has new addresses.
+    pub fn from_quorum() -> Recovery {
+        Recovery { needs_quorum: true, stops_at_fatal_command: false }
+    }
+
+    /// For when a quorum is lost for good. It takes the most up-to-date log of however few
+    /// directories, so **the state lacks any writes that only reached the others.**
+    pub fn accepting_loss() -> Recovery {
+        Recovery { needs_quorum: false, ..Recovery::from_quorum() }
+    }
+
+    /// Leaves out a [command that kills every replica](crate::Inspection::fatal_command), along
+    /// with all later ones. If no replica has ever got past it, none of those was acknowledged. We
+    /// refuse if a directory shows that its replica may have, so pass all that there are.
+    #[must_use]
+    pub fn before_fatal_command(self) -> Recovery {
+        Recovery { stops_at_fatal_command: true, ..self }
+    }
+}
+
 /// The folder of one stopped replica.
-struct Survivor {
+pub(super) struct Survivor {
     /// The host's directory, as the user has named it.
     host_dir: PathBuf,
-    binding: Binding,
+    pub(super) binding: Binding,
     dir: GroupDir,
     /// `None` if it has not received anything yet.
     log: Option<LogUpdate<Transition, ()>>,
-    last: LogId,
-    marks: Marks,
+    pub(super) last: LogId,
+    pub(super) note: Note,
+    pub(super) fatal_command: Option<CommandPlace>,
 }
 
-/// Rebuilds a group's state from the data directories of a quorum of its replicas, for when that
-/// quorum has new addresses. The group must be stopped in each, but their other groups may run.
+/// Rebuilds a group's state from the data directories of its replicas, for when it cannot run any
+/// more. The group must be stopped in each, but their other groups may run.
 /// Copies will do, but only if their replicas have not run since. Nothing is changed.
 ///
-/// The state has every write that was ever acknowledged, provided that the old group never runs
-/// again. It may also have some whose callers were told that they had failed, because we cannot know
-/// which of the last entries were committed. To go on with it, [erase](crate::Host::erase) the group
+/// With a quorum, the state has every write that was ever acknowledged, provided that the old group
+/// never runs again. It may also have some whose callers were told that they had failed, because we
+/// cannot know which of the last entries were committed. To go on with it, [erase](crate::Host::erase) the group
 /// everywhere, and give the state to each founder along with
 /// [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
-/// * [`ErrorKind::InvalidInput`] if the directories are no quorum, belong to different groups, or
-///   include a replica that has [diverged](End::Diverged).
+/// * [`ErrorKind::InvalidInput`] if the directories don't meet the demands of `recovery`, belong to
+///   different groups, or include a replica that has [diverged](End::Diverged).
 /// * [`ErrorKind::NotFound`] if one of them lacks the group, or none has a state.
 /// * [`ErrorKind::ResourceBusy`] if a replica is running.
 /// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
 pub fn recover<S: State>(
-    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
+    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str, recovery: Recovery,
 ) -> io::Result<Recovered<S>> {
-    newest_of_quorum(&read_survivors(dirs, group)?, group)?.rebuild_state()
-}
-
-/// Like [`recover`], but for when a quorum is lost for good. It takes the most up-to-date log of
-/// however few directories, so **the state lacks any writes that only reached the others.**
-///
-/// # Errors
-/// The same as for [`recover`], except that it needs no quorum.
-pub fn recover_accepting_loss<S: State>(
-    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
-) -> io::Result<Recovered<S>> {
-    newest(&read_survivors(dirs, group)?, group)?.rebuild_state()
+    let survivors = read_survivors(dirs, group)?;
+    elect(&survivors, group, recovery)?.rebuild_state(find_fatal_command(&survivors, recovery)?)
 }
 
 /// Like [`recover`], but for a [`Store`]. `open` gets the directory that has won, and returns the
@@ -86,21 +110,12 @@ pub fn recover_accepting_loss<S: State>(
 /// # Errors
 /// As for [`recover`], or those of the store. The call is safe to repeat.
 pub fn recover_store<S: Store>(
-    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
+    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str, recovery: Recovery,
     open: impl FnOnce(&Path) -> StoreResult<S>,
 ) -> io::Result<Recovered<S>> {
-    newest_of_quorum(&read_survivors(dirs, group)?, group)?.rebuild_store(open)
-}
-
-/// Like [`recover_accepting_loss`], but for a [`Store`], as with [`recover_store`].
-///
-/// # Errors
-/// The same as for [`recover_store`], except that it needs no quorum.
-pub fn recover_store_accepting_loss<S: Store>(
-    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
-    open: impl FnOnce(&Path) -> StoreResult<S>,
-) -> io::Result<Recovered<S>> {
-    newest(&read_survivors(dirs, group)?, group)?.rebuild_store(open)
+    let survivors = read_survivors(dirs, group)?;
+    let winner = elect(&survivors, group, recovery)?;
+    winner.rebuild_store(find_fatal_command(&survivors, recovery)?, open)
 }
 
 fn read_survivors(
@@ -110,6 +125,11 @@ fn read_survivors(
     let mut survivors: Vec<Survivor> = Vec::new();
     for dir in dirs {
         let Some(survivor) = Survivor::read(dir.as_ref(), group)? else { continue };
+        if survivor.binding.end == Some(End::Diverged) {
+            let folder = survivor.dir.path.display();
+            let text = format!("the state in {folder} has diverged: leave it out");
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
         if let Some(first) = survivors.first()
             && first.binding.group != survivor.binding.group
         {
@@ -125,16 +145,45 @@ fn read_survivors(
     Ok(survivors)
 }
 
-fn newest<'a>(survivors: &'a [Survivor], group: &str) -> io::Result<&'a Survivor> {
-    survivors
-        .iter()
-        .max_by_key(|survivor| survivor.last)
-        .ok_or_else(|| no_state(format!("the group {group}")))
+fn elect<'a>(
+    survivors: &'a [Survivor], group: &str, recovery: Recovery,
+) -> io::Result<&'a Survivor> {
+    let newest = survivors.iter().max_by_key(|survivor| survivor.last);
+    let newest = newest.ok_or_else(|| no_state(format!("the group {group}")))?;
+    if recovery.needs_quorum {
+        check_quorum(newest, survivors)?;
+    }
+    Ok(newest)
 }
 
-fn newest_of_quorum<'a>(survivors: &'a [Survivor], group: &str) -> io::Result<&'a Survivor> {
-    let newest = newest(survivors, group)?;
-    check_quorum(newest, survivors).map(|()| newest)
+/// Returns the command to stop at, if `recovery` wants one.
+fn find_fatal_command(
+    survivors: &[Survivor], recovery: Recovery,
+) -> io::Result<Option<CommandPlace>> {
+    if !recovery.stops_at_fatal_command {
+        return Ok(None);
+    }
+    // Once the others die at each start, the last replica may never learn that it is committed.
+    let is_not_past = |survivor: &Survivor, fatal: CommandPlace| match survivor.fatal_command {
+        Some(named) => named == fatal,
+        None => survivor.note.applied.index < fatal.index,
+    };
+    if let Some(fatal) = survivors.iter().find_map(|survivor| survivor.fatal_command)
+        && survivors.iter().all(|survivor| is_not_past(survivor, fatal))
+    {
+        return Ok(Some(fatal));
+    }
+    let findings = Vec::from_iter(survivors.iter().map(|survivor| {
+        let named = survivor.fatal_command.map_or("none".into(), |command| command.to_string());
+        format!("{} names {named}", survivor.host_dir.display())
+    }));
+    let text = format!(
+        "the replicas have not all died in the same command ({}): start them again until they \
+         have. If one gets past it, later writes may have been acknowledged, so repair the others \
+         instead",
+        findings.join(", ")
+    );
+    Err(io::Error::new(ErrorKind::InvalidInput, text))
 }
 
 fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
@@ -142,7 +191,7 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
     // A directory that was rolled back cannot vouch for what its replica has acknowledged.
     let is_present = |id| {
         survivors.iter().any(|Survivor { binding, last, .. }| {
-            let mut marks = survivors.iter().filter_map(|witness| witness.marks.get(&id));
+            let mut marks = survivors.iter().filter_map(|witness| witness.note.marks.get(&id));
             let is_current = marks.all(|mark| binding.lineage.covers(*mark, last.index));
             binding.id == id && binding.end != Some(End::RolledBack) && is_current
         })
@@ -154,7 +203,7 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
     let missing = missing.filter_map(|id| newest.binding.addresses.get(&id));
     let text = format!(
         "these directories are no quorum, so they may lack acknowledged writes: add a current one \
-         from {:?}, or use `recover_accepting_loss`",
+         from {:?}, or accept the loss",
         Vec::from_iter(missing)
     );
     Err(io::Error::new(ErrorKind::InvalidInput, text))
@@ -162,15 +211,11 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
 
 impl Survivor {
     /// `None` if the folder is blank.
-    fn read(dir: &Path, group: &str) -> io::Result<Option<Survivor>> {
+    pub(super) fn read(dir: &Path, group: &str) -> io::Result<Option<Survivor>> {
         let folder = &folder_path(dir, group);
         // If we skipped a path that is only mistyped, we might skip the newest log.
         let seat = read_seat(folder, group)?.ok_or_else(|| no_state(folder.display()))?;
         let Seat::Bound(binding) = seat else { return Ok(None) };
-        if binding.end == Some(End::Diverged) {
-            let text = format!("the state in {} has diverged: leave it out", folder.display());
-            return Err(io::Error::new(ErrorKind::InvalidInput, text));
-        }
         let host_dir = dir.into();
         let dir = GroupDir::new(folder.into(), &binding);
         check_owner(folder, dir.identity)?;
@@ -185,11 +230,12 @@ impl Survivor {
             );
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        Ok(Some(Survivor { host_dir, binding, dir, log, last, marks: note.marks }))
+        let fatal_command = Journal::read(folder);
+        Ok(Some(Survivor { host_dir, binding, dir, log, last, note, fatal_command }))
     }
 
     /// The latest membership in the log, committed or not (§6).
-    fn membership(&self) -> Option<&Membership> {
+    pub(super) fn membership(&self) -> Option<&Membership> {
         let log = self.log.as_ref()?;
         let mut memberships = log.entries.iter().filter_map(|entry| entry.membership.as_ref());
         Some(memberships.next_back().unwrap_or(&log.membership))
@@ -199,7 +245,7 @@ impl Survivor {
         self.log.as_ref().ok_or_else(|| no_state(self.dir.path.display()))
     }
 
-    fn snapshot(&self) -> io::Result<Snapshot<SnapshotData>> {
+    pub(super) fn snapshot(&self) -> io::Result<Snapshot<SnapshotData>> {
         let snapshot = SnapshotFiles { dir: self.dir.clone() }.newest_in(self.log()?)?;
         snapshot.ok_or_else(|| no_state(self.dir.path.display()))
     }
@@ -218,16 +264,16 @@ impl Survivor {
         data.import(&Meters::default(), "use another replica", import)
     }
 
-    fn rebuild_state<S: State>(&self) -> io::Result<Recovered<S>> {
+    fn rebuild_state<S: State>(&self, fatal: Option<CommandPlace>) -> io::Result<Recovered<S>> {
         let snapshot = self.snapshot()?;
         with_large_stack(|| {
             let state = self.import(&snapshot.data, |it| read_state(it, decode, &self.dir.path))?;
-            self.apply_after(snapshot.last(), state)
+            self.apply_after(snapshot.last(), fatal, state)
         })?
     }
 
     fn rebuild_store<S: Store>(
-        &self, open: impl FnOnce(&Path) -> StoreResult<S>,
+        &self, fatal: Option<CommandPlace>, open: impl FnOnce(&Path) -> StoreResult<S>,
     ) -> io::Result<Recovered<S>> {
         let snapshot = self.snapshot()?;
         let mut store = open(&self.host_dir).map_err(to_io)?;
@@ -245,13 +291,13 @@ impl Survivor {
         }
         with_large_stack(|| match position {
             Some(position) if position.continues(self.log()?, snapshot.last()) => {
-                self.apply_after(position.last, store)
+                self.apply_after(position.last, fatal, store)
             }
             _ => {
                 self.import(&snapshot.data, |from| {
                     import_into(&mut store, self.recovery_owner(), from)
                 })?;
-                self.apply_after(snapshot.last(), store)
+                self.apply_after(snapshot.last(), fatal, store)
             }
         })?
     }
@@ -263,23 +309,26 @@ impl Survivor {
         Owner { replica: !own.replica, ..own }
     }
 
-    fn apply_after<S: Store>(&self, applied: LogId, mut store: S) -> io::Result<Recovered<S>> {
+    fn apply_after<S: Store>(
+        &self, applied: LogId, fatal: Option<CommandPlace>, mut store: S,
+    ) -> io::Result<Recovered<S>> {
         let log = self.log()?;
         let mut position = Position { owner: self.recovery_owner(), last: applied };
-        for entry in log.entries.iter().skip(applied.index - log.base.index) {
-            let end = entry.transitions.iter().position(|it| matches!(it, Transition::Dissolve));
-            for transition in entry.transitions.iter().take(end.unwrap_or(usize::MAX)) {
+        'log: for entry in log.entries.iter().skip(applied.index - log.base.index) {
+            let mut place = CommandPlace { index: position.last.index + 1, number: 0 };
+            for transition in entry.transitions.iter() {
+                place.number += usize::from(matches!(transition, Transition::Command { .. }));
+                if matches!(transition, Transition::Dissolve) || Some(place) == fatal {
+                    position.last = self.last;
+                    break 'log;
+                }
                 if let Transition::Command { command, .. } = transition {
                     let command = Encode::decode(command, S::UNCHECKED_FIELDS);
                     let command = command.map_err(|reason| unreadable(&reason, &self.dir.path))?;
                     store.apply(command, entry.term).map_err(to_io)?;
                 }
             }
-            if end.is_some() {
-                position.last = self.last;
-                break;
-            }
-            position.last = LogId { term: entry.term, index: position.last.index + 1 };
+            position.last = LogId { term: entry.term, index: place.index };
             store.commit(position, false).map_err(to_io)?;
         }
         store.commit(position, true).map_err(to_io)?;

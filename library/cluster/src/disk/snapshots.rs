@@ -7,6 +7,7 @@
 
 use super::folder::GroupDir;
 use super::format::{corrupt, read_header, strip_format_line};
+use super::space::check_room;
 use crate::entries::{Transition, contains, snapshot_at};
 use crate::export::{Encoder, Export, Loss};
 use crate::progress::Meter;
@@ -64,7 +65,7 @@ impl SnapshotFiles {
     /// Creates a file without a name, so its space is free again once nobody has it open.
     pub(crate) fn scratch_file(&self) -> io::Result<File> {
         let path = self.dir.path.join(format!("{:016x}.scratch", system::random()));
-        let file = files().open(&path, Access::Create);
+        let file = open_patiently(|| files().open(&path, Access::Create));
         let file = file.map_err(|error| explain(error, "create", &path))?;
         remove(&path).map(|()| file)
     }
@@ -74,8 +75,9 @@ impl SnapshotFiles {
         &self, export: Export, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
         let mut file = self.scratch_file()?;
-        let loss =
-            export_to_file(export, Encoder::Thorough, meter, &mut Paced::unchecked(&mut file))?;
+        let check = || check_room(&self.dir.path);
+        let mut paced = Paced::new(&mut file, &check);
+        let loss = export_to_file(export, Encoder::Thorough, meter, &mut paced)?;
         let data = SnapshotData::in_file(file, &self.dir.path, 0)?;
         Ok((data.ok_or_else(|| corrupt(&self.dir.path))?, loss))
     }

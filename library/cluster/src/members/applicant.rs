@@ -17,6 +17,7 @@ use super::seat::{Addresses, Binding, GroupID, View};
 use crate::address::Address;
 use crate::config::{Config, Founding, Joining};
 use crate::error::Waiting;
+use crate::health::vitals::Vitals;
 use little_raft::ReplicaID;
 use little_raft_system as system;
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,7 +93,14 @@ impl Applicant {
     }
 
     pub(crate) fn header(&self) -> Header {
-        Header { from: self.own.id, to: None, marks: Marks::new(), addresses: Addresses::new() }
+        let vitals = Vitals::default();
+        Header {
+            from: self.own.id,
+            to: None,
+            marks: Marks::new(),
+            addresses: Addresses::new(),
+            vitals,
+        }
     }
 
     /// Our seeds, and whoever has reached out to us. A copy never calls the members in its log,

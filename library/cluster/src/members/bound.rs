@@ -11,6 +11,7 @@ use super::seat::{Addresses, Binding, GroupID, View};
 use crate::address::Address;
 use crate::config::{Config, Joining};
 use crate::error::End;
+use crate::health::vitals::Vitals;
 use little_raft::{Body, LogId, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
 use std::collections::btree_map::Entry;
@@ -111,9 +112,11 @@ impl Bound {
     }
 
     /// `members` are those of the memberships in the envelope.
-    pub(crate) fn header(&self, to: Option<ReplicaID>, members: BTreeSet<ReplicaID>) -> Header {
+    pub(crate) fn header(
+        &self, to: Option<ReplicaID>, members: BTreeSet<ReplicaID>, vitals: Vitals,
+    ) -> Header {
         let marks = self.marks().clone();
-        Header { from: self.binding.id, to, marks, addresses: self.locate(members) }
+        Header { from: self.binding.id, to, marks, addresses: self.locate(members), vitals }
     }
 
     /// Call this for each packet, before you act on it. `last` is the end of our log.

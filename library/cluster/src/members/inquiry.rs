@@ -4,6 +4,7 @@
 use super::marks::Marks;
 use super::seat::{Addresses, View};
 use crate::address::Address;
+use crate::health::vitals::Vitals;
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -17,6 +18,7 @@ pub(crate) struct Header {
     pub(crate) marks: Marks,
     /// The addresses for the memberships in the envelope.
     pub(crate) addresses: Addresses,
+    pub(crate) vitals: Vitals,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

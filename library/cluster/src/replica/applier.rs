@@ -114,7 +114,11 @@ impl<S: Store> Applier<S> {
 fn run<S: Store>(shared: &Shared<S>, queue: &Queue, mut machine: Machine<S>) {
     shared.catch_panic(|| {
         while let Some(work) = queue.pop() {
-            work.run(&mut machine);
+            // An import may take as long as it likes, and shows its progress instead.
+            match work {
+                Work::Import(_) => work.run(&mut machine),
+                _ => shared.watch.time_store(|| work.run(&mut machine)),
+            }
             // The replica has a new status to publish, and may have room for more.
             shared.replica.wake();
             shared.state.let_tasks_read();

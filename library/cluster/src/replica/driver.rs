@@ -10,9 +10,10 @@ use super::machine::{Event, Machine};
 use super::router::Router;
 use super::shared::Shared;
 use super::snapshotter::Snapshotter;
-use crate::calls::envelope::{Change, Envelope, Output, RaftMessage};
+use crate::calls::envelope::{Envelope, Output, RaftMessage};
 use crate::catch_up::upload::{Offer, Uploads};
 use crate::disk::applied::AppliedNote;
+use crate::disk::journal::Journal;
 use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::{Transition, contains, entry_size};
 use crate::error::End;
@@ -22,19 +23,15 @@ use crate::snapshot_data::SnapshotData;
 use crate::store::{Owner, Store};
 use crate::subscription::Update;
 use crossbeam_channel::{Receiver, unbounded};
-use little_raft::{Cluster, Hint, Index, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
+use little_raft::{Cluster, Hint, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
 use little_raft::{Request, Snapshot, StateMachine, Status};
 use little_raft::{TransitionAbandonedReason::NotLeader, TransitionState};
 use little_raft_system as system;
-use little_raft_system::simulator::simulator;
+use little_raft_system::simulator::{Traffic, observe, simulator};
 use std::io;
-use std::mem::{replace, take};
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-/// How many of the longest election timeouts a leader gives its store. It is long enough that a
-/// checkpoint or a migration, which all replicas have to sit through, causes no handover.
-const PATIENCE_IN_ELECTIONS: u32 = 10;
 
 pub(super) struct Driver<S: Store> {
     shared: Arc<Shared<S>>,
@@ -42,8 +39,6 @@ pub(super) struct Driver<S: Store> {
     events: Receiver<Event>,
     /// The last entry that the applier has got. For the core, that is the last applied one.
     queued: LogId,
-    /// How far the store had got at our previous status as the leader.
-    applied_at_status: Index,
     /// Whether the core has paused in the middle of the entry after it.
     is_in_entry: bool,
     /// Whether the state needs a comparison that `divergence` does not know of yet.
@@ -60,19 +55,18 @@ pub(super) struct Driver<S: Store> {
 }
 
 impl<S: Store> Driver<S> {
-    /// `last` is the last entry that we may have shown. Only a replica on disk has `files` and a
-    /// `note`.
+    /// `last` is the last entry that we may have shown. Only a replica on disk has `files`, a
+    /// `note` and a `journal`.
     pub(super) fn new(
         shared: Arc<Shared<S>>, gate: Gate<S>, owner: Owner, last: LogId,
-        files: Option<SnapshotFiles>, note: Option<AppliedNote>,
+        files: Option<SnapshotFiles>, note: Option<AppliedNote>, journal: Option<Journal>,
     ) -> io::Result<Driver<S>> {
         let (send_event, events) = unbounded();
-        let machine = Machine::new(shared.clone(), files.clone(), owner, last, send_event);
+        let machine = Machine::new(shared.clone(), files.clone(), owner, last, journal, send_event);
         Ok(Driver {
             applier: Applier::start(&shared, machine)?,
             events,
             queued: LogId::default(),
-            applied_at_status: 0,
             is_in_entry: false,
             has_changed: false,
             is_dissolved: false,
@@ -188,26 +182,6 @@ impl<S: Store> Driver<S> {
         }
     }
 
-    /// Hands the leadership over if our store holds up all writes, or a follower's recovery.
-    fn resign_if_failing(&mut self, status: &Status, now: Instant) {
-        let Some(leader) = &mut self.router.leader else { return };
-        let (applied, _) = self.shared.state.applied();
-        let has_advanced = replace(&mut self.applied_at_status, applied) != applied;
-        let is_stalled = !has_advanced && applied < self.queued.index;
-        let cannot_export = is_stalled || self.snapshotter.cannot_export();
-        let is_failing = (is_stalled && self.applier.is_full())
-            || (cannot_export && leader.uploads.needs_export());
-        let patience = self.shared.config.longest_election_timeout() * PATIENCE_IN_ELECTIONS;
-        if let Some(successor) = leader.successor(status, is_failing, patience, now)
-            && let Some(address) = self.router.gate.bound.addresses().get(&successor)
-        {
-            self.shared.replica.logger.warn(&format!(
-                "hands over to {address}, because its store is stuck or cannot be exported"
-            ));
-            self.router.gate.change_unattended(Change::Transfer(address.clone()));
-        }
-    }
-
     /// Asks for a round if our state has changed, and there is anybody to compare it with.
     fn ask_for_comparison(&mut self, status: &Status, now: Instant) {
         if take(&mut self.has_changed) {
@@ -247,6 +221,7 @@ impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
         let is_full = self.applier.is_full();
         let messages = self.router.receive(is_full.then_some(self.queued));
         self.router.schedule_work(system::now(), is_full);
+        messages.iter().for_each(|message| observe(Traffic::Delivering(message)));
         messages
     }
 
@@ -267,8 +242,8 @@ impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
         self.router.on_status(&status, self.queued.term, now);
         self.handle_events(now);
         self.ask_for_comparison(&status, now);
+        self.router.check_health(&status, self.snapshotter.cannot_export(), now);
         let answers = self.router.lead(&status, self.snapshotter.is_durable(), now);
-        self.resign_if_failing(&status, now);
         self.applier.settle_calls();
         // We publish before we answer, so that our own callers see their change in the status.
         self.publish(status, now);

@@ -8,6 +8,7 @@ use crate::calls::envelope::{Change, Envelope, Leadership, RaftMessage};
 use crate::catch_up::upload::Reply;
 use crate::entries::entry_size;
 use crate::error::{End, Error};
+use crate::health::vitals::Vitals;
 use crate::members::bound::{Bound, Sender};
 use crate::members::inquiry::{Answer, Ask, Header, Newcomer, Presence};
 use crate::members::seat::{GroupID, founding_of};
@@ -17,6 +18,7 @@ use crate::net::packet::Packet;
 use crate::store::Store;
 use little_raft::{Body, Hint, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
+use little_raft_system::simulator::{Traffic, observe};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,6 +29,8 @@ pub(super) struct Gate<S: Store> {
     pub(super) bound: Bound,
     /// It is dropped after the messenger, so whoever gets our folder next can also have our name.
     home: Home,
+    /// What our headers say about us.
+    pub(super) vitals: Vitals,
     /// When we may ask our peers next.
     ask_at: Instant,
     /// The membership whose addresses we have last given to the handle.
@@ -40,6 +44,7 @@ pub(super) struct Gate<S: Store> {
 /// An envelope from a replica of our group.
 pub(super) struct Incoming {
     pub(super) from: ReplicaID,
+    pub(super) vitals: Vitals,
     pub(super) envelope: Envelope,
 }
 
@@ -52,6 +57,7 @@ impl<S: Store> Gate<S> {
             messenger,
             bound,
             home,
+            vitals: Vitals::default(),
             ask_at: system::now(),
             published: Arc::default(),
             reported_leadership: None,
@@ -74,11 +80,12 @@ impl<S: Store> Gate<S> {
     /// Sends a message from the core.
     pub(super) fn send_message(&mut self, message: RaftMessage) {
         let founding = self.founding();
-        let Gate { shared, messenger, bound, .. } = self;
+        let Gate { shared, messenger, bound, vitals, .. } = self;
         bound.on_sending(&message.body);
         let Some(address) = bound.addresses().get(&message.to_id) else { return };
         messenger.send_message(address, message, entry_size, |part| {
-            let header = bound.header(Some(part.to_id), members_in(&part));
+            observe(Traffic::Sending(&part));
+            let header = bound.header(Some(part.to_id), members_in(&part), *vitals);
             pack(shared, founding, &header, Envelope::Raft(part))
         });
     }
@@ -90,7 +97,7 @@ impl<S: Store> Gate<S> {
     }
 
     pub(super) fn send_chunk(&self, to: ReplicaID, Reply { chunk, bytes, length }: Reply) {
-        let header = self.bound.header(Some(to), BTreeSet::new());
+        let header = self.bound.header(Some(to), BTreeSet::new(), self.vitals);
         if let Some(address) = self.bound.addresses().get(&to)
             && let Ok(packet) = pack(&self.shared, self.founding(), &header, Envelope::Chunk(chunk))
         {
@@ -100,7 +107,7 @@ impl<S: Store> Gate<S> {
 
     /// Calls and inquiries cope with lost envelopes.
     fn send_to(&self, address: &Address, member: Option<ReplicaID>, envelope: Envelope) {
-        let header = self.bound.header(member, BTreeSet::new());
+        let header = self.bound.header(member, BTreeSet::new(), self.vitals);
         if let Ok(packet) = pack(&self.shared, self.founding(), &header, envelope) {
             let _ = self.messenger.send_packet(address, packet);
         }
@@ -143,7 +150,7 @@ impl<S: Store> Gate<S> {
                     self.on_answer(&from, founding, &header, answer, leadership);
                 }
                 envelope if sender == Sender::Peer => {
-                    admitted.push(Incoming { from: header.from, envelope });
+                    admitted.push(Incoming { from: header.from, vitals: header.vitals, envelope });
                 }
                 _ => {}
             }
@@ -217,7 +224,7 @@ impl<S: Store> Gate<S> {
     }
 
     /// Begins a change that no caller waits for. Whoever wants it keeps asking.
-    pub(super) fn change_unattended(&self, change: Change) {
+    fn change_unattended(&self, change: Change) {
         let mut calls = self.shared.calls.lock();
         if calls.admit_change().is_ok() && !calls.changes.is_waiting_for(&change) {
             let _ = calls.changes.begin(change, self.shared.config.deadline());

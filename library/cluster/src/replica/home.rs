@@ -16,6 +16,7 @@ use little_raft::{LogUpdate, Membership, ReplicaID, Storage};
 use little_raft_system::sync::Mutex;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 pub(crate) type AnyStorage = Box<dyn Storage<Transition, SnapshotData>>;
@@ -36,6 +37,11 @@ pub(super) struct Log {
 }
 
 impl Home {
+    pub(super) fn path(&self) -> Option<PathBuf> {
+        let Home::Disk(folder) = self else { return None };
+        Some(folder.path.clone())
+    }
+
     pub(super) fn has_had_data(&self) -> bool {
         matches!(self, Home::Disk(folder) if folder.has_had_data())
     }

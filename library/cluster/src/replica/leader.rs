@@ -1,21 +1,24 @@
 //! All that a replica only has while it leads. It lasts for one term.
 
+use super::monitor::Monitor;
 use super::pacer::Pacer;
 use super::shared::Shared;
-use crate::calls::envelope::{Output, RaftMessage};
+use crate::calls::envelope::{Envelope, Output, RaftMessage};
 use crate::calls::proposals::Proposals;
 use crate::calls::steps::Steps;
+use crate::catch_up::archive::Archive;
 use crate::catch_up::mirror::Mirror;
 use crate::catch_up::upload::Uploads;
-use crate::config::Config;
-use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::Transition;
+use crate::health::overview::Overseer;
+use crate::health::placement::{Candidate, Placement, Reason, Situation};
+use crate::health::status::Phase;
 use crate::health::tally::Tally;
 use crate::members::seat::Addresses;
 use crate::store::Store;
 use little_raft::{Index, Message, ReplicaID, Role, Status, Term};
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 pub(super) struct Leader {
     id: ReplicaID,
@@ -25,24 +28,28 @@ pub(super) struct Leader {
     pub(super) uploads: Uploads,
     /// `None` if we don't compare states.
     pub(super) tally: Option<Tally>,
-    failing_since: Option<Instant>,
+    overseer: Overseer,
+    placement: Placement,
     /// The time for which we have last asked the clock to wake the core.
     alarm: Option<Instant>,
 }
 
 impl Leader {
-    pub(super) fn new(
-        id: ReplicaID, term: Term, files: Option<SnapshotFiles>, config: &Config,
+    pub(super) fn new<S: Store>(
+        shared: &Shared<S>, status: &Status, archive: Archive, now: Instant,
     ) -> Leader {
+        let config = &shared.config;
+        let id = shared.replica.id;
         let patience = config.longest_election_timeout();
         Leader {
             id,
-            proposals: Proposals::new(term),
+            proposals: Proposals::new(status.term),
             steps: Steps::default(),
             pacer: Pacer::default(),
-            uploads: Uploads::new(files, config),
+            uploads: Uploads::new(archive, config),
             tally: config.comparison_interval.map(|interval| Tally::new(id, interval, patience)),
-            failing_since: None,
+            overseer: Overseer::new(status.commit, patience, now),
+            placement: Placement::new(shared.host.clone(), config, now),
             alarm: None,
         }
     }
@@ -52,9 +59,9 @@ impl Leader {
         &mut self, status: &Status, addresses: &Addresses, now: Instant, output: &mut Output,
     ) {
         self.pacer.on_persisted(now);
-        self.steps.on_status(status, addresses, output);
-        if self.steps.take_dissolution() {
-            self.proposals.push(Transition::Dissolve);
+        self.steps.on_status(status, addresses, &self.overseer.overview, output);
+        for transition in self.steps.take_proposals() {
+            self.proposals.push(transition);
         }
         let is_urgent = self.uploads.awaited().is_some_and(|index| !self.is_cleared(index));
         if let Some(tally) = &mut self.tally
@@ -68,22 +75,41 @@ impl Leader {
         self.tally.as_ref().is_none_or(|tally| tally.is_cleared(snapshot))
     }
 
-    /// Our heartbeats keep us in office even if our store lets the followers down. Once
-    /// `is_failing` has been set for `patience`, returns the voter that should take over.
-    pub(super) fn successor(
-        &mut self, status: &Status, is_failing: bool, patience: Duration, now: Instant,
-    ) -> Option<ReplicaID> {
-        if !is_failing {
-            self.failing_since = None;
-        } else if now - *self.failing_since.get_or_insert(now) >= patience {
-            self.failing_since = None;
-            let Role::Leader { peers, .. } = &status.role else { return None };
-            let voters = peers.iter().filter(|(id, _)| status.membership.voters.contains(id));
-            return voters
-                .max_by_key(|(_, peer)| (peer.matched, peer.active_at))
-                .map(|(id, _)| *id);
+    /// Makes a new overview, and sends it to all members if that is due.
+    pub(super) fn oversee<S: Store>(
+        &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor<S>, now: Instant,
+        output: &mut Output,
+    ) {
+        if self.overseer.update(status, addresses, |id| monitor.vitals_of(id), now) {
+            for member in status.membership.members() {
+                let overview = self.overseer.overview.clone();
+                output.send(member, Envelope::Overview { term: self.term(), overview });
+            }
         }
-        None
+    }
+
+    /// Begins a handover if the latest overview calls for one, and returns to whom and why.
+    pub(super) fn hand_over_if_due<S: Store>(
+        &mut self, status: &Status, monitor: &mut Monitor<S>, cannot_export: bool, now: Instant,
+    ) -> Option<(ReplicaID, Reason)> {
+        let overview = &self.overseer.overview;
+        let mut candidates = Vec::new();
+        for member in overview.members.iter().filter(|it| it.is_voter && it.is_ready()) {
+            let id = member.id;
+            candidates.extend(monitor.peers.get(id).map(|vitals| Candidate { id, vitals }));
+        }
+        let is_ready = overview.phase_of(self.id) == Phase::Serving;
+        let is_busy = status.is_changing || self.uploads.has_followers();
+        let situation = Situation {
+            own: monitor.own,
+            candidates,
+            has_written: monitor.take_has_written(),
+            is_unwell: !is_ready || (cannot_export && self.uploads.needs_export()),
+            should_stay: is_busy || self.steps.is_chosen(),
+        };
+        let (successor, reason) = self.placement.choose(&situation, now)?;
+        self.steps.hand_over(successor);
+        Some((successor, reason))
     }
 
     /// Returns the announcements and the old entries that are due. Call this before

@@ -11,6 +11,7 @@ use super::snapshotter::Taken;
 use super::state_lock::Condition;
 use crate::calls::Admission;
 use crate::command::Encode;
+use crate::disk::journal::{CommandPlace, Journal};
 use crate::disk::snapshots::SnapshotFiles;
 use crate::entries::{StreamID, Transition, snapshot_at};
 use crate::error::{Error, to_io};
@@ -56,6 +57,9 @@ pub(super) struct Machine<S: Store> {
     /// The last entry that we may have shown before our start. We have
     /// caught up once we have applied this entry, or one of a later term.
     last_at_start: LogId,
+    /// How many commands of the next entry we have begun.
+    commands_begun: usize,
+    journal: Option<Journal>,
     /// The outcomes of the commands that we have applied since we last settled our calls.
     outcomes: Vec<(StreamID, S::Outcome)>,
     /// The round that the current entry begins.
@@ -69,7 +73,7 @@ pub(super) struct Machine<S: Store> {
 impl<S: Store> Machine<S> {
     pub(super) fn new(
         shared: Arc<Shared<S>>, files: Option<SnapshotFiles>, owner: Owner, last_at_start: LogId,
-        events: Sender<Event>,
+        journal: Option<Journal>, events: Sender<Event>,
     ) -> Machine<S> {
         Machine {
             shared,
@@ -78,6 +82,8 @@ impl<S: Store> Machine<S> {
             events,
             applied: LogId::default(),
             last_at_start,
+            commands_begun: 0,
+            journal,
             outcomes: Vec::new(),
             round: None,
             snapshot_thread: None,
@@ -125,9 +131,15 @@ impl<S: Store> Machine<S> {
         if !(has_commands || position.is_some()) || !self.is_applying() {
             return;
         }
+        let index = self.applied.index + 1;
+        self.shared.state.begin(index);
         let result = self.shared.modify(|store| {
             for transition in transitions {
                 if let Transition::Command { stream, command } = transition {
+                    self.commands_begun += 1;
+                    if let Some(journal) = &mut self.journal {
+                        journal.begin(CommandPlace { index, number: self.commands_begun });
+                    }
                     let command = Encode::decode(command, S::UNCHECKED_FIELDS).map_err(outdated)?;
                     self.outcomes.push((*stream, store.apply(command, term)?));
                 }
@@ -135,10 +147,20 @@ impl<S: Store> Machine<S> {
             position.map_or(Ok(()), |position| store.commit(position, false))
         });
         self.check(result, "apply the log");
+        if let Some(journal) = &mut self.journal
+            && self.shared.state.condition() != Condition::Broken
+        {
+            journal.end();
+        }
     }
 
     pub(super) fn finish_entry(&mut self, id: LogId) {
         self.applied = id;
+        self.commands_begun = 0;
+        // A broken store skips the rest of the log, and has not got past anything.
+        if self.journal.is_some() && self.is_applying() {
+            self.journal = self.journal.take().and_then(|journal| journal.advance(id.index));
+        }
         if let Some(round) = self.round.take() {
             self.report_digest(round);
         }
@@ -185,6 +207,7 @@ impl<S: Store> Machine<S> {
         if !S::IS_VALUE && condition == Condition::Current {
             shared.state.set_condition(Condition::CatchingUp);
         }
+        shared.state.begin(last.index);
         let result = snapshot.data.import(&shared.replica.meters, "replace this replica", |from| {
             shared.modify(|store| Ok(import_into(store, self.owner, from)?))
         });

@@ -3,12 +3,15 @@
 
 use super::gate::{Gate, Incoming};
 use super::leader::Leader;
+use super::monitor::Monitor;
 use super::shared::Shared;
 use crate::calls::envelope::{Change, Envelope, Leadership, Output, QuestionID, RaftMessage};
 use crate::calls::steps::Asked;
+use crate::catch_up::archive::Archive;
 use crate::catch_up::download::{Arrival, Downloads};
 use crate::disk::snapshots::SnapshotFiles;
 use crate::error::End;
+use crate::health::placement::Reason;
 use crate::health::tally::Tally;
 use crate::store::Store;
 use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Status, Term};
@@ -16,7 +19,7 @@ use little_raft_system as system;
 use little_raft_system::Limit;
 use std::collections::VecDeque;
 use std::io;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -38,8 +41,10 @@ pub(super) struct Router<S: Store> {
     to_confirm: VecDeque<Unconfirmed>,
     confirming: VecDeque<Unconfirmed>,
     downloads: Downloads,
-    files: Option<SnapshotFiles>,
-    /// Heartbeats queue up behind chunks, so we tell the core that those peers are alive.
+    /// The old entries that we keep in case we are elected. While we lead, `leader` has them.
+    archive: Archive,
+    monitor: Monitor<S>,
+    /// Our own hints, for the core to take along with those of the network.
     hints: Vec<Hint>,
 }
 
@@ -57,7 +62,8 @@ impl<S: Store> Router<S> {
         let meters = shared.replica.meters.clone();
         Router {
             downloads: Downloads::new(files.clone(), meters, shared.config.heartbeat_timeout),
-            files,
+            archive: Archive::new(files),
+            monitor: Monitor::new(shared.clone()),
             hints: Vec::new(),
             shared,
             gate,
@@ -79,11 +85,19 @@ impl<S: Store> Router<S> {
         let term = status.term;
         self.gate.on_status(status, applied_term, now);
         let leader = if self.gate.has_ended() { None } else { status.leader };
-        self.leadership = leader.map(|leader| Leadership { leader, term });
-        if leader != Some(id) {
-            self.leader = None;
-        } else if self.leader.as_ref().is_none_or(|leader| leader.term() != term) {
-            self.leader = Some(Leader::new(id, term, self.files.clone(), &self.shared.config));
+        let leadership = leader.map(|leader| Leadership { leader, term });
+        if leadership != self.leadership {
+            self.step_down();
+            self.leadership = leadership;
+            if leader == Some(id) {
+                let archive = replace(&mut self.archive, Archive::new(None));
+                self.leader = Some(Leader::new(&self.shared, status, archive, now));
+            }
+        }
+        let hints = self.monitor.adapt_timeouts(status, now);
+        if !hints.is_empty() {
+            self.hints.extend(hints);
+            self.shared.replica.wake();
         }
         self.has_known_a_leader |= leader.is_some();
         let mut output = Output::default();
@@ -97,11 +111,55 @@ impl<S: Store> Router<S> {
         self.flush(output);
     }
 
+    /// Forgets the leader, even if that is us.
+    fn step_down(&mut self) {
+        self.leadership = None;
+        self.monitor.on_new_leadership();
+        if let Some(leader) = self.leader.take() {
+            self.archive = leader.uploads.into_archive();
+        }
+    }
+
+    /// Updates our vitals. If we lead, also sends an overview, and hands over if we should.
+    pub(super) fn check_health(&mut self, status: &Status, cannot_export: bool, now: Instant) {
+        let is_due = self.monitor.check(status, now);
+        self.gate.vitals = self.monitor.own;
+        let (true, Some(leader)) = (is_due, &mut self.leader) else { return };
+        let addresses = self.gate.bound.addresses();
+        let mut output = Output::default();
+        leader.oversee(status, addresses, &self.monitor, now, &mut output);
+        let handover = leader.hand_over_if_due(status, &mut self.monitor, cannot_export, now);
+        if let Some((successor, reason)) = handover
+            && let Some(address) = addresses.get(&successor)
+        {
+            let (level, why) = match reason {
+                Reason::SlowDisk => (log::Level::Warn, "its own disk is much slower"),
+                Reason::Unwell => (log::Level::Warn, "its own store is behind or cannot export"),
+                Reason::Priority => (log::Level::Info, "that replica has a higher priority"),
+                Reason::Balance => (log::Level::Info, "that host leads fewer groups"),
+            };
+            let name = self.shared.replica.logger.name();
+            log::log!(level, "{name} hands over to {address}, because {why}");
+        }
+        self.flush(output);
+    }
+
+    /// Keeps what we have compacted as a follower, if a member may need it once we lead.
+    fn archive_as_follower(&mut self, is_durable: bool) {
+        let Some(compacted) = self.shared.log.lock().take_compacted() else { return };
+        if is_durable && self.monitor.has_laggard {
+            // If this fails, it is the leader's business to warn.
+            let _ = self.archive.append(&compacted, self.shared.config.catch_up_bytes as u64);
+        } else {
+            self.archive.clear();
+        }
+    }
+
     /// If we lead, does what is due at the end of an iteration. Returns the answers to changes.
     pub(super) fn lead(&mut self, status: &Status, is_durable: bool, now: Instant) -> Output {
         let mut answers = Output::default();
         let Some(leader) = &mut self.leader else {
-            self.shared.log.lock().take_compacted();
+            self.archive_as_follower(is_durable);
             return answers;
         };
         // A store that is only exported on demand is too large to send to a follower that has
@@ -124,8 +182,7 @@ impl<S: Store> Router<S> {
     /// Ends this replica, which at once stops offering its snapshot and reporting its digests.
     pub(super) fn end(&mut self, end: End) {
         self.gate.end(end);
-        self.leadership = None;
-        self.leader = None;
+        self.step_down();
     }
 
     /// Sends a message from the core. A snapshot goes its own way.
@@ -148,8 +205,12 @@ impl<S: Store> Router<S> {
     }
 
     pub(super) fn take_hints(&mut self) -> Vec<Hint> {
-        let mut hints = self.gate.take_hints();
-        hints.append(&mut self.hints);
+        // The network's come last, so that ours cannot undo the news that the leader is down.
+        let mut hints = take(&mut self.hints);
+        hints.extend(self.gate.take_hints());
+        for hint in &hints {
+            self.monitor.on_hint(*hint, system::now());
+        }
         hints
     }
 
@@ -158,14 +219,17 @@ impl<S: Store> Router<S> {
     pub(super) fn receive(&mut self, full_at: Option<LogId>) -> Vec<RaftMessage> {
         let mut messages = Vec::new();
         let mut output = Output::default();
-        for Incoming { from, envelope } in self.gate.receive(self.leadership) {
+        let now = system::now();
+        for Incoming { from, vitals, envelope } in self.gate.receive(self.leadership) {
+            self.monitor.peers.insert(from, vitals, now);
             match envelope {
                 Envelope::Raft(message) if message.from_id == from => {
                     messages.extend(self.admit(message, full_at, &mut output));
                 }
                 Envelope::Chunk(chunk) => {
+                    // Heartbeats queue up behind chunks, so we tell the core that the peer is alive.
                     self.hints.push(Hint::Streaming(from));
-                    let arrival = self.downloads.on_chunk(chunk, system::now(), &mut output);
+                    let arrival = self.downloads.on_chunk(chunk, now, &mut output);
                     messages.extend(self.on_arrival(arrival));
                 }
                 envelope => self.handle(from, envelope, &mut output),
@@ -303,6 +367,11 @@ impl<S: Store> Router<S> {
             }
             Envelope::Note(posting) => {
                 self.shared.notes.lock().on_posting(from, posting, system::now());
+            }
+            Envelope::Overview { term, overview } => {
+                if self.leadership == Some(Leadership { term, leader: from }) {
+                    self.monitor.on_overview(overview);
+                }
             }
         }
     }

@@ -1,6 +1,7 @@
 //! What a replica's thread shares with its callers and with the clock.
 
 use super::state_lock::{Condition, StateLock};
+use super::watch::Watch;
 use crate::address::Address;
 use crate::calls::{Admission, Calls};
 use crate::catch_up::mirror::Mirror;
@@ -8,17 +9,20 @@ use crate::clock::{Timed, set_alarm};
 use crate::config::Config;
 use crate::error::{End, Error, StoreResult};
 use crate::health::notes::Notes;
+use crate::health::placement::HostLoad;
 use crate::members::seat::Addresses;
 use crate::net::local::LocalReplica;
 use crate::pending::Wakers;
 use crate::store::Store;
 use crate::subscription::Publisher;
 use crossbeam_channel::{Receiver, Sender, bounded};
+use little_raft::Index;
 use little_raft_system::sync::{Latch, Mutex};
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -26,6 +30,10 @@ pub(crate) struct Shared<S: Store> {
     pub(crate) config: Config,
     pub(super) seeds: BTreeSet<Address>,
     pub(crate) replica: Arc<LocalReplica>,
+    pub(super) host: HostLoad,
+    /// Our folder, unless we are in memory.
+    pub(super) dir: Option<PathBuf>,
+    pub(super) watch: Watch,
     pub(crate) state: StateLock<S>,
     /// Only ever locked for a moment, so that a call returns at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls<S::Outcome>>,
@@ -47,13 +55,16 @@ pub(crate) struct Shared<S: Store> {
 
 impl<S: Store> Shared<S> {
     pub(super) fn new(
-        config: Config, replica: Arc<LocalReplica>, state: S,
+        config: Config, replica: Arc<LocalReplica>, host: HostLoad, dir: Option<PathBuf>, state: S,
     ) -> io::Result<Shared<S>> {
         let (notify_transition, recv_transition) = bounded(1);
         Ok(Shared {
             seeds: config.check()?,
             notes: Mutex::new(Notes::new(replica.id)),
             replica,
+            host,
+            dir,
+            watch: Watch::default(),
             state: StateLock::new(state),
             calls: Mutex::new(Calls::new(&config)),
             publisher: Publisher::default(),
@@ -107,7 +118,11 @@ impl<S: Store> Shared<S> {
 
     /// Stops the replica if `run` panics.
     pub(super) fn catch_panic<R>(&self, run: impl FnOnce() -> R) -> Option<R> {
-        catch_unwind(AssertUnwindSafe(run)).map_err(|panic| self.fail(describe(&*panic))).ok()
+        let fail = |panic: Box<dyn Any + Send>| {
+            let (applied, _) = self.state.applied();
+            self.fail(describe(&*panic, applied));
+        };
+        catch_unwind(AssertUnwindSafe(run)).map_err(fail).ok()
     }
 
     /// A reader's closure may call `Handle::stop`, which waits for our threads. To avoid a
@@ -135,7 +150,7 @@ impl<S: Store> Shared<S> {
     }
 
     /// Runs `update` with the calls locked, and afterwards wakes the callers that got a result.
-    pub(super) fn update_calls<R>(
+    pub(crate) fn update_calls<R>(
         &self, update: impl FnOnce(&mut Calls<S::Outcome>, &mut Wakers) -> R,
     ) -> R {
         let mut wakers = Wakers::default();
@@ -146,11 +161,13 @@ impl<S: Store> Shared<S> {
 }
 
 /// Turns the panic that stopped a replica into an error.
-fn describe(panic: &(dyn Any + Send)) -> io::Error {
+fn describe(panic: &(dyn Any + Send), applied: Index) -> io::Error {
     let literal = panic.downcast_ref::<&str>().copied();
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     let message = literal.or(formatted).unwrap_or("see stderr");
-    io::Error::other(format!("its state machine or storage panicked: {message}"))
+    io::Error::other(format!(
+        "its state machine or storage panicked: {message} (after index {applied})"
+    ))
 }
 
 impl<S: Store> Timed for Shared<S> {

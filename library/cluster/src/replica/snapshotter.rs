@@ -96,8 +96,21 @@ impl<S: Store> Snapshotter<S> {
     }
 
     fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
+        self.record_success(snapshot);
         self.latest = snapshot.last();
         self.latest_size = snapshot.data.size.try_into().unwrap_or(usize::MAX);
+    }
+
+    fn record_success(&self, snapshot: &Snapshot<SnapshotData>) {
+        *self.shared.watch.snapshot_error.lock() = None;
+        if snapshot.data.has_bytes() {
+            *self.shared.watch.snapshot_bytes.lock() = snapshot.data.size;
+        }
+    }
+
+    fn record_failure(&self, text: String) {
+        log::error!("{} {text}", self.shared.replica.logger.name());
+        *self.shared.watch.snapshot_error.lock() = Some(text);
     }
 
     /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued
@@ -156,8 +169,8 @@ impl<S: Store> Snapshotter<S> {
             }
             // The log is intact, so all we lose is the space that it takes.
             Taken::Failed(error) => {
-                let name = self.shared.replica.logger.name();
-                log::error!("{name} keeps its whole log, because a snapshot has failed: {error}");
+                let text = format!("keeps its whole log, because a snapshot has failed: {error}");
+                self.record_failure(text);
                 let error = Error::SnapshotFailed;
                 self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
             }
@@ -165,10 +178,9 @@ impl<S: Store> Snapshotter<S> {
         None
     }
 
-    /// Whether an export is not to be expected, because the last two failed or the store is of no
-    /// use.
+    /// Whether an export is not to be expected, because the last two failed.
     pub(super) fn cannot_export(&self) -> bool {
-        self.failures > 1 || !self.shared.state.condition().is_applying()
+        self.failures > 1
     }
 
     /// Call this while a follower needs an export. Returns whether to begin one.
@@ -188,12 +200,12 @@ impl<S: Store> Snapshotter<S> {
         match taken {
             Taken::Done(snapshot) => {
                 self.failures = 0;
+                self.record_success(&snapshot);
                 return Some(snapshot);
             }
             Taken::Skipped => {}
             Taken::Failed(error) => {
-                let name = self.shared.replica.logger.name();
-                log::error!("{name} cannot export its store for a follower: {error}");
+                self.record_failure(format!("cannot export its store for a follower: {error}"));
                 let pause = self.shared.config.longest_election_timeout() * (1 << self.failures);
                 self.retry_at = now.checked_add(pause);
                 self.failures = MAX_DOUBLINGS.min(self.failures + 1);

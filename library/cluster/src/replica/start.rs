@@ -9,7 +9,9 @@ use super::simulated::Simulated;
 use crate::clock::{self, Timed};
 use crate::config::{Config, Founding};
 use crate::disk::applied::AppliedNote;
+use crate::disk::journal::Journal;
 use crate::entries::{Transition, last_entry, last_entry_before_comparisons, with_snapshot};
+use crate::health::placement::HostLoad;
 use crate::health::release::pin_release;
 use crate::members::bound::Bound;
 use crate::members::seat::Seat;
@@ -18,9 +20,10 @@ use crate::snapshot_data::SnapshotData;
 use crate::stack::STACK_BYTES;
 use crate::store::{Owner, Store, position_of};
 use little_raft::{LogId, LogUpdate, Replica, Storage};
-use little_raft_system::simulator::simulator;
+use little_raft_system::simulator::{Traffic, observe, simulator};
 use little_raft_system::thread;
 use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
 type Stored = LogUpdate<Transition, SnapshotData>;
@@ -31,6 +34,7 @@ pub(crate) struct Resources {
     pub(crate) home: Home,
     /// As `home` has it.
     pub(crate) seat: Seat,
+    pub(crate) host: HostLoad,
 }
 
 pub(crate) fn start<S: Store>(
@@ -40,7 +44,9 @@ pub(crate) fn start<S: Store>(
     replica.status.set_election_timeout(config.shortest_election_timeout());
     pin_release::<S>(&config);
     let name = replica.logger.name().to_string();
-    let shared = Arc::new(Shared::new(config, replica, initial_state)?);
+    let host = resources.host.clone();
+    let shared =
+        Arc::new(Shared::new(config, replica, host, resources.home.path(), initial_state)?);
     clock::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
     thread::spawn_with_stack(&name, STACK_BYTES, {
         let shared = shared.clone();
@@ -71,7 +77,7 @@ fn run<S: Store>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()
 fn load<S: Store>(
     shared: &Arc<Shared<S>>, resources: Resources,
 ) -> io::Result<Option<(Driver<S>, Preloaded<S>)>> {
-    let Resources { mut messenger, mut home, seat } = resources;
+    let Resources { mut messenger, mut home, seat, .. } = resources;
     let Some(Admitted { mut binding, log }) =
         get_admitted(shared, &mut messenger, &mut home, seat)?
     else {
@@ -100,11 +106,29 @@ fn load<S: Store>(
     let gate = Gate::new(shared.clone(), messenger, bound, home);
     // A comparison that was under way at our stop must not keep an idle replica from being read.
     let shown = stored.as_ref().map(last_entry_before_comparisons).unwrap_or_default();
-    let mut driver = Driver::new(shared.clone(), gate, owner, shown, files, note_file)?;
+    let journal = dir.and_then(|dir| open_journal(shared, dir, note.applied, shown));
+    let mut driver = Driver::new(shared.clone(), gate, owner, shown, files, note_file, journal)?;
     if let Some(stored) = &stored {
         driver.replay(stored, resumed, note.applied);
     }
     Ok(Some((driver, Preloaded { storage, stored, shared: shared.clone() })))
+}
+
+/// Reports the command in which the previous run died, and watches the log up to `last`.
+fn open_journal<S: Store>(
+    shared: &Shared<S>, dir: &Path, noted: LogId, last: LogId,
+) -> Option<Journal> {
+    if let Some(command) = Journal::read(dir) {
+        log::warn!(
+            "{} died in its previous run while it applied {command}. If all replicas keep doing \
+             that, correct the program, or recover the group up to that command",
+            shared.replica.logger.name()
+        );
+        *shared.watch.fatal_command.lock() = Some(command);
+    }
+    // A `State` has survived all that is in the note. For a store, that was only queued.
+    let survived = if S::IS_VALUE { noted.index } else { 0 };
+    Journal::open(dir, survived + 1..=last.index)
 }
 
 /// Returns the entry after which the store can go on without an import.
@@ -196,7 +220,9 @@ impl<S: Store> Storage<Transition, SnapshotData> for Preloaded<S> {
     fn persist(&mut self, update: Stored) -> io::Result<()> {
         let new_snapshot = snapshot_end(&update);
         let mirrored = with_snapshot(update.clone(), None);
-        self.storage.persist(update)?;
+        observe(Traffic::Writing(&update));
+        self.shared.watch.time_write(|| self.storage.persist(update))?;
+        observe(Traffic::Written);
         self.shared.log.lock().on_update(mirrored);
         self.report_snapshot(new_snapshot);
         Ok(())

@@ -8,6 +8,7 @@ use little_raft_system::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::io;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,9 @@ pub(crate) struct StateLock<S> {
     /// It is only `None` once the handle has been dropped.
     store: RwLock<Option<S>>,
     standing: Mutex<Standing>,
+    /// The last entry of which the store has applied any command. A `State` can be read in the
+    /// middle of one.
+    begun: AtomicUsize,
     tasks: Mutex<Tasks>,
     tasks_have_read: Condvar,
 }
@@ -78,6 +82,7 @@ impl<S> StateLock<S> {
         StateLock {
             store: RwLock::new(Some(store)),
             standing: Mutex::new(standing),
+            begun: AtomicUsize::new(0),
             tasks: Mutex::default(),
             tasks_have_read: Condvar::default(),
         }
@@ -107,6 +112,17 @@ impl<S> StateLock<S> {
     pub(super) fn applied(&self) -> (Index, bool) {
         let standing = self.standing.lock();
         (standing.applied.index, standing.condition == Condition::Current)
+    }
+
+    /// Call this before the store changes for this entry or snapshot. Whoever sees that change has
+    /// taken a lock since.
+    pub(super) fn begin(&self, index: Index) {
+        self.begun.store(index, Relaxed);
+    }
+
+    /// An index that covers all that the store has shown.
+    pub(crate) fn shown(&self) -> Index {
+        self.standing.lock().applied.index.max(self.begun.load(Relaxed))
     }
 
     /// Locks the store for a user's thread.

@@ -7,6 +7,7 @@ use crate::config::Config;
 use crate::entries::Transition;
 use crate::error::{End, Error, StoreResult};
 use crate::handle::Handle;
+use crate::health::placement::HostLoad;
 use crate::members::seat::Seat;
 use crate::memory::MemoryStorage;
 use crate::net::channels::ChannelNetwork;
@@ -163,8 +164,9 @@ impl<S: Store> TestCluster<S> {
         let Disk { seat, storage } = &self.disks[&id];
         let storage = Recorder { storage: storage.clone(), commands: self.commands.clone() };
         let home = Home::Memory { seat: seat.clone(), storage: Some(Box::new(storage)) };
-        let resources =
-            Resources { messenger: self.network.attach(id), home, seat: seat.lock().clone() };
+        let messenger = self.network.attach(id);
+        let seat = seat.lock().clone();
+        let resources = Resources { messenger, home, seat, host: HostLoad::default() };
         self.running.insert(id, Handle::new(self.config.clone(), resources, store)?);
         Ok(())
     }

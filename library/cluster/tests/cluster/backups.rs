@@ -2,7 +2,7 @@
 
 use crate::restarts::files_with;
 use crate::support::*;
-use little_raft_cluster::{State, read_backup, recover, recover_accepting_loss, write_backup};
+use little_raft_cluster::{Recovery, State, read_backup, recover, write_backup};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -46,16 +46,17 @@ fn recovery_finds_every_acknowledged_write_on_a_survivor_that_has_stored_it() {
         for replica in &replicas {
             replica.read(|_| ()).wait().unwrap();
         }
-        let running = recover_accepting_loss::<Sum>([disks.dir(1)], "main");
+        let running = recover::<Sum>([disks.dir(1)], "main", Recovery::accepting_loss());
         assert_eq!(running.err().map(|error| error.kind()), Some(ErrorKind::ResourceBusy));
         drop(replicas);
         for id in [1, 2, 3] {
             // As if this replica had never heard that the last write was committed.
             fs::remove_file(disks.dir(id).join("groups/main/applied")).unwrap();
-            let recovered = recover_accepting_loss::<Sum>([disks.dir(id)], "main").unwrap();
+            let recovered =
+                recover::<Sum>([disks.dir(id)], "main", Recovery::accepting_loss()).unwrap();
             assert_eq!(recovered.state.value, sum);
         }
-        assert!(recover_accepting_loss::<Sum>([disks.dir(1)], "other").is_err());
+        assert!(recover::<Sum>([disks.dir(1)], "other", Recovery::accepting_loss()).is_err());
     }
 }
 
@@ -71,7 +72,9 @@ fn recovery_notices_that_a_log_has_lost_its_end() {
     drop(replica);
     fs::write(segment, earlier).unwrap();
     assert_eq!(
-        recover::<Sum>([disks.dir(1)], "main").err().map(|error| error.kind()),
+        recover::<Sum>([disks.dir(1)], "main", Recovery::from_quorum())
+            .err()
+            .map(|error| error.kind()),
         Some(ErrorKind::InvalidData)
     );
 }
@@ -81,7 +84,9 @@ fn a_founder_that_never_heard_from_a_leader_has_nothing_to_recover() {
     let disks = Disks::new(3, 0);
     drop(disks.try_start(1, Sum { value: 7 }).unwrap());
     assert_eq!(
-        recover::<Sum>([disks.dir(1)], "main").err().map(|error| error.kind()),
+        recover::<Sum>([disks.dir(1)], "main", Recovery::from_quorum())
+            .err()
+            .map(|error| error.kind()),
         Some(ErrorKind::NotFound)
     );
 }

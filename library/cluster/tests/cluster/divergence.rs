@@ -2,7 +2,7 @@
 
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Handle, Role, State, Status, Store, recover};
+use little_raft_cluster::{End, Error, Handle, Recovery, Role, State, Status, Store, recover};
 use priority_queue::PriorityQueue;
 use rust_decimal::Decimal;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -189,7 +189,7 @@ fn a_state_that_behaves_differently_after_a_restart_ends_and_cannot_be_recovered
     }
     wait_until_diverged(&third);
     drop([first, second, third]);
-    let recovered = recover::<Jobs>([disks.dir(2), disks.dir(3)], "main");
+    let recovered = recover::<Jobs>([disks.dir(2), disks.dir(3)], "main", Recovery::from_quorum());
     assert_eq!(recovered.err().unwrap().kind(), ErrorKind::InvalidInput);
 }
 

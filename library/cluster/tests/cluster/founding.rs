@@ -3,7 +3,7 @@
 use crate::operator::*;
 use crate::streams::Switchboard;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Founding, Host, Waiting};
+use little_raft_cluster::{End, Error, Founding, Host, Recovery, Waiting};
 use little_raft_cluster::{read_backup, recover, write_backup};
 use std::time::Duration;
 
@@ -197,7 +197,10 @@ fn a_wiped_lone_founder_that_has_founded_again_ends_when_its_peers_reach_it() {
     assert_has(&three, 0..30);
 
     // The operator saves what the second group has acknowledged, and decides for the first.
-    assert_eq!(recover::<Numbers>([disks.dir(1)], "main").unwrap().state, numbers(100..105));
+    assert_eq!(
+        recover::<Numbers>([disks.dir(1)], "main", Recovery::from_quorum()).unwrap().state,
+        numbers(100..105)
+    );
     hosts[0].erase("main").unwrap();
     let one = run(&hosts[0], "main", &disks.listing(&[2]));
     add(&two, &one);

@@ -3,7 +3,7 @@
 use crate::operator::*;
 use crate::streams::Switchboard;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Host, Transport, Waiting, recover};
+use little_raft_cluster::{End, Error, Host, Recovery, Transport, Waiting, recover};
 use std::fs;
 use std::io::ErrorKind;
 use std::net::TcpStream;
@@ -229,7 +229,8 @@ fn a_copy_at_other_addresses_is_no_member_and_can_become_a_cluster_of_its_own() 
     assert_has(&three, 0..25);
     drop(copy);
 
-    let recovered = recover([1, 2, 3].map(|id| staging.dir(id)), "main").unwrap();
+    let recovered =
+        recover([1, 2, 3].map(|id| staging.dir(id)), "main", Recovery::from_quorum()).unwrap();
     let copies = staging.restore([1, 2, 3], &recovered.state);
     write(&copies[2], 20..100);
     write(&three, 25..30);

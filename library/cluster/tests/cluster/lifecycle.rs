@@ -2,7 +2,7 @@
 
 use crate::operator::*;
 use crate::support::*;
-use little_raft_cluster::{Config, End, Error, Host, Waiting, recover};
+use little_raft_cluster::{Config, End, Error, Host, Recovery, Waiting, recover};
 use std::fs;
 
 fn run_all<const N: usize>(hosts: &[Host; N], group: &str, config: &Config) -> [Replica; N] {
@@ -177,7 +177,10 @@ fn one_group_is_recovered_while_another_one_runs() {
     let other = run(&host, "other", &disks.config);
     write(&other, 200..205);
     write(&run(&host, "main", &disks.config), 0..5);
-    assert_eq!(recover::<Numbers>([disks.dir(1)], "main").unwrap().state, numbers(0..5));
+    assert_eq!(
+        recover::<Numbers>([disks.dir(1)], "main", Recovery::from_quorum()).unwrap().state,
+        numbers(0..5)
+    );
     assert_has(&other, 200..205);
 }
 

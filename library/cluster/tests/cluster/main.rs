@@ -9,6 +9,7 @@ mod failures;
 mod formats;
 mod founding;
 mod groups;
+mod health;
 mod identity;
 mod joining;
 mod lifecycle;

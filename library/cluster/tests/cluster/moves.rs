@@ -4,7 +4,7 @@ use crate::operator::*;
 use crate::proxy::proxy;
 use crate::streams::Switchboard;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Host, Transport, Waiting, recover, recover_accepting_loss};
+use little_raft_cluster::{End, Error, Host, Recovery, Transport, Waiting, recover};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -115,7 +115,7 @@ fn a_renamed_sole_replica_is_recovered_and_restored() {
     assert!(moved.to_string().contains("`recover`"));
     assert_eq!(disks.boot_with(2, disks.listing(&[2])).submit(100).wait(), Err(moved));
 
-    let recovered = recover([disks.dir(2)], "main").unwrap();
+    let recovered = recover([disks.dir(2)], "main", Recovery::from_quorum()).unwrap();
     let [renamed] = disks.restore([2], &recovered.state);
     write(&renamed, 50..55);
     drop(renamed);
@@ -133,7 +133,9 @@ fn with_a_laggard(others: usize) -> Disks {
 }
 
 fn recover_from(dirs: &[PathBuf]) -> Result<Numbers, ErrorKind> {
-    recover(dirs, "main").map(|found| found.state).map_err(|error: io::Error| error.kind())
+    recover(dirs, "main", Recovery::from_quorum())
+        .map(|found| found.state)
+        .map_err(|error: io::Error| error.kind())
 }
 
 #[test]
@@ -176,7 +178,7 @@ fn recovery_refuses_a_minority_unless_it_may_lose_writes() {
     for padding in [laggard.clone(), copy, blank] {
         assert_eq!(recover_from(&[laggard.clone(), padding]), Err(ErrorKind::InvalidInput));
     }
-    let recovered = recover_accepting_loss::<Numbers>([laggard], "main").unwrap();
+    let recovered = recover::<Numbers>([laggard], "main", Recovery::accepting_loss()).unwrap();
     assert_eq!(recovered.state, numbers(0..10));
 }
 
@@ -184,7 +186,7 @@ fn recovery_refuses_a_minority_unless_it_may_lose_writes() {
 fn recovery_does_not_pass_over_a_mistyped_path() {
     let disks = with_a_laggard(0);
     let dirs = [disks.dir(1).with_file_name("mistyped"), disks.dir(3)];
-    let error = recover_accepting_loss::<Numbers>(&dirs, "main").unwrap_err();
+    let error = recover::<Numbers>(&dirs, "main", Recovery::accepting_loss()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
 }
 
@@ -210,6 +212,6 @@ fn recovery_refuses_the_directories_of_different_foundings() {
     write(&disks.boot_with(2, disks.listing(&[2])), 100..110);
     let dirs = [disks.dir(1), disks.dir(2)];
     assert_eq!(recover_from(&dirs), Err(ErrorKind::InvalidInput));
-    let error = recover_accepting_loss::<Numbers>(&dirs, "main").unwrap_err();
+    let error = recover::<Numbers>(&dirs, "main", Recovery::accepting_loss()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
 }

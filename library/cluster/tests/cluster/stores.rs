@@ -3,10 +3,8 @@
 use crate::operator::Image;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::{Config, Error, Handle, Position, Task, Transition, Waiting};
-use little_raft_cluster::{
-    recover_store, recover_store_accepting_loss, restore_backup, write_backup,
-};
+use little_raft_cluster::{Config, Error, Handle, Position, Recovery, Task, Transition, Waiting};
+use little_raft_cluster::{recover_store, restore_backup, write_backup};
 use little_raft_disk::Wal;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -112,7 +110,9 @@ fn a_store_shows_nothing_during_an_import_and_repeats_one_that_was_interrupted()
     let third = group.start(3);
     wait_until("the import", || import.calls() > earlier_imports);
     assert_eq!(third.read_stale(Rows::len), Err(Error::NotCurrent));
-    assert!(third.progress().iter().any(|it| it.task == Task::Importing && it.total.is_some()));
+    assert!(
+        third.health().progress.iter().any(|it| it.task == Task::Importing && it.total.is_some())
+    );
     import.fails.store(true, SeqCst);
     drop(gate);
     third.wait_until_stopped().unwrap_err();
@@ -186,7 +186,9 @@ fn a_store_that_is_ahead_of_its_log_is_refused() {
     copy.write_to(&group.disks.dir(1));
     let error = group.disks.try_start(1, group.machine(1).open()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidData);
-    let recovered = recover_store([group.disks.dir(1)], "main", |_| Ok(group.machine(1).open()));
+    let recovered = recover_store([group.disks.dir(1)], "main", Recovery::from_quorum(), |_| {
+        Ok(group.machine(1).open())
+    });
     assert_eq!(recovered.err().unwrap().kind(), ErrorKind::InvalidData);
 }
 
@@ -288,6 +290,29 @@ fn a_follower_that_was_down_gets_compacted_entries_unless_they_exceed_the_limit(
     }
 }
 
+#[test]
+fn a_new_leader_has_the_entries_that_an_importing_follower_needs() {
+    let mut group = Group::new(2, 1, true);
+    group.disks.config.catch_up_bytes = 64 << 20;
+    group.disks.config.snapshot_bytes = 1 << 20;
+    group.disks.config.comparison_interval = None;
+    let [first, second] = group.found();
+    let import = &group.machine(3).import;
+    let gate = import.gate.lock();
+    let third = group.start(3);
+    first.add_learner(third.address()).wait().unwrap();
+    wait_until("the import", || import.calls() > 0);
+    wait_until("the overview", || second.health().members.iter().any(|it| it.progress.is_some()));
+    // The importing replica takes 16 MiB of these, and both voters compact the rest.
+    for _ in 0..24 {
+        second.submit("x".repeat(1 << 20)).wait().unwrap();
+    }
+    write_and_compact(&second);
+    make_leader(&second);
+    drop(gate);
+    assert_eq!((rows_at(&third), import.calls()), (26, 1));
+}
+
 /// A group whose leader runs out of patience with its store after four seconds.
 fn hasty_group() -> Group {
     let mut group = Group::new(3, 0, true);
@@ -336,7 +361,7 @@ fn one_export_serves_a_follower_while_the_leader_goes_on_writing() {
     first.add_learner(second.address()).wait().unwrap();
     let write_a_lot = || (0..50).for_each(|_| _ = first.submit("row".into()).wait().unwrap());
     wait_until("the export", || export.calls() > exports);
-    assert!(first.progress().iter().any(|it| it.task == Task::Exporting && it.bytes > 0));
+    assert!(first.health().progress.iter().any(|it| it.task == Task::Exporting && it.bytes > 0));
     write_a_lot();
     write_and_compact(&first);
     drop(export_gate);
@@ -369,7 +394,9 @@ fn a_backup_of_a_running_store_founds_a_new_group() {
     let gate = group.machine(1).export.gate.lock();
     thread::scope(|scope| {
         scope.spawn(|| replica.write_backup(&backup).unwrap());
-        wait_until("the backup", || replica.progress().iter().any(|it| it.task == Task::BackingUp));
+        wait_until("the backup", || {
+            replica.health().progress.iter().any(|it| it.task == Task::BackingUp)
+        });
         assert_eq!(replica.submit("later".into()).wait(), Ok(3));
         drop(gate);
     });
@@ -397,12 +424,22 @@ fn a_store_is_recovered_from_its_log_and_then_no_longer_fits_its_replica() {
         let id_of = |dir: &Path| (1..=3).find(|id| group.disks.dir(*id) == dir).unwrap();
         let open = |dir: &Path| Ok(group.machine(id_of(dir)).open());
         let dirs = |ids: &[usize]| Vec::from_iter(ids.iter().map(|id| group.disks.dir(*id)));
-        let too_few = recover_store(dirs(&[1]), "main", open).err().unwrap();
+        let too_few =
+            recover_store(dirs(&[1]), "main", Recovery::from_quorum(), open).err().unwrap();
         assert_eq!(too_few.kind(), ErrorKind::InvalidInput);
-        assert_eq!(recover_store(dirs(&[2, 3]), "main", open).unwrap().state.len(), 3);
+        assert_eq!(
+            recover_store(dirs(&[2, 3]), "main", Recovery::from_quorum(), open)
+                .unwrap()
+                .state
+                .len(),
+            3
+        );
         for _ in 0..2 {
             assert_eq!(
-                recover_store_accepting_loss(dirs(&[1]), "main", open).unwrap().state.len(),
+                recover_store(dirs(&[1]), "main", Recovery::accepting_loss(), open)
+                    .unwrap()
+                    .state
+                    .len(),
                 3
             );
         }

@@ -64,6 +64,25 @@ fn a_transfer_ends_although_no_connection_lasts_long_enough_for_it() {
 }
 
 #[test]
+fn a_transfer_is_not_restarted_by_later_snapshots() {
+    let gate = Arc::new(Mutex::new(()));
+    let proxys_gate = gate.clone();
+    let setup = Setup::new(move |before, _| {
+        if before > 4 * MIB {
+            drop(proxys_gate.lock());
+        }
+    });
+    let gate = gate.lock();
+    let follower = setup.start_follower();
+    insist(|| setup.leader.add_learner(&setup.proxy).wait());
+    wait_until("the transfer", || setup.sent.load(SeqCst) > 4 * MIB);
+    write_and_compact(&setup.leader);
+    drop(gate);
+    assert_eq!(rows_at(&follower), ROWS + 2);
+    assert_eq!(setup.group.machine(2).import.calls(), 1);
+}
+
+#[test]
 fn a_transfer_shows_its_progress_and_goes_on_after_a_restart_of_the_follower() {
     const HELD_AT: usize = 24 * MIB;
     let gate = Arc::new(Mutex::new(()));
@@ -80,7 +99,7 @@ fn a_transfer_shows_its_progress_and_goes_on_after_a_restart_of_the_follower() {
         [(&follower, Task::Receiving), (&setup.leader, Task::Sending(follower.id()))]
     {
         wait_until("most of the snapshot", || {
-            let mut progress = replica.progress().into_iter().filter(|it| it.task == task);
+            let mut progress = replica.health().progress.into_iter().filter(|it| it.task == task);
             progress.any(|it| it.bytes as usize > HELD_AT - 2 * MIB && it.total > Some(it.bytes))
         });
     }
@@ -90,5 +109,8 @@ fn a_transfer_shows_its_progress_and_goes_on_after_a_restart_of_the_follower() {
     assert_eq!(rows_at(&follower), ROWS);
     let sent = setup.sent.load(SeqCst);
     assert!(sent < ROWS * MIB + HELD_AT * 2 / 3, "{sent} bytes were sent");
-    wait_until_eq(|| (setup.leader.progress(), follower.progress()), (vec![], vec![]));
+    wait_until_eq(
+        || (setup.leader.health().progress, follower.health().progress),
+        (vec![], vec![]),
+    );
 }

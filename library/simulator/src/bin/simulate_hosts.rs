@@ -1,7 +1,7 @@
 //! Runs seeds of the simulator for whole hosts.
 
 use clap::{Parser, ValueEnum};
-use little_raft_simulator::hosts::{KnownFault, Run};
+use little_raft_simulator::hosts::{Run, Situation};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -25,9 +25,9 @@ struct Arguments {
     /// Stops after this many seeds have failed.
     #[arg(long, default_value_t = 10)]
     violations: usize,
-    /// Adds a situation that the library does not survive yet.
+    /// Plays this situation in every run, in the place of random faults.
     #[arg(long)]
-    known_fault: Option<KnownFault>,
+    situation: Option<Situation>,
 }
 
 fn main() -> ExitCode {
@@ -40,8 +40,8 @@ fn main() -> ExitCode {
 /// Returns how many seeds have failed.
 fn run(arguments: &Arguments, out: &mut impl Write) -> io::Result<usize> {
     let began = Instant::now();
-    let known = arguments.known_fault.and_then(|fault| fault.to_possible_value());
-    let option = known.map(|it| format!(" --known-fault {}", it.get_name())).unwrap_or_default();
+    let situation = arguments.situation.and_then(|situation| situation.to_possible_value());
+    let option = situation.map(|it| format!(" --situation {}", it.get_name())).unwrap_or_default();
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     let mut simulated = Duration::ZERO;
     let mut passed = 0;
@@ -50,7 +50,7 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> io::Result<usize> {
     for seed in range.chain(arguments.seed) {
         let mut run = Run::new(seed);
         run.is_traced = arguments.seed.is_some();
-        run.known_fault = arguments.known_fault;
+        run.situation = arguments.situation;
         let report = run.finish();
         for line in &report.trace {
             writeln!(out, "{line}")?;

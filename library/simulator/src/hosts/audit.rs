@@ -18,10 +18,11 @@ use super::os::{self, disk, network};
 use super::program::{self, CLUSTER, group_dir};
 use super::replicas::{self, Folder};
 use super::scenario::{DATA, GroupID, STRANGER, group_name, scenario};
-use little_raft_cluster::{Error, Host, Waiting};
+use little_raft_cluster::{Error, Host, Recovery, Waiting};
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::rc::Rc;
 
 thread_local! {
     static LAST_MACHINE: Cell<MachineID> = const { Cell::new(STRANGER) };
@@ -63,20 +64,11 @@ pub(super) fn begin_recovery() {
     let is_original = |machine: &MachineID| !replicas::folder(group, *machine).is_idle_copy;
     let has_started = |machine: &MachineID| replicas::folder(group, *machine).id.is_some();
     let machines = dice::sample(scenario().machines().filter(is_original).filter(has_started), 0.7);
-    let dir_of = |machine: &MachineID| format!("/m{machine}");
-    let mut volume = Volume::default();
-    for machine in &machines {
-        let original = disk::with(*machine, |disk| disk.volume.after_power_cut());
-        let copy = Path::new(&dir_of(machine)).join("groups").join(group_name(group));
-        volume.import(&original, &group_dir(group), &copy).expect("the volume is empty");
-        let copy = store_dir(Path::new(&dir_of(machine)), group);
-        volume.import(&original, &store_dir(Path::new(DATA), group), &copy).expect("so is this");
-    }
+    let (volume, dirs) = gather(&machines, group, Volume::after_power_cut);
     let applied = history::with(group, |history| history.applied);
     run_on_spare(move || {
         disk::with(machine(), |disk| disk.volume = volume);
-        let dirs = Vec::from_iter(machines.iter().map(dir_of));
-        match for_release!(true, recover_from_quorum(&dirs, group)) {
+        match for_release!(true, recover(&dirs, group, Recovery::from_quorum())) {
             Ok(state) => {
                 count("recoveries from a quorum");
                 check!(state.count >= applied, DURABLE, "{machines:?} lack some of {applied}");
@@ -90,8 +82,42 @@ pub(super) fn begin_recovery() {
     });
 }
 
-fn recover_from_quorum<S: Release>(dirs: &[String], group: GroupID) -> io::Result<Summary> {
-    Ok(S::recover(dirs, group, true, true)?.state.summary())
+/// Recovers the first group from copies of all disks. `None` unless they name a fatal command.
+pub(super) fn recover_before_fatal_command() -> Option<Summary> {
+    let (volume, dirs) = gather(&Vec::from_iter(scenario().machines()), 0, Volume::clone);
+    let recovered = Rc::new(Cell::new(None));
+    let slot = recovered.clone();
+    run_on_spare(move || {
+        disk::with(machine(), |disk| disk.volume = volume);
+        let recovery = Recovery::from_quorum().before_fatal_command();
+        let result = for_release!(true, recover(&dirs, 0, recovery));
+        trace!("recovers {result:?}");
+        slot.set(result.ok());
+    });
+    while Rc::strong_count(&recovered) > 1 {
+        scheduler::sleep(scenario().election_timeout());
+    }
+    recovered.take()
+}
+
+/// Copies the folders and stores of these machines onto one volume, and returns their directories.
+fn gather(
+    machines: &[MachineID], group: GroupID, copy_of: fn(&Volume) -> Volume,
+) -> (Volume, Vec<String>) {
+    let dirs = Vec::from_iter(machines.iter().map(|machine| format!("/m{machine}")));
+    let mut volume = Volume::default();
+    for (machine, dir) in machines.iter().zip(&dirs) {
+        let original = disk::with(*machine, |disk| copy_of(&disk.volume));
+        let copy = Path::new(dir).join("groups").join(group_name(group));
+        volume.import(&original, &group_dir(group), &copy).expect("the volume is empty");
+        let copy = store_dir(Path::new(dir), group);
+        volume.import(&original, &store_dir(Path::new(DATA), group), &copy).expect("so is this");
+    }
+    (volume, dirs)
+}
+
+fn recover<S: Release>(dirs: &[String], group: GroupID, recovery: Recovery) -> io::Result<Summary> {
+    Ok(S::recover(dirs, group, recovery, true)?.state.summary())
 }
 
 /// Runs an audit in the background, on a machine that reaches no other.
@@ -140,7 +166,8 @@ impl Audit {
     }
 
     fn recover<S: Release>(&self) -> io::Result<()> {
-        let recovered = match S::recover(&[DATA.into()], self.group, false, self.is_new) {
+        let recovery = Recovery::accepting_loss();
+        let recovered = match S::recover(&[DATA.into()], self.group, recovery, self.is_new) {
             Err(it) if it.kind() == ErrorKind::NotFound && self.floors.shown == 0 => return Ok(()),
             result => result?,
         };

@@ -9,7 +9,7 @@ use super::os::network::name_of;
 use super::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
 use super::scenario::{GroupID, Kind, is_quiet, is_stormy, scenario};
 use little_raft::{Index, ReplicaID};
-use little_raft_cluster::{Error, Handle, Pending};
+use little_raft_cluster::{Error, Handle, Health, Pending, Phase};
 use little_raft_system::thread::block_on;
 use std::cell::Cell;
 use std::pin::pin;
@@ -45,8 +45,16 @@ pub(super) trait AnyClient {
     /// Where this replica thinks that a member is.
     fn machine_of(&self, id: ReplicaID) -> Option<MachineID>;
 
-    /// Whether a write and a read succeed.
+    /// Whether a write and a read succeed, and the replica says that it is serving.
     fn is_served(&self) -> bool;
+
+    /// Whether a write succeeds.
+    fn write_one(&self) -> bool;
+
+    /// Whether a read succeeds.
+    fn read_one(&self) -> bool;
+
+    fn health(&self) -> Health;
 
     /// Makes a single call.
     fn write_or_read(&self);
@@ -114,8 +122,9 @@ impl<S: Release> Client<S> {
             match dice::within(0..100) {
                 _ if is_quiet() => {}
                 0..45 => _ = self.write(dice::within(1..=scenario().max_burst)),
-                45..78 => _ = self.read(),
-                78..93 => _ = self.read_stale(self.handle.status().map_or(0, |it| it.applied)),
+                45..73 => _ = self.read(),
+                73..78 => self.read_at_bookmark(),
+                78..93 => _ = self.read_stale(self.handle.health().applied),
                 93..96 => self.snapshot(),
                 96..99 => self.back_up(),
                 _ => self.flood(),
@@ -164,11 +173,29 @@ impl<S: Release> Client<S> {
             let result = pending.wait();
             stopwatch.check(1);
             if let Some(Summary { count, .. }) = self.settle(id, result) {
+                self.set_bookmark(count);
                 check!(count > previous, OWN_OUTCOME, "command {id} has overtaken an earlier one");
                 previous = count;
             }
         }
         previous > 0
+    }
+
+    fn set_bookmark(&self, commands: usize) {
+        let bookmark = (commands, self.handle.index());
+        history::with(self.group, |history| history.bookmark = history.bookmark.max(bookmark));
+    }
+
+    /// Acts as a client that comes from another replica.
+    fn read_at_bookmark(&self) {
+        let (seen, index) = history::with(self.group, |history| history.bookmark);
+        let result = self.handle.read_at(index, S::summary).wait();
+        if let Some(Ok(state)) = self.accept(result, "reads at an index") {
+            let is_recent = state.count >= seen;
+            check!(is_recent, "local reads never go back", "{seen} were seen, and now {state:?}");
+            history::with(self.group, |history| self.show(history, state));
+            self.set_bookmark(state.count);
+        }
     }
 
     fn settle(&self, id: CommandID, result: Result<Summary, Error>) -> Option<Summary> {
@@ -347,7 +374,19 @@ impl<S: Release> AnyClient for Client<S> {
     }
 
     fn is_served(&self) -> bool {
-        self.write(1) && self.read()
+        self.write(1) && self.read() && self.handle.health().phase == Phase::Serving
+    }
+
+    fn write_one(&self) -> bool {
+        self.write(1)
+    }
+
+    fn read_one(&self) -> bool {
+        self.read()
+    }
+
+    fn health(&self) -> Health {
+        self.handle.health()
     }
 
     fn write_or_read(&self) {

@@ -10,9 +10,9 @@ use super::replica_loop::APPLY_PANICS_ON;
 use super::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
 use little_raft::Term;
 use little_raft_cluster::{
-    Export, Position, Recovered, State, Store, StoreResult, outdated, restore_backup,
+    Export, Position, Recovered, Recovery, State, Store, StoreResult, outdated, recover_store,
+    restore_backup,
 };
-use little_raft_cluster::{recover_store, recover_store_accepting_loss};
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, encode};
 use little_raft_disk::{create_dir, write_atomically};
@@ -179,16 +179,13 @@ impl Release for Database {
     }
 
     fn recover(
-        dirs: &[String], group: GroupID, needs_quorum: bool, is_new: bool,
+        dirs: &[String], group: GroupID, recovery: Recovery, is_new: bool,
     ) -> io::Result<Recovered<Database>> {
         let open = |dir: &Path| {
             let mut database = Database::in_memory(Ledger::wrong(group), is_new);
             database.load(&store_dir(dir, group).join("data"))?;
             Ok(database)
         };
-        match needs_quorum {
-            true => recover_store(dirs, &group_name(group), open),
-            false => recover_store_accepting_loss(dirs, &group_name(group), open),
-        }
+        recover_store(dirs, &group_name(group), recovery, open)
     }
 }

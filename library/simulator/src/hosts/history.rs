@@ -5,6 +5,7 @@
 
 use super::os::scheduler::{MachineID, check, machine};
 use super::scenario::GroupID;
+use little_raft::Index;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -47,6 +48,8 @@ pub(super) struct History {
     /// The most commands that any replica has applied.
     pub(super) applied: usize,
     pub(super) floors: BTreeMap<MachineID, Floors>,
+    /// The most commands that any caller has seen, and the index that its replica gave for them.
+    pub(super) bookmark: (usize, Index),
 }
 
 struct Command {
@@ -74,6 +77,7 @@ pub(super) fn with<R>(group: GroupID, use_it: impl FnOnce(&mut History) -> R) ->
         commands: Vec::new(),
         applied: 0,
         floors: BTreeMap::new(),
+        bookmark: (0, 0),
     };
     HISTORIES.with_borrow_mut(|all| use_it(all.entry(group).or_insert_with(new)))
 }
@@ -91,6 +95,10 @@ impl History {
     pub(super) fn submit(&mut self, bonus: u64) -> CommandID {
         self.commands.push(Command { bonus, outcome: None, is_refused: false });
         self.commands.len() - 1
+    }
+
+    pub(super) fn next_command(&self) -> CommandID {
+        self.commands.len()
     }
 
     pub(super) fn has_bonuses(&self) -> bool {

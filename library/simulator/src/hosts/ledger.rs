@@ -2,10 +2,10 @@
 //! history, and sometimes takes its time.
 
 use super::history::{self, CommandID, FOLLOWS_LOG, Summary};
-use super::os::dice;
 use super::os::scheduler::{self, MachineID, ThreadID, check, count, is_alive, machine};
-use super::scenario::{GroupID, group_name, is_stormy, scenario};
-use little_raft_cluster::{Recovered, State, read_backup, recover, recover_accepting_loss};
+use super::os::{self, dice};
+use super::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
+use little_raft_cluster::{Recovered, Recovery, State, read_backup, recover};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::io;
@@ -15,6 +15,8 @@ thread_local! {
     pub(super) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
     /// The machine on which the next command makes the state differ from the others.
     pub(super) static ROTS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// This command and all later ones kill the process that applies them.
+    pub(super) static FATAL_FROM: Cell<Option<CommandID>> = const { Cell::new(None) };
 }
 
 /// What it panics with.
@@ -32,7 +34,7 @@ pub(super) trait Release: little_raft_cluster::Store<Outcome = Summary> + Sized 
     fn read_backup(file: &str, group: GroupID, is_new: bool) -> io::Result<Self>;
 
     fn recover(
-        dirs: &[String], group: GroupID, needs_quorum: bool, is_new: bool,
+        dirs: &[String], group: GroupID, recovery: Recovery, is_new: bool,
     ) -> io::Result<Recovered<Self>>;
 }
 
@@ -124,6 +126,10 @@ impl Ledger {
     fn add(&mut self, item: &Item, bonuses: u64, bonus: u64) -> Summary {
         check!(item.group == self.group, FOLLOWS_LOG, "a command has reached another group");
         check_padding(&item.padding);
+        if FATAL_FROM.get().is_some_and(|first| item.id >= first) && machine() < STRANGER {
+            count("fatal commands");
+            os::kill(scheduler::process());
+        }
         let before = Summary { count: self.count, hash: self.hash, bonuses };
         let after = before.after(item.id, bonus);
         // Whoever looks at the state between these two assignments sees one that no log gives.
@@ -184,9 +190,9 @@ impl Release for Old {
     }
 
     fn recover(
-        dirs: &[String], group: GroupID, needs_quorum: bool, _: bool,
+        dirs: &[String], group: GroupID, recovery: Recovery, _: bool,
     ) -> io::Result<Recovered<Old>> {
-        recover_state(dirs, group, needs_quorum)
+        recover(dirs, &group_name(group), recovery)
     }
 }
 
@@ -232,15 +238,8 @@ impl Release for New {
     }
 
     fn recover(
-        dirs: &[String], group: GroupID, needs_quorum: bool, _: bool,
+        dirs: &[String], group: GroupID, recovery: Recovery, _: bool,
     ) -> io::Result<Recovered<New>> {
-        recover_state(dirs, group, needs_quorum)
+        recover(dirs, &group_name(group), recovery)
     }
-}
-
-fn recover_state<S: State>(
-    dirs: &[String], group: GroupID, needs_quorum: bool,
-) -> io::Result<Recovered<S>> {
-    let name = group_name(group);
-    if needs_quorum { recover(dirs, &name) } else { recover_accepting_loss(dirs, &name) }
 }

@@ -35,6 +35,8 @@ pub(super) struct Logs {
     pub(super) persisted: BTreeMap<MachineID, Persisted>,
     /// How many commands each machine's store had when it was opened, if it keeps its position.
     pub(super) in_store: BTreeMap<MachineID, usize>,
+    /// How many snapshots each machine has got from a leader.
+    pub(super) installs: BTreeMap<MachineID, usize>,
     /// A thread that wants to hear of the next election, installed snapshot or new membership.
     pub(super) onlooker: Option<ThreadID>,
     /// Where the last of those happened.
@@ -184,6 +186,9 @@ impl Logs {
         }
         if raft.log.base.index > earlier_commit.max(ORIGIN.index) {
             self.announce("installed snapshots");
+        }
+        if raft.log.base.index > earlier_commit {
+            *self.installs.entry(machine()).or_default() += 1;
         }
         self.add_entries(raft, earlier_commit.max(raft.log.base.index));
         let commit = raft.log.id(raft.commit).unwrap_or_default();

@@ -110,6 +110,12 @@ pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
                 scheduler::with_process(process, |it| extend(&mut it.out_of_threads_until, until));
             }
         }
+        Fault::OutOfDescriptors => {
+            for process in processes {
+                scheduler::with_process(process, |it| extend(&mut it.out_of_files_until, until));
+            }
+            program::call(victim, group, "nemesis", |client| client.stop());
+        }
         Fault::ApplyPanics => APPLY_PANICS_ON.set(Some(victim)),
         Fault::SecondProcess => {
             program::call(victim, group, "nemesis", move |_| open_again(victim))
@@ -120,6 +126,7 @@ pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
         }),
         Fault::HungDisk => disk::with(victim, |disk| extend(&mut disk.hung_until, until)),
         Fault::FullDisk => disk::with(victim, |disk| extend(&mut disk.full_until, until)),
+        Fault::LowSpace => disk::with(victim, |disk| extend(&mut disk.low_until, until)),
         Fault::DiskError => disk::with(victim, |disk| disk.fails_next = true),
         Fault::FlakyFsyncs => fail_fsyncs(victim, until),
         Fault::MountOver => mount_over(victim),

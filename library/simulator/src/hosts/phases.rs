@@ -4,16 +4,16 @@
 //! 2. They end, and the cluster has to recover.
 //! 3. A cluster can sit out short faults, which would hide a useless leader that stays in office.
 //!    So some runs go on with a minority that stays faulty for good. Others end with one of the
-//!    `stories`.
+//!    `stories`, or skip the faults and play one of the `situations`.
 
-use super::members::{self, Change};
+use super::members;
 use super::nemesis::{self, inject};
 use super::os::dice::{self, chance, one_of};
 use super::os::scheduler::{self, NEVER, count, trace};
 use super::os::{self, disk, network};
-use super::scenario::{Fault, KnownFault, scenario};
+use super::scenario::{Fault, scenario};
 use super::service::{expect_repair, expect_service, is_lost};
-use super::{audit, logs, mistakes, operator, program, replicas, stories};
+use super::{audit, logs, mistakes, operator, program, replicas, situations, stories};
 use little_raft_cluster::Joining;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,10 +29,9 @@ pub(super) fn run() {
     end_faults();
     expect_repair();
     expect_service(&BTreeSet::new());
-    match scenario.known_fault {
-        Some(KnownFault::ElectionStorm) => fail_over_on_slow_disks(Duration::from_millis(40)),
-        Some(KnownFault::SlowDisks) => fail_over_on_slow_disks(Duration::from_secs(1)),
-        Some(KnownFault::SlowLeaderDisk) => slow_leader_down(),
+    match scenario.situation {
+        Some(situation) => situations::play(situation),
+        _ if scenario.is_recorded => {}
         // Few runs have a lone founder that has grown, so those should not miss their story.
         _ if scenario.founders == 1 && scenario.spares > 0 && scenario.groups == 1 => {
             after_settling(stories::tell_one);
@@ -54,7 +53,8 @@ fn set_up() {
     let scenario = scenario();
     network::with(|wires| {
         wires.latency = scenario.latency;
-        wires.buffer_bytes = one_of([8 << 10, 128 << 10]);
+        let is_small = scenario.situation.is_none() && chance(0.5);
+        wires.buffer_bytes = if is_small { 8 << 10 } else { 128 << 10 };
     });
     let has_upgrades = scenario.faults.contains(&Fault::OtherRelease);
     for id in scenario.machines() {
@@ -126,13 +126,13 @@ fn harm_minority_for_good() {
         if (0..scenario.groups).all(has_quorum) {
             use Fault::*;
             count("lasting faults");
-            let faults = [Kill, PowerCut, Pause, HungDisk, FullDisk, Isolation, Deaf, Mute];
-            // A slow leader is a known fault, so we only slow down a replica that will not lead.
+            let faults =
+                [Kill, PowerCut, Pause, HungDisk, SlowDisk, FullDisk, Isolation, Deaf, Mute];
+            // A leader stays in office behind a bad link, as long as a quorum keeps answering it.
             let leads = (0..scenario.groups)
                 .any(|it| logs::with(it, |it| it.latest_leader()) == Some(victim));
-            let is_slow = leader.is_none() && !leads && chance(0.7);
-            let fault =
-                if is_slow { one_of([SlowDisk, SlowLinks, Corruption]) } else { one_of(faults) };
+            let is_slow = leader.is_none() && !leads && chance(0.5);
+            let fault = if is_slow { one_of([SlowLinks, Corruption]) } else { one_of(faults) };
             inject(fault, victim, NEVER);
             faulty.insert(victim);
         }
@@ -142,25 +142,4 @@ fn harm_minority_for_good() {
         scheduler::sleep(LASTING);
         expect_service(&faulty);
     }
-}
-
-/// Machine 1 leads all groups, and then dies.
-fn fail_over_on_slow_disks(fsync: Duration) {
-    for group in 0..scenario().groups {
-        program::call(1, group, "operator", |client| client.change(&Change::Transfer(1)));
-    }
-    scheduler::sleep(LASTING);
-    for id in scenario().machines() {
-        disk::with(id, |disk| disk.fsync = fsync);
-    }
-    count("slow disks for good");
-    inject(Fault::Kill, 1, NEVER);
-    expect_service(&[1].into());
-}
-
-fn slow_leader_down() {
-    let leader = logs::with(0, |logs| logs.latest_leader()).expect("the group has served");
-    count("slow disks for good");
-    disk::with(leader, |disk| disk.fsync = Duration::from_millis(300));
-    expect_service(&[leader].into());
 }

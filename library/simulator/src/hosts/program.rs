@@ -8,11 +8,11 @@ use super::os::dice::{self, chance};
 use super::os::network::name_of;
 use super::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, now, trace};
 use super::os::{self, scheduler::machine};
-use super::scenario::{DATA, GroupID, STRANGER, group_name, is_stormy, scenario};
+use super::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use super::{logs, replicas};
 use little_raft::ReplicaID;
 use little_raft_cluster::{Config, End, Error, Host, Joining};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -54,6 +54,23 @@ pub(super) fn call(
     if let Some(client) = with(machine, |machine| machine.clients.get(&group)?.upgrade()) {
         scheduler::spawn_in(client.process(), name, move || call(&*client));
     }
+}
+
+/// Like [`call`], but waits for the result. `None` if the replica is not running.
+pub(super) fn ask<R: 'static>(
+    machine: MachineID, group: GroupID, question: impl FnOnce(&dyn AnyClient) -> R + 'static,
+) -> Option<R> {
+    let answer = Rc::new(Cell::new(None));
+    let slot = answer.clone();
+    let asker = scheduler::thread();
+    call(machine, group, "question", move |client| {
+        slot.set(Some(question(client)));
+        scheduler::unpark_at(asker, now());
+    });
+    while Rc::strong_count(&answer) > 1 {
+        scheduler::park(now() + scenario().config.heartbeat_timeout);
+    }
+    answer.take()
 }
 
 /// Asks a machine's program to stop its replicas and exit.
@@ -132,6 +149,7 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     let scenario = scenario();
     let id = machine();
     let mut config = scenario.config.clone();
+    config.leader_priority = i32::from(scenario.situation == Some(Situation::Priority) && id == 3);
     let is_bound = |machine| replicas::folder(group, machine).is_bound;
     // If all founders were blank and willing, nothing could tell them from a new cluster.
     let is_founded = logs::with(group, |logs| logs.membership()).is_some();

@@ -7,6 +7,7 @@ use super::os::dice;
 use super::os::scheduler::{self, MachineID, Time, count, is_alive, machine, now, trace};
 use super::replicas;
 use super::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
+use super::traffic::{self, Event};
 use crate::Random;
 use little_raft_system::Limit;
 use little_raft_system::simulator::LoadedReplica;
@@ -42,6 +43,7 @@ pub(super) fn run(replica: &mut dyn LoadedReplica) -> io::Result<()> {
         return Ok(());
     }
     if is_ours() && is_alive() {
+        traffic::on_core(raft, Some(Event::Loaded));
         logs::with(group, |logs| logs.check_loaded(raft));
         replicas::with(group, |replicas| {
             let former_ids = replicas.folder(machine()).former_ids.clone();
@@ -98,6 +100,7 @@ fn iterate(
 ) -> io::Result<Time> {
     let began_at = now();
     let Raft { commit: earlier_commit, leader: earlier_leader, .. } = *raft_of(replica);
+    traffic::on_core(raft_of(replica), None);
     let result = iterate_or_panic(replica, alarm);
     let raft = raft_of(replica);
     if !is_ours() {
@@ -105,6 +108,7 @@ fn iterate(
     }
     logs::with(group, |logs| logs.observe(raft, earlier_commit, began_at));
     if result.is_ok() && is_alive() {
+        traffic::on_core(raft, Some(Event::Iterated));
         let persisted = Persisted::of(raft);
         let before = logs::with(group, |logs| logs.persisted.insert(machine(), persisted));
         if before != Some(persisted) || raft.leader != earlier_leader {

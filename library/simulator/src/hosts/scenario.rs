@@ -1,7 +1,7 @@
 //! The parameters of a run. Each seed leaves out different kinds of faults, so that the rest are
 //! explored more deeply (Groce et al., "Swarm testing", 2012).
 
-use super::os::dice::{chance, one_of, sample, up_to, within};
+use super::os::dice::{any, chance, maybe, one_of, sample, up_to, within};
 use super::os::network::name_of;
 use super::os::scheduler::MachineID;
 use clap::ValueEnum;
@@ -22,18 +22,35 @@ pub(super) type GroupID = usize;
 pub(super) const FIRST_CLONE: MachineID = 50;
 pub(super) const STRANGER: MachineID = 99;
 
-/// Situations that the library does not survive yet, so that other runs leave them out. A test
-/// demands that each still fails. Once one is fixed, it has to become a part of every run.
+/// A trouble for which the library promises a figure. It takes three hosts with the default
+/// timeouts, and no other faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
-pub enum KnownFault {
-    /// Forty groups share disks that do 25 fsyncs a second, and lose their leader. Each vote waits
-    /// behind the others and comes too late, again and again.
-    ElectionStorm,
-    /// Every fsync takes about a second, which is too long for any election.
+pub enum Situation {
+    /// Every fsync takes about a second. The group elects a leader, and keeps it.
     SlowDisks,
-    /// Only the leader's fsyncs take 300 ms. It stays in office, so no write is done in 100 ms.
+    /// Only the leader's fsyncs are slow. After 20 s, no write waits for them.
     SlowLeaderDisk,
+    /// The leader's disk hangs. No write waits for more than 3 s.
+    HungLeaderDisk,
+    /// A follower's disk hangs in an idle group. Removing the other follower causes no outage.
+    HungFollowerDisk,
+    /// Leaders are killed on disks that take 30 ms. Most failovers take a single term.
+    Failovers,
+    /// One replica has a higher priority, and leads unless the operator chooses another.
+    Priority,
+    /// A replica joins under load, through a long and thin link, with a single snapshot.
+    DistantReplica,
+    /// A command kills every process. The group is recovered up to that command.
+    FatalCommand,
+    /// Forty groups on disks with 25 fsyncs a second lose their leader, and all have one in 25 s.
+    ElectionStorm,
+    /// Sixteen groups send snapshots through a thin link. Another's reads take less than 1 s.
+    SnapshotStorm,
+    /// A minute after a rolling restart, no host leads more than 40 % of six groups.
+    RollingRestart,
+    /// The same with 100 groups, which takes minutes.
+    LargeRollingRestart,
 }
 
 /// `nemesis` shows what each does.
@@ -48,11 +65,13 @@ pub(super) enum Fault {
     OtherRelease,
     Pause,
     OutOfThreads,
+    OutOfDescriptors,
     ApplyPanics,
     SecondProcess,
     SlowDisk,
     HungDisk,
     FullDisk,
+    LowSpace,
     DiskError,
     FlakyFsyncs,
     MountOver,
@@ -88,7 +107,9 @@ pub(super) enum Kind {
 #[derive(Debug)]
 pub(super) struct Scenario {
     pub(super) kind: Kind,
-    pub(super) known_fault: Option<KnownFault>,
+    pub(super) situation: Option<Situation>,
+    /// Whether its messages are going to be checked against the specification.
+    pub(super) is_recorded: bool,
     /// Its seeds are the founders. Each machine decides by itself whether it offers to found.
     pub(super) config: Config,
     /// The machines from 1 up to this one found the groups.
@@ -137,16 +158,21 @@ pub(super) fn scenario() -> Rc<Scenario> {
     SCENARIO.with(|scenario| scenario.get().expect("it is drawn first").clone())
 }
 
-pub(super) fn draw(known_fault: Option<KnownFault>) {
-    let mut scenario = Scenario { known_fault, ..Scenario::usual() };
-    match known_fault {
-        None => {}
-        Some(KnownFault::ElectionStorm) => scenario.make_plain(40),
-        Some(KnownFault::SlowDisks) => scenario.make_plain(1),
-        Some(KnownFault::SlowLeaderDisk) => {
-            scenario.make_plain(1);
-            scenario.config.call_timeout = Duration::from_millis(100);
-        }
+pub(super) fn draw(situation: Option<Situation>, is_recorded: bool) {
+    use Situation::{ElectionStorm, LargeRollingRestart, SnapshotStorm};
+    let mut scenario = Scenario::usual();
+    // These take as long as dozens of other runs.
+    let is_quick =
+        |it: &Situation| !matches!(it, ElectionStorm | SnapshotStorm | LargeRollingRestart);
+    let drawn = maybe(any(Situation::value_variants().iter().copied().filter(is_quick)), 0.05);
+    if let Some(situation) = situation.or(drawn) {
+        scenario.prepare(situation);
+    }
+    if is_recorded {
+        scenario.is_recorded = true;
+        scenario.groups = 1;
+        scenario.has_stranger = false;
+        scenario.faults.retain(|fault| !matches!(fault, Fault::CopiedDisk | Fault::Clones));
     }
     SCENARIO.with(|cell| cell.set(Rc::new(scenario))).expect("each run has its own thread");
 }
@@ -184,7 +210,8 @@ impl Scenario {
                 Kind::DurableStore,
                 Kind::DurableStore,
             ]),
-            known_fault: None,
+            situation: None,
+            is_recorded: false,
             config,
             founders,
             groups,
@@ -212,19 +239,47 @@ impl Scenario {
         }
     }
 
-    /// Three hosts with the default settings, little load, and no faults to begin with.
-    fn make_plain(&mut self, groups: usize) {
+    /// Three hosts with the default timeouts, little load, and no faults to begin with.
+    fn prepare(&mut self, situation: Situation) {
+        self.situation = Some(situation);
         self.config = Config::new((1..=3).map(name_of));
-        self.kind = Kind::State;
+        self.config.snapshot_bytes = one_of([8 << 10, 1 << 20]);
         self.founders = 3;
         self.odd_founder = None;
-        self.groups = groups;
+        self.groups = 1;
         self.spares = 0;
         self.has_stranger = false;
+        self.state_bytes = 700;
         self.clients = 0;
+        self.new_commands = 0.0;
+        self.operators = 0;
+        self.latency = Duration::from_micros(200);
         self.fsync = Duration::from_millis(1);
         self.small_limits = 0.0;
+        self.faults.clear();
         self.faults_end = Duration::ZERO;
+        match situation {
+            Situation::DistantReplica => {
+                self.spares = 1;
+                self.state_bytes = 400_000;
+                self.command_bytes = 2000;
+                self.clients = 1;
+                self.think_time = Duration::from_millis(40);
+                self.max_burst = 1;
+                self.config.snapshot_bytes = 8 << 10;
+                self.config.comparison_interval = None;
+            }
+            Situation::SnapshotStorm => {
+                self.groups = 17;
+                self.spares = 1;
+                self.state_bytes = 1_000_000;
+                self.config.comparison_interval = None;
+            }
+            Situation::ElectionStorm => self.groups = 40,
+            Situation::RollingRestart => self.groups = 6,
+            Situation::LargeRollingRestart => self.groups = 100,
+            _ => {}
+        }
     }
 
     pub(super) fn machines(&self) -> RangeInclusive<MachineID> {

@@ -2,10 +2,11 @@
 
 use super::os::scheduler::{self, NEVER, ProcessID, check, count, now, trace};
 use super::os::{dice, disk, network};
-use super::replica_loop;
 use super::scenario::{is_stormy, scenario};
+use super::{replica_loop, traffic};
+use little_raft_system::Descriptors;
 use little_raft_system::files::FileSystem;
-use little_raft_system::simulator::{self, LoadedReplica, Simulator, Static, simulator};
+use little_raft_system::simulator::{self, LoadedReplica, Simulator, Static, Traffic, simulator};
 use little_raft_system::streams::Network;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -50,6 +51,21 @@ impl Simulator for System {
 
     fn network(&self) -> &'static dyn Network {
         &network::Tcp
+    }
+
+    fn descriptors(&self) -> Option<Descriptors> {
+        const LIMIT: u64 = 4096;
+        let process = scheduler::process();
+        if now() >= scheduler::with_process(process, |process| process.out_of_files_until) {
+            return Some(Descriptors { open: 0, limit: LIMIT });
+        }
+        count("refusals for lack of descriptors");
+        scheduler::with_process(process, |process| process.errors += 1);
+        Some(Descriptors { open: LIMIT - 1, limit: LIMIT })
+    }
+
+    fn observe(&self, observed: Traffic<'_>) {
+        traffic::on_traffic(observed);
     }
 
     fn spawn(&self, name: String, run: Box<dyn FnOnce() + Send>) -> io::Result<()> {

@@ -1,7 +1,6 @@
 //! Whole hosts in the simulator. `simulate_hosts --seed N` shows what happens in a seed that fails.
 
-use clap::ValueEnum;
-use little_raft_simulator::hosts::{KnownFault, Report, Run};
+use little_raft_simulator::hosts::{Run, Situation};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -43,6 +42,8 @@ fn hosts_keep_their_promises_under_rare_faults() {
         "lost folders",
         "panics in apply",
         "recoveries from a quorum",
+        "refusals for lack of descriptors",
+        "refusals for lack of space",
         "repairs",
         "rolled-back disks",
         "starts at a wrong address",
@@ -69,22 +70,70 @@ fn a_seed_repeats_exactly_with_or_without_a_trace() {
     }
 }
 
-fn run_with(fault: KnownFault, seed: u64) -> Report {
-    let mut run = Run::new(seed);
-    run.known_fault = Some(fault);
-    run.finish()
+/// The seeds draw the kind of store, the load and the details.
+fn survive(situation: Situation, seeds: u64) {
+    for seed in 0..seeds {
+        let mut run = Run::new(seed);
+        run.situation = Some(situation);
+        let report = run.finish();
+        assert_eq!(report.violation, None, "seed {seed}");
+        assert!(report.counts.contains_key("situations"));
+    }
 }
 
-/// If this fails because you have fixed a fault, make its situation a part of the usual runs.
+#[test]
+fn a_group_whose_fsyncs_all_take_a_second_elects_a_leader_and_keeps_it() {
+    survive(Situation::SlowDisks, 3);
+}
+
+#[test]
+fn a_leader_whose_disk_alone_is_slow_hands_over() {
+    survive(Situation::SlowLeaderDisk, 3);
+}
+
+#[test]
+fn a_leaders_hung_disk_stops_writes_for_three_seconds_at_most() {
+    survive(Situation::HungLeaderDisk, 6);
+}
+
+#[test]
+fn a_removal_does_not_make_the_quorum_depend_on_a_hung_disk_even_in_an_idle_group() {
+    survive(Situation::HungFollowerDisk, 2);
+}
+
+#[test]
+fn a_failover_takes_one_term_even_if_a_vote_takes_longer_than_an_early_election() {
+    survive(Situation::Failovers, 2);
+}
+
+#[test]
+fn the_leadership_goes_to_the_highest_priority_unless_the_operator_has_chosen() {
+    survive(Situation::Priority, 1);
+}
+
+#[test]
+fn a_distant_replica_joins_through_a_thin_link_with_one_snapshot_under_load() {
+    survive(Situation::DistantReplica, 2);
+}
+
+#[test]
+fn a_command_that_kills_every_process_is_named_and_left_out() {
+    survive(Situation::FatalCommand, 4);
+}
+
 #[test]
 #[ignore = "scripts/long-tests runs it"]
-fn each_known_fault_is_still_found() {
-    for &fault in KnownFault::value_variants() {
-        let shows_fault = |report: Report| {
-            let invariant = report.violation.map(|violation| violation.invariant);
-            let has_served_before = report.counts.contains_key("slow disks for good");
-            has_served_before && invariant == Some("a healthy quorum serves")
-        };
-        assert!((0..100).any(|seed| shows_fault(run_with(fault, seed))), "{fault:?}");
-    }
+fn forty_groups_on_slow_disks_all_elect_a_leader() {
+    survive(Situation::ElectionStorm, 1);
+}
+
+#[test]
+#[ignore = "scripts/long-tests runs it"]
+fn snapshots_do_not_hold_up_the_reads_of_another_group() {
+    survive(Situation::SnapshotStorm, 1);
+}
+
+#[test]
+fn a_minute_after_a_rolling_restart_the_hosts_lead_equally_many_groups() {
+    survive(Situation::RollingRestart, 2);
 }

@@ -4,6 +4,7 @@ mod hosts;
 mod linearizability;
 mod record;
 mod simulation;
+mod specification;
 mod storages;
 mod subjects;
 mod your_state_machine;

@@ -37,7 +37,7 @@ pub(super) struct Link {
 
 #[derive(Default)]
 pub(super) struct LinkState {
-    /// The queues that are not empty, by the name of their group.
+    /// The queues that have had packets since the last round, by the name of their group.
     queues: BTreeMap<Arc<str>, Queue>,
     /// The groups for which we owe the peer a `Streaming` frame.
     pub(super) streaming: BTreeSet<Arc<str>>,
@@ -136,6 +136,17 @@ impl LinkState {
             }
         }
         self.queues.retain(|_, queue| !queue.packets.is_empty());
+    }
+
+    /// Takes a group's next packet, if it has at most `room` bytes.
+    pub(super) fn take_small_packet(&mut self, group: &str, room: usize) -> Option<Packet> {
+        let queue = self.queues.get_mut(group)?;
+        if queue.packets.front()?.remaining() > room {
+            return None;
+        }
+        let packet = queue.packets.pop_front()?;
+        queue.bytes -= packet.remaining() + PACKET_OVERHEAD;
+        Some(packet)
     }
 
     pub(super) fn has_work(&self) -> bool {

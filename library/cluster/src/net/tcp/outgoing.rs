@@ -271,27 +271,40 @@ impl Writer<'_> {
 
     /// Gives each group one turn.
     fn add_pieces(&mut self) -> io::Result<()> {
-        let mut finished = Vec::new();
-        for (name, Sending { group, packet, has_begun }) in &mut self.sending {
-            if let Err(error) = packet.read_piece(PIECE_BYTES.get(), &mut self.piece) {
-                group.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
-                finished.push(name.clone());
-                continue;
+        for (name, sending) in take(&mut self.sending) {
+            if let Some(unfinished) = self.take_turn(sending)? {
+                self.sending.insert(name, unfinished);
             }
-            let is_first = !*has_begun;
-            *has_begun = true;
-            let is_last = packet.remaining() == 0;
-            let founding = packet.founding;
-            let piece = Piece { group: name, founding, is_first, is_last, bytes: &self.piece };
-            Frame::Piece(piece).write(&mut self.buffer)?;
-            if is_last {
-                finished.push(name.clone());
-            }
-        }
-        for name in finished {
-            self.sending.remove(&name);
         }
         Ok(())
+    }
+
+    /// A turn is counted in bytes. If it were counted in packets, a group with many small ones would
+    /// starve beside groups that are sending snapshots.
+    fn take_turn(&mut self, mut sending: Sending) -> io::Result<Option<Sending>> {
+        let mut room = PIECE_BYTES.get();
+        loop {
+            let Sending { group, packet, has_begun } = &mut sending;
+            if let Err(error) = packet.read_piece(room, &mut self.piece) {
+                group.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
+                return Ok(None);
+            }
+            let is_first = !replace(has_begun, true);
+            let is_last = packet.remaining() == 0;
+            let founding = packet.founding;
+            let piece =
+                Piece { group: &group.name, founding, is_first, is_last, bytes: &self.piece };
+            Frame::Piece(piece).write(&mut self.buffer)?;
+            if !is_last {
+                return Ok(Some(sending));
+            }
+            room -= self.piece.len();
+            let Some(next) = self.link.lock().take_small_packet(&group.name, room) else {
+                return Ok(None);
+            };
+            *packet = next;
+            *has_begun = false;
+        }
     }
 }
 

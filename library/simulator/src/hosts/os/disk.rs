@@ -3,7 +3,7 @@
 use super::dice;
 use super::scheduler::{self, MachineID, ProcessID, Time, count, now, trace};
 use super::volume::{Inode, SECTOR, Volume};
-use little_raft_system::files::{Access, File, FileSystem, Metadata, OpenFile};
+use little_raft_system::files::{Access, File, FileSystem, Metadata, OpenFile, Space};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::TryLockError;
@@ -28,6 +28,8 @@ pub(crate) struct Disk {
     pub(crate) slow_until: Time,
     pub(crate) hung_until: Time,
     pub(crate) full_until: Time,
+    /// Until then, it has room for a log, but for nothing large.
+    pub(crate) low_until: Time,
     /// Makes the next call fail. A trap can set this for the call that has sprung it.
     pub(crate) fails_next: bool,
     /// Until then, the fsyncs of paths that end like this fail now and then.
@@ -233,6 +235,15 @@ impl FileSystem for Files {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         sync(with_own(|disk| disk.volume.find(dir))?, dir)
+    }
+
+    fn space(&self, _dir: &Path) -> Option<Space> {
+        const TOTAL: u64 = 1 << 40;
+        let is_low = now() < with_own(|disk| Ok(disk.low_until)).ok()?;
+        if is_low {
+            count("refusals for lack of space");
+        }
+        Some(Space { free: if is_low { 1 << 20 } else { TOTAL }, total: TOTAL })
     }
 }
 

@@ -107,6 +107,8 @@ pub(crate) struct Process {
     pub(crate) has_lost_its_disk: bool,
     /// The library cannot start a thread until then.
     pub(crate) out_of_threads_until: Time,
+    /// Until then, it has too few file descriptors left for another group.
+    pub(crate) out_of_files_until: Time,
 }
 
 impl Scheduler {

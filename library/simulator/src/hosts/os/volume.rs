@@ -14,6 +14,7 @@ pub(crate) const SECTOR: usize = 512;
 
 pub(crate) type Inode = usize;
 
+#[derive(Clone)]
 pub(crate) struct Volume {
     root: Inode,
     nodes: Vec<Node>,

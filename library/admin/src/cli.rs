@@ -1,0 +1,152 @@
+//! Parses a command line, and prints the result.
+
+use crate::display::Report;
+use crate::offline;
+use crate::online::Client;
+use crate::protocol::Action;
+use clap::{Parser, Subcommand};
+use little_raft_cluster::{Recovery, Store, StoreResult};
+use serde_json::json;
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// Shows and changes the replicas of this machine.
+#[derive(Debug, Parser)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+    /// The host's data directory
+    #[arg(long, env = "RAFT_DATA", global = true, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Only acts on this group [default: all]
+    #[arg(long, global = true, value_name = "NAME")]
+    group: Option<String>,
+    /// Prints the result as JSON
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Shows what this replica and each member are doing
+    Status,
+    /// Fails unless this replica is serving (a readiness probe)
+    Health {
+        /// Only fails if it is stuck or has stopped (a liveness probe)
+        #[arg(long)]
+        live: bool,
+    },
+    /// Waits until all voters are serving, so that it is safe to take one down
+    Wait {
+        /// How long to wait before failing
+        seconds: u64,
+    },
+    /// Adds a voter. It replaces a member that had the same address or the same directory
+    AddVoter { address: String },
+    /// Adds a member that serves calls, but has no vote
+    AddLearner { address: String },
+    /// Removes a voter or a learner
+    Remove { address: String },
+    /// Transfers the leadership. It stays there while that replica is healthy
+    MakeLeader { address: String },
+    /// Writes the state of a group to a file on this machine
+    Backup { file: PathBuf },
+    /// Prepares an empty directory, so that its next start founds the group from a backup
+    ///
+    /// Do this for every founder, with the same backup, and keep the old replicas off.
+    Restore { file: PathBuf },
+    /// Writes a backup from the directories of stopped replicas
+    ///
+    /// With those of a quorum, it has every write that was ever acknowledged. If the program has a
+    /// store of its own, this uses up that of the most recent directory, so work on copies.
+    Recover {
+        /// The backup to write
+        file: PathBuf,
+        /// All directories that are left
+        #[arg(required = true, value_name = "DIR")]
+        dirs: Vec<PathBuf>,
+        /// Does without a quorum, and loses the writes that only reached the other replicas
+        #[arg(long)]
+        accept_loss: bool,
+        /// Leaves out the command that kills every replica, and all later ones
+        #[arg(long)]
+        before_fatal_command: bool,
+    },
+    /// Verifies a backup or the directory of a stopped host, without changing it
+    Inspect { path: PathBuf },
+}
+
+/// Carries out an operator's command, and prints its result. `arguments` begins with the program's
+/// name, as [`std::env::args`] does. Return the exit code from `main`.
+///
+/// `open` is only called by `recover`. It gets a host's directory, and returns the store that goes
+/// with it. For a [`State`](little_raft_cluster::State), any value will do.
+pub fn run<S: Store>(
+    arguments: impl IntoIterator<Item = impl Into<OsString>>,
+    open: impl FnOnce(&Path) -> StoreResult<S>,
+) -> ExitCode {
+    run_to(arguments, open, &mut io::stdout(), &mut io::stderr())
+}
+
+/// Like [`run`], but writes results to `out` and errors to `errors`. With `--json`, an error is a
+/// result of the form `{"error": "..."}`.
+pub fn run_to<S: Store>(
+    arguments: impl IntoIterator<Item = impl Into<OsString>>,
+    open: impl FnOnce(&Path) -> StoreResult<S>, out: &mut dyn Write, errors: &mut dyn Write,
+) -> ExitCode {
+    let arguments = match Arguments::try_parse_from(arguments.into_iter().map(Into::into)) {
+        Ok(arguments) => arguments,
+        Err(help) if !help.use_stderr() => return print(out, help, 0),
+        Err(error) => return print(errors, error, 2),
+    };
+    match (carry_out(&arguments, open), arguments.json) {
+        (Ok(report), false) => print(out, report.text, (!report.is_success).into()),
+        (Ok(report), true) => print(out, report.json, (!report.is_success).into()),
+        (Err(error), false) => print(errors, format!("error: {error}"), 1),
+        (Err(error), true) => print(out, json!({ "error": error.to_string() }), 1),
+    }
+}
+
+fn print(to: &mut dyn Write, text: impl ToString, code: u8) -> ExitCode {
+    // A reader that has seen enough, such as `head`, does not make the command fail.
+    let _ = writeln!(to, "{}", text.to_string().trim_end());
+    code.into()
+}
+
+fn carry_out<S: Store>(
+    arguments: &Arguments, open: impl FnOnce(&Path) -> StoreResult<S>,
+) -> StoreResult<Report> {
+    let group = arguments.group.as_deref();
+    let dir = || arguments.data.as_deref().ok_or("name the host's directory with --data");
+    let client = || dir().map(|dir| Client { dir, group });
+    let change = |action: fn(String) -> Action, address: &String, outcome| {
+        client()?.change(&action(address.clone()), address, outcome)
+    };
+    match &arguments.command {
+        Command::Status => client()?.status(),
+        Command::Health { live } => client()?.health(*live),
+        Command::Wait { seconds } => client()?.wait(Duration::from_secs(*seconds)),
+        Command::AddVoter { address } => change(Action::AddVoter, address, "is a voter"),
+        Command::AddLearner { address } => change(Action::AddLearner, address, "is a member"),
+        Command::Remove { address } => change(Action::Remove, address, "is no longer a member"),
+        Command::MakeLeader { address } => change(Action::MakeLeader, address, "is the leader"),
+        Command::Backup { file } => client()?.backup(file),
+        Command::Restore { file } => {
+            offline::restore(dir()?, group.ok_or("name the group with --group")?, file)
+        }
+        Command::Recover { file, dirs, accept_loss, before_fatal_command } => {
+            let mut recovery = Recovery::from_quorum();
+            if *accept_loss {
+                recovery = Recovery::accepting_loss();
+            }
+            if *before_fatal_command {
+                recovery = recovery.before_fatal_command();
+            }
+            offline::recover(dirs, group, file, recovery, open)
+        }
+        Command::Inspect { path } => offline::inspect(path, group),
+    }
+}

@@ -1,0 +1,130 @@
+//! What a command prints.
+
+use indicatif::{DecimalBytes, ProgressBar, ProgressStyle};
+use little_raft_cluster::{Health, Inspection, Member, Progress, Task};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// The result of a command that has got as far as having one, for people and for programs.
+pub(crate) struct Report {
+    pub(crate) text: String,
+    pub(crate) json: Value,
+    pub(crate) is_success: bool,
+}
+
+impl Report {
+    pub(crate) fn done(text: String) -> Report {
+        Report { json: json!({ "done": text }), text, is_success: true }
+    }
+}
+
+/// A progress bar on stderr. It is hidden unless that is a terminal, and cleared when it is dropped.
+pub(crate) struct Bar {
+    pub(crate) inner: ProgressBar,
+}
+
+impl Bar {
+    pub(crate) fn new(message: String) -> Bar {
+        let bar = Bar { inner: ProgressBar::new_spinner() };
+        bar.show(message, None);
+        bar.inner.enable_steady_tick(Duration::from_millis(100));
+        bar
+    }
+
+    /// Shows a message and, if there are any, how many of how many bytes are done.
+    pub(crate) fn show(&self, message: String, bytes: Option<(u64, Option<u64>)>) {
+        let template = match bytes {
+            None => "{spinner} {msg} ({elapsed})",
+            Some((_, None)) => "{spinner} {msg}: {decimal_bytes}",
+            Some((_, Some(_))) => "{msg} {wide_bar} {decimal_bytes} of {decimal_total_bytes}",
+        };
+        let (done, total) = bytes.unwrap_or_default();
+        self.inner.set_style(ProgressStyle::with_template(template).expect("these are valid"));
+        self.inner.set_length(total.unwrap_or(u64::MAX));
+        self.inner.set_position(done);
+        self.inner.set_message(message);
+    }
+}
+
+impl Drop for Bar {
+    fn drop(&mut self) {
+        self.inner.finish_and_clear();
+    }
+}
+
+pub(crate) fn name_of(task: Task) -> &'static str {
+    match task {
+        Task::Exporting => "writing a snapshot",
+        Task::Sending(_) => "sending a snapshot",
+        Task::Receiving => "receiving a snapshot",
+        Task::Verifying => "verifying a snapshot",
+        Task::Importing => "importing a snapshot",
+        Task::BackingUp => "writing a backup",
+        _ => "working",
+    }
+}
+
+fn describe_progress(progress: &Progress) -> String {
+    let total = progress.total.map(|total| format!(" of {}", DecimalBytes(total)));
+    let done = DecimalBytes(progress.bytes);
+    format!("{}: {done}{}", name_of(progress.task), total.unwrap_or_default())
+}
+
+/// One line that says what a replica is doing, and why.
+pub(crate) fn headline(group: &str, health: &Health) -> String {
+    let Health { address, phase, reason, .. } = health;
+    let colon = if reason.is_empty() { "" } else { ": " };
+    format!("{group} at {address} is {phase}{colon}{reason}")
+}
+
+pub(crate) fn describe_health(group: &str, health: &Health) -> String {
+    let mut lines = vec![headline(group, health)];
+    if !health.members.is_empty() {
+        let verdict = if health.can_spare_a_voter { "one voter may" } else { "no voter may" };
+        lines.push(format!("  term {}, commit {}; {verdict} go down", health.term, health.commit));
+        let width = health.members.iter().map(|member| member.address.len()).max().unwrap_or(0);
+        let row = |[address, role, phase, stored, applied, progress]: [&str; 6]| {
+            let row =
+                format!("  {address:width$}  {role:7}  {phase:11}  {stored:>9}  {applied:>9}");
+            format!("{row}  {progress}").trim_end().to_string()
+        };
+        lines.push(row(["ADDRESS", "ROLE", "PHASE", "STORED", "APPLIED", ""]));
+        for member in &health.members {
+            lines.push(row(cells(member, health).each_ref().map(String::as_str)));
+        }
+    }
+    lines.extend(health.progress.iter().map(|it| format!("  it is {}", describe_progress(it))));
+    lines.extend(health.warnings.iter().map(|warning| format!("  warning: it {warning}")));
+    lines.join("\n")
+}
+
+fn cells(member: &Member, health: &Health) -> [String; 6] {
+    let role = match member.is_voter {
+        true if health.leader.as_ref() == Some(&member.address) => "leader",
+        true => "voter",
+        false => "learner",
+    };
+    let index = |index| if index == 0 { "-".into() } else { format!("{index}") };
+    [
+        member.address.clone(),
+        role.into(),
+        member.phase.to_string(),
+        index(member.stored),
+        index(member.applied),
+        member.progress.as_ref().map(describe_progress).unwrap_or_default(),
+    ]
+}
+
+pub(crate) fn describe_inspection(group: &str, found: &Inspection) -> String {
+    let Inspection { address, last, commit, .. } = found;
+    let mut lines = vec![
+        format!("{group} at {address} is intact"),
+        format!("  members: {}", found.members.join(", ")),
+        format!("  last entry: term {}, index {}; commit {commit} or more", last.term, last.index),
+        format!("  snapshot: {}", DecimalBytes(found.snapshot_bytes)),
+    ];
+    lines.extend(found.end.map(|end| format!("  {end}")));
+    lines
+        .extend(found.fatal_command.map(|command| format!("  it died while it applied {command}")));
+    lines.join("\n")
+}

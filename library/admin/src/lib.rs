@@ -1,0 +1,18 @@
+#![cfg_attr(unix, doc = include_str!("../README.md"))]
+#![cfg_attr(not(unix), doc = "This package is empty, because it needs Unix.")]
+#![cfg(unix)]
+
+// `folder` and `protocol` are what the two sides share. `server` and `gauges` run in the program.
+// `cli` parses a command, `online` and `offline` carry it out, and `display` prints the result.
+
+mod cli;
+mod display;
+mod folder;
+mod gauges;
+mod offline;
+mod online;
+mod protocol;
+mod server;
+
+pub use cli::{run, run_to};
+pub use server::Admin;

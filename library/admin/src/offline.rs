@@ -1,0 +1,90 @@
+//! The commands that work on files.
+
+use crate::display::{Bar, Report, describe_inspection};
+use crate::folder::Folder;
+use little_raft_cluster::{Recovery, Store, StoreResult};
+use little_raft_cluster::{list_groups, recover_store, verify_backup, write_backup};
+use serde_json::{Map, json};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+/// Puts a copy of the backup where [`Admin::start`](crate::Admin::start) looks for one.
+pub(crate) fn restore(dir: &Path, group: &str, backup: &Path) -> StoreResult<Report> {
+    match little_raft_cluster::inspect(dir, group) {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => return Err(error.into()),
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Ok(None) => {}
+        _ => {
+            let dir = dir.display();
+            let advice = "stop its program, and move that data away. A restore never replaces any";
+            return Err(format!("{dir} has data of {group}: {advice}").into());
+        }
+    }
+    let bar = Bar::new("verifying the backup".into());
+    verify_backup(backup)?;
+    let original = File::open(backup)?;
+    bar.show("copying the backup".into(), Some((0, Some(original.metadata()?.len()))));
+    let stage = || {
+        let folder = Folder::create(dir)?;
+        let partial = folder.backup(group).with_extension("new");
+        let mut copy = File::create(&partial)?;
+        io::copy(&mut bar.inner.wrap_read(original), &mut copy)?;
+        copy.sync_all()?;
+        fs::rename(partial, folder.backup(group))?;
+        folder.sync()
+    };
+    stage().map_err(|error| format!("cannot copy the backup into {}: {error}", dir.display()))?;
+    Ok(Report::done(format!("the next start in {} restores {group}", dir.display())))
+}
+
+pub(crate) fn recover<S: Store>(
+    dirs: &[PathBuf], group: Option<&str>, backup: &Path, recovery: Recovery,
+    open: impl FnOnce(&Path) -> StoreResult<S>,
+) -> StoreResult<Report> {
+    // Somebody may have left the file out, and we would take a directory for it.
+    if backup.is_dir() {
+        return Err(format!("{} is a directory: name the backup first", backup.display()).into());
+    }
+    let group = match (group, &groups_in(&dirs[0])?[..]) {
+        (Some(group), _) => group.to_string(),
+        (None, [only]) => only.clone(),
+        (None, all) => return Err(format!("choose among {all:?} with --group").into()),
+    };
+    let bar = Bar::new("applying the log".into());
+    let recovered = recover_store(dirs, &group, recovery, open)?;
+    bar.show("writing the backup".into(), None);
+    write_backup(backup, &recovered.state)?;
+    Ok(Report::done(format!("wrote {}", backup.display())))
+}
+
+pub(crate) fn inspect(path: &Path, group: Option<&str>) -> StoreResult<Report> {
+    let _bar = Bar::new(format!("verifying {}", path.display()));
+    if !path.is_dir() {
+        verify_backup(path)?;
+        return Ok(Report::done(format!("{} is an intact backup", path.display())));
+    }
+    let mut lines = Vec::new();
+    let mut json = Map::new();
+    let mut is_success = true;
+    for group in group.map_or_else(|| groups_in(path), |group| Ok(vec![group.into()]))? {
+        let result = little_raft_cluster::inspect(path, &group);
+        is_success &= result.is_ok();
+        lines.push(match &result {
+            Ok(Some(found)) => describe_inspection(&group, found),
+            Ok(None) => format!("{group} has no data, because it has never been a member"),
+            Err(error) => format!("{group} cannot be read: {error}"),
+        });
+        let failed = |error: io::Error| json!({ "error": error.to_string() });
+        json.insert(group, result.map_or_else(failed, |found| json!(found)));
+    }
+    Ok(Report { text: lines.join("\n"), json: json.into(), is_success })
+}
+
+fn groups_in(dir: &Path) -> StoreResult<Vec<String>> {
+    let groups = list_groups(dir)?;
+    if groups.is_empty() {
+        return Err(format!("{} has no groups: check the path", dir.display()).into());
+    }
+    Ok(groups)
+}

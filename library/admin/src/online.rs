@@ -1,0 +1,202 @@
+//! The commands that need the running program.
+
+use crate::display::{Bar, Report, describe_health, headline, name_of};
+use crate::folder::Folder;
+use crate::protocol::{Action, Healths, Request, Response, receive, send};
+use little_raft_cluster::{Health, Member, Phase, StoreResult, Task};
+use serde_json::json;
+use std::io::{self, ErrorKind};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, absolute};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// How often we ask for the health while we wait for something. The value is arbitrary.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The program answers a request for its health at once, unless it is paused as a whole.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The host that a command is for, and the group if the operator has named one.
+pub(crate) struct Client<'a> {
+    pub(crate) dir: &'a Path,
+    pub(crate) group: Option<&'a str>,
+}
+
+impl Client<'_> {
+    fn request(&self, request: &Request) -> io::Result<Response> {
+        let exchange = || {
+            let stream = UnixStream::connect(Folder::open(self.dir)?.socket())?;
+            stream
+                .set_read_timeout(matches!(request, Request::Health).then_some(HEALTH_TIMEOUT))?;
+            send(&stream, request)?;
+            receive(&stream)
+        };
+        exchange().map_err(|error: io::Error| {
+            let advice = match error.kind() {
+                ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
+                    "no program is running there. Start it, check the path, or try `inspect`"
+                }
+                ErrorKind::PermissionDenied => "only the directory's owner may give commands",
+                _ => "its program has not answered. Check that it is still running",
+            };
+            let dir = self.dir.display();
+            io::Error::new(error.kind(), format!("cannot reach {dir}: {advice}"))
+        })
+    }
+
+    /// The health of the groups that the command is for. There is at least one.
+    fn healths(&self) -> StoreResult<Healths> {
+        let mut healths = match self.request(&Request::Health)? {
+            Response::Health(healths) => healths,
+            other => return Err(format!("the program has answered {other:?}").into()),
+        };
+        let running = Vec::from_iter(healths.keys().cloned());
+        healths.retain(|name, _| self.group.is_none_or(|group| group == name));
+        match self.group {
+            _ if !healths.is_empty() => Ok(healths),
+            None => Err("the program is not running any group yet".into()),
+            Some(group) => Err(format!("{group} is not among the groups {running:?}").into()),
+        }
+    }
+
+    pub(crate) fn status(&self) -> StoreResult<Report> {
+        Ok(report(&self.healths()?, describe_health, true))
+    }
+
+    pub(crate) fn health(&self, only_liveness: bool) -> StoreResult<Report> {
+        let healths = self.healths()?;
+        let is_fine = |health: &Health| match only_liveness {
+            true => !matches!(health.phase, Phase::Stuck | Phase::Stopped),
+            false => health.phase == Phase::Serving,
+        };
+        Ok(report(&healths, headline, healths.values().all(is_fine)))
+    }
+
+    /// The program may still be starting, so an error only counts at the end.
+    pub(crate) fn wait(&self, timeout: Duration) -> StoreResult<Report> {
+        let began = Instant::now();
+        let _bar = Bar::new("waiting for all voters".into());
+        loop {
+            match self.healths() {
+                Ok(healths) if healths.values().all(is_complete) => return Ok(ready(&healths)),
+                result if began.elapsed() >= timeout => {
+                    let mut report = report(&result?, describe_health, false);
+                    report.text = format!("not ready after {timeout:?}:\n{}", report.text);
+                    return Ok(report);
+                }
+                _ => thread::sleep(POLL_INTERVAL),
+            }
+        }
+    }
+
+    /// Changes the members or the leader of each group, one after the other.
+    pub(crate) fn change(
+        &self, action: &Action, address: &str, outcome: &str,
+    ) -> StoreResult<Report> {
+        for group in self.healths()?.keys() {
+            self.act(group, action, Some(address)).map_err(|error| format!("{group}: {error}"))?;
+        }
+        Ok(Report::done(format!("{address} {outcome}")))
+    }
+
+    pub(crate) fn backup(&self, file: &Path) -> StoreResult<Report> {
+        let groups = Vec::from_iter(self.healths()?.into_keys());
+        let [group] = &groups[..] else {
+            return Err(
+                format!("a backup has one group: choose among {groups:?} with --group").into()
+            );
+        };
+        self.act(group, &Action::Backup(absolute(file)?), None)?;
+        Ok(Report::done(format!("wrote {}", file.display())))
+    }
+
+    /// Shows the progress meanwhile. A new member may need much longer than a call lasts, so we
+    /// repeat ours for as long as that is getting anywhere.
+    fn act(&self, group: &str, action: &Action, address: Option<&str>) -> StoreResult<()> {
+        let bar = Bar::new(format!("{group}: waiting for the leader"));
+        let request = Request::Act { group: group.into(), action: action.clone() };
+        let look = || {
+            let health = self.healths().ok()?.remove(group)?;
+            show_progress(&bar, group, &health, address);
+            Some(health)
+        };
+        loop {
+            let reason = match while_polling(|| self.request(&request), || _ = look())? {
+                Response::Done => return Ok(()),
+                Response::Unfinished(reason) => reason,
+                Response::Failed(reason) => return Err(reason.into()),
+                Response::Health(_) => return Err("the program has misunderstood us".into()),
+            };
+            let Some(health) = look() else { return Err(reason.into()) };
+            let is_coming =
+                |it: &Member| matches!(it.phase, Phase::Joining | Phase::Loading | Phase::Serving);
+            let is_adding = matches!(action, Action::AddVoter(_));
+            if !(is_adding && member_at(&health, address).is_some_and(is_coming)) {
+                let status = describe_health(group, &health);
+                return Err(format!("it is not done yet, and safe to repeat\n{status}").into());
+            }
+        }
+    }
+}
+
+fn report(healths: &Healths, describe: fn(&str, &Health) -> String, is_success: bool) -> Report {
+    let lines = Vec::from_iter(healths.iter().map(|(group, health)| describe(group, health)));
+    Report { text: lines.join("\n"), json: json!(healths), is_success }
+}
+
+fn voters(health: &Health) -> impl Iterator<Item = &Member> {
+    health.members.iter().filter(|member| member.is_voter)
+}
+
+/// Whether waiting would not make the group any safer.
+fn is_complete(health: &Health) -> bool {
+    health.phase == Phase::Serving
+        && voters(health).all(Member::is_ready)
+        && (health.can_spare_a_voter || voters(health).count() < 3)
+}
+
+fn ready(healths: &Healths) -> Report {
+    let text = match healths.values().all(|health| health.can_spare_a_voter) {
+        true => "all voters are serving, and one may go down",
+        false => "all voters are serving, but with fewer than three, none may go down",
+    };
+    Report { text: text.into(), json: json!(healths), is_success: true }
+}
+
+/// While a member is being replaced, it is the learner that runs at its address.
+fn member_at<'a>(health: &'a Health, address: Option<&str>) -> Option<&'a Member> {
+    let is_there = |it: &&Member| address.is_some_and(|text| it.address.eq_ignore_ascii_case(text));
+    health.members.iter().filter(is_there).min_by_key(|member| member.is_voter)
+}
+
+fn show_progress(bar: &Bar, group: &str, health: &Health, address: Option<&str>) {
+    let member = member_at(health, address);
+    let backup = health.progress.iter().find(|it| it.task == Task::BackingUp).copied();
+    match (member.map_or(backup, |member| member.progress), member) {
+        (Some(progress), _) => {
+            let message = format!("{group}: {}", name_of(progress.task));
+            bar.show(message, Some((progress.bytes, progress.total)));
+        }
+        (None, Some(Member { address, phase, applied, .. })) => {
+            let commit = health.commit;
+            bar.show(format!("{group}: {address} is {phase}, at {applied} of {commit}"), None);
+        }
+        (None, None) => {}
+    }
+}
+
+/// Runs `work` on another thread, and calls `poll` until it is done.
+fn while_polling<R: Send>(work: impl FnOnce() -> R + Send, poll: impl Fn()) -> R {
+    let (is_done, wait_for_it) = channel::<()>();
+    thread::scope(|scope| {
+        let worker = scope.spawn(move || {
+            let _is_done = is_done;
+            work()
+        });
+        while wait_for_it.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            poll();
+        }
+        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}

@@ -1,0 +1,48 @@
+//! A connection carries one request and one response, each as a line of JSON.
+
+use little_raft_cluster::Health;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+
+/// Keeps a faulty peer from using up our memory. It allows for the health of thousands of groups.
+const MAX_LINE_BYTES: u64 = 64 << 20;
+
+/// By the name of the group.
+pub(crate) type Healths = BTreeMap<String, Health>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Request {
+    Health,
+    Act { group: String, action: Action },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Action {
+    AddVoter(String),
+    AddLearner(String),
+    Remove(String),
+    MakeLeader(String),
+    Backup(PathBuf),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Response {
+    Health(Healths),
+    Done,
+    /// The call has timed out with this error, and is safe to repeat.
+    Unfinished(String),
+    Failed(String),
+}
+
+pub(crate) fn send(mut stream: &UnixStream, value: &impl Serialize) -> io::Result<()> {
+    stream.write_all((serde_json::to_string(value)? + "\n").as_bytes())
+}
+
+pub(crate) fn receive<V: DeserializeOwned>(stream: &UnixStream) -> io::Result<V> {
+    let mut line = String::new();
+    BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line)?;
+    Ok(serde_json::from_str(&line)?)
+}

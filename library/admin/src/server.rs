@@ -1,0 +1,239 @@
+//! The program's side: one thread accepts commands, and another keeps an eye on the replicas.
+
+use crate::folder::Folder;
+use crate::gauges::Gauges;
+use crate::protocol::{Action, Healths, Request, Response, receive, send};
+use little_raft_cluster::{Config, Error, Handle, Health, Host, Phase, Store, restore_backup};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+use std::{fmt, fs};
+
+/// How often we update the metrics. Prometheus usually asks far less often.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a client may take to send its request or to read our response. It is arbitrary.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long we pause after `accept` fails. It only keeps us from spinning.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Takes an operator's commands for a [`Host`], and reports its metrics, until it is dropped. The
+/// front page has an example.
+pub struct Admin {
+    host: Host,
+    shared: Arc<Shared>,
+    listener: Option<JoinHandle<()>>,
+    watcher: Option<JoinHandle<()>>,
+}
+
+struct Shared {
+    folder: Folder,
+    /// They are weak, so that the program can stop a replica by dropping its handle.
+    groups: Mutex<BTreeMap<String, Weak<dyn Replica>>>,
+    /// The groups that were started from a backup, and have not served yet.
+    restoring: Mutex<BTreeSet<String>>,
+    /// Held during a backup, because two for the same file must not overlap.
+    backup: Mutex<()>,
+    is_closing: AtomicBool,
+}
+
+/// A [`Handle`] whose store we don't know.
+trait Replica: Send + Sync {
+    fn health(&self) -> Health;
+
+    fn act(&self, action: Action) -> Response;
+}
+
+impl Admin {
+    /// Creates the folder `admin` in the host's directory, and listens at a socket there.
+    ///
+    /// # Errors
+    /// If the folder, the socket or a thread cannot be created, or the host has an `Admin` already.
+    pub fn open(host: Host) -> io::Result<Admin> {
+        let (folder, listener) = listen(&host).map_err(|error| {
+            let dir = host.dir().display();
+            io::Error::new(error.kind(), format!("cannot take commands in {dir}/admin: {error}"))
+        })?;
+        let shared = Arc::new(Shared {
+            folder,
+            groups: Mutex::default(),
+            restoring: Mutex::default(),
+            backup: Mutex::default(),
+            is_closing: AtomicBool::new(false),
+        });
+        let mut admin = Admin { host, shared: shared.clone(), listener: None, watcher: None };
+        let for_listener = shared.clone();
+        admin.listener = Some(spawn("raft admin", move || for_listener.accept(&listener))?);
+        admin.watcher = Some(spawn("raft metrics", move || shared.watch())?);
+        Ok(admin)
+    }
+
+    /// The host that it was opened with.
+    pub fn host(&self) -> &Host {
+        &self.host
+    }
+
+    /// Like [`Host::start`], but the replica also takes commands and reports metrics. If the
+    /// operator has run `restore`, we load that backup into `store` and
+    /// [found](Config::restoring) the group with it. The backup is deleted once the group serves.
+    ///
+    /// # Errors
+    /// As for [`Host::start`] and [`restore_backup`].
+    pub fn start<S: Store>(
+        &self, group: &str, mut config: Config, mut store: S,
+    ) -> io::Result<Arc<Handle<S>>> {
+        let backup = self.shared.folder.backup(group);
+        let is_restoring = backup.try_exists()?;
+        if is_restoring {
+            match restore_backup(&backup, &mut store) {
+                Ok(()) => config = config.restoring(),
+                // We may have been stopped just after the founding.
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                    let has_joined = little_raft_cluster::inspect(self.host.dir(), group);
+                    has_joined.ok().flatten().ok_or(error)?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let replica = Arc::new(self.host.start(group, config, store)?);
+        let weak = Arc::downgrade(&replica);
+        lock(&self.shared.groups).insert(group.into(), weak);
+        if is_restoring {
+            lock(&self.shared.restoring).insert(group.into());
+        }
+        Ok(replica)
+    }
+}
+
+fn listen(host: &Host) -> io::Result<(Folder, UnixListener)> {
+    let folder = Folder::create(host.dir())?;
+    if UnixStream::connect(folder.socket()).is_ok() {
+        return Err(ErrorKind::AddrInUse.into());
+    }
+    // The host has locked its directory, so this is left over from an earlier run.
+    let _ = fs::remove_file(folder.socket());
+    let listener = UnixListener::bind(folder.socket())?;
+    Ok((folder, listener))
+}
+
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.into()).spawn(run)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Drop for Admin {
+    fn drop(&mut self) {
+        self.shared.is_closing.store(true, SeqCst);
+        // The only way to wake a thread from `accept` is to connect to it.
+        let socket = self.shared.folder.socket();
+        if let (Ok(_), Some(listener)) = (UnixStream::connect(&socket), self.listener.take()) {
+            let _ = listener.join();
+        }
+        let _ = fs::remove_file(socket);
+        if let Some(watcher) = self.watcher.take() {
+            watcher.thread().unpark();
+            let _ = watcher.join();
+        }
+    }
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").field("host", &self.host).finish_non_exhaustive()
+    }
+}
+
+impl Shared {
+    fn accept(self: &Arc<Self>, listener: &UnixListener) {
+        while !self.is_closing.load(SeqCst) {
+            let shared = self.clone();
+            let started = listener.accept().and_then(|(stream, _)| {
+                // If this fails, the client has gone away, or is not one of ours.
+                spawn("raft command", move || _ = shared.serve(&stream))
+            });
+            if let Err(error) = started {
+                log::warn!("cannot take an operator's command at the moment: {error}");
+                thread::sleep(ACCEPT_RETRY_DELAY);
+            }
+        }
+    }
+
+    fn serve(&self, stream: &UnixStream) -> io::Result<()> {
+        stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
+        stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
+        let response = match receive(stream) {
+            Ok(Request::Health) => Response::Health(self.healths()),
+            Ok(Request::Act { group, action }) => self.act(&group, action),
+            Err(error) => Response::Failed(format!(
+                "the program cannot read this command ({error}): use the release that is running"
+            )),
+        };
+        send(stream, &response)
+    }
+
+    fn act(&self, group: &str, action: Action) -> Response {
+        let Some(replica) = lock(&self.groups).get(group).and_then(Weak::upgrade) else {
+            return Response::Failed(format!("the group {group} is not running here"));
+        };
+        let _backup = matches!(action, Action::Backup(_)).then(|| lock(&self.backup));
+        replica.act(action)
+    }
+
+    fn healths(&self) -> Healths {
+        lock(&self.groups).retain(|_, replica| replica.strong_count() > 0);
+        let groups = lock(&self.groups).clone();
+        groups.into_iter().filter_map(|(name, it)| Some((name, it.upgrade()?.health()))).collect()
+    }
+
+    fn watch(&self) {
+        let mut gauges = Gauges::default();
+        while !self.is_closing.load(SeqCst) {
+            let healths = self.healths();
+            gauges.update(&healths);
+            for (group, _) in healths.iter().filter(|(_, it)| it.phase == Phase::Serving) {
+                self.finish_restore(group);
+            }
+            thread::park_timeout(WATCH_INTERVAL);
+        }
+    }
+
+    /// If we kept the backup, it would found the group once more after the replica was erased.
+    fn finish_restore(&self, group: &str) {
+        let backup = self.folder.backup(group);
+        if lock(&self.restoring).remove(group)
+            && let Err(error) = fs::remove_file(&backup).and_then(|()| self.folder.sync())
+        {
+            log::warn!("cannot delete {}, which has been restored: {error}", backup.display());
+        }
+    }
+}
+
+impl<S: Store> Replica for Handle<S> {
+    fn health(&self) -> Health {
+        Handle::health(self)
+    }
+
+    fn act(&self, action: Action) -> Response {
+        let call = match action {
+            Action::AddVoter(address) => self.add_voter(&address),
+            Action::AddLearner(address) => self.add_learner(&address),
+            Action::Remove(address) => self.remove_member(&address),
+            Action::MakeLeader(address) => self.transfer_leadership(&address),
+            Action::Backup(file) => {
+                let failed = |error: io::Error| Response::Failed(error.to_string());
+                return self.write_backup(file).map_or_else(failed, |()| Response::Done);
+            }
+        };
+        match call.wait() {
+            Ok(()) => Response::Done,
+            Err(error @ Error::OutcomeUnknown) => Response::Unfinished(error.to_string()),
+            Err(error) => Response::Failed(error.to_string()),
+        }
+    }
+}

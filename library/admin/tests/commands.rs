@@ -1,0 +1,290 @@
+//! The commands and the metrics, on real hosts. `examples/box_office` follows the runbook.
+#![cfg(unix)]
+
+use little_raft_admin::{Admin, run_to};
+use little_raft_cluster::{Config, Handle, Host, Phase, State};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::fs::{self, Permissions};
+use std::io::{Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+const README: &str = include_str!("../README.md");
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Sum {
+    value: i64,
+}
+
+impl State for Sum {
+    type Command = i64;
+    type Outcome = i64;
+
+    fn apply(&mut self, amount: i64) -> i64 {
+        assert_ne!(amount, 13, "this state machine panics at 13");
+        self.value += amount;
+        self.value
+    }
+}
+
+struct Machines {
+    parent: TempDir,
+    addresses: Vec<String>,
+    config: Config,
+}
+
+struct Program {
+    replica: Arc<Handle<Sum>>,
+    admin: Admin,
+}
+
+impl Machines {
+    fn new(founders: usize, others: usize) -> Machines {
+        let addresses =
+            Vec::from_iter((0..founders + others).map(|_| test_support::free_address()));
+        let config = Config::new(&addresses[..founders]).founding();
+        Machines { parent: TempDir::new().unwrap(), addresses, config }
+    }
+
+    /// It is longer than the path of a socket may be.
+    fn dir(&self, machine: usize) -> String {
+        let padding = if cfg!(target_os = "linux") { "x".repeat(120) } else { String::new() };
+        self.path(&format!("{padding}{machine}"))
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.parent.path().join(name).display().to_string()
+    }
+
+    fn start(&self, machine: usize) -> Program {
+        let host = Host::open(self.dir(machine), "test", &self.addresses[machine]).unwrap();
+        let admin = Admin::open(host).unwrap();
+        Program {
+            replica: admin.start("main", self.config.clone(), Sum::default()).unwrap(),
+            admin,
+        }
+    }
+
+    /// Runs a command at a machine, and returns its exit code with all that it has printed.
+    fn try_run(&self, machine: usize, command: &str) -> (ExitCode, String) {
+        let line = format!("program --data {} {command}", self.dir(machine));
+        let [mut out, mut errors] = [Vec::new(), Vec::new()];
+        let code = run_to(line.split(' '), |_| Ok(Sum::default()), &mut out, &mut errors);
+        (code, String::from_utf8([out, errors].concat()).unwrap())
+    }
+
+    #[track_caller]
+    fn run(&self, machine: usize, command: &str) -> String {
+        let (code, output) = self.try_run(machine, command);
+        assert_eq!(code, ExitCode::SUCCESS, "{output}");
+        output
+    }
+
+    #[track_caller]
+    fn fail(&self, machine: usize, command: &str) -> String {
+        let (code, output) = self.try_run(machine, command);
+        assert_eq!(code, ExitCode::FAILURE, "{output}");
+        output
+    }
+
+    fn json(&self, machine: usize, command: &str) -> Value {
+        let (_, output) = self.try_run(machine, &format!("{command} --json"));
+        serde_json::from_str(&output).unwrap()
+    }
+}
+
+#[track_caller]
+fn wait_until(mut condition: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < Duration::from_secs(60));
+        thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn the_probes_and_the_status_follow_a_group_from_its_founding_to_a_lost_quorum() {
+    let machines = Machines::new(3, 0);
+    assert!(machines.fail(0, "status").contains("no program is running"));
+    let _first = machines.start(0);
+    assert_eq!(machines.json(0, "status")["main"]["phase"], "waiting");
+    machines.fail(0, "health");
+    machines.run(0, "health --live");
+    machines.fail(0, "wait 0");
+
+    let [second, third] = [1, 2].map(|machine| machines.start(machine));
+    machines.run(0, "wait 60");
+    machines.run(0, &format!("make-leader {}", machines.addresses[1]));
+    wait_until(|| machines.json(0, "status")["main"]["can_spare_a_voter"] == true);
+    drop(third);
+    wait_until(|| machines.run(0, "status").contains("unreachable"));
+    assert_eq!(machines.json(0, "status")["main"]["can_spare_a_voter"], false);
+    machines.run(0, "health");
+    machines.fail(0, "wait 0");
+
+    drop(second);
+    wait_until(|| machines.json(0, "health")["main"]["phase"] == "leaderless");
+    machines.fail(0, "health");
+    machines.run(0, "health --live");
+}
+
+#[test]
+fn members_change_in_all_groups_or_in_one() {
+    let machines = Machines::new(1, 1);
+    let programs = [0, 1].map(|machine| machines.start(machine));
+    let _others = programs
+        .each_ref()
+        .map(|it| it.admin.start("other", machines.config.clone(), Sum::default()).unwrap());
+    let newcomer = &machines.addresses[1];
+    let members = |group: &str| {
+        let members = machines.json(0, "status")[group]["members"].as_array().unwrap().clone();
+        Vec::from_iter(members.iter().map(|member| member["is_voter"] == true))
+    };
+    machines.run(0, "wait 60");
+    machines.run(0, &format!("add-learner {newcomer}"));
+    machines.run(0, &format!("add-voter {newcomer} --group other"));
+    wait_until(|| members("other") == [true, true]);
+    assert!(members("main").contains(&false));
+    machines.run(0, &format!("remove {newcomer}"));
+    wait_until(|| machines.json(1, "status")["other"]["phase"] == "removed");
+
+    assert!(machines.fail(0, "backup file").contains("--group"));
+    assert!(machines.fail(0, "status --group typo").contains("other"));
+    assert!(machines.json(0, "remove 127.0.0.1:1")["error"].is_string());
+    assert_eq!(machines.try_run(0, "remove").0, ExitCode::from(2));
+}
+
+#[test]
+fn a_backup_is_restored_once_and_never_over_data_or_if_it_is_damaged() {
+    let machines = Machines::new(1, 0);
+    let backup = machines.path("backup");
+    let restore = format!("restore {backup} --group main");
+    let program = machines.start(0);
+    program.replica.submit(42).wait().unwrap();
+    machines.run(0, &format!("backup {backup}"));
+    machines.fail(0, &restore);
+    drop(program);
+    machines.fail(0, &restore);
+    machines.run(0, &format!("inspect {backup}"));
+    machines.fail(0, &format!("restore {backup} --group ../main"));
+
+    fs::remove_dir_all(machines.dir(0)).unwrap();
+    let intact = fs::read(&backup).unwrap();
+    fs::write(&backup, &intact[..intact.len() - 1]).unwrap();
+    machines.fail(0, &restore);
+    machines.fail(0, &format!("inspect {backup}"));
+    fs::write(&backup, intact).unwrap();
+    machines.run(0, &restore);
+    let Program { replica, admin } = machines.start(0);
+    assert_eq!(replica.submit(1).wait(), Ok(43));
+
+    wait_until(|| fs::read_dir(admin.host().dir().join("admin")).unwrap().count() == 1);
+    drop(replica);
+    wait_until(|| admin.host().erase("main").is_ok());
+    let replica = admin.start("main", machines.config.clone(), Sum::default()).unwrap();
+    assert_eq!(replica.submit(1).wait(), Ok(1));
+}
+
+#[test]
+fn a_fatal_command_is_named_and_left_out_but_not_those_before_it_in_its_entry() {
+    let machines = Machines::new(1, 0);
+    let dir = machines.dir(0);
+    let backup = machines.path("backup");
+    let recover = format!("recover {backup} {dir} --before-fatal-command");
+    let program = machines.start(0);
+    // They wait for the first leader together, so they share an entry.
+    let [before, _, after] = [1, 13, 100].map(|amount| program.replica.submit(amount));
+    assert_eq!(before.wait(), Ok(1));
+    assert!(after.wait().is_err());
+    program.replica.wait_until_stopped().unwrap_err();
+    assert_eq!(program.replica.health().phase, Phase::Stopped);
+    machines.fail(0, "health --live");
+    drop(program);
+    machines.fail(0, &recover);
+
+    machines.start(0).replica.wait_until_stopped().unwrap_err();
+    assert_eq!(machines.json(0, &format!("inspect {dir}"))["main"]["fatal_command"]["number"], 2);
+    machines.run(0, &recover);
+    assert_eq!(little_raft_cluster::read_backup::<Sum>(&backup).unwrap().value, 1);
+}
+
+#[test]
+fn inspect_notices_a_damaged_snapshot() {
+    let machines = Machines::new(1, 0);
+    let inspect = format!("inspect {}", machines.dir(0));
+    let program = machines.start(0);
+    program.replica.submit(1).wait().unwrap();
+    machines.fail(0, &inspect);
+    drop(program);
+    assert_eq!(machines.json(0, &inspect)["main"]["address"], machines.addresses[0]);
+    let files = fs::read_dir(machines.dir(0) + "/groups/main").unwrap();
+    let mut paths = files.map(|file| file.unwrap().path());
+    let snapshot = paths.find(|path| path.extension().is_some_and(|it| it == "state")).unwrap();
+    let mut bytes = fs::read(&snapshot).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(snapshot, bytes).unwrap();
+    assert!(machines.fail(0, &inspect).contains("corrupt"));
+}
+
+#[test]
+fn only_the_owner_can_reach_the_socket_and_nonsense_there_does_no_harm() {
+    let dir = TempDir::new().unwrap();
+    let folder = dir.path().join("admin");
+    fs::create_dir(&folder).unwrap();
+    for open in [PathBuf::from(dir.path()), folder.clone()] {
+        fs::set_permissions(open, Permissions::from_mode(0o777)).unwrap();
+    }
+    let host = Host::open(&dir, "test", "127.0.0.1:0").unwrap();
+    let _admin = Admin::open(host.clone()).unwrap();
+    assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
+    assert!(Admin::open(host).is_err());
+    for (request, expected) in [("nonsense\n", "Failed"), ("\"Health\"\n", "Health")] {
+        let mut stream = UnixStream::connect(folder.join("socket")).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.contains(expected), "{response}");
+    }
+}
+
+#[test]
+fn prometheus_gets_the_metrics_that_the_readme_lists() {
+    let builder = metrics_exporter_prometheus::PrometheusBuilder::new();
+    let prometheus = builder.install_recorder().unwrap();
+    let machines = Machines::new(1, 0);
+    let Program { replica, admin: _admin } = machines.start(0);
+    let own_lines = || {
+        let own = format!("address=\"{}\"", machines.addresses[0]);
+        Vec::from_iter(prometheus.render().lines().filter(|it| it.contains(&own)).map(String::from))
+    };
+    let has = |name: &str, end: &str| {
+        own_lines().iter().any(|line| line.starts_with(name) && line.ends_with(end))
+    };
+    wait_until(|| has("little_raft_phase", "phase=\"serving\"} 1") && has("little_raft_disk", ""));
+    wait_until(|| has("little_raft_is_leader", " 1") && has("little_raft_ready_voters", " 1"));
+    let name_of = |line: &str| line.split(['{', '`']).next().unwrap().to_string();
+    let reported: std::collections::BTreeSet<_> =
+        own_lines().iter().map(|it| name_of(it)).collect();
+    let rows = README.lines().filter_map(|line| line.strip_prefix("| `"));
+    assert_eq!(reported, rows.map(name_of).filter(|it| it.starts_with("little_raft")).collect());
+
+    drop(replica);
+    wait_until(|| has("little_raft_phase", "\"serving\"} 0") && has("little_raft_is_leader", " 0"));
+}
+
+#[test]
+fn the_readme_has_each_command() {
+    let help = Machines::new(1, 0).run(0, "--help");
+    let (_, rest) = help.split_once("Commands:\n").unwrap();
+    let commands = rest.lines().map_while(|line| line.split_whitespace().next());
+    for command in commands.filter(|command| *command != "help") {
+        assert!(README.contains(&format!("| `{command}")), "{command}");
+    }
+}

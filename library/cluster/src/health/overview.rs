@@ -1,0 +1,101 @@
+//! Only the leader hears from all members. It sums up how they are doing in an *overview*, and
+//! sends that to each of them, so that an operator can ask any replica.
+
+use super::status::{Member, Phase};
+use super::vitals::Vitals;
+use crate::members::seat::Addresses;
+use little_raft::{Index, ReplicaID, Role, Status};
+use serde::{Deserialize, Serialize};
+use std::mem::replace;
+use std::time::{Duration, Instant};
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Overview {
+    /// These two are as in `Health`.
+    pub(crate) members: Vec<Member>,
+    pub(crate) can_spare_a_voter: bool,
+}
+
+/// Makes the overviews of one term.
+pub(crate) struct Overseer {
+    /// The latest overview.
+    pub(crate) overview: Overview,
+    /// We send an overview at least this often, and move the next two fields on.
+    interval: Duration,
+    /// The commit index of one to two intervals ago. A member that has not got this far is behind.
+    /// Going by time rather than by a number of entries works for any load.
+    required: Index,
+    next_required: Index,
+    due_at: Instant,
+}
+
+impl Overview {
+    pub(crate) fn member(&self, id: ReplicaID) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    pub(crate) fn phase_of(&self, id: ReplicaID) -> Phase {
+        self.member(id).map_or(Phase::Unknown, |member| member.phase)
+    }
+
+    /// Whether the two only differ in how far the members have got.
+    fn resembles(&self, other: &Overview) -> bool {
+        let outline = |member: &Member| (member.id, member.is_voter, member.phase);
+        self.can_spare_a_voter == other.can_spare_a_voter
+            && self.members.iter().map(outline).eq(other.members.iter().map(outline))
+    }
+}
+
+impl Overseer {
+    pub(crate) fn new(commit: Index, interval: Duration, now: Instant) -> Overseer {
+        let overview = Overview::default();
+        Overseer { overview, interval, required: commit, next_required: commit, due_at: now }
+    }
+
+    /// Makes a new overview, and returns whether the members should get it. `vitals_of` returns
+    /// `None` for a member that is silent.
+    pub(crate) fn update(
+        &mut self, status: &Status, addresses: &Addresses,
+        vitals_of: impl Fn(ReplicaID) -> Option<Vitals>, now: Instant,
+    ) -> bool {
+        let is_due = now >= self.due_at;
+        if is_due {
+            self.due_at = now + self.interval;
+            self.required = replace(&mut self.next_required, status.commit);
+        }
+        let mut overview = Overview::default();
+        for id in status.membership.members() {
+            let address = addresses.get(&id).map(ToString::to_string).unwrap_or_default();
+            overview.members.push(self.describe(id, address, vitals_of(id), status));
+        }
+        overview.members.sort_by(|a, b| a.address.cmp(&b.address));
+        let is_ready = |id| overview.phase_of(id) == Phase::Serving;
+        let can_spare = |lost: &ReplicaID| {
+            status.membership.reached_by_quorum(|id| id != *lost && is_ready(id))
+        };
+        overview.can_spare_a_voter =
+            !status.is_changing && status.membership.voters.iter().all(can_spare);
+        let previous = replace(&mut self.overview, overview);
+        is_due || !previous.resembles(&self.overview)
+    }
+
+    fn describe(
+        &self, id: ReplicaID, address: String, vitals: Option<Vitals>, status: &Status,
+    ) -> Member {
+        let peer = match &status.role {
+            Role::Leader { peers, .. } => peers.get(&id),
+            _ => None,
+        };
+        let stored = peer.map_or(status.commit, |peer| peer.matched);
+        let is_voter = status.membership.voters.contains(&id);
+        let Some(Vitals { phase, applied, progress, .. }) = vitals else {
+            let unknown = Member::unknown(id, address, is_voter);
+            return Member { phase: Phase::Unreachable, stored, ..unknown };
+        };
+        // A follower only learns of a commit along with its entry, so it cannot tell this itself.
+        let is_behind = applied < self.required
+            || peer.is_some_and(|peer| peer.snapshot_sent_at.is_some() || peer.matched == 0);
+        let phase = if phase == Phase::Serving && is_behind { Phase::Loading } else { phase };
+        Member { id, address, is_voter, phase, stored, applied, progress }
+    }
+}

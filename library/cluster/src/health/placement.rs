@@ -1,0 +1,172 @@
+//! The one policy that moves the leadership (thesis §3.10). It has three reasons, in this order:
+//!
+//! 1. **Health.** Our heartbeats keep us in office even if our disk is slow or our store is of no
+//!    use. So we hand over if we have such a problem, and another voter does not.
+//! 2. **Preference.** A leader that the operator has chosen stays. Otherwise we hand over to a
+//!    voter with a higher priority.
+//! 3. **Balance.** We hand over to a voter whose host leads at least two groups fewer than ours.
+//!
+//! Each move holds up writes for a moment, so a *cool-down* follows every election. It doubles with
+//! every attempt that fails.
+
+use super::vitals::Vitals;
+use crate::config::Config;
+use little_raft::ReplicaID;
+use little_raft_system::sync::Mutex;
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The cool-down, in the longest election timeouts. It is also how long a leader may be unwell
+/// while others are not, so that a checkpoint or a slow import causes no handover.
+const COOL_DOWN_IN_ELECTIONS: u32 = 10;
+const MAX_DOUBLINGS: u32 = 6;
+/// A disk is slower than another if a write takes this many times as long, and more than this
+/// fraction of the shortest election timeout. By default, that is 50 ms.
+const SLOWER_BY: u32 = 4;
+const NOTICEABLE_FRACTION: u32 = 10;
+/// How many slow writes in a row are more than a hiccup. The value is arbitrary.
+const MAX_SLOW_WRITES: u32 = 8;
+/// The counts that we hear are up to a heartbeat old. So a host makes at most one move for balance
+/// in this many heartbeats, or all its groups would pick the same successor at once.
+const HEARTBEATS_PER_MOVE: u32 = 2;
+
+/// What the groups of one host share. Clones refer to the same.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HostLoad {
+    counts: Arc<Mutex<Counts>>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    groups_led: usize,
+    next_move_at: Option<Instant>,
+}
+
+/// The policy of one leader. For as long as it exists, its host counts as leading one more group.
+pub(crate) struct Placement {
+    host: HostLoad,
+    cool_down: Duration,
+    noticeable: Duration,
+    move_interval: Duration,
+    attempts: u32,
+    quiet_until: Instant,
+    slow_writes: u32,
+    /// Since when we have been unwell, while some other voter was ready.
+    unwell_since: Option<Instant>,
+}
+
+/// How things stand at the leader.
+pub(crate) struct Situation {
+    pub(crate) own: Vitals,
+    /// The other voters that are ready.
+    pub(crate) candidates: Vec<Candidate>,
+    /// Whether we have written to our log since the previous call.
+    pub(crate) has_written: bool,
+    /// Whether we are not ready, or cannot make the export that a follower needs.
+    pub(crate) is_unwell: bool,
+    /// Whether only our health may move us, because the operator has chosen us, or because a move
+    /// would disturb a change of members or a follower that is catching up.
+    pub(crate) should_stay: bool,
+}
+
+pub(crate) struct Candidate {
+    pub(crate) id: ReplicaID,
+    pub(crate) vitals: Vitals,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    SlowDisk,
+    Unwell,
+    Priority,
+    Balance,
+}
+
+impl HostLoad {
+    pub(crate) fn groups_led(&self) -> usize {
+        self.counts.lock().groups_led
+    }
+
+    /// Returns whether it is this caller's turn.
+    fn take_turn(&self, now: Instant, interval: Duration) -> bool {
+        let mut counts = self.counts.lock();
+        let is_free = counts.next_move_at.is_none_or(|at| now >= at);
+        if is_free {
+            counts.next_move_at = Some(now + interval);
+        }
+        is_free
+    }
+}
+
+impl Placement {
+    pub(crate) fn new(host: HostLoad, config: &Config, now: Instant) -> Placement {
+        host.counts.lock().groups_led += 1;
+        let cool_down = config.longest_election_timeout() * COOL_DOWN_IN_ELECTIONS;
+        Placement {
+            host,
+            cool_down,
+            noticeable: config.shortest_election_timeout() / NOTICEABLE_FRACTION,
+            move_interval: config.heartbeat_timeout * HEARTBEATS_PER_MOVE,
+            attempts: 0,
+            quiet_until: now + cool_down,
+            slow_writes: 0,
+            unwell_since: None,
+        }
+    }
+
+    /// Returns the voter that should take over now. Call this about once per heartbeat.
+    pub(crate) fn choose(
+        &mut self, situation: &Situation, now: Instant,
+    ) -> Option<(ReplicaID, Reason)> {
+        let own = &situation.own;
+        let best = situation.candidates.iter().max_by_key(|Candidate { vitals, .. }| {
+            (!self.is_slower(vitals, own), vitals.leader_priority, Reverse(vitals.groups_led))
+        });
+        let fastest = situation.candidates.iter().min_by_key(|it| it.vitals.write_time);
+        if situation.has_written {
+            let is_slow = fastest.is_some_and(|fastest| self.is_slower(own, &fastest.vitals));
+            self.slow_writes = if is_slow { self.slow_writes.saturating_add(1) } else { 0 };
+        }
+        let is_worse = situation.is_unwell && best.is_some();
+        self.unwell_since = is_worse.then(|| self.unwell_since.unwrap_or(now));
+        if now < self.quiet_until {
+            return None;
+        }
+        let choice = if self.slow_writes >= MAX_SLOW_WRITES {
+            (fastest?.id, Reason::SlowDisk)
+        } else if self.unwell_since.is_some_and(|since| now - since >= self.cool_down) {
+            (best?.id, Reason::Unwell)
+        } else {
+            (best?.id, self.reason_to_prefer(&best?.vitals, situation, now)?)
+        };
+        self.attempts = MAX_DOUBLINGS.min(self.attempts + 1);
+        self.quiet_until = now + self.cool_down * (1 << self.attempts);
+        Some(choice)
+    }
+
+    fn reason_to_prefer(
+        &self, other: &Vitals, situation: &Situation, now: Instant,
+    ) -> Option<Reason> {
+        let own = &situation.own;
+        if situation.should_stay || self.is_slower(other, own) {
+            return None;
+        }
+        if other.leader_priority > own.leader_priority {
+            return Some(Reason::Priority);
+        }
+        let is_uneven = other.leader_priority == own.leader_priority
+            && own.groups_led.saturating_sub(other.groups_led) >= 2;
+        (is_uneven && self.host.take_turn(now, self.move_interval)).then_some(Reason::Balance)
+    }
+
+    fn is_slower(&self, one: &Vitals, other: &Vitals) -> bool {
+        one.write_time > self.noticeable && one.write_time / SLOWER_BY > other.write_time
+    }
+}
+
+impl Drop for Placement {
+    fn drop(&mut self) {
+        self.host.counts.lock().groups_led -= 1;
+    }
+}

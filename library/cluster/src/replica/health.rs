@@ -1,0 +1,157 @@
+//! Works out a replica's [`Health`] on the caller's thread, so that it also works while the replica
+//! is stuck.
+
+use super::shared::Shared;
+use super::state_lock::Condition;
+use crate::disk::space::{Space, reserve_of};
+use crate::error::{End, Error, Waiting};
+use crate::health::overview::Overview;
+use crate::health::status::{Health, Member, Phase};
+use crate::progress::{Progress, Task};
+use crate::store::Store;
+use little_raft::Status;
+use little_raft_system as system;
+use std::time::{Duration, Instant};
+
+/// A store is stuck once a single entry or checkpoint has taken this many of the longest election
+/// timeouts. The value is arbitrary.
+const STUCK_IN_ELECTIONS: u32 = 5;
+
+fn is_loading(progress: &Progress) -> bool {
+    matches!(progress.task, Task::Receiving | Task::Verifying | Task::Importing)
+}
+
+impl<S: Store> Shared<S> {
+    /// What we can tell about ourselves, provided that the replica's thread is running.
+    pub(super) fn phase(&self, status: &Status, progress: &[Progress], now: Instant) -> Phase {
+        match self.state.condition() {
+            Condition::Waiting(Waiting::Joining) => Phase::Joining,
+            Condition::Waiting(_) => Phase::Waiting,
+            Condition::Ended(End::Removed) => Phase::Removed,
+            Condition::Ended(_) | Condition::Broken => Phase::Stopped,
+            Condition::Outdated(_) => Phase::Outdated,
+            _ if self.is_store_stuck(now) => Phase::Stuck,
+            _ if status.commit == 0 => Phase::Joining,
+            _ if progress.iter().any(is_loading) => Phase::Loading,
+            _ if status.leader.is_none() => Phase::Leaderless,
+            Condition::CatchingUp => Phase::Loading,
+            Condition::Current => Phase::Serving,
+        }
+    }
+
+    fn is_store_stuck(&self, now: Instant) -> bool {
+        self.watch.store_busy_for(now) > self.config.longest_election_timeout() * STUCK_IN_ELECTIONS
+    }
+
+    pub(crate) fn health(&self) -> Health {
+        let now = system::now();
+        let status = self.replica.status.get();
+        let progress = self.replica.meters.read();
+        let leader = status.as_ref().and_then(|status| status.leader);
+        let overview = leader.and_then(|_| self.watch.overview.lock().clone());
+        let overview = overview.unwrap_or_else(|| self.overview_without_leader(status.as_ref()));
+        // A `State` is imported on the replica's own thread.
+        let is_importing = S::IS_VALUE && progress.iter().any(|it| it.task == Task::Importing);
+        let phase = match status.as_ref().map(|status| self.phase(status, &progress, now)) {
+            None if self.stop_reason() == Error::Ended(End::Removed) => Phase::Removed,
+            None => Phase::Stopped,
+            Some(_) if self.replica.status.is_stuck(now) && !is_importing => Phase::Stuck,
+            Some(Phase::Serving) if overview.phase_of(self.replica.id) == Phase::Loading => {
+                Phase::Loading
+            }
+            Some(phase) => phase,
+        };
+        let space = self.dir.as_ref().and_then(|dir| system::files().space(dir));
+        let (applied, _) = self.state.applied();
+        Health {
+            address: self.replica.address.to_string(),
+            phase,
+            reason: self.reason_for(phase, now),
+            warnings: self.warnings(phase, space),
+            leader: leader.and_then(|id| Some(self.members.lock().get(&id)?.to_string())),
+            term: status.as_ref().map_or(0, |status| status.term),
+            commit: status.as_ref().map_or(0, |status| status.commit),
+            applied,
+            members: overview.members,
+            can_spare_a_voter: overview.can_spare_a_voter,
+            progress,
+            write_time: self.watch.latest_write().map_or(Duration::ZERO, |write| write.time),
+            free_bytes: space.map(|space| space.free),
+        }
+    }
+
+    fn overview_without_leader(&self, status: Option<&Status>) -> Overview {
+        let mut members = Vec::new();
+        for (id, address) in self.members.lock().iter() {
+            let is_voter = status.is_some_and(|status| status.membership.voters.contains(id));
+            members.push(Member::unknown(*id, address.to_string(), is_voter));
+        }
+        members.sort_by(|a, b| a.address.cmp(&b.address));
+        Overview { members, can_spare_a_voter: false }
+    }
+
+    fn reason_for(&self, phase: Phase, now: Instant) -> String {
+        let text = match (phase, self.state.condition()) {
+            (Phase::Serving, _) => "",
+            (_, Condition::Ended(end)) => return end.to_string(),
+            (Phase::Stopped, _) => match self.ending.get() {
+                Some(Err(error)) => return error.to_string(),
+                Some(Ok(())) => "the program has stopped it",
+                None => "it is stopping",
+            },
+            (Phase::Stuck, _) => return self.why_stuck(now),
+            (_, Condition::Waiting(reason)) => return reason.to_string(),
+            (_, Condition::Outdated(reason)) => return Error::Outdated(reason).to_string(),
+            (Phase::Joining, _) => "it has been admitted, and waits for the leader's snapshot",
+            (Phase::Leaderless, _) => {
+                "it hears from no leader: check that a quorum is running and connected"
+            }
+            _ => "it is catching up with the leader",
+        };
+        text.into()
+    }
+
+    fn why_stuck(&self, now: Instant) -> String {
+        let (applied, _) = self.state.applied();
+        if let Some(time) = self.watch.writing_for(now) {
+            format!("a write to its log has not returned for {time:.1?}: check the disk")
+        } else if self.is_store_stuck(now) {
+            let time = self.watch.store_busy_for(now);
+            format!(
+                "its store has not got past index {applied} for {time:.1?}: check the disk, and \
+                 look for an `apply`, a `commit` or a read that does not return"
+            )
+        } else {
+            let others = if S::IS_VALUE { "an `apply`, a read or " } else { "" };
+            format!(
+                "its thread has stopped after index {applied}: check the disk, and look for \
+                 {others}a logger that does not return"
+            )
+        }
+    }
+
+    fn warnings(&self, phase: Phase, space: Option<Space>) -> Vec<String> {
+        // In these phases, the log mostly repeats the reason.
+        let is_explained = matches!(phase, Phase::Stuck | Phase::Joining | Phase::Waiting);
+        let mut warnings = if is_explained { Vec::new() } else { self.replica.logger.recent() };
+        warnings.extend(self.watch.snapshot_error.lock().clone());
+        let (applied, _) = self.state.applied();
+        if let Some(command) = *self.watch.fatal_command.lock()
+            && applied < command.index
+        {
+            warnings.push(format!("died in its previous run while it applied {command}"));
+        }
+        if let Some(space) = space {
+            let needed = reserve_of(space).saturating_add(*self.watch.snapshot_bytes.lock());
+            if space.free < needed {
+                warnings.push(format!(
+                    "has {} MB of free space, but needs {} MB for its log and another snapshot: \
+                     enlarge its disk",
+                    space.free / 1_000_000,
+                    needed.div_ceil(1_000_000)
+                ));
+            }
+        }
+        warnings
+    }
+}

@@ -1,0 +1,119 @@
+//! Keeps our vitals and our election timeout up to date, and remembers what our peers have said
+//! about themselves and about the group.
+
+use super::shared::Shared;
+use crate::health::overview::Overview;
+use crate::health::status::Member;
+use crate::health::timeouts::{Timeouts, Write};
+use crate::health::vitals::{PeerVitals, Vitals};
+use crate::store::Store;
+use little_raft::{Hint, ReplicaID, Role, Status};
+use std::mem::{replace, take};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A peer counts as silent after this many of the longest election timeouts. One that has just
+/// become slow needs a while to tell us so.
+const SILENCE_IN_ELECTIONS: u32 = 2;
+
+pub(super) struct Monitor<S: Store> {
+    shared: Arc<Shared<S>>,
+    pub(super) own: Vitals,
+    pub(super) peers: PeerVitals,
+    timeouts: Timeouts,
+    /// Our latest write as of the previous status.
+    write: Option<Write>,
+    has_written_since_check: bool,
+    /// Whether some member was not ready in the latest overview, whichever leader that came from.
+    pub(super) has_laggard: bool,
+    /// A busy replica runs thousands of iterations a second, but only checks its health twice per
+    /// heartbeat. `None` if it should do so at once.
+    check_at: Option<Instant>,
+}
+
+impl<S: Store> Monitor<S> {
+    pub(super) fn new(shared: Arc<Shared<S>>) -> Monitor<S> {
+        Monitor {
+            own: Vitals { leader_priority: shared.config.leader_priority, ..Vitals::default() },
+            peers: PeerVitals::default(),
+            timeouts: Timeouts::new(&shared.config),
+            write: None,
+            has_written_since_check: false,
+            has_laggard: false,
+            check_at: None,
+            shared,
+        }
+    }
+
+    pub(super) fn vitals_of(&self, id: ReplicaID) -> Option<Vitals> {
+        if id == self.shared.replica.id { Some(self.own) } else { self.peers.get(id) }
+    }
+
+    /// Call this with each hint from the network.
+    pub(super) fn on_hint(&mut self, hint: Hint, now: Instant) {
+        match hint {
+            Hint::Down(id) if self.peers.get(id).is_some() => {
+                self.peers.forget(id);
+                self.check_at = None;
+            }
+            Hint::Streaming(id) => self.peers.on_streaming(id, now),
+            _ => {}
+        }
+    }
+
+    /// Call this with each overview of our leader, even if that is us.
+    pub(super) fn on_overview(&mut self, overview: Overview) {
+        self.has_laggard = !overview.members.iter().all(Member::is_ready);
+        *self.shared.watch.overview.lock() = Some(overview);
+    }
+
+    /// An overview says nothing once its leader is gone.
+    pub(super) fn on_new_leadership(&mut self) {
+        *self.shared.watch.overview.lock() = None;
+        self.check_at = None;
+    }
+
+    /// Call this at the end of each iteration. Returns the hints that the core must get before its
+    /// next tick.
+    pub(super) fn adapt_timeouts(&mut self, status: &Status, now: Instant) -> Vec<Hint> {
+        let write = self.shared.watch.latest_write();
+        let has_written = replace(&mut self.write, write) != write;
+        self.has_written_since_check |= has_written;
+        let own_time = write.map_or(Duration::ZERO, |it| self.timeouts.time_if_recent(it, now));
+        self.own.write_time = own_time;
+        let is_candidate = matches!(status.role, Role::Candidate { pre_vote: false, .. });
+        let mut time = own_time;
+        if is_candidate || matches!(status.role, Role::Leader { .. }) {
+            let id = self.shared.replica.id;
+            time = time.max(self.peers.write_time_of_quorum(&status.membership, id, own_time));
+        }
+        let has_changed = self.timeouts.adapt(time);
+        let needs_time = is_candidate && has_written && self.timeouts.is_long_for_a_vote(own_time);
+        if !has_changed && !needs_time {
+            return Vec::new();
+        }
+        self.shared.replica.status.set_election_timeout(self.timeouts.shortest());
+        // The second hint makes a follower renew its leader's lease, with the new length.
+        [self.timeouts.hint()].into_iter().chain(status.leader.map(Hint::Streaming)).collect()
+    }
+
+    /// Updates our vitals if that is due, and returns whether it was.
+    pub(super) fn check(&mut self, status: &Status, now: Instant) -> bool {
+        if self.check_at.is_some_and(|at| now < at) {
+            return false;
+        }
+        self.check_at = Some(now + self.shared.config.heartbeat_timeout / 2);
+        self.peers.expire(now, self.timeouts.longest() * SILENCE_IN_ELECTIONS);
+        let progress = self.shared.replica.meters.read();
+        self.own.phase = self.shared.phase(status, &progress, now);
+        (self.own.applied, _) = self.shared.state.applied();
+        self.own.progress = progress.first().copied();
+        self.own.groups_led = self.shared.host.groups_led();
+        true
+    }
+
+    /// Whether we have written to our log since the previous call.
+    pub(super) fn take_has_written(&mut self) -> bool {
+        take(&mut self.has_written_since_check)
+    }
+}
