@@ -50,7 +50,7 @@ enum Command {
     AddLearner { address: String },
     /// Removes a voter or a learner
     Remove { address: String },
-    /// Transfers the leadership. It stays there while that replica is healthy
+    /// Transfers the leadership. That replica keeps it until the next election, if it stays healthy
     MakeLeader { address: String },
     /// Writes the state of a group to a file on this machine
     Backup { file: PathBuf },
@@ -61,7 +61,7 @@ enum Command {
     /// Writes a backup from the directories of stopped replicas
     ///
     /// With those of a quorum, it has every write that was ever acknowledged. If the program has a
-    /// store of its own, this uses up that of the most recent directory, so work on copies.
+    /// store of its own, this modifies the store of the most recent directory, so work on copies.
     Recover {
         /// The backup to write
         file: PathBuf,

@@ -7,10 +7,12 @@
 //!
 //! Its permissions are our only access control.
 
+use little_raft_cluster::inspect;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 const ONLY_OWNER: u32 = 0o700;
@@ -27,6 +29,9 @@ impl Folder {
     pub(crate) fn create(host_dir: &Path) -> io::Result<Folder> {
         let path = host_dir.join("admin");
         DirBuilder::new().recursive(true).mode(ONLY_OWNER).create(&path)?;
+        if path.is_symlink() {
+            return Err(io::Error::other("it is a symbolic link, which somebody else may control"));
+        }
         fs::set_permissions(&path, Permissions::from_mode(ONLY_OWNER))?;
         Folder::open(host_dir)
     }
@@ -46,9 +51,34 @@ impl Folder {
         self.path.join(format!("{group}.backup"))
     }
 
+    pub(crate) fn groups_with_backups(&self) -> io::Result<Vec<String>> {
+        let mut groups = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let name = entry?.file_name();
+            groups.extend(name.to_string_lossy().strip_suffix(".backup").map(String::from));
+        }
+        Ok(groups)
+    }
+
+    pub(crate) fn has_listener(&self) -> bool {
+        UnixStream::connect(self.socket()).is_ok()
+    }
+
     /// Makes the names in the folder durable, along with its own.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()?;
         File::open(self.path.join(".."))?.sync_all()
+    }
+}
+
+/// Damaged data counts too, and so does that of a replica that is running.
+///
+/// # Errors
+/// If this cannot be the name of a group.
+pub(crate) fn has_data(host_dir: &Path, group: &str) -> io::Result<bool> {
+    match inspect(host_dir, group) {
+        Ok(found) => Ok(found.is_some()),
+        Err(error) if error.kind() == ErrorKind::InvalidInput => Err(error),
+        Err(error) => Ok(error.kind() != ErrorKind::NotFound),
     }
 }

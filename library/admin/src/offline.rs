@@ -1,26 +1,19 @@
 //! The commands that work on files.
 
 use crate::display::{Bar, Report, describe_inspection};
-use crate::folder::Folder;
+use crate::folder::{Folder, has_data};
 use little_raft_cluster::{Recovery, Store, StoreResult};
 use little_raft_cluster::{list_groups, recover_store, verify_backup, write_backup};
+use rustix::process::geteuid;
 use serde_json::{Map, json};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Puts a copy of the backup where [`Admin::start`](crate::Admin::start) looks for one.
 pub(crate) fn restore(dir: &Path, group: &str, backup: &Path) -> StoreResult<Report> {
-    match little_raft_cluster::inspect(dir, group) {
-        Err(error) if error.kind() == ErrorKind::InvalidInput => return Err(error.into()),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Ok(None) => {}
-        _ => {
-            let dir = dir.display();
-            let advice = "stop its program, and move that data away. A restore never replaces any";
-            return Err(format!("{dir} has data of {group}: {advice}").into());
-        }
-    }
+    check_restorable(dir, group).map_err(|reason| format!("{} {reason}", dir.display()))?;
     let bar = Bar::new("verifying the backup".into());
     verify_backup(backup)?;
     let original = File::open(backup)?;
@@ -36,6 +29,21 @@ pub(crate) fn restore(dir: &Path, group: &str, backup: &Path) -> StoreResult<Rep
     };
     stage().map_err(|error| format!("cannot copy the backup into {}: {error}", dir.display()))?;
     Ok(Report::done(format!("the next start in {} restores {group}", dir.display())))
+}
+
+fn check_restorable(dir: &Path, group: &str) -> StoreResult<()> {
+    // It has already looked for a backup, and may found the group without ours at any moment.
+    if Folder::open(dir).is_ok_and(|folder| folder.has_listener()) {
+        return Err("is in use: stop its program first".into());
+    }
+    if geteuid().is_root() && fs::metadata(dir).is_ok_and(|metadata| metadata.uid() != 0) {
+        return Err("belongs to a user who could not read root's files: run this as them".into());
+    }
+    if has_data(dir, group).map_err(|error| format!("cannot have this group: {error}"))? {
+        let advice = "move that away first, because a restore never replaces any";
+        return Err(format!("has data of {group}: {advice}").into());
+    }
+    Ok(())
 }
 
 pub(crate) fn recover<S: Store>(

@@ -45,12 +45,16 @@ impl Client<'_> {
         })
     }
 
+    fn all_healths(&self) -> StoreResult<Healths> {
+        match self.request(&Request::Health)? {
+            Response::Health(healths) => Ok(healths),
+            other => Err(format!("the program has answered {other:?}").into()),
+        }
+    }
+
     /// The health of the groups that the command is for. There is at least one.
     fn healths(&self) -> StoreResult<Healths> {
-        let mut healths = match self.request(&Request::Health)? {
-            Response::Health(healths) => healths,
-            other => return Err(format!("the program has answered {other:?}").into()),
-        };
+        let mut healths = self.all_healths()?;
         let running = Vec::from_iter(healths.keys().cloned());
         healths.retain(|name, _| self.group.is_none_or(|group| group == name));
         match self.group {
@@ -65,6 +69,10 @@ impl Client<'_> {
     }
 
     pub(crate) fn health(&self, only_liveness: bool) -> StoreResult<Report> {
+        // The program may be restoring a large backup.
+        if only_liveness && self.all_healths()?.is_empty() {
+            return Ok(Report::done("the program is running, but has no group yet".into()));
+        }
         let healths = self.healths()?;
         let is_fine = |health: &Health| match only_liveness {
             true => !matches!(health.phase, Phase::Stuck | Phase::Stopped),
@@ -79,15 +87,26 @@ impl Client<'_> {
         let _bar = Bar::new("waiting for all voters".into());
         loop {
             match self.healths() {
-                Ok(healths) if healths.values().all(is_complete) => return Ok(ready(&healths)),
-                result if began.elapsed() >= timeout => {
-                    let mut report = report(&result?, describe_health, false);
-                    report.text = format!("not ready after {timeout:?}:\n{}", report.text);
+                Ok(healths) if healths.values().all(is_complete) && self.pass_probes(&healths) => {
+                    return Ok(ready(&healths));
+                }
+                _ if began.elapsed() >= timeout => {
+                    let mut report = report(&self.healths()?, describe_health, false);
+                    let seconds = timeout.as_secs();
+                    report.text = format!("not ready after {seconds} s:\n{}", report.text);
                     return Ok(report);
                 }
                 _ => thread::sleep(POLL_INTERVAL),
             }
         }
+    }
+
+    /// A health is a moment old, and says nothing about a disk that has hung while it was idle.
+    fn pass_probes(&self, healths: &Healths) -> bool {
+        healths.keys().all(|group| {
+            let request = Request::Act { group: group.clone(), action: Action::Probe };
+            matches!(self.request(&request), Ok(Response::Done))
+        })
     }
 
     /// Changes the members or the leader of each group, one after the other.
@@ -114,13 +133,14 @@ impl Client<'_> {
     /// Shows the progress meanwhile. A new member may need much longer than a call lasts, so we
     /// repeat ours for as long as that is getting anywhere.
     fn act(&self, group: &str, action: &Action, address: Option<&str>) -> StoreResult<()> {
-        let bar = Bar::new(format!("{group}: waiting for the leader"));
+        let bar = Bar::new(format!("{group}: waiting"));
         let request = Request::Act { group: group.into(), action: action.clone() };
         let look = || {
             let health = self.healths().ok()?.remove(group)?;
             show_progress(&bar, group, &health, address);
             Some(health)
         };
+        let mut reached = None;
         loop {
             let reason = match while_polling(|| self.request(&request), || _ = look())? {
                 Response::Done => return Ok(()),
@@ -129,10 +149,12 @@ impl Client<'_> {
                 Response::Health(_) => return Err("the program has misunderstood us".into()),
             };
             let Some(health) = look() else { return Err(reason.into()) };
-            let is_coming =
-                |it: &Member| matches!(it.phase, Phase::Joining | Phase::Loading | Phase::Serving);
-            let is_adding = matches!(action, Action::AddVoter(_));
-            if !(is_adding && member_at(&health, address).is_some_and(is_coming)) {
+            let newcomer = member_at(&health, address).filter(|it| it.phase != Phase::Unreachable);
+            let snapshots = Vec::from_iter(health.members.iter().map(|member| member.progress));
+            let now_reached = newcomer.map(|it| (it.stored, it.applied, snapshots));
+            let has_advanced = now_reached.is_some() && now_reached != reached;
+            reached = now_reached;
+            if !(has_advanced && matches!(action, Action::AddVoter(_))) {
                 let status = describe_health(group, &health);
                 return Err(format!("it is not done yet, and safe to repeat\n{status}").into());
             }

@@ -25,6 +25,7 @@ pub(crate) enum Action {
     AddLearner(String),
     Remove(String),
     MakeLeader(String),
+    Probe,
     Backup(PathBuf),
 }
 

@@ -1,12 +1,14 @@
 //! The program's side: one thread accepts commands, and another keeps an eye on the replicas.
 
-use crate::folder::Folder;
+use crate::folder::{Folder, has_data};
 use crate::gauges::Gauges;
 use crate::protocol::{Action, Healths, Request, Response, receive, send};
-use little_raft_cluster::{Config, Error, Handle, Health, Host, Phase, Store, restore_backup};
+use little_raft_cluster::{Config, Error, Founding, Handle, Health, Host, Phase, Store};
+use little_raft_cluster::{inspect, list_groups, restore_backup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
@@ -30,6 +32,8 @@ pub struct Admin {
 }
 
 struct Shared {
+    dir: PathBuf,
+    address: String,
     folder: Folder,
     /// They are weak, so that the program can stop a replica by dropping its handle.
     groups: Mutex<BTreeMap<String, Weak<dyn Replica>>>,
@@ -58,6 +62,8 @@ impl Admin {
             io::Error::new(error.kind(), format!("cannot take commands in {dir}/admin: {error}"))
         })?;
         let shared = Arc::new(Shared {
+            dir: host.dir().into(),
+            address: host.address().into(),
             folder,
             groups: Mutex::default(),
             restoring: Mutex::default(),
@@ -80,8 +86,13 @@ impl Admin {
     /// operator has run `restore`, we load that backup into `store` and
     /// [found](Config::restoring) the group with it. The backup is deleted once the group serves.
     ///
+    /// We use the handle now and then, so call [`Handle::stop`] if the replica has to be gone by a
+    /// certain point. Until you erase it, a group that is not running makes `wait` fail.
+    ///
     /// # Errors
-    /// As for [`Host::start`] and [`restore_backup`].
+    /// As for [`Host::start`] and [`restore_backup`]. It also fails if it would found this group
+    /// without a backup while another one waits to be restored, because the operator has then most
+    /// likely mistyped its name, or forgotten it.
     pub fn start<S: Store>(
         &self, group: &str, mut config: Config, mut store: S,
     ) -> io::Result<Arc<Handle<S>>> {
@@ -92,11 +103,12 @@ impl Admin {
                 Ok(()) => config = config.restoring(),
                 // We may have been stopped just after the founding.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                    let has_joined = little_raft_cluster::inspect(self.host.dir(), group);
-                    has_joined.ok().flatten().ok_or(error)?;
+                    inspect(self.host.dir(), group).ok().flatten().ok_or(error)?;
                 }
                 Err(error) => return Err(error),
             }
+        } else if config.founding != Founding::Never {
+            self.shared.check_not_forgotten(group)?;
         }
         let replica = Arc::new(self.host.start(group, config, store)?);
         let weak = Arc::downgrade(&replica);
@@ -110,7 +122,7 @@ impl Admin {
 
 fn listen(host: &Host) -> io::Result<(Folder, UnixListener)> {
     let folder = Folder::create(host.dir())?;
-    if UnixStream::connect(folder.socket()).is_ok() {
+    if folder.has_listener() {
         return Err(ErrorKind::AddrInUse.into());
     }
     // The host has locked its directory, so this is left over from an earlier run.
@@ -185,10 +197,21 @@ impl Shared {
         replica.act(action)
     }
 
+    /// This includes the groups that have data here, but no replica yet. Otherwise, `wait` could
+    /// let the next host go down while one of them is still loading.
     fn healths(&self) -> Healths {
+        let mut absent = Health::default();
+        absent.address.clone_from(&self.address);
+        absent.phase = Phase::Loading;
+        absent.reason = "the program is still starting it, or has dropped it".into();
+        let names = list_groups(&self.dir).unwrap_or_default();
+        let mut healths = Healths::from_iter(names.into_iter().map(|name| (name, absent.clone())));
         lock(&self.groups).retain(|_, replica| replica.strong_count() > 0);
         let groups = lock(&self.groups).clone();
-        groups.into_iter().filter_map(|(name, it)| Some((name, it.upgrade()?.health()))).collect()
+        for (name, replica) in groups {
+            healths.extend(replica.upgrade().map(|replica| (name, replica.health())));
+        }
+        healths
     }
 
     fn watch(&self) {
@@ -196,21 +219,37 @@ impl Shared {
         while !self.is_closing.load(SeqCst) {
             let healths = self.healths();
             gauges.update(&healths);
-            for (group, _) in healths.iter().filter(|(_, it)| it.phase == Phase::Serving) {
-                self.finish_restore(group);
-            }
+            self.finish_restores(&healths);
             thread::park_timeout(WATCH_INTERVAL);
         }
     }
 
-    /// If we kept the backup, it would found the group once more after the replica was erased.
-    fn finish_restore(&self, group: &str) {
-        let backup = self.folder.backup(group);
-        if lock(&self.restoring).remove(group)
-            && let Err(error) = fs::remove_file(&backup).and_then(|()| self.folder.sync())
-        {
-            log::warn!("cannot delete {}, which has been restored: {error}", backup.display());
+    /// If we kept a backup, it would found its group once more after the replica was erased.
+    fn finish_restores(&self, healths: &Healths) {
+        let is_serving = |it: &String| healths.get(it).is_some_and(|it| it.phase == Phase::Serving);
+        for group in lock(&self.restoring).extract_if(.., is_serving) {
+            let backup = self.folder.backup(&group);
+            if let Err(error) = fs::remove_file(&backup).and_then(|()| self.folder.sync()) {
+                log::warn!("cannot delete {}, which has been restored: {error}", backup.display());
+            }
         }
+    }
+
+    /// Fails if this group has no data, while a backup of another one is waiting.
+    fn check_not_forgotten(&self, group: &str) -> io::Result<()> {
+        if !lock(&self.restoring).is_empty() {
+            self.finish_restores(&self.healths());
+        }
+        let Some(other) = self.folder.groups_with_backups()?.pop() else { return Ok(()) };
+        if !has_data(&self.dir, group)? {
+            let text = format!(
+                "{} is waiting to be restored, but {group} has no backup, and would start empty: \
+                 restore {group} too, and delete that file if its name is a mistake",
+                self.folder.backup(&other).display()
+            );
+            return Err(io::Error::other(text));
+        }
+        Ok(())
     }
 }
 
@@ -225,6 +264,7 @@ impl<S: Store> Replica for Handle<S> {
             Action::AddLearner(address) => self.add_learner(&address),
             Action::Remove(address) => self.remove_member(&address),
             Action::MakeLeader(address) => self.transfer_leadership(&address),
+            Action::Probe => self.probe_voters(),
             Action::Backup(file) => {
                 let failed = |error: io::Error| Response::Failed(error.to_string());
                 return self.write_backup(file).map_or_else(failed, |()| Response::Done);

@@ -162,6 +162,23 @@ fn members_change_in_all_groups_or_in_one() {
 }
 
 #[test]
+fn a_host_is_not_ready_until_the_program_has_started_all_its_groups() {
+    let machines = Machines::new(1, 0);
+    let start_other = |program: &Program| {
+        program.admin.start("other", machines.config.clone(), Sum::default()).unwrap()
+    };
+    let program = machines.start(0);
+    start_other(&program).submit(1).wait().unwrap();
+    drop(program);
+    let program = machines.start(0);
+    machines.run(0, "wait 60 --group main");
+    machines.fail(0, "wait 0");
+    machines.run(0, "health --live");
+    let _other = start_other(&program);
+    machines.run(0, "wait 60");
+}
+
+#[test]
 fn a_backup_is_restored_once_and_never_over_data_or_if_it_is_damaged() {
     let machines = Machines::new(1, 0);
     let backup = machines.path("backup");
@@ -193,6 +210,47 @@ fn a_backup_is_restored_once_and_never_over_data_or_if_it_is_damaged() {
 }
 
 #[test]
+fn a_backup_replaces_no_other_file() {
+    let machines = Machines::new(1, 0);
+    let dir = machines.dir(0);
+    let backup = machines.path("backup");
+    let program = machines.start(0);
+    program.replica.submit(42).wait().unwrap();
+    for name in ["manifest", "groups/main/seat", "admin/socket"] {
+        assert!(machines.fail(0, &format!("backup {dir}/{name}")).contains("no backup"));
+    }
+    machines.run(0, &format!("backup {backup}"));
+    drop(program);
+    machines.fail(0, &format!("recover {dir}/manifest {dir}"));
+    machines.run(0, &format!("recover {backup} {dir}"));
+    assert_eq!(machines.start(0).replica.submit(1).wait(), Ok(43));
+}
+
+#[test]
+fn a_restore_that_would_be_ignored_is_refused() {
+    let machines = Machines::new(2, 0);
+    let backup = machines.path("backup");
+    little_raft_cluster::write_backup(&backup, &Sum { value: 42 }).unwrap();
+    let restore = format!("restore {backup} --group main");
+    let waiting = machines.start(0);
+    assert!(machines.fail(0, &restore).contains("stop its program"));
+    drop(waiting);
+
+    machines.run(0, &format!("restore {backup} --group mian"));
+    let host = Host::open(machines.dir(0), "test", &machines.addresses[0]).unwrap();
+    let admin = Admin::open(host).unwrap();
+    let error = admin.start("main", machines.config.clone(), Sum::default()).unwrap_err();
+    assert!(error.to_string().contains("mian.backup"), "{error}");
+    drop(admin);
+
+    let [first, _second] = [0, 1].map(|machine| {
+        machines.run(machine, &restore);
+        machines.start(machine)
+    });
+    assert_eq!(first.replica.submit(1).wait(), Ok(43));
+}
+
+#[test]
 fn a_fatal_command_is_named_and_left_out_but_not_those_before_it_in_its_entry() {
     let machines = Machines::new(1, 0);
     let dir = machines.dir(0);
@@ -213,6 +271,40 @@ fn a_fatal_command_is_named_and_left_out_but_not_those_before_it_in_its_entry() 
     assert_eq!(machines.json(0, &format!("inspect {dir}"))["main"]["fatal_command"]["number"], 2);
     machines.run(0, &recover);
     assert_eq!(little_raft_cluster::read_backup::<Sum>(&backup).unwrap().value, 1);
+}
+
+/// A release that dies in a command which [`Sum`] survives.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Fragile {
+    value: i64,
+}
+
+impl State for Fragile {
+    type Command = i64;
+    type Outcome = ();
+
+    fn apply(&mut self, amount: i64) {
+        assert_ne!(amount, 2, "this release panics at 2");
+    }
+}
+
+#[test]
+fn the_log_is_not_cut_at_a_command_that_once_succeeded() {
+    let machines = Machines::new(1, 0);
+    let program = machines.start(0);
+    for amount in 1..=3 {
+        program.replica.submit(amount).wait().unwrap();
+    }
+    let host = program.admin.host().clone();
+    program.replica.stop().unwrap();
+    for _ in 0..3 {
+        host.start("main", machines.config.clone(), Fragile::default())
+            .and_then(|replica| replica.wait_until_stopped())
+            .unwrap_err();
+    }
+    let recover = format!("recover {} {}", machines.path("backup"), machines.dir(0));
+    machines.fail(0, &format!("{recover} --before-fatal-command"));
+    machines.run(0, &recover);
 }
 
 #[test]

@@ -255,13 +255,24 @@ impl<S: Store> Handle<S> {
     }
 
     /// Makes the voter at `address` the leader (thesis §3.10). Commands have to wait during the
-    /// transfer. It then keeps the leadership for as long as it is healthy, whatever its
+    /// transfer. Until the next election, it then only hands over if it is unhealthy, whatever its
     /// [priority](Config::leader_priority), and however many groups its host leads.
     ///
     /// # Errors
     /// [`Error::NotVoter`] or [`Error::TransferFailed`].
     pub fn transfer_leadership(&self, address: &str) -> Pending<()> {
         self.change(parse(address).map(Change::Transfer))
+    }
+
+    /// Has every voter write an empty entry, and succeeds once all have done so. An idle replica
+    /// cannot notice that its disk has hung, so call this before you take a voter down on the word
+    /// of [`Health::can_spare_a_voter`].
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] if some voter does not manage it in time. [`health`](Self::health)
+    /// then says which.
+    pub fn probe_voters(&self) -> Pending<()> {
+        self.change(Ok(Change::Probe))
     }
 
     /// **Deletes the group.** Every member [ends](crate::End), even one that is off right now, but
@@ -289,19 +300,19 @@ impl<S: Store> Handle<S> {
 
     /// Writes a backup with every command that was applied anywhere before this call, and blocks
     /// until it is durable. The replica carries on meanwhile, and shows its
-    /// [progress](Health::progress). An existing file is replaced atomically, but two calls for one
-    /// path must not overlap.
+    /// [progress](Health::progress). An existing backup is replaced atomically, but two calls for
+    /// one path must not overlap.
     ///
     /// # Errors
-    /// If the export or the disk fails. If the replica cannot be [read](Self::read), the error
-    /// [contains](io::Error::downcast) that [`Error`].
+    /// As for [`write_backup`](crate::write_backup). If the replica cannot be [read](Self::read),
+    /// the error [contains](io::Error::downcast) that [`Error`].
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
         let export = self.read(S::export).wait().map_err(io::Error::other)?.map_err(to_io)?;
         write_export(file.as_ref(), export, &self.shared.replica.meters)
     }
 
     /// Tells an operator how this replica and its group are doing. It asks nobody, so it also
-    /// answers at once while the replica is stuck, and after it has stopped.
+    /// answers while the replica is stuck, and after it has stopped.
     pub fn health(&self) -> Health {
         self.shared.health()
     }

@@ -36,6 +36,10 @@ impl Logger {
         &self.name
     }
 
+    pub(crate) fn forget_recent(&self) {
+        self.recent.lock().clear();
+    }
+
     /// The warnings that we have logged in the last few seconds.
     pub(crate) fn recent(&self) -> Vec<String> {
         let now = system::now();

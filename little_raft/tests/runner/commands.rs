@@ -23,6 +23,7 @@
 //! down n2 n1                   the transport of n2 says that n1 is down
 //! reconnected n2 n1            it says that there is a new connection to n1
 //! streaming n2 n1              it says that a long message between the two makes progress
+//! timeouts n1 300 400          it says that these are the shortest and longest election timeout
 //! snapshot n1                  n1 takes a snapshot of its state machine
 //!
 //! deliver [n1->n2] [Append]    the messages in flight arrive: all, or those named
@@ -133,6 +134,10 @@ impl Cluster {
             "down" => self.hint(id, Hint::Down(parse_replica(words.get(2)))),
             "reconnected" => self.hint(id, Hint::Reconnected(parse_replica(words.get(2)))),
             "streaming" => self.hint(id, Hint::Streaming(parse_replica(words.get(2)))),
+            "timeouts" => {
+                let [min, max] = [2, 3].map(|at| Duration::from_millis(parse(words.get(at))));
+                self.hint(id, Hint::ElectionTimeout(min, max));
+            }
             "snapshot" => self.take_snapshot(id),
             "slow-fsync" => self.node(id).persists_slowly = true,
             "hang" => {

@@ -109,6 +109,8 @@ pub(crate) enum Change {
     Transfer(Address),
     /// The group is dissolved. No leader answers this, because the caller's replica stops too.
     Dissolve,
+    /// Every voter has written a new entry.
+    Probe,
 }
 
 /// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.

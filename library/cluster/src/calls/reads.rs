@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::pending::{Pending, Promise, Wakers, promise};
 use little_raft::Index;
 use little_raft_system as system;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Roughly how much memory a waiting read takes.
@@ -22,8 +22,9 @@ const READ_BYTES: usize = 128;
 pub(crate) struct Reads {
     /// Oldest first, so those that have their index are in front.
     waiting: VecDeque<Read>,
-    /// The reads whose callers have brought an index along, in no particular order.
-    at_index: Vec<Read>,
+    /// The reads whose callers have brought an index along, by that index and a serial number.
+    at_index: BTreeMap<(Index, u64), Read>,
+    next_serial: u64,
     next_question: QuestionID,
     /// Whom we asked last, and when.
     asked: Option<(Leadership, Instant)>,
@@ -46,7 +47,8 @@ impl Reads {
     pub(crate) fn new(config: &Config) -> Reads {
         Reads {
             waiting: VecDeque::new(),
-            at_index: Vec::new(),
+            at_index: BTreeMap::new(),
+            next_serial: 0,
             next_question: QuestionID { incarnation: system::random(), number: 0 },
             asked: None,
             applied: 0,
@@ -75,7 +77,10 @@ impl Reads {
         }
         let (promise, pending) = promise();
         // Until we may be read at all, `applied` is 0.
-        self.at_index.push(Read { promise, deadline, question: 0, index: Some(index.max(1)) });
+        let index = index.max(1);
+        self.next_serial += 1;
+        let read = Read { promise, deadline, question: 0, index: Some(index) };
+        self.at_index.insert((index, self.next_serial), read);
         self.release(wakers);
         Ok(pending)
     }
@@ -117,22 +122,29 @@ impl Reads {
     fn release(&mut self, wakers: &mut Wakers) {
         let applied = self.applied;
         self.resolve_while(|read| read.index.is_some_and(|index| index <= applied), Ok(()), wakers);
+        for (_, read) in self.at_index.extract_if(..=(applied, u64::MAX), |_, _| true) {
+            read.promise.resolve(Ok(()), wakers);
+        }
     }
 
     pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
-        self.resolve_while(|_| true, Err(error.clone()), wakers);
+        self.fail(|_| true, error, wakers);
     }
 
     pub(crate) fn expire(&mut self, now: Instant, timeout: &Error, wakers: &mut Wakers) {
-        self.resolve_while(|read| read.deadline <= now, Err(timeout.clone()), wakers);
+        self.fail(|read| read.deadline <= now, timeout, wakers);
+    }
+
+    fn fail(&mut self, has_failed: impl Fn(&Read) -> bool, error: &Error, wakers: &mut Wakers) {
+        self.resolve_while(&has_failed, Err(error.clone()), wakers);
+        for (_, read) in self.at_index.extract_if(.., |_, read| has_failed(read)) {
+            read.promise.resolve(Err(error.clone()), wakers);
+        }
     }
 
     fn resolve_while(
         &mut self, is_done: impl Fn(&Read) -> bool, result: Result<(), Error>, wakers: &mut Wakers,
     ) {
-        for read in self.at_index.extract_if(.., |read| is_done(read)) {
-            read.promise.resolve(result.clone(), wakers);
-        }
         while self.waiting.front().is_some_and(&is_done)
             && let Some(read) = self.waiting.pop_front()
         {

@@ -187,6 +187,11 @@ fn next_step(
     let mut wanted = Membership::clone(current);
     match change {
         Change::Dissolve => return Step::Dissolve,
+        Change::Probe => {
+            let Some(probe) = record.probe else { return Step::Probe };
+            let is_done = current.voters.iter().all(|id| has_stored(*id, probe, status, peers));
+            return if is_done { Step::Finish(Ok(())) } else { Step::Wait };
+        }
         Change::Transfer(address) => {
             let voter = member_at(address, &current.voters, addresses);
             return step_to_leader(voter, record.stage, status);
@@ -240,6 +245,13 @@ fn next_step(
     step_to_members(wanted, record, status, peers, overview)
 }
 
+/// We are not among the `peers`. We only commit what we have written ourselves.
+fn has_stored(
+    id: ReplicaID, index: Index, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
+) -> bool {
+    peers.get(&id).map_or(status.commit, |peer| peer.matched) >= index
+}
+
 fn member_at(
     address: &Address, members: &BTreeSet<ReplicaID>, addresses: &Addresses,
 ) -> Option<ReplicaID> {
@@ -289,7 +301,7 @@ fn step_to_members(
     // to write an entry, which we call a *probe*.
     if wanted.voters != status.membership.voters {
         let Some(probe) = record.probe else { return Step::Probe };
-        if !wanted.reached_by_quorum(|id| peers.get(&id).is_none_or(|it| it.matched >= probe)) {
+        if !wanted.reached_by_quorum(|id| has_stored(id, probe, status, peers)) {
             return Step::Wait;
         }
     }

@@ -14,13 +14,13 @@ use crate::export::Medium;
 use crate::net::packet::BATCH_BYTES;
 use little_raft::{Entry, Index, LogId};
 use little_raft_disk::encode_sized;
-use little_raft_system::Limit;
 use std::collections::VecDeque;
 use std::io::{self, Cursor, ErrorKind, SeekFrom};
 use std::mem::replace;
 
-/// Space is freed a file at a time, and each takes a file descriptor. The value is arbitrary.
-const FILE_BYTES: Limit = Limit::new("bytes in a file of old entries", 64 << 20, 1024);
+/// We fill about this many files, because space is freed a file at a time, but each takes a file
+/// descriptor.
+const FILES: u64 = 3;
 
 /// Consecutive entries, and the one before them.
 pub(crate) struct Entries {
@@ -66,6 +66,17 @@ impl Archive {
         self.segments.clear();
     }
 
+    fn check_room(&self) -> io::Result<()> {
+        self.files.as_ref().map_or(Ok(()), |files| check_room(&files.dir.path))
+    }
+
+    /// Gives up our space if something else has filled the disk.
+    pub(crate) fn clear_unless_room(&mut self) {
+        if !self.segments.is_empty() && self.check_room().is_err() {
+            self.clear();
+        }
+    }
+
     /// Adds what the log has just dropped, and then drops our oldest entries if we have more than
     /// `max_bytes`. After an error, we are empty.
     pub(crate) fn append(&mut self, compacted: &Entries, max_bytes: u64) -> io::Result<()> {
@@ -89,12 +100,8 @@ impl Archive {
     fn append_block(
         &mut self, prev: LogId, entries: &[Entry<Transition>], max_bytes: u64,
     ) -> io::Result<()> {
-        if let Some(files) = &self.files {
-            check_room(&files.dir.path)?;
-        }
-        // With several files, going over the limit only costs us a part of what we have.
-        let file_bytes = (FILE_BYTES.get() as u64).min(max_bytes / 4);
-        if self.segments.back().is_none_or(|segment| segment.size > file_bytes) {
+        self.check_room()?;
+        if self.segments.back().is_none_or(|segment| segment.size > max_bytes / FILES) {
             let file: Box<dyn Medium + Send> = match &self.files {
                 Some(files) => Box::new(files.scratch_file()?),
                 None => Box::new(Cursor::new(Vec::new())),

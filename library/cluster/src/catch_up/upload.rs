@@ -42,7 +42,7 @@ pub(crate) struct Uploads {
     /// corrupt.
     latest: Option<Offer>,
     corrupt: Option<SnapshotID>,
-    archive: Archive,
+    pub(crate) archive: Archive,
     /// The last entry that the core has compacted.
     base: Index,
     followers: BTreeMap<ReplicaID, Follower>,
@@ -97,10 +97,6 @@ impl Uploads {
             max_archive_bytes: config.catch_up_bytes as u64,
             needed_at: None,
         }
-    }
-
-    pub(crate) fn into_archive(self) -> Archive {
-        self.archive
     }
 
     /// Call this for each message that the core sends. We keep an `InstallSnapshot`, and return all

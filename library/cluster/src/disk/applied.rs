@@ -1,15 +1,15 @@
-//! A note of the last entry that a replica has applied or queued for its store, and of the members'
-//! marks.
+//! A note of the last entry that a replica has applied or queued for its store, of the furthest that
+//! the store has ever got, and of the members' marks.
 //!
 //! Raft does not store the commit index, so after a restart a replica would have to wait for a
 //! leader before it could apply its log again. With the note, it can do that by itself.
 //!
-//! Both parts change with every entry, and a second fsync would double the cost of a write. So we
+//! These change with every entry, and a second fsync would double the cost of a write. So we
 //! leave the note to the operating system. An old one is still true. It only makes us wait longer
 //! for a leader, and a poorer witness.
 
 use crate::members::marks::{Incarnation, Mark, Marks};
-use little_raft::LogId;
+use little_raft::{Index, LogId};
 use little_raft_disk::explain;
 use little_raft_system as system;
 use little_raft_system::files::{Access, File};
@@ -22,6 +22,8 @@ const NAME: &str = "applied";
 #[derive(Default)]
 pub(crate) struct Note {
     pub(crate) applied: LogId,
+    /// The highest index that the store has survived in any run.
+    pub(crate) survived: Index,
     pub(crate) marks: Marks,
 }
 
@@ -32,11 +34,12 @@ pub(crate) struct AppliedNote {
 }
 
 impl AppliedNote {
-    pub(crate) fn open(dir: &Path) -> io::Result<AppliedNote> {
+    pub(crate) fn open(dir: &Path, survived: Index) -> io::Result<AppliedNote> {
         let path = dir.join(NAME);
         let file = system::files().open(&path, Access::WriteOrCreate);
         let file = file.map_err(|error| explain(error, "open", &path))?;
-        Ok(AppliedNote { file, written: Note::default(), written_at: system::now() })
+        let written = Note { survived, ..Note::default() };
+        Ok(AppliedNote { file, written, written_at: system::now() })
     }
 
     /// A part that is missing or damaged has its default.
@@ -45,8 +48,9 @@ impl AppliedNote {
         let text = String::from_utf8_lossy(&content);
         let mut lines = text.split_inclusive('\n').map(parse_line);
         let mut note = Note::default();
-        if let Some(&[index, term]) = lines.next().flatten().as_deref() {
+        if let Some(&[index, term, survived]) = lines.next().flatten().as_deref() {
             note.applied = LogId { term, index };
+            note.survived = survived;
         }
         let numbers = lines.next().flatten().unwrap_or_default();
         let (marks, _) = numbers.as_chunks();
@@ -59,18 +63,20 @@ impl AppliedNote {
 
     /// Updates the note, unless we have done that within the last `interval`.
     pub(crate) fn update(
-        &mut self, applied: LogId, marks: &Marks, now: Instant, interval: Duration,
+        &mut self, applied: LogId, survived: Index, marks: &Marks, now: Instant, interval: Duration,
     ) {
         let is_due = now - self.written_at >= interval;
-        if is_due && (applied != self.written.applied || *marks != self.written.marks) {
+        let survived = survived.max(self.written.survived);
+        let has_advanced = applied != self.written.applied || survived != self.written.survived;
+        if is_due && (has_advanced || *marks != self.written.marks) {
             let mut numbers = Vec::new();
             for (id, Mark { incarnation, index }) in marks {
                 numbers.extend([*id, incarnation.number, incarnation.nonce as usize, *index]);
             }
             // If the text is shorter than the previous one, what remains of that is never read.
-            let text = to_line(&[applied.index, applied.term]) + &to_line(&numbers);
+            let text = to_line(&[applied.index, applied.term, survived]) + &to_line(&numbers);
             let _ = self.file.rewind().and_then(|()| self.file.write_all(text.as_bytes()));
-            self.written = Note { applied, marks: marks.clone() };
+            self.written = Note { applied, survived, marks: marks.clone() };
             self.written_at = now;
         }
     }

@@ -17,7 +17,7 @@ use std::path::{Path, absolute};
 
 const MAGIC: &str = "little_raft_cluster backup";
 
-/// Writes a state or a store to a file, and blocks until that is durable. An existing file is
+/// Writes a state or a store to a file, and blocks until that is durable. An existing backup is
 /// replaced atomically, but two calls for the same path must not overlap. For a running replica,
 /// use [`Handle::write_backup`](crate::Handle::write_backup).
 ///
@@ -42,7 +42,8 @@ const MAGIC: &str = "little_raft_cluster backup";
 /// # Errors
 /// If the export or the disk fails, if a state cannot be serialized and read back, or if a store's
 /// position shows that its import was interrupted. Rather than fill a disk that a log may need, it
-/// fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny disk.
+/// fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny disk. It
+/// fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
 pub fn write_backup<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     check_complete(store)?;
     write_export(file.as_ref(), store.export().map_err(to_io)?, &Meters::default())
@@ -50,6 +51,7 @@ pub fn write_backup<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<(
 
 pub(crate) fn write_export(path: &Path, export: Export, meters: &Meters) -> io::Result<()> {
     let path = absolute(path)?;
+    check_replaceable(&path).map_err(|error| explain(error, "write", &path))?;
     let meter = meters.start(Task::BackingUp, None);
     let written = write_atomically(&path, |file, _| {
         writeln!(file, "{MAGIC} 1")?;
@@ -59,6 +61,23 @@ pub(crate) fn write_export(path: &Path, export: Export, meters: &Meters) -> io::
         })?
     });
     written.map(drop).map_err(|error| explain(error, "write", &path))
+}
+
+/// A slip in the path must not destroy a log, or anything else.
+fn check_replaceable(path: &Path) -> io::Result<()> {
+    let length = match files().metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        metadata => metadata?.len,
+    };
+    // Pipes and devices have no length, and opening one could block.
+    if length > 0 {
+        let header = read_header(&mut files().open(path, Access::Read)?)?;
+        if header.starts_with(MAGIC.as_bytes()) {
+            return Ok(());
+        }
+    }
+    let text = "a file that is no backup has this name: choose another, or delete that file";
+    Err(io::Error::new(ErrorKind::AlreadyExists, text))
 }
 
 /// Checks the format and the checksum of a backup.

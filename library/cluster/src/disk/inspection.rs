@@ -28,7 +28,7 @@ pub struct Inspection {
     pub commit: Index,
     /// The size of its snapshot. It is 0 for a store that keeps its own position.
     pub snapshot_bytes: u64,
-    /// The command in which its last run died, if that was not the first time.
+    /// The command in which its last run died. It is only known from the second death on.
     pub fatal_command: Option<CommandPlace>,
 }
 

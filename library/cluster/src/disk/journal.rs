@@ -1,9 +1,10 @@
 //! Names a command that kills the process, for example by overflowing the stack.
 //!
 //! Such a command is in the log, so it kills every replica again at each start. We therefore only
-//! need to watch the entries that the log had at our start, and a running replica pays nothing.
-//! Before each of their commands, we write its place into the file `applying`, and afterwards we
-//! take it out again. A process that dies loses none of its writes, so this needs no fsync.
+//! need to watch the entries that the log had at our start and that we have never survived, and a
+//! running replica pays nothing. Before each of their commands, we write its place into the file
+//! `applying`, and afterwards we take it out again. A process that dies loses none of its writes,
+//! so this needs no fsync.
 
 use super::applied::{parse_line, to_line};
 use little_raft::Index;

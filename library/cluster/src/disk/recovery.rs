@@ -164,9 +164,8 @@ fn find_fatal_command(
         return Ok(None);
     }
     // Once the others die at each start, the last replica may never learn that it is committed.
-    let is_not_past = |survivor: &Survivor, fatal: CommandPlace| match survivor.fatal_command {
-        Some(named) => named == fatal,
-        None => survivor.note.applied.index < fatal.index,
+    let is_not_past = |survivor: &Survivor, fatal: CommandPlace| {
+        survivor.note.survived < fatal.index && survivor.fatal_command.is_none_or(|it| it == fatal)
     };
     if let Some(fatal) = survivors.iter().find_map(|survivor| survivor.fatal_command)
         && survivors.iter().all(|survivor| is_not_past(survivor, fatal))
@@ -175,13 +174,14 @@ fn find_fatal_command(
     }
     let findings = Vec::from_iter(survivors.iter().map(|survivor| {
         let named = survivor.fatal_command.map_or("none".into(), |command| command.to_string());
-        format!("{} names {named}", survivor.host_dir.display())
+        let survived = survivor.note.survived;
+        format!("{} names {named}, and has survived entry {survived}", survivor.host_dir.display())
     }));
     let text = format!(
-        "the replicas have not all died in the same command ({}): start them again until they \
-         have. If one gets past it, later writes may have been acknowledged, so repair the others \
-         instead",
-        findings.join(", ")
+        "the replicas don't agree on a fatal command ({}). A replica names one at its second \
+         death, so start them again. But if one has ever got past that command, later writes may \
+         have been acknowledged, so give them more memory or the previous release instead",
+        findings.join("; ")
     );
     Err(io::Error::new(ErrorKind::InvalidInput, text))
 }

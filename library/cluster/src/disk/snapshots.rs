@@ -65,7 +65,7 @@ impl SnapshotFiles {
     /// Creates a file without a name, so its space is free again once nobody has it open.
     pub(crate) fn scratch_file(&self) -> io::Result<File> {
         let path = self.dir.path.join(format!("{:016x}.scratch", system::random()));
-        let file = open_patiently(|| files().open(&path, Access::Create));
+        let file = files().open(&path, Access::Create);
         let file = file.map_err(|error| explain(error, "create", &path))?;
         remove(&path).map(|()| file)
     }

@@ -16,8 +16,8 @@ use std::path::Path;
 const MIN_RESERVE_BYTES: u64 = 2 * STEP;
 const MAX_RESERVE_BYTES: u64 = 64 << 20;
 
-/// A group keeps four files open, and needs up to twice as many while it takes a snapshot and
-/// begins a segment.
+/// A group keeps four files open, and needs up to twice as many while it takes a snapshot or keeps
+/// old entries.
 const DESCRIPTORS_PER_GROUP: u64 = 8;
 /// What we leave for connections, and for the rest of the program. The value is arbitrary.
 const SPARE_DESCRIPTORS: u64 = 64;

@@ -6,6 +6,7 @@ use super::vitals::Vitals;
 use crate::members::seat::Addresses;
 use little_raft::{Index, ReplicaID, Role, Status};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::{Duration, Instant};
 
@@ -20,13 +21,15 @@ pub(crate) struct Overview {
 pub(crate) struct Overseer {
     /// The latest overview.
     pub(crate) overview: Overview,
-    /// We send an overview at least this often, and move the next two fields on.
-    interval: Duration,
-    /// The commit index of one to two intervals ago. A member that has not got this far is behind.
-    /// Going by time rather than by a number of entries works for any load.
+    /// The commit index of one to two election timeouts ago. A member that has not got this far is
+    /// behind. Going by time rather than by a number of entries works for any load.
     required: Index,
     next_required: Index,
-    due_at: Instant,
+    /// When we last moved those two on. We also send an overview then.
+    moved_at: Instant,
+    /// The commit index at the time when a member came back. However short its absence was, it has
+    /// to apply all that it has missed.
+    missed: BTreeMap<ReplicaID, Index>,
 }
 
 impl Overview {
@@ -47,24 +50,28 @@ impl Overview {
 }
 
 impl Overseer {
-    pub(crate) fn new(commit: Index, interval: Duration, now: Instant) -> Overseer {
+    pub(crate) fn new(commit: Index, now: Instant) -> Overseer {
         let overview = Overview::default();
-        Overseer { overview, interval, required: commit, next_required: commit, due_at: now }
+        let missed = BTreeMap::new();
+        Overseer { overview, required: commit, next_required: commit, moved_at: now, missed }
     }
 
     /// Makes a new overview, and returns whether the members should get it. `vitals_of` returns
     /// `None` for a member that is silent.
     pub(crate) fn update(
         &mut self, status: &Status, addresses: &Addresses,
-        vitals_of: impl Fn(ReplicaID) -> Option<Vitals>, now: Instant,
+        vitals_of: impl Fn(ReplicaID) -> Option<Vitals>, election_timeout: Duration, now: Instant,
     ) -> bool {
-        let is_due = now >= self.due_at;
+        let is_due = now - self.moved_at >= election_timeout;
         if is_due {
-            self.due_at = now + self.interval;
+            self.moved_at = now;
             self.required = replace(&mut self.next_required, status.commit);
         }
         let mut overview = Overview::default();
         for id in status.membership.members() {
+            if self.overview.phase_of(id) == Phase::Unreachable {
+                self.missed.insert(id, status.commit);
+            }
             let address = addresses.get(&id).map(ToString::to_string).unwrap_or_default();
             overview.members.push(self.describe(id, address, vitals_of(id), status));
         }
@@ -94,6 +101,7 @@ impl Overseer {
         };
         // A follower only learns of a commit along with its entry, so it cannot tell this itself.
         let is_behind = applied < self.required
+            || self.missed.get(&id).is_some_and(|missed| applied < *missed)
             || peer.is_some_and(|peer| peer.snapshot_sent_at.is_some() || peer.matched == 0);
         let phase = if phase == Phase::Serving && is_behind { Phase::Loading } else { phase };
         Member { id, address, is_voter, phase, stored, applied, progress }

@@ -25,6 +25,10 @@ const MAX_DOUBLINGS: u32 = 6;
 /// fraction of the shortest election timeout. By default, that is 50 ms.
 const SLOWER_BY: u32 = 4;
 const NOTICEABLE_FRACTION: u32 = 10;
+/// How many cool-downs we remember a write for. If we forgot it sooner, a slow disk with sparse
+/// writes would keep getting its leadership back. If we never did, one slow write could keep an idle
+/// group unbalanced for good.
+const MEMORY_IN_COOL_DOWNS: u32 = 3;
 /// How many slow writes in a row are more than a hiccup. The value is arbitrary.
 const MAX_SLOW_WRITES: u32 = 8;
 /// The counts that we hear are up to a heartbeat old. So a host makes at most one move for balance
@@ -123,9 +127,12 @@ impl Placement {
         let best = situation.candidates.iter().max_by_key(|Candidate { vitals, .. }| {
             (!self.is_slower(vitals, own), vitals.leader_priority, Reverse(vitals.groups_led))
         });
-        let fastest = situation.candidates.iter().min_by_key(|it| it.vitals.write_time);
+        let time_of = |it: &&Candidate| self.write_time_in(&it.vitals).unwrap_or(Duration::MAX);
+        let fastest = situation.candidates.iter().min_by_key(time_of);
         if situation.has_written {
-            let is_slow = fastest.is_some_and(|fastest| self.is_slower(own, &fastest.vitals));
+            let is_known = |it: &&Candidate| self.write_time_in(&it.vitals).is_some();
+            let is_slow =
+                fastest.filter(is_known).is_some_and(|it| self.is_slower(own, &it.vitals));
             self.slow_writes = if is_slow { self.slow_writes.saturating_add(1) } else { 0 };
         }
         let is_worse = situation.is_unwell && best.is_some();
@@ -160,8 +167,14 @@ impl Placement {
         (is_uneven && self.host.take_turn(now, self.move_interval)).then_some(Reason::Balance)
     }
 
+    fn write_time_in(&self, vitals: &Vitals) -> Option<Duration> {
+        let write = vitals.latest_write?;
+        (write.age < self.cool_down * MEMORY_IN_COOL_DOWNS).then_some(write.time)
+    }
+
     fn is_slower(&self, one: &Vitals, other: &Vitals) -> bool {
-        one.write_time > self.noticeable && one.write_time / SLOWER_BY > other.write_time
+        let [one, other] = [one, other].map(|it| self.write_time_in(it).unwrap_or_default());
+        one > self.noticeable && one / SLOWER_BY > other
     }
 }
 

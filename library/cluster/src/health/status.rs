@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 /// How a replica and its group are doing; see [`Handle::health`](crate::Handle::health).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Health {
     /// The address of this replica.
@@ -31,7 +31,8 @@ pub struct Health {
     /// addresses. Without a leader, their phase is [`Unknown`](Phase::Unknown).
     pub members: Vec<Member>,
     /// Whether any one voter may go down, because the [ready](Member::is_ready) ones would still be
-    /// a quorum. It is false during a membership change, and with fewer than three voters.
+    /// a quorum. It is false during a membership change, and with fewer than three voters. For
+    /// an idle group, see also [`Handle::probe_voters`](crate::Handle::probe_voters).
     pub can_spare_a_voter: bool,
     /// The snapshots and backups that this replica is working on.
     pub progress: Vec<Progress>,

@@ -11,9 +11,10 @@
 //!
 //! A leader or a candidate has to wait for a quorum, so it goes by the quorum's disks as well.
 
+use super::vitals::{LatestWrite, Vitals};
 use crate::config::Config;
 use little_raft::Hint;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The shortest election timeout has room for this many writes. A leader's write can take three
 /// fsyncs where a follower's took one, and may have to queue behind those of a snapshot.
@@ -24,13 +25,6 @@ const MAX_FACTOR: u32 = 16;
 /// The core starts an early election after about 1/32 of a timeout, and gives it as long again. A
 /// write that takes more than this fraction would use up too much of that.
 const EARLY_ELECTION_FRACTION: u32 = 128;
-
-/// The latest write to a replica's log.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Write {
-    pub(crate) time: Duration,
-    pub(crate) finished_at: Instant,
-}
 
 pub(crate) struct Timeouts {
     /// As in `Config`.
@@ -54,12 +48,12 @@ impl Timeouts {
         self.longest * self.factor
     }
 
-    /// An idle replica cannot see its disk recover, so a write only counts for as long as the
-    /// timeout that it has caused. If the next one is slow again, we find out before our timer can
-    /// fire, because we are busy with that write too.
-    pub(crate) fn time_if_recent(&self, write: Write, now: Instant) -> Duration {
-        let is_recent = now - write.finished_at < self.longest * self.factor_for(write.time);
-        if is_recent { write.time } else { Duration::ZERO }
+    /// How long a replica's writes take. One only counts for as long as the timeout that it has
+    /// caused. If the next is slow again, we find out before our timer can fire, because we are
+    /// busy with that write too.
+    pub(crate) fn write_time_in(&self, vitals: &Vitals) -> Duration {
+        let is_recent = |it: &LatestWrite| it.age < self.longest * self.factor_for(it.time);
+        vitals.latest_write.filter(is_recent).map_or(Duration::ZERO, |write| write.time)
     }
 
     /// Adapts to writes that take this long, and returns whether that has changed anything.

@@ -15,12 +15,19 @@ pub(crate) struct Vitals {
     pub(crate) phase: Phase,
     pub(crate) applied: Index,
     pub(crate) progress: Option<Progress>,
-    /// How long its latest write to the log took, or zero if that was long ago.
-    pub(crate) write_time: Duration,
+    pub(crate) latest_write: Option<LatestWrite>,
     /// As in `Config`.
     pub(crate) leader_priority: i32,
     /// How many groups its host leads.
     pub(crate) groups_led: usize,
+}
+
+/// How long the latest write to a replica's log took, and how long ago it ended. An idle replica
+/// cannot see its disk recover, so whoever uses this has to forget it after a while.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct LatestWrite {
+    pub(crate) time: Duration,
+    pub(crate) age: Duration,
 }
 
 /// The latest vitals of each peer.
@@ -61,12 +68,13 @@ impl PeerVitals {
     /// from, so we take it to be as slow as the slowest that we know.
     pub(crate) fn write_time_of_quorum(
         &self, membership: &Membership, own_id: ReplicaID, own_time: Duration,
+        time_in: impl Fn(&Vitals) -> Duration,
     ) -> Duration {
-        let known = self.latest.values().map(|reading| reading.vitals.write_time);
+        let known = self.latest.values().map(|reading| time_in(&reading.vitals));
         let slowest = known.fold(own_time, Duration::max);
         let time_of = |id| match self.get(id) {
             _ if id == own_id => own_time,
-            Some(vitals) => vitals.write_time,
+            Some(vitals) => time_in(&vitals),
             None => slowest,
         };
         let Reverse(time) = membership.reached_by_quorum(|id| Reverse(time_of(id)));

@@ -25,7 +25,7 @@ use std::sync::Arc;
 const MAX_QUEUED_BYTES: Limit = Limit::new("bytes to apply", 16 << 20, 1024);
 
 pub(super) enum Applier<S: Store> {
-    Inline(Machine<S>),
+    Inline(Box<Machine<S>>),
     Threaded(Worker),
 }
 
@@ -60,7 +60,7 @@ pub(super) enum Work {
 impl<S: Store> Applier<S> {
     pub(super) fn start(shared: &Arc<Shared<S>>, machine: Machine<S>) -> io::Result<Applier<S>> {
         if S::IS_VALUE {
-            return Ok(Applier::Inline(machine));
+            return Ok(Applier::Inline(Box::new(machine)));
         }
         let queue = Arc::new(Queue::default());
         let thread = thread::spawn_with_stack("raft apply", STACK_BYTES, {

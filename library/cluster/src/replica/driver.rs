@@ -195,7 +195,8 @@ impl<S: Store> Driver<S> {
     /// Updates the note, unless we have done that within the last `interval`.
     fn update_note(&mut self, now: Instant, interval: Duration) {
         if let Some(note) = &mut self.note {
-            note.update(self.queued, self.router.gate.bound.marks(), now, interval);
+            let survived = self.shared.state.survived();
+            note.update(self.queued, survived, self.router.gate.bound.marks(), now, interval);
         }
     }
 

@@ -48,7 +48,7 @@ impl Leader {
             pacer: Pacer::default(),
             uploads: Uploads::new(archive, config),
             tally: config.comparison_interval.map(|interval| Tally::new(id, interval, patience)),
-            overseer: Overseer::new(status.commit, patience, now),
+            overseer: Overseer::new(status.commit, now),
             placement: Placement::new(shared.host.clone(), config, now),
             alarm: None,
         }
@@ -80,7 +80,8 @@ impl Leader {
         &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor<S>, now: Instant,
         output: &mut Output,
     ) {
-        if self.overseer.update(status, addresses, |id| monitor.vitals_of(id), now) {
+        let timeout = monitor.timeouts.longest();
+        if self.overseer.update(status, addresses, |id| monitor.vitals_of(id), timeout, now) {
             for member in status.membership.members() {
                 let overview = self.overseer.overview.clone();
                 output.send(member, Envelope::Overview { term: self.term(), overview });

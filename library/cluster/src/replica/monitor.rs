@@ -2,15 +2,16 @@
 //! about themselves and about the group.
 
 use super::shared::Shared;
+use super::watch::Write;
 use crate::health::overview::Overview;
 use crate::health::status::Member;
-use crate::health::timeouts::{Timeouts, Write};
-use crate::health::vitals::{PeerVitals, Vitals};
+use crate::health::timeouts::Timeouts;
+use crate::health::vitals::{LatestWrite, PeerVitals, Vitals};
 use crate::store::Store;
 use little_raft::{Hint, ReplicaID, Role, Status};
 use std::mem::{replace, take};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// A peer counts as silent after this many of the longest election timeouts. One that has just
 /// become slow needs a while to tell us so.
@@ -20,7 +21,7 @@ pub(super) struct Monitor<S: Store> {
     shared: Arc<Shared<S>>,
     pub(super) own: Vitals,
     pub(super) peers: PeerVitals,
-    timeouts: Timeouts,
+    pub(super) timeouts: Timeouts,
     /// Our latest write as of the previous status.
     write: Option<Write>,
     has_written_since_check: bool,
@@ -79,13 +80,21 @@ impl<S: Store> Monitor<S> {
         let write = self.shared.watch.latest_write();
         let has_written = replace(&mut self.write, write) != write;
         self.has_written_since_check |= has_written;
-        let own_time = write.map_or(Duration::ZERO, |it| self.timeouts.time_if_recent(it, now));
-        self.own.write_time = own_time;
+        let describe =
+            |write: Write| LatestWrite { time: write.time, age: now - write.finished_at };
+        self.own.latest_write = write.map(describe);
+        let time_in = |vitals: &Vitals| self.timeouts.write_time_in(vitals);
+        let own_time = time_in(&self.own);
         let is_candidate = matches!(status.role, Role::Candidate { pre_vote: false, .. });
         let mut time = own_time;
         if is_candidate || matches!(status.role, Role::Leader { .. }) {
             let id = self.shared.replica.id;
-            time = time.max(self.peers.write_time_of_quorum(&status.membership, id, own_time));
+            time = time.max(self.peers.write_time_of_quorum(
+                &status.membership,
+                id,
+                own_time,
+                time_in,
+            ));
         }
         let has_changed = self.timeouts.adapt(time);
         let needs_time = is_candidate && has_written && self.timeouts.is_long_for_a_vote(own_time);

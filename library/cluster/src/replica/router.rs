@@ -116,7 +116,7 @@ impl<S: Store> Router<S> {
         self.leadership = None;
         self.monitor.on_new_leadership();
         if let Some(leader) = self.leader.take() {
-            self.archive = leader.uploads.into_archive();
+            self.archive = leader.uploads.archive;
         }
     }
 
@@ -124,7 +124,17 @@ impl<S: Store> Router<S> {
     pub(super) fn check_health(&mut self, status: &Status, cannot_export: bool, now: Instant) {
         let is_due = self.monitor.check(status, now);
         self.gate.vitals = self.monitor.own;
-        let (true, Some(leader)) = (is_due, &mut self.leader) else { return };
+        if !is_due {
+            return;
+        }
+        let Some(leader) = &mut self.leader else {
+            self.archive.clear_unless_room();
+            if !self.monitor.has_laggard {
+                self.archive.clear();
+            }
+            return;
+        };
+        leader.uploads.archive.clear_unless_room();
         let addresses = self.gate.bound.addresses();
         let mut output = Output::default();
         leader.oversee(status, addresses, &self.monitor, now, &mut output);

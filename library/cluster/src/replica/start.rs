@@ -19,10 +19,11 @@ use crate::net::messenger::Messenger;
 use crate::snapshot_data::SnapshotData;
 use crate::stack::STACK_BYTES;
 use crate::store::{Owner, Store, position_of};
-use little_raft::{LogId, LogUpdate, Replica, Storage};
+use little_raft::{Index, LogId, LogUpdate, Replica, Storage};
 use little_raft_system::simulator::{Traffic, observe, simulator};
 use little_raft_system::thread;
 use std::io::{self, ErrorKind};
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
@@ -83,6 +84,8 @@ fn load<S: Store>(
     else {
         return Ok(None);
     };
+    // Whatever we have been waiting for is over.
+    shared.replica.logger.forget_recent();
     let Log { mut storage, files } = log;
     let stored = storage.load()?;
     let last = stored.as_ref().map(last_entry).unwrap_or_default();
@@ -99,14 +102,15 @@ fn load<S: Store>(
     }
     let owner = binding.owner();
     let resumed = resume_point(shared, owner, stored.as_ref())?;
-    let note_file = dir.map(|dir| AppliedNote::open(dir)).transpose()?;
+    let note_file = dir.map(|dir| AppliedNote::open(dir, note.survived)).transpose()?;
     binding.lineage.restart(last.index);
     home.store(binding.clone())?;
     let bound = Bound::new(binding, &shared.config, shared.seeds.clone(), note.marks);
     let gate = Gate::new(shared.clone(), messenger, bound, home);
     // A comparison that was under way at our stop must not keep an idle replica from being read.
     let shown = stored.as_ref().map(last_entry_before_comparisons).unwrap_or_default();
-    let journal = dir.and_then(|dir| open_journal(shared, dir, note.applied, shown));
+    let journal = dir
+        .and_then(|dir| open_journal(shared, dir, note.survived.saturating_add(1)..=shown.index));
     let mut driver = Driver::new(shared.clone(), gate, owner, shown, files, note_file, journal)?;
     if let Some(stored) = &stored {
         driver.replay(stored, resumed, note.applied);
@@ -114,9 +118,9 @@ fn load<S: Store>(
     Ok(Some((driver, Preloaded { storage, stored, shared: shared.clone() })))
 }
 
-/// Reports the command in which the previous run died, and watches the log up to `last`.
+/// Reports the command in which the previous run died, and begins to watch these entries.
 fn open_journal<S: Store>(
-    shared: &Shared<S>, dir: &Path, noted: LogId, last: LogId,
+    shared: &Shared<S>, dir: &Path, watched: RangeInclusive<Index>,
 ) -> Option<Journal> {
     if let Some(command) = Journal::read(dir) {
         log::warn!(
@@ -126,9 +130,7 @@ fn open_journal<S: Store>(
         );
         *shared.watch.fatal_command.lock() = Some(command);
     }
-    // A `State` has survived all that is in the note. For a store, that was only queued.
-    let survived = if S::IS_VALUE { noted.index } else { 0 };
-    Journal::open(dir, survived + 1..=last.index)
+    Journal::open(dir, watched)
 }
 
 /// Returns the entry after which the store can go on without an import.

@@ -33,6 +33,8 @@ struct Standing {
     condition: Condition,
     /// The last entry that the store has applied or skipped.
     applied: LogId,
+    /// The last one that it has not skipped.
+    survived: Index,
 }
 
 /// The tasks that found the store locked. Unlike threads, they must not block on it.
@@ -78,7 +80,8 @@ impl Condition {
 
 impl<S> StateLock<S> {
     pub(super) fn new(store: S) -> StateLock<S> {
-        let standing = Standing { condition: Condition::CatchingUp, applied: LogId::default() };
+        let standing =
+            Standing { condition: Condition::CatchingUp, applied: LogId::default(), survived: 0 };
         StateLock {
             store: RwLock::new(Some(store)),
             standing: Mutex::new(standing),
@@ -103,6 +106,9 @@ impl<S> StateLock<S> {
     pub(super) fn advance(&self, applied: LogId, has_caught_up: bool) {
         let mut standing = self.standing.lock();
         standing.applied = applied;
+        if standing.condition.is_applying() {
+            standing.survived = applied.index;
+        }
         if has_caught_up && standing.condition == Condition::CatchingUp {
             standing.condition = Condition::Current;
         }
@@ -112,6 +118,10 @@ impl<S> StateLock<S> {
     pub(super) fn applied(&self) -> (Index, bool) {
         let standing = self.standing.lock();
         (standing.applied.index, standing.condition == Condition::Current)
+    }
+
+    pub(super) fn survived(&self) -> Index {
+        self.standing.lock().survived
     }
 
     /// Call this before the store changes for this entry or snapshot. Whoever sees that change has

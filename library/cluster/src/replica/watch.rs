@@ -3,7 +3,6 @@
 
 use crate::disk::journal::CommandPlace;
 use crate::health::overview::Overview;
-use crate::health::timeouts::Write;
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -21,6 +20,12 @@ pub(crate) struct Watch {
     pub(super) snapshot_bytes: Mutex<u64>,
     /// The command in which the previous run died.
     pub(super) fatal_command: Mutex<Option<CommandPlace>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Write {
+    pub(super) time: Duration,
+    pub(super) finished_at: Instant,
 }
 
 #[derive(Default)]

@@ -183,6 +183,18 @@ fn a_leader_whose_disk_hangs_says_so_and_no_longer_claims_to_lead() {
 }
 
 #[test]
+fn a_probe_finds_a_disk_that_has_hung_in_an_idle_group() {
+    let (storages, replicas) = stalling_cluster::<Sum>(calm(3));
+    make_leader(&replicas[0]);
+    insist(|| replicas[1].probe_voters().wait());
+    let mut probe = None;
+    let gate = storages[2].stall(|| probe = Some(replicas[1].probe_voters()));
+    assert_eq!(probe.unwrap().wait(), Err(Error::OutcomeUnknown));
+    drop(gate);
+    insist(|| replicas[1].probe_voters().wait());
+}
+
+#[test]
 fn a_follower_whose_disk_hangs_drops_what_it_cannot_hold_and_catches_up_later() {
     keep_warnings();
     let (storages, replicas) = stalling_cluster::<Text>(calm(3));

@@ -45,6 +45,7 @@ fn a_replica_says_why_it_does_not_serve_from_its_first_start_to_its_removal() {
 }
 
 #[test]
+#[allow(clippy::needless_late_init)]
 fn a_voter_can_only_be_spared_once_the_one_that_was_restarted_has_loaded_its_snapshot() {
     let group = Group::new(3, 0, true);
     let [first, second, third] = group.found();
@@ -56,8 +57,10 @@ fn a_voter_can_only_be_spared_once_the_one_that_was_restarted_has_loaded_its_sna
     write_and_compact(&first);
 
     let import = &group.machine(3).import;
+    // If an assertion fails, the gate has to open before this replica can stop.
+    let third;
     let gate = import.gate.lock();
-    let third = group.start(3);
+    third = group.start(3);
     let is_importing = |task: Option<Task>| task == Some(Task::Importing);
     wait_until("the import to show at another follower", || {
         let health = second.health();

@@ -56,6 +56,8 @@ pub(super) trait AnyClient {
 
     fn health(&self) -> Health;
 
+    fn passes_probe(&self) -> bool;
+
     /// Makes a single call.
     fn write_or_read(&self);
 
@@ -387,6 +389,10 @@ impl<S: Release> AnyClient for Client<S> {
 
     fn health(&self) -> Health {
         self.handle.health()
+    }
+
+    fn passes_probe(&self) -> bool {
+        self.handle.probe_voters().wait().is_ok()
     }
 
     fn write_or_read(&self) {

@@ -149,7 +149,9 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     let scenario = scenario();
     let id = machine();
     let mut config = scenario.config.clone();
-    config.leader_priority = i32::from(scenario.situation == Some(Situation::Priority) && id == 3);
+    if matches!(scenario.situation, Some(Situation::Priority | Situation::SlowLeaderDisk)) {
+        config.leader_priority = i32::from(id == 3);
+    }
     let is_bound = |machine| replicas::folder(group, machine).is_bound;
     // If all founders were blank and willing, nothing could tell them from a new cluster.
     let is_founded = logs::with(group, |logs| logs.membership()).is_some();

@@ -14,6 +14,7 @@ use super::program;
 use super::scenario::{Fault, GroupID, Situation, scenario, set_quiet};
 use super::service::{expect, expect_service};
 use little_raft::Term;
+use little_raft_cluster::Phase;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -110,6 +111,9 @@ fn slow_disks() {
         keep_writing(follower, seconds(5));
         let term = term_of(0);
         keep_writing(follower, seconds(30));
+        let health = program::ask(follower, 0, |client| client.health());
+        let is_serving = health.as_ref().is_some_and(|it| it.phase == Phase::Serving);
+        check!(is_serving, IN_TIME, "slow disks make a follower look like this: {health:?}");
         scheduler::sleep(dice::up_to(seconds(60)));
         keep_writing(follower, seconds(5));
         check!(term_of(0) == term, IN_TIME, "slow disks have cost the leader of term {term}");
@@ -121,17 +125,20 @@ fn slow_disks() {
     set_fsyncs(millis(1));
 }
 
-/// Only the leader's fsyncs are slow, so it hands over, and does not get the leadership back.
+/// Only the leader's fsyncs are slow, so it hands over. Although it has the highest priority, it
+/// does not get the leadership back.
 fn slow_leader_disk() {
+    scheduler::sleep(seconds(15));
     let slow = leader_of(0);
     let follower = any_follower();
     let fsync = millis(dice::one_of([150, 300, 800]));
     disk::with(slow, |disk| disk.fsync = fsync);
     keep_writing(follower, seconds(20));
-    for _ in 0..100 {
+    let pause = millis(dice::one_of([300, 10_000]));
+    for _ in 0..20 {
         let time = time_of_write(follower);
         check!(time < fsync / 2, IN_TIME, "a write takes {time:?} beside the slow disk of m{slow}");
-        scheduler::sleep(millis(300));
+        scheduler::sleep(pause);
     }
 }
 
@@ -151,7 +158,7 @@ fn hung_leader_disk() {
         check!(time <= seconds(3), IN_TIME, "a write has waited {time:?} for a hung disk");
     }
     let phase = program::ask(leader, 0, |client| client.health().phase);
-    check!(phase == Some(little_raft_cluster::Phase::Stuck), IN_TIME, "m{leader} is {phase:?}");
+    check!(phase == Some(Phase::Stuck), IN_TIME, "m{leader} is {phase:?}");
 }
 
 /// In an idle group, a follower's disk hangs, and an operator wants to remove the other follower.
@@ -162,6 +169,10 @@ fn hung_follower_disk() {
     let hung = any_follower();
     let healthy = (1..=3).find(|it| ![leader, hung].contains(it)).expect("there are three");
     inject(Fault::HungDisk, hung, NEVER);
+    if dice::chance(0.3) {
+        let has_passed = program::ask(healthy, 0, |client| client.passes_probe());
+        check!(has_passed == Some(false), IN_TIME, "a probe has missed the disk of m{hung}");
+    }
     program::ask(leader, 0, move |client| client.change(&Change::Remove(healthy)));
     expect_service(&[hung].into());
 }

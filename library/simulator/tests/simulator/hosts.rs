@@ -98,7 +98,7 @@ fn a_leaders_hung_disk_stops_writes_for_three_seconds_at_most() {
 
 #[test]
 fn a_removal_does_not_make_the_quorum_depend_on_a_hung_disk_even_in_an_idle_group() {
-    survive(Situation::HungFollowerDisk, 2);
+    survive(Situation::HungFollowerDisk, 4);
 }
 
 #[test]

@@ -92,10 +92,15 @@ fn links_lead_somewhere() {
 
 #[test]
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
+    check_guarantees("docs/guarantees.md", &["library", "examples/box_office"]);
     let sources = ["node/tests", "node/logic/src", "node/simulator", "testing/simulate_nodes"];
+    check_guarantees("node/docs/guarantees.md", &sources);
+}
+
+fn check_guarantees(page: &str, sources: &[&str]) {
     let sources = sources.iter().flat_map(|dir| files(&root().join(dir), ".rs"));
     let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
-    let page = read("node/docs/guarantees.md");
+    let page = read(page);
     let tables = page.split("\n\n").filter(|table| table.contains("| Checked by |"));
     let rows: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
     assert!(rows.len() > 20);
