@@ -22,7 +22,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How a replica waits when its inbox is empty.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Waiting {
-    /// Yields the core, and then waits on the channel, as `Replica` does. That makes a large
+    /// Yields the core, and then waits on the channel. That makes a large
     /// difference when threads share a core.
     YieldFirst,
     /// Only waits on the channel.

@@ -9,7 +9,7 @@
 
 use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition as Transition, Storage};
 use crate::{TransitionAbandonedReason::*, TransitionState, TransitionState::*, raft::*};
-use crossbeam_channel::{Receiver, Select, TryRecvError, never};
+use crossbeam_channel::{Receiver, never, select};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, atomic::AtomicBool, atomic::Ordering::Relaxed};
 use std::{collections::BTreeMap, io::Error, io::Result, ops::RangeBounds, time::Duration};
 
@@ -186,12 +186,14 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         let mut slice_ends_at = Duration::ZERO;
         let mut wake_at = Duration::ZERO;
         while !lock(&self.cluster)?.halt() {
-            if self.raft.next_to_apply().is_none() && messages.len() + transitions.len() == 0 {
-                let mut select = Select::new();
-                select.recv(&messages);
-                select.recv(&transitions);
-                let _ = select.ready_deadline(began + wake_at);
-            }
+            let until = if self.raft.next_to_apply().is_some() { Duration::ZERO } else { wake_at };
+            // We neither spin nor yield, or on a busy machine we would lose our turn for each
+            // message. A disconnected channel is always ready, so we stop listening to it.
+            let (got_message, got_transition) = select! {
+                recv(messages) -> got => (got.map_err(|_| messages = never()).is_ok(), false),
+                recv(transitions) -> got => (false, got.map_err(|_| transitions = never()).is_ok()),
+                default(until.saturating_sub(began.elapsed())) => (false, false),
+            };
             self.raft.now = self.raft.now.max(began.elapsed());
             // Any entry that is not applied yet may get committed in this iteration.
             if self.raft.now >= slice_ends_at && self.raft.applied < self.raft.log.last().index {
@@ -200,7 +202,9 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 let flag = alarm.clone();
                 TIMER.schedule_with_delay(delay, move || flag.store(true, Relaxed)).ignore();
             }
-            wake_at = self.iterate(&mut messages, &mut transitions, &alarm)?;
+            let has_messages = take_notifications(&messages) || got_message;
+            let has_transitions = || take_notifications(&transitions) || got_transition;
+            wake_at = self.iterate(has_messages, has_transitions, &alarm)?;
         }
         Ok(())
     }
@@ -209,10 +213,10 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// notification comes first. This is only public for the simulator.
     #[doc(hidden)]
     pub fn iterate(
-        &mut self, messages: &mut Receiver<()>, transitions: &mut Receiver<()>, alarm: &AtomicBool,
+        &mut self, has_messages: bool, has_transitions: impl FnOnce() -> bool, alarm: &AtomicBool,
     ) -> Result<Duration> {
         let Raft { leader: earlier_leader, commit: earlier_commit, .. } = self.raft;
-        if take_notifications(messages) {
+        if has_messages {
             let mut cluster = lock(&self.cluster)?;
             for message in cluster.receive_messages() {
                 self.raft.step(message);
@@ -230,7 +234,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         if self.raft.leader == Some(self.raft.id) || self.raft.applied < earlier_commit {
             self.update_state_machine(&mut *lock(&self.state_machine.clone())?, alarm);
         }
-        if take_notifications(transitions) {
+        if has_transitions() {
             self.propose(&mut *lock(&self.state_machine.clone())?);
         }
         self.send_and_persist()?;
@@ -372,15 +376,10 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
 }
 
 /// Drains the notifications from a channel, and returns whether there were any.
-fn take_notifications(channel: &mut Receiver<()>) -> bool {
-    let first = channel.try_recv();
-    if first == Err(TryRecvError::Disconnected) {
-        // A disconnected channel is always ready, which would make the loop spin.
-        *channel = never();
-    }
-    // We only take those that are there now, or a busy sender could keep us here forever.
-    // Even if the channel was empty at first, we may take one that has arrived just afterwards.
-    channel.try_iter().take(channel.len()).count() > 0 || first.is_ok()
+fn take_notifications(channel: &Receiver<()>) -> bool {
+    // We only take those that are there now, or a busy sender could keep us here forever. A channel
+    // without capacity has no length, but may have a sender waiting.
+    channel.try_iter().take(channel.len().max(1)).count() > 0
 }
 
 /// Locks one of the user's mutexes. A poisoned mutex is an error, because the thread that panicked

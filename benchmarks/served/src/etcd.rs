@@ -52,7 +52,7 @@ const QUOTA: u64 = 8 << 30;
 
 fn start_kv(dir: &Path) -> Result<Vec<Process>> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    build(&repository, "kv")?;
+    let program = build(&repository, "kv")?;
     let mut config = format!("cluster: benchmark\ndata_directory: {}\nnodes:\n", dir.display());
     for id in 1..=3 {
         let raft = PEER_ADDRESSES[id - 1];
@@ -65,7 +65,7 @@ fn start_kv(dir: &Path) -> Result<Vec<Process>> {
     fs::write(&path, config)?;
     let mut commands = Vec::new();
     for id in 1..=3 {
-        let mut command = Command::new(repository.join("target/release/kv"));
+        let mut command = Command::new(&program);
         command.args(["serve", "--bootstrap", "--name", &format!("node{id}")]);
         command.arg("--config").arg(&path);
         commands.push(command);

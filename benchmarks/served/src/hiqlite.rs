@@ -3,7 +3,7 @@
 
 use crate::control::{self, parse_run};
 use crate::load::{Load, Result, Run, retry};
-use crate::process::{Process, build};
+use crate::process::{Process, build, program_of};
 use crate::{Fault, System};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -58,16 +58,12 @@ fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../hiqlite")
 }
 
-fn program() -> PathBuf {
-    workspace().join("target/release/hiqlite-peer")
-}
-
 fn start(dir: &Path, log_sync: &str) -> Result<Vec<Process>> {
-    build(&workspace(), "hiqlite-peer")?;
+    let program = build(&workspace(), "hiqlite-peer")?;
     let mut processes = Vec::new();
     for (index, address) in CONTROL_ADDRESSES.iter().enumerate() {
         let id = (index + 1).to_string();
-        let mut command = Command::new(program());
+        let mut command = Command::new(&program);
         command.args(["serve", &id, log_sync]).arg(dir.join(&id)).arg(address);
         processes.push(Process::spawn(command)?);
     }
@@ -86,7 +82,7 @@ fn leader(store: &str) -> Result<usize> {
 }
 
 fn run_remote(operation: &str, load: &Load) -> Result<Run> {
-    let mut command = Command::new(program());
+    let mut command = Command::new(program_of(&workspace(), "hiqlite-peer")?);
     command.args([operation, &load.clients.to_string(), &load.in_flight.to_string()]);
     command.arg(load.duration.as_millis().to_string());
     let output = command.stderr(Stdio::inherit()).output()?;

@@ -7,8 +7,9 @@ use crate::load::{Load, Result, Run, retry};
 use crate::process::{Process, build};
 use crate::report::Report;
 use crate::{Fault, System, cpu_time, delay, milliseconds};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
@@ -24,9 +25,14 @@ pub const SYSTEM: System = System {
 /// Starts a cluster in the directory, and adds its figures.
 type Study = fn(&Path, &mut dyn FnMut(&str, f64)) -> Result<()>;
 
-pub const STUDIES: [(&str, Study); 5] = [
+pub const STUDIES: [(&str, Study); 10] = [
+    ("commands", commands),
+    ("single-calls", single_calls),
+    ("reads-beside-writes", reads_beside_writes),
+    ("groups", groups),
     ("idle-groups", idle_groups),
     ("snapshot", snapshot),
+    ("large-state", large_state),
     ("disk-space", disk_space),
     ("slow-disk", slow_disk),
     ("distant-quorum", distant_quorum),
@@ -35,11 +41,15 @@ pub const STUDIES: [(&str, Study); 5] = [
 const ADDRESSES: [&str; 3] = ["127.0.0.1:7371", "127.0.0.1:7372", "127.0.0.1:7373"];
 const CONTROL_ADDRESSES: [&str; 3] = ["127.0.0.1:7381", "127.0.0.1:7382", "127.0.0.1:7383"];
 const DURATION: Duration = Duration::from_secs(5);
+const SHORT: Duration = Duration::from_secs(2);
+const SLOW_FSYNC: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 struct Setup<'a> {
     more_groups: usize,
     state_bytes: usize,
+    /// Whether the state is in a persistent map, whose clones share their data.
+    is_persistent: bool,
     preload: Option<&'a Path>,
     /// The time that a packet takes from one server to another.
     delay: Option<Duration>,
@@ -50,9 +60,7 @@ impl Setup<'_> {
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let program = match env::var_os("LIBRARY_PROGRAM") {
             Some(program) => program.into(),
-            None => {
-                build(&workspace, "library").map(|()| workspace.join("target/release/library"))?
-            }
+            None => build(&workspace, "library")?,
         };
         // With a delay, a server's peers know it by the address of its proxy.
         let mut founders = Vec::new();
@@ -67,6 +75,7 @@ impl Setup<'_> {
             let mut command = Command::new(&program);
             command.arg(dir.join((index + 1).to_string()));
             command.args([1 + self.more_groups, self.state_bytes].map(|number| number.to_string()));
+            command.arg(if self.is_persistent { "persistent" } else { "plain" });
             command.arg(control).arg(ADDRESSES[index]).arg(&founders[index]).args(&founders);
             command.envs(self.preload.map(|library| ("LD_PRELOAD", library)));
             processes.push(Process::spawn(command)?);
@@ -81,9 +90,33 @@ fn find_leader() -> Result<usize> {
 }
 
 fn run(operation: &str, load: &Load) -> Result<Run> {
+    run_at(find_leader()?, operation, load)
+}
+
+fn run_at(server: usize, operation: &str, load: &Load) -> Result<Run> {
     let Load { clients, in_flight, duration } = load;
     let line = format!("{operation} {clients} {in_flight} {}", duration.as_millis());
-    parse_run(&request(CONTROL_ADDRESSES[find_leader()?], &line)?)
+    parse_run(&request(CONTROL_ADDRESSES[server], &line)?)
+}
+
+fn find_follower() -> Result<usize> {
+    Ok((find_leader()? + 1) % CONTROL_ADDRESSES.len())
+}
+
+/// Runs `work` for each server at the same time.
+fn at_all<R: Send>(work: impl Fn(&str) -> Result<R> + Sync) -> Result<Vec<R>> {
+    let work = &work;
+    thread::scope(|scope| {
+        let threads = CONTROL_ADDRESSES.map(|address| scope.spawn(move || work(address)));
+        threads.into_iter().map(|it| it.join().map_err(|_| "a thread has panicked")?).collect()
+    })
+}
+
+/// The CPU time of all servers for each of the calls that `work` counts, in microseconds.
+fn cpu_per_call(servers: &[Process], work: impl FnOnce() -> Result<usize>) -> Result<f64> {
+    let before = cpu_time(servers)?;
+    let calls = work()?;
+    Ok((cpu_time(servers)? - before).as_secs_f64() * 1e6 / calls as f64)
 }
 
 fn failover(fault: Fault) -> Result<Duration> {
@@ -105,6 +138,78 @@ pub fn study(names: &[&str], runs: usize, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
+/// What the type of a command costs.
+fn commands(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
+    let servers = Setup::default().start(dir)?;
+    let cost = |operation: &str, in_flight| {
+        let load = Load { clients: 1, in_flight, duration: SHORT };
+        cpu_per_call(&servers, || Ok(run(operation, &load)?.calls))
+    };
+    add("a text of 256 bytes, CPU µs per write", cost("write", 256)?);
+    add("a struct with ten fields, CPU µs per write", cost("order", 256)?);
+    for kib in [64, 1024] {
+        let micros = cost(&format!("vec {}", kib << 10), 4096 / kib)?;
+        add(&format!("a Vec<u8> of {kib} KiB, CPU ns per byte"), micros * 1e3 / (kib << 10) as f64);
+    }
+    Ok(())
+}
+
+/// One caller with one call in flight.
+fn single_calls(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
+    let _servers = Setup::default().start(dir)?;
+    let rate = |server, operation| -> Result<f64> {
+        let run = run_at(server, operation, &Load { clients: 1, in_flight: 1, duration: SHORT })?;
+        Ok(run.calls as f64 / run.elapsed.as_secs_f64())
+    };
+    for operation in ["write", "read"] {
+        add(&format!("{operation}s/s at the leader"), rate(find_leader()?, operation)?);
+        add(&format!("{operation}s/s at a follower"), rate(find_follower()?, operation)?);
+    }
+    let leader = find_leader()?;
+    let cores = thread::available_parallelism()?.get();
+    let is_done = AtomicBool::new(false);
+    let busy = thread::scope(|scope| {
+        for _ in 0..cores {
+            scope.spawn(|| while !is_done.load(Relaxed) {});
+        }
+        let rate = rate(leader, "write");
+        is_done.store(true, Relaxed);
+        rate
+    });
+    add("writes/s at the leader, while other threads compute on all cores", busy?);
+    Ok(())
+}
+
+fn reads_beside_writes(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
+    let slow_fsync = compile_slow_fsync(dir)?;
+    for (disk, preload) in [("fast", None), ("slow", Some(slow_fsync.as_path()))] {
+        let _servers = Setup { preload, ..Setup::default() }.start(&dir.join(disk))?;
+        let leader = find_leader()?;
+        let load = |clients| Load { clients, in_flight: 1, duration: DURATION };
+        let reads = thread::scope(|scope| {
+            let writes = scope.spawn(|| run_at(leader, "write", &load(16)));
+            let reads = run_at(leader, "read", &load(1));
+            writes.join().map_err(|_| "a thread has panicked")?.and(reads)
+        })?;
+        let figure = format!("p99 latency of reads beside 16 writers on a {disk} disk, ms");
+        add(&figure, milliseconds(reads.p99));
+    }
+    Ok(())
+}
+
+/// The same 256 writes in flight, spread over more and more groups, each at its leader.
+fn groups(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
+    for groups in [1, 16, 256] {
+        let setup = Setup { more_groups: groups - 1, ..Setup::default() };
+        let servers = setup.start(&dir.join(groups.to_string()))?;
+        let line = format!("spread {} {}", 256 / groups, SHORT.as_millis());
+        let count = |address: &str| Ok(request(address, &line)?.trim().parse::<usize>()?);
+        let cost = cpu_per_call(&servers, || Ok(at_all(count)?.iter().sum()))?;
+        add(&format!("CPU µs per write, groups: {groups}"), cost);
+    }
+    Ok(())
+}
+
 fn idle_groups(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
     let servers = Setup { more_groups: 63, ..Setup::default() }.start(dir)?;
     thread::sleep(Duration::from_secs(1));
@@ -120,24 +225,18 @@ fn idle_groups(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
 }
 
 /// One client writes, while all three replicas take a snapshot at the same time.
+fn write_during_snapshot() -> Result<Run> {
+    let load = Load { clients: 1, in_flight: 1, duration: DURATION };
+    thread::scope(|scope| {
+        let writes = scope.spawn(|| run("write", &load));
+        thread::sleep(Duration::from_millis(500));
+        at_all(|address| request(address, "snapshot"))?;
+        writes.join().map_err(|_| "a thread has panicked")?
+    })
+}
+
 fn snapshot(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
     let servers = Setup { state_bytes: 100_000_000, ..Setup::default() }.start(dir)?;
-    let write_during_snapshot = || {
-        let load = Load { clients: 1, in_flight: 1, duration: DURATION };
-        thread::scope(|scope| {
-            let snapshots = CONTROL_ADDRESSES.map(|address| {
-                scope.spawn(move || {
-                    thread::sleep(Duration::from_millis(500));
-                    request(address, "snapshot")
-                })
-            });
-            let writes = run("write", &load);
-            for snapshot in snapshots {
-                snapshot.join().map_err(|_| "a thread has panicked")??;
-            }
-            writes
-        })
-    };
     // We measure a group that has been running for a while, and not what its founding has left.
     for _ in 0..2 {
         write_during_snapshot()?;
@@ -152,6 +251,27 @@ fn snapshot(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
     let peaks =
         servers.iter().map(|server| server.megabytes("VmHWM")).collect::<Result<Vec<_>>>()?;
     add("peak memory, MB", peaks.into_iter().fold(0.0, f64::max));
+    Ok(())
+}
+
+fn large_state(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
+    for (map, is_persistent) in [("BTreeMap", false), ("imbl::OrdMap", true)] {
+        let setup = Setup { state_bytes: 500_000_000, is_persistent, ..Setup::default() };
+        let mut servers = setup.start(&dir.join(is_persistent.to_string()))?;
+        let mut add = |figure, value| add(&format!("500 MB in a {map}: {figure}"), value);
+        let term = || -> Result<f64> { Ok(request(CONTROL_ADDRESSES[0], "term")?.trim().parse()?) };
+        let earlier_term = term()?;
+        add("longest write beside a snapshot, ms", milliseconds(write_during_snapshot()?.longest));
+        add("new terms meanwhile", term()? - earlier_term);
+
+        let follower = find_follower()?;
+        servers[follower].restart()?;
+        retry(|| request(CONTROL_ADDRESSES[follower], "write 1 1 0"))?;
+        let before = servers[follower].cpu_time()?;
+        request(CONTROL_ADDRESSES[follower], "snapshot")?;
+        let time = servers[follower].cpu_time()? - before;
+        add("CPU s of the first snapshot after a restart", time.as_secs_f64());
+    }
     Ok(())
 }
 
@@ -178,9 +298,8 @@ fn size_of_files(path: &Path) -> Result<u64> {
     Ok(fs::metadata(path).map_or(0, |file| file.len()))
 }
 
-fn slow_disk(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
-    /// What `slow_fsync.c` adds.
-    const FSYNC: Duration = Duration::from_millis(50);
+/// Returns a library that adds [`SLOW_FSYNC`] to each fsync of the program that preloads it.
+fn compile_slow_fsync(dir: &Path) -> Result<PathBuf> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../library/slow_fsync.c");
     let library = dir.canonicalize()?.join("slow_fsync.so");
     if !Command::new("cc")
@@ -192,9 +311,14 @@ fn slow_disk(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
     {
         return Err("cannot compile slow_fsync.c".into());
     }
+    Ok(library)
+}
+
+fn slow_disk(dir: &Path, add: &mut dyn FnMut(&str, f64)) -> Result<()> {
+    let library = compile_slow_fsync(dir)?;
     let _servers = Setup { preload: Some(&library), ..Setup::default() }.start(dir)?;
     let writes = run("write", &Load { clients: 16, in_flight: 1, duration: DURATION })?;
-    add("median latency with 16 callers, in fsyncs", writes.median.div_duration_f64(FSYNC));
+    add("median latency with 16 callers, in fsyncs", writes.median.div_duration_f64(SLOW_FSYNC));
     Ok(())
 }
 

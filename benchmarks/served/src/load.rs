@@ -8,7 +8,7 @@ pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + S
 pub const VALUE: [u8; 256] = [b'7'; 256];
 
 /// How long a system may take to start, or to elect a leader.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Clients that each keep a number of calls in flight for some time.
 pub struct Load {

@@ -35,7 +35,8 @@ Each run measures every system once, in a new cluster. The tables show the media
 --load LIST    Clients x calls in flight per client. Default: 1x1,16x16,16x64,256x1
 --objects LIST The sizes of the control plane. Default: 10000,100000,1000000
 --only LIST    Some of write,read,watch,failover,control-plane and, for the library,
-               idle-groups,snapshot,disk-space,slow-disk,distant-quorum. Default: all
+               commands,single-calls,reads-beside-writes,groups,idle-groups,snapshot,
+               large-state,disk-space,slow-disk,distant-quorum. Default: all
 SYSTEM         baseline, library, node, node-tls, hiqlite, hiqlite-embedded,
                hiqlite-async, node-sqlite, hiqlite-sqlite, hiqlite-sqlite-embedded, kv or etcd.
                Default: all. etcd must be on the PATH

@@ -2,11 +2,11 @@
 
 use crate::load::Result;
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
+use std::{env, fs};
 
 /// While this is set, servers are started under callgrind, which writes its profiles there.
 static PROFILES: Mutex<Option<PathBuf>> = Mutex::new(None);
@@ -56,7 +56,7 @@ impl Process {
 
     /// Starts this program again, as a server.
     pub fn spawn_self(arguments: &[&str]) -> Result<Process> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(env::current_exe()?);
         command.args(arguments);
         Process::spawn(command)
     }
@@ -136,12 +136,22 @@ fn cpu_time_in(stat: &str) -> Result<Duration> {
     Ok(Duration::from_millis(10 * ticks))
 }
 
-/// Builds a package of a workspace with the profile `release`.
-pub fn build(workspace: &Path, package: &str) -> Result<()> {
+/// Builds a package of a workspace with the profile `release`, and returns the path of its program.
+pub fn build(workspace: &Path, package: &str) -> Result<PathBuf> {
+    let target = target_of(workspace)?;
     let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--release", "--package", package]).current_dir(workspace);
-    if !cargo.status()?.success() {
+    cargo.args(["build", "--release", "--package", package, "--target-dir"]).arg(&target);
+    if !cargo.current_dir(workspace).status()?.success() {
         return Err(format!("cannot build {package}").into());
     }
-    Ok(())
+    program_of(workspace, package)
+}
+
+/// Where [`build`] puts it.
+pub fn program_of(workspace: &Path, package: &str) -> Result<PathBuf> {
+    Ok(target_of(workspace)?.join("release").join(package))
+}
+
+fn target_of(workspace: &Path) -> Result<PathBuf> {
+    Ok(absolute(env::var_os("CARGO_TARGET_DIR").map_or(workspace.join("target"), PathBuf::from))?)
 }

@@ -79,3 +79,33 @@ fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Resul
     assert!(read_backup::<Show>(dir.path().join("next")).is_ok());
     Ok(())
 }
+
+#[test]
+fn a_persistent_map_can_take_the_place_of_a_plain_one() -> Result<()> {
+    use little_raft_cluster::{State, TestCluster, read_backup_exactly, write_backup};
+
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct Stadium {
+        seats: usize,
+        sold: imbl::OrdMap<String, usize>,
+    }
+
+    impl State for Stadium {
+        type Command = String;
+        type Outcome = ();
+
+        fn apply(&mut self, order: String) {
+            self.sold.insert(order, self.sold.len() + 1);
+        }
+    }
+
+    let dir = tempfile::tempdir()?;
+    let backup = dir.path().join("backup");
+    let mut show = Show::new(80);
+    show.apply(buy("ann"));
+    write_backup(&backup, &show)?;
+    let cluster = TestCluster::of(read_backup_exactly::<Stadium>(&backup)?, 3);
+    cluster.submit("bo".into())?;
+    assert_eq!(cluster.read(|stadium| stadium.sold.len())?, 2);
+    Ok(())
+}

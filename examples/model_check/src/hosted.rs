@@ -11,7 +11,6 @@ use crate::input::Input;
 use crate::setup::{
     Applied, ELECTION, Entry, HEARTBEAT, LogUpdate, Message, Raft, TICK, Transition, due_snapshot,
 };
-use crossbeam_channel::bounded;
 use little_raft::{
     Cluster, Index, ReadState, RejectionReason, Replica, ReplicaID, Request, Snapshot,
     StateMachine, StateMachineTransition, Storage, Term, TransitionState,
@@ -77,8 +76,6 @@ impl Hosted {
                 .with_storage(Disk(host.clone()));
         replica.raft = self.origin.raft.clone();
 
-        let (notify_messages, mut messages) = bounded(1);
-        let (notify_transitions, mut transitions) = bounded(1);
         let alarm = AtomicBool::new(false);
         for input in self.inputs.iter().chain([input]) {
             lock(&host).begin_iteration(input, bounds);
@@ -88,9 +85,7 @@ impl Hosted {
                 Input::Timeout => TICK + HEARTBEAT,
                 _ => TICK,
             };
-            notify_messages.try_send(()).expect("each iteration drains the channel");
-            notify_transitions.try_send(()).expect("each iteration drains the channel");
-            replica.iterate(&mut messages, &mut transitions, &alarm).expect("the host never fails");
+            replica.iterate(true, || true, &alarm).expect("the host never fails");
         }
 
         let Host { applied, calls, .. } = take(&mut *lock(&host));

@@ -36,7 +36,8 @@ fn check_restorable(dir: &Path, group: &str) -> StoreResult<()> {
     if Folder::open(dir).is_ok_and(|folder| folder.has_listener()) {
         return Err("is in use: stop its program first".into());
     }
-    if geteuid().is_root() && fs::metadata(dir).is_ok_and(|metadata| metadata.uid() != 0) {
+    let owned = fs::metadata(dir.join("admin")).or_else(|_| fs::metadata(dir));
+    if geteuid().is_root() && owned.is_ok_and(|metadata| metadata.uid() != 0) {
         return Err("belongs to a user who could not read root's files: run this as them".into());
     }
     if has_data(dir, group).map_err(|error| format!("cannot have this group: {error}"))? {

@@ -2,7 +2,7 @@
 
 use crate::display::{Bar, Report, describe_health, headline, name_of};
 use crate::folder::Folder;
-use crate::protocol::{Action, Healths, Request, Response, receive, send};
+use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
 use little_raft_cluster::{Health, Member, Phase, StoreResult, Task};
 use serde_json::json;
 use std::io::{self, ErrorKind};
@@ -64,6 +64,16 @@ impl Client<'_> {
         }
     }
 
+    /// Leaves out the groups that are not running, unless none is. Otherwise one that a release has
+    /// retired would make every host unready.
+    fn running_healths(&self) -> StoreResult<Healths> {
+        let mut healths = self.healths()?;
+        if healths.values().any(|health| health.reason != NOT_RUNNING) {
+            healths.retain(|_, health| health.reason != NOT_RUNNING);
+        }
+        Ok(healths)
+    }
+
     pub(crate) fn status(&self) -> StoreResult<Report> {
         Ok(report(&self.healths()?, describe_health, true))
     }
@@ -73,7 +83,7 @@ impl Client<'_> {
         if only_liveness && self.all_healths()?.is_empty() {
             return Ok(Report::done("the program is running, but has no group yet".into()));
         }
-        let healths = self.healths()?;
+        let healths = self.running_healths()?;
         let is_fine = |health: &Health| match only_liveness {
             true => !matches!(health.phase, Phase::Stuck | Phase::Stopped),
             false => health.phase == Phase::Serving,
@@ -120,7 +130,7 @@ impl Client<'_> {
     }
 
     pub(crate) fn backup(&self, file: &Path) -> StoreResult<Report> {
-        let groups = Vec::from_iter(self.healths()?.into_keys());
+        let groups = Vec::from_iter(self.running_healths()?.into_keys());
         let [group] = &groups[..] else {
             return Err(
                 format!("a backup has one group: choose among {groups:?} with --group").into()

@@ -10,6 +10,9 @@ use std::path::PathBuf;
 /// Keeps a faulty peer from using up our memory. It allows for the health of thousands of groups.
 const MAX_LINE_BYTES: u64 = 64 << 20;
 
+/// The reason in the health of a group that has a folder, but no replica.
+pub(crate) const NOT_RUNNING: &str = "the program is still starting it, or has dropped it";
+
 /// By the name of the group.
 pub(crate) type Healths = BTreeMap<String, Health>;
 

@@ -2,7 +2,7 @@
 
 use crate::folder::{Folder, has_data};
 use crate::gauges::Gauges;
-use crate::protocol::{Action, Healths, Request, Response, receive, send};
+use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
 use little_raft_cluster::{Config, Error, Founding, Handle, Health, Host, Phase, Store};
 use little_raft_cluster::{inspect, list_groups, restore_backup};
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,7 +87,8 @@ impl Admin {
     /// [found](Config::restoring) the group with it. The backup is deleted once the group serves.
     ///
     /// We use the handle now and then, so call [`Handle::stop`] if the replica has to be gone by a
-    /// certain point. Until you erase it, a group that is not running makes `wait` fail.
+    /// certain point. Until you erase it, a group that is not running makes `wait` fail, and so do
+    /// the commands that would change all groups.
     ///
     /// # Errors
     /// As for [`Host::start`] and [`restore_backup`]. It also fails if it would found this group
@@ -203,7 +204,7 @@ impl Shared {
         let mut absent = Health::default();
         absent.address.clone_from(&self.address);
         absent.phase = Phase::Loading;
-        absent.reason = "the program is still starting it, or has dropped it".into();
+        absent.reason = NOT_RUNNING.into();
         let names = list_groups(&self.dir).unwrap_or_default();
         let mut healths = Healths::from_iter(names.into_iter().map(|name| (name, absent.clone())));
         lock(&self.groups).retain(|_, replica| replica.strong_count() > 0);

@@ -162,7 +162,7 @@ fn members_change_in_all_groups_or_in_one() {
 }
 
 #[test]
-fn a_host_is_not_ready_until_the_program_has_started_all_its_groups() {
+fn no_other_host_may_go_down_until_the_program_has_started_all_its_groups() {
     let machines = Machines::new(1, 0);
     let start_other = |program: &Program| {
         program.admin.start("other", machines.config.clone(), Sum::default()).unwrap()
@@ -173,7 +173,7 @@ fn a_host_is_not_ready_until_the_program_has_started_all_its_groups() {
     let program = machines.start(0);
     machines.run(0, "wait 60 --group main");
     machines.fail(0, "wait 0");
-    machines.run(0, "health --live");
+    machines.run(0, "health");
     let _other = start_other(&program);
     machines.run(0, "wait 60");
 }

@@ -9,9 +9,9 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Replicas [compare](crate::Config::comparison_interval) their states, and one that differs from a
 /// quorum ends.
 ///
-/// A snapshot begins with a clone of the value, and the replica can neither apply nor send
-/// heartbeats until the clone is done. If that takes too long, keep the large parts in a persistent
-/// collection, or in an `Arc` that you change with `Arc::make_mut`.
+/// A snapshot begins with a clone of the value, and the replica cannot apply anything until that
+/// is done. If it takes too long, keep the large parts in a persistent collection, such as
+/// `imbl::OrdMap`.
 ///
 /// # Changing your types
 ///

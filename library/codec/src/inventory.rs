@@ -7,16 +7,19 @@
 //! So if another version has read the value without loss, its inventory has the same counts and sums
 //! in the same places, whatever places it has added.
 //!
-//! We take the inventory by standing between the value and a real serializer.
+//! We take the inventory with a serializer that writes nothing.
 
+use crate::byte_list::{is_byte, sum_of_bytes};
 use crate::structure::{mix, mix_bytes};
-use serde::ser::{self, Serializer};
+use serde::de::value::Error;
+use serde::ser::{self, SerializeSeq, Serializer};
 use serde::{Deserialize, Serialize};
 use std::any::type_name;
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io;
 use std::mem::replace;
+use std::sync::LazyLock;
 
 /// Identifies a place. It is a hash of the names on the way to it.
 pub(crate) type PlaceID = u32;
@@ -26,8 +29,11 @@ pub(crate) const ROOT: PlaceID = 0;
 
 pub(crate) type Inventory = BTreeMap<PlaceID, Place>;
 
+/// Nearly all names are constants, which we need not copy.
+type Name = Cow<'static, str>;
+
 pub(crate) struct Place {
-    pub(crate) name: String,
+    pub(crate) name: Name,
     pub(crate) kind: Kind,
     /// The place of the enclosing field.
     pub(crate) parent: PlaceID,
@@ -60,12 +66,11 @@ pub(crate) fn inventory_of(value: &impl Serialize) -> Result<Inventory, String> 
     let walk = Walk::default();
     let sum = Cell::new(0);
     let position = Position { path: 0, place: ROOT };
-    let root = Context { walk: &walk, position, sum: &sum, rust_type: "" }.at(value);
-    let serializer = rmp_serde::Serializer::new(io::sink()).with_struct_map();
-    root.serialize(&mut serializer.with_human_readable()).map_err(|error| error.to_string())?;
+    let root = Context { walk: &walk, position, sum: &sum, rust_type: "" };
+    root.visit(value).map_err(|error| error.to_string())?;
     let count = Count { written: 1, skipped: 0 };
     let place =
-        Place { name: String::new(), kind: Kind::Field, parent: ROOT, count, sum: sum.get() };
+        Place { name: Name::default(), kind: Kind::Field, parent: ROOT, count, sum: sum.get() };
     let mut inventory = walk.inventory.take();
     inventory.insert(ROOT, place);
     Ok(inventory)
@@ -90,6 +95,7 @@ struct Position {
     place: PlaceID,
 }
 
+/// The serializer for one value within the walk.
 #[derive(Clone, Copy)]
 struct Context<'a> {
     walk: &'a Walk,
@@ -100,15 +106,8 @@ struct Context<'a> {
     rust_type: &'static str,
 }
 
-/// A value within the walk, or a serializer for one.
-struct At<'a, T> {
-    inner: T,
-    context: Context<'a>,
-}
-
 /// Serializes the parts of a collection or a struct.
-struct Parts<'a, T> {
-    inner: T,
+struct Parts<'a> {
     context: Context<'a>,
     /// How many enclosing types there were before this one.
     depth: usize,
@@ -118,18 +117,24 @@ struct Parts<'a, T> {
     has_had_field: bool,
 }
 
-impl<V: Serialize + ?Sized> Serialize for At<'_, &V> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let context = Context { rust_type: type_name::<V>(), ..self.context };
-        self.inner.serialize(context.at(serializer))
-    }
+type Done = Result<(), Error>;
+
+/// What each byte adds to the sum of a list. Each entry also counts as 1.
+static BYTE_HASHES: LazyLock<[u64; 256]> = LazyLock::new(|| {
+    std::array::from_fn(|byte| hash_of_integer(false, byte as u128).wrapping_add(1))
+});
+
+#[inline]
+fn hash_of_integer(is_negative: bool, magnitude: u128) -> u64 {
+    mix(mix(magnitude as u64, (magnitude >> 64) as u64), is_negative.into())
 }
 
 impl<'a> Context<'a> {
-    fn at<T>(self, inner: T) -> At<'a, T> {
-        At { inner, context: self }
+    fn visit<V: Serialize + ?Sized>(self, value: &V) -> Done {
+        value.serialize(Context { rust_type: type_name::<V>(), ..self })
     }
 
+    #[inline]
     fn add(self, hash: u64) {
         self.sum.update(|sum| sum.wrapping_add(hash));
     }
@@ -138,8 +143,9 @@ impl<'a> Context<'a> {
         self.add(mix_bytes(text));
     }
 
+    #[inline]
     fn add_integer(self, is_negative: bool, magnitude: u128) {
-        self.add(mix(mix(magnitude as u64, (magnitude >> 64) as u64), is_negative.into()));
+        self.add(hash_of_integer(is_negative, magnitude));
     }
 
     fn add_float(self, number: f64) {
@@ -175,65 +181,62 @@ impl<'a> Context<'a> {
         self.walk.types.borrow_mut().truncate(depth);
     }
 
-    /// The place of a field or a variant that begins here.
-    fn place_of(self, name: &str) -> PlaceID {
-        (self.within(name).position.path as PlaceID).max(ROOT + 1)
+    /// The place of the field or the variant whose name ends our path.
+    fn place_id(self) -> PlaceID {
+        (self.position.path as PlaceID).max(ROOT + 1)
     }
 
-    fn record(self, name: &str, kind: Kind, update: impl FnOnce(&mut Place)) {
+    fn record(self, id: PlaceID, name: Name, kind: Kind, update: impl FnOnce(&mut Place)) {
         let parent = self.position.place;
-        let new = || Place { name: name.into(), kind, parent, count: Count::default(), sum: 0 };
-        update(self.walk.inventory.borrow_mut().entry(self.place_of(name)).or_insert_with(new));
+        let new = || Place { name, kind, parent, count: Count::default(), sum: 0 };
+        update(self.walk.inventory.borrow_mut().entry(id).or_insert_with(new));
     }
 
     /// Records one occurrence of a variant, and returns the context for its data.
-    fn variant(self, name: &str) -> Context<'a> {
-        self.record(name, Kind::Variant, |place| place.count.written += 1);
-        self.within(name)
+    fn variant(self, name: Name) -> Context<'a> {
+        let inside = self.within(&name);
+        self.record(inside.place_id(), name, Kind::Variant, |place| place.count.written += 1);
+        inside
     }
 
-    /// Records one occurrence of a field, which `write` serializes.
-    fn field<E>(
-        self, name: &str, write: impl FnOnce(Context<'_>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let position = Position { place: self.place_of(name), ..self.within(name).position };
+    /// Records one occurrence of a field.
+    fn field<V: Serialize + ?Sized>(self, name: Name, value: &V) -> Done {
+        let inside = self.within(&name);
+        let position = Position { place: inside.place_id(), ..inside.position };
         let sum = Cell::new(0);
-        write(Context { position, sum: &sum, ..self })?;
-        self.record(name, Kind::Field, |place| {
+        Context { position, sum: &sum, ..self }.visit(value)?;
+        self.record(position.place, name, Kind::Field, |place| {
             place.count.written += 1;
             place.sum = place.sum.wrapping_add(sum.get());
         });
         Ok(())
     }
+
+    /// Begins a collection, or with a `name`, a struct or a variant.
+    fn parts(mut self, name: &'static str, variant: Option<&'static str>) -> Parts<'a> {
+        let depth = self.enter(name);
+        if let Some(variant) = variant {
+            self.add_text(variant.as_bytes());
+            self = self.variant(variant.into());
+        }
+        Parts { context: self, depth, is_flattened: false, has_had_field: false }
+    }
 }
 
-impl<'a, S> At<'a, S> {
-    /// Begins a collection, or with a `name`, a struct or a variant.
-    fn parts<T, E>(
-        self, name: &'static str, variant: Option<&str>, begin: impl FnOnce(S) -> Result<T, E>,
-    ) -> Result<Parts<'a, T>, E> {
-        let mut context = self.context;
-        let depth = context.enter(name);
-        if let Some(variant) = variant {
-            context.add_text(variant.as_bytes());
-            context = context.variant(variant);
-        }
-        Ok(Parts {
-            inner: begin(self.inner)?,
-            context,
-            depth,
-            is_flattened: false,
-            has_had_field: false,
-        })
+impl Parts<'_> {
+    fn finish(self) -> Done {
+        self.context.leave(self.depth);
+        Ok(())
     }
 }
 
 macro_rules! simple_values {
     ($($method:ident($type:ty): $add:expr;)*) => {$(
-        fn $method(self, value: $type) -> Result<S::Ok, S::Error> {
+        #[inline]
+        fn $method(self, value: $type) -> Done {
             let add: fn(Context<'_>, $type) = $add;
-            add(self.context, value);
-            self.inner.$method(value)
+            add(self, value);
+            Ok(())
         }
     )*};
 }
@@ -247,16 +250,16 @@ fn add_unsigned(context: Context<'_>, number: impl Into<u128>) {
     context.add_integer(false, number.into());
 }
 
-impl<'a, S: Serializer> Serializer for At<'a, S> {
-    type Ok = S::Ok;
-    type Error = S::Error;
-    type SerializeSeq = Parts<'a, S::SerializeSeq>;
-    type SerializeTuple = Parts<'a, S::SerializeTuple>;
-    type SerializeTupleStruct = Parts<'a, S::SerializeTupleStruct>;
-    type SerializeTupleVariant = Parts<'a, S::SerializeTupleVariant>;
-    type SerializeMap = Parts<'a, S::SerializeMap>;
-    type SerializeStruct = Parts<'a, S::SerializeStruct>;
-    type SerializeStructVariant = Parts<'a, S::SerializeStructVariant>;
+impl<'a> Serializer for Context<'a> {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Parts<'a>;
+    type SerializeTuple = Parts<'a>;
+    type SerializeTupleStruct = Parts<'a>;
+    type SerializeTupleVariant = Parts<'a>;
+    type SerializeMap = Parts<'a>;
+    type SerializeStruct = Parts<'a>;
+    type SerializeStructVariant = Parts<'a>;
 
     simple_values! {
         serialize_bool(bool): add_unsigned;
@@ -278,85 +281,77 @@ impl<'a, S: Serializer> Serializer for At<'a, S> {
         serialize_unit_struct(&'static str): |_, _| {};
     }
 
-    fn serialize_unit(self) -> Result<S::Ok, S::Error> {
-        self.inner.serialize_unit()
+    fn serialize_unit(self) -> Done {
+        Ok(())
     }
 
-    fn serialize_none(self) -> Result<S::Ok, S::Error> {
-        self.context.add(mix(0, 3));
-        self.inner.serialize_none()
+    fn serialize_none(self) -> Done {
+        self.add(mix(0, 3));
+        Ok(())
     }
 
     // `Some` and newtypes leave no trace in the sums, so that a later version can wrap a field in
     // them.
-    fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<S::Ok, S::Error> {
-        self.inner.serialize_some(&self.context.at(value))
+    fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Done {
+        self.visit(value)
     }
 
-    fn serialize_newtype_struct<V: Serialize + ?Sized>(
-        self, name: &'static str, value: &V,
-    ) -> Result<S::Ok, S::Error> {
-        self.inner.serialize_newtype_struct(name, &self.context.at(value))
+    fn serialize_newtype_struct<V: Serialize + ?Sized>(self, _: &'static str, value: &V) -> Done {
+        self.visit(value)
     }
 
-    fn serialize_unit_variant(
-        self, name: &'static str, index: u32, variant: &'static str,
-    ) -> Result<S::Ok, S::Error> {
-        let Parts { inner, context, depth, .. } = self.parts(name, Some(variant), Ok)?;
-        context.leave(depth);
-        inner.serialize_unit_variant(name, index, variant)
+    fn serialize_unit_variant(self, name: &'static str, _: u32, variant: &'static str) -> Done {
+        self.parts(name, Some(variant)).finish()
     }
 
     fn serialize_newtype_variant<V: Serialize + ?Sized>(
-        self, name: &'static str, index: u32, variant: &'static str, value: &V,
-    ) -> Result<S::Ok, S::Error> {
-        let Parts { inner, context, depth, .. } = self.parts(name, Some(variant), Ok)?;
-        let result = inner.serialize_newtype_variant(name, index, variant, &context.at(value));
-        context.leave(depth);
-        result
+        self, name: &'static str, _: u32, variant: &'static str, value: &V,
+    ) -> Done {
+        let parts = self.parts(name, Some(variant));
+        parts.context.visit(value)?;
+        parts.finish()
     }
 
-    fn serialize_seq(self, length: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
-        self.parts("", None, |inner| inner.serialize_seq(length))
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
+        Ok(self.parts("", None))
     }
 
-    fn serialize_tuple(self, length: usize) -> Result<Self::SerializeTuple, S::Error> {
-        self.parts("", None, |inner| inner.serialize_tuple(length))
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Done {
+        let mut parts = self.parts("", None);
+        if is_byte::<I::Item>() {
+            self.add(sum_of_bytes(list.into_iter(), &BYTE_HASHES));
+        } else {
+            list.into_iter().try_for_each(|entry| parts.serialize_element(&entry))?;
+        }
+        parts.finish()
     }
 
-    fn serialize_tuple_struct(
-        self, name: &'static str, length: usize,
-    ) -> Result<Self::SerializeTupleStruct, S::Error> {
-        self.parts(name, None, |inner| inner.serialize_tuple_struct(name, length))
+    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Error> {
+        Ok(self.parts("", None))
+    }
+
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+        Ok(self.parts(name, None))
     }
 
     fn serialize_tuple_variant(
-        self, name: &'static str, index: u32, variant: &'static str, length: usize,
-    ) -> Result<Self::SerializeTupleVariant, S::Error> {
-        let begin = |inner: S| inner.serialize_tuple_variant(name, index, variant, length);
-        self.parts(name, Some(variant), begin)
+        self, name: &'static str, _: u32, variant: &'static str, _: usize,
+    ) -> Result<Parts<'a>, Error> {
+        Ok(self.parts(name, Some(variant)))
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
-        let parts = self.parts("", None, |inner| inner.serialize_map(length))?;
-        Ok(Parts { is_flattened: length.is_none(), ..parts })
+    fn serialize_map(self, length: Option<usize>) -> Result<Parts<'a>, Error> {
+        Ok(Parts { is_flattened: length.is_none(), ..self.parts("", None) })
     }
 
-    fn serialize_struct(
-        self, name: &'static str, length: usize,
-    ) -> Result<Self::SerializeStruct, S::Error> {
-        self.parts(name, None, |inner| inner.serialize_struct(name, length))
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+        Ok(self.parts(name, None))
     }
 
     fn serialize_struct_variant(
-        self, name: &'static str, index: u32, variant: &'static str, length: usize,
-    ) -> Result<Self::SerializeStructVariant, S::Error> {
-        let begin = |inner: S| inner.serialize_struct_variant(name, index, variant, length);
-        self.parts(name, Some(variant), begin)
-    }
-
-    fn is_human_readable(&self) -> bool {
-        self.inner.is_human_readable()
+        self, name: &'static str, _: u32, variant: &'static str, _: usize,
+    ) -> Result<Parts<'a>, Error> {
+        Ok(self.parts(name, Some(variant)))
     }
 }
 
@@ -376,12 +371,11 @@ fn as_text<V: Serialize + ?Sized>(value: &V) -> Option<String> {
 
 macro_rules! end {
     () => {
-        type Ok = T::Ok;
-        type Error = T::Error;
+        type Ok = ();
+        type Error = Error;
 
-        fn end(self) -> Result<T::Ok, T::Error> {
-            self.context.leave(self.depth);
-            self.inner.end()
+        fn end(self) -> Done {
+            self.finish()
         }
     };
 }
@@ -390,15 +384,15 @@ macro_rules! end {
 /// position belongs to its path.
 macro_rules! unnamed_parts {
     ($($trait:ident: $method:ident, $step:literal;)*) => {$(
-        impl<T: ser::$trait> ser::$trait for Parts<'_, T> {
+        impl ser::$trait for Parts<'_> {
             end!();
 
-            fn $method<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), T::Error> {
+            fn $method<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
                 self.context.add(1);
                 if $step {
                     self.context = self.context.within(",");
                 }
-                self.inner.$method(&self.context.at(value))
+                self.context.visit(value)
             }
         }
     )*};
@@ -406,24 +400,23 @@ macro_rules! unnamed_parts {
 
 macro_rules! named_parts {
     ($($trait:ident),*) => {$(
-        impl<T: ser::$trait> ser::$trait for Parts<'_, T> {
+        impl ser::$trait for Parts<'_> {
             end!();
 
             fn serialize_field<V: Serialize + ?Sized>(
                 &mut self, name: &'static str, value: &V,
-            ) -> Result<(), T::Error> {
-                self.context.field(name, |inside| {
-                    self.inner.serialize_field(name, &inside.at(value))
-                })?;
+            ) -> Done {
+                self.context.field(name.into(), value)?;
                 if !replace(&mut self.has_had_field, true) && let Some(variant) = as_tag(value) {
-                    self.context = self.context.variant(&variant);
+                    self.context = self.context.variant(variant.into());
                 }
                 Ok(())
             }
 
-            fn skip_field(&mut self, name: &'static str) -> Result<(), T::Error> {
-                self.context.record(name, Kind::Field, |place| place.count.skipped += 1);
-                self.inner.skip_field(name)
+            fn skip_field(&mut self, name: &'static str) -> Done {
+                let id = self.context.within(name).place_id();
+                self.context.record(id, name.into(), Kind::Field, |place| place.count.skipped += 1);
+                Ok(())
             }
         }
     )*};
@@ -437,24 +430,24 @@ unnamed_parts! {
 }
 named_parts!(SerializeStruct, SerializeStructVariant);
 
-impl<T: ser::SerializeMap> ser::SerializeMap for Parts<'_, T> {
+impl ser::SerializeMap for Parts<'_> {
     end!();
 
-    fn serialize_key<K: Serialize + ?Sized>(&mut self, key: &K) -> Result<(), T::Error> {
+    fn serialize_key<K: Serialize + ?Sized>(&mut self, key: &K) -> Done {
         if let Some(variant) = self.is_flattened.then(|| as_tag(key)).flatten() {
-            self.context.variant(&variant);
+            self.context.variant(variant.into());
         }
         self.context.add(1);
-        self.inner.serialize_key(&self.context.within(":").at(key))
+        self.context.within(":").visit(key)
     }
 
-    fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), T::Error> {
-        self.inner.serialize_value(&self.context.at(value))
+    fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Done {
+        self.context.visit(value)
     }
 
     fn serialize_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(
         &mut self, key: &K, value: &V,
-    ) -> Result<(), T::Error> {
+    ) -> Done {
         // The name of a field is a `str`, whereas the key of a real map has to be a sized type.
         let is_field = self.is_flattened && type_name::<K>() == "str";
         let Some(name) = is_field.then(|| as_text(key)).flatten() else {
@@ -463,8 +456,8 @@ impl<T: ser::SerializeMap> ser::SerializeMap for Parts<'_, T> {
         };
         // We cannot tell where the fields of a flattened variant end, so it is not in their path.
         if let Some(variant) = as_tag(value) {
-            self.context.variant(&variant);
+            self.context.variant(variant.into());
         }
-        self.context.field(&name, |inside| self.inner.serialize_entry(&name, &inside.at(value)))
+        self.context.field(name.into(), value)
     }
 }

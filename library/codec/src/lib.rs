@@ -4,6 +4,7 @@
 // node is built directly on these three, which may change in any release. `named` uses `inventory`
 // to make sure that a reader with other types knows all names, and reads through `lenient`.
 
+mod byte_list;
 mod inventory;
 mod lenient;
 mod named;

@@ -29,6 +29,9 @@ use std::{fmt, iter};
 /// Serde reads and writes a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// About how much of a footer a place takes.
+const USUAL_PLACE_BYTES: usize = 32;
+
 /// Why a value cannot be encoded or decoded. The text is the reason, such as "it is nested too
 /// deeply".
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -201,7 +204,7 @@ fn decode_and_check<V: Serialize + DeserializeOwned>(
 impl<'a> Footer<'a> {
     /// `read_back` is the inventory of what the writer gets when it decodes the value.
     fn new(digest: u64, written: &'a Inventory, read_back: &Inventory) -> Footer<'a> {
-        let mut places = BTreeMap::new();
+        let mut places = Vec::with_capacity(written.len());
         for (id, place) in written.iter().filter(|(_, place)| place.count.written > 0) {
             let count = match read_back.get(id) {
                 Some(copy) if copy.count.known() >= place.count.known() => place.count,
@@ -209,13 +212,15 @@ impl<'a> Footer<'a> {
                 None => Count::default(),
             };
             let (kind, parent, sum) = (place.kind, place.parent, place.sum as u32);
-            places.insert(*id, Listed { name: &place.name, kind, parent, count, sum });
+            places.push((*id, Listed { name: &place.name, kind, parent, count, sum }));
         }
-        Footer { digest, places }
+        // They are in order already, and a map is quicker to build all at once.
+        Footer { digest, places: BTreeMap::from_iter(places) }
     }
 
-    fn append_to(&self, bytes: Vec<u8>) -> Vec<u8> {
+    fn append_to(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         let start = bytes.len();
+        bytes.reserve_exact(self.places.len() * USUAL_PLACE_BYTES);
         let mut bytes = postcard::to_extend(self, bytes).expect("postcard supports a footer");
         let length = (bytes.len() - start) as u32;
         bytes.extend(length.to_le_bytes());

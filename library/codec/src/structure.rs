@@ -13,9 +13,11 @@
 //! The same walk also collects the fields of all structs, and notices anything that MessagePack
 //! would change.
 
+use crate::byte_list::{is_byte, sum_of_bytes};
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
 use std::cell::RefCell;
+use std::sync::LazyLock;
 
 /// The name of a struct or a variant, and the name of one of its fields.
 pub type Field = (&'static str, &'static str);
@@ -25,6 +27,12 @@ pub type Field = (&'static str, &'static str);
 /// in the serializer below. This one has a name because structs use it too. Digests are stored and
 /// compared across releases, so no seed may ever change.
 const MAP: u64 = 12;
+
+/// What each byte adds to the digest of a list, for [`Between::RoundTrip`].
+static BYTE_HASHES: LazyLock<[u64; 256]> = LazyLock::new(|| {
+    let digest_of = |byte: u8| structure_of(&byte, Between::RoundTrip, 0).map(|it| it.digest);
+    std::array::from_fn(|byte| mix(0, digest_of(byte as u8).expect("a byte can be serialized")))
+});
 
 /// What we have found out about a value.
 #[derive(Clone, Copy, Debug)]
@@ -105,13 +113,15 @@ struct Parts<'a> {
 /// Combines two numbers into a hash, by multiplying them and folding the two halves of the product
 /// together. The constants are arbitrary bit patterns, which keep small inputs such as 0 from
 /// wiping out the product. This is not a cryptographic hash.
+#[inline]
 pub fn mix(a: u64, b: u64) -> u64 {
     let product = u128::from(a ^ 0x9e37_79b9_7f4a_7c15) * u128::from(b ^ 0xd6e8_feb8_6659_fd93);
     (product as u64) ^ ((product >> 64) as u64)
 }
 
-/// Hashes a string of bytes.
-#[inline]
+/// Hashes a string of bytes. Most are the names of fields and types, so once this is inlined, the
+/// compiler does the work.
+#[inline(always)]
 pub fn mix_bytes(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let digest = words
@@ -150,7 +160,7 @@ impl<'a> Hasher<'a> {
 
     /// Mixes in the name of the type, unless we are comparing versions. It may be the only thing
     /// that distinguishes two variants of an `untagged` enum.
-    #[inline]
+    #[inline(always)]
     fn of_type(self, name: &str, structure: Structure) -> Structure {
         if self.between == Between::Versions {
             return structure;
@@ -189,6 +199,7 @@ impl Parts<'_> {
         Ok(())
     }
 
+    #[inline(always)]
     fn field<V: Serialize + ?Sized>(&mut self, name: &'static str, value: &V) -> Result<(), Error> {
         if let Some(fields) = self.hasher.fields {
             let field = (self.name, name);
@@ -213,6 +224,7 @@ impl Parts<'_> {
 
     /// Adds an entry of a map, or a field whose position does not matter. Addition is commutative,
     /// so the order has no effect.
+    #[inline]
     fn in_any_order(&mut self, name: u64, part: Structure) {
         if !(self.skips_blanks && part.is_blank) {
             self.structure.digest = self.structure.digest.wrapping_add(mix(name, part.digest));
@@ -223,6 +235,7 @@ impl Parts<'_> {
 
 macro_rules! numbers {
     ($($name:ident: $type:ty),*) => {$(
+        #[inline]
         fn $name(self, value: $type) -> Result<Structure, Error> {
             let structure = self.scalar(mix(value as u64, 3)).blank_if(value as u64 == 0);
             Ok(self.of_type(stringify!($type), structure))
@@ -352,6 +365,12 @@ impl<'a> ser::Serializer for Hasher<'a> {
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Result<Structure, Error> {
         let mut parts = self.serialize_seq(None)?;
+        if is_byte::<I::Item>() && self.between == Between::RoundTrip && self.entries == usize::MAX
+        {
+            let sum = sum_of_bytes(list.into_iter(), &BYTE_HASHES);
+            // Only `Between::Versions` cares whether it is blank.
+            return Ok(Structure::new(parts.structure.digest.wrapping_add(sum)));
+        }
         for entry in list.into_iter().take(self.entries) {
             parts.serialize_element(&entry)?;
         }
@@ -446,6 +465,7 @@ macro_rules! named {
             type Ok = Structure;
             type Error = Error;
 
+            #[inline(always)]
             fn serialize_field<V: Serialize + ?Sized>(
                 &mut self, name: &'static str, value: &V,
             ) -> Result<(), Error> {

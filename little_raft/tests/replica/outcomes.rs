@@ -2,7 +2,6 @@
 
 use crate::support::*;
 use crate::threads::Threads;
-use crossbeam_channel::{never, unbounded};
 use little_raft::{Body, Message, Replica, Snapshot};
 use little_raft::{TransitionAbandonedReason::*, TransitionState::*};
 use std::sync::atomic::AtomicBool;
@@ -96,16 +95,14 @@ fn a_snapshot_in_the_middle_of_an_entry_only_abandons_the_rest_of_it() {
     let user = Arc::default();
     let mut replica = new_replica(&user);
     let alarm = Arc::new(AtomicBool::new(false));
-    let (notify, mut notified) = unbounded();
     replica.raft.election_at = Duration::ZERO;
     while lock(&user).written != [NOOP] {
-        replica.iterate(&mut never(), &mut never(), &alarm).unwrap();
+        replica.iterate(false, || false, &alarm).unwrap();
     }
 
     lock(&user).pending = vec![Write(7), Write(8)];
     lock(&user).event = Some(("apply_transition", Event::Ring(alarm.clone())));
-    notify.send(()).unwrap();
-    replica.iterate(&mut never(), &mut notified, &alarm).unwrap();
+    replica.iterate(false, || true, &alarm).unwrap();
     assert_eq!(lock(&user).written, [NOOP, 7]);
 
     let data = vec![NOOP, 7, 8, NOOP];
@@ -113,8 +110,7 @@ fn a_snapshot_in_the_middle_of_an_entry_only_abandons_the_rest_of_it() {
     let membership = replica.raft.log.membership().clone();
     let body = Body::InstallSnapshot { snapshot, membership, sent_at: Duration::ZERO };
     lock(&user).inbox.push(Message::new(2, 1, 2, body));
-    notify.send(()).unwrap();
-    replica.iterate(&mut notified, &mut never(), &alarm).unwrap();
+    replica.iterate(true, || false, &alarm).unwrap();
     assert_eq!(lock(&user).states_of(7), [Queued, Committed, Applied]);
     assert_eq!(lock(&user).states_of(8), [Queued, Abandoned(OutcomeUnknown)]);
 }

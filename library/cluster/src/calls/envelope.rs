@@ -12,13 +12,14 @@ use crate::net::packet::Packet;
 use crate::pending::Wakers;
 use crate::snapshot_data::SnapshotData;
 use bytes::Bytes;
-use little_raft::{Index, Message, ReplicaID, Term};
+use little_raft::{Body, Index, Message, ReplicaID, Term};
 use little_raft_disk::encode_sized;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
 
 pub(crate) type RaftMessage = Message<Transition, SnapshotData>;
+pub(crate) type RaftBody = Body<Transition, SnapshotData>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Envelope {

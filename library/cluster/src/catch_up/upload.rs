@@ -8,9 +8,8 @@
 
 use super::archive::{Archive, Entries};
 use super::{Chunk, Fetch, SnapshotID};
-use crate::calls::envelope::RaftMessage;
+use crate::calls::envelope::{RaftBody, RaftMessage};
 use crate::config::Config;
-use crate::entries::Transition;
 use crate::progress::{Meter, Meters, Task};
 use crate::snapshot_data::SnapshotData;
 use little_raft::{Body, Index, Membership, Progress, ReplicaID, Snapshot};
@@ -80,8 +79,6 @@ pub(crate) struct Reply {
     pub(crate) bytes: Box<dyn Read + Send>,
     pub(crate) length: usize,
 }
-
-type RaftBody = Body<Transition, SnapshotData>;
 
 impl Uploads {
     pub(crate) fn new(archive: Archive, config: &Config) -> Uploads {

@@ -3,6 +3,9 @@
 //! A `Store` may block for seconds, so its machine runs on a thread of its own, behind a queue. For
 //! the core, "applied" then only means "queued". A `State` is quick, and a host may have hundreds
 //! of them, so its machine runs on the replica's thread, where the core pauses it for heartbeats.
+//!
+//! A large state is not quick, because nothing can be applied while it is being cloned. So if it is
+//! still locked a while after a clone has begun, its machine moves to a thread too, for good.
 
 use super::machine::Machine;
 use super::shared::Shared;
@@ -24,12 +27,18 @@ use std::sync::Arc;
 /// It is four times what the callers of one replica can have in flight.
 const MAX_QUEUED_BYTES: Limit = Limit::new("bytes to apply", 16 << 20, 1024);
 
-pub(super) enum Applier<S: Store> {
-    Inline(Box<Machine<S>>),
-    Threaded(Worker),
+/// We wait for a clone for this fraction of the shortest election timeout.
+const CLONE_FRACTION: u32 = 4;
+
+pub(super) struct Applier<S: Store> {
+    shared: Arc<Shared<S>>,
+    /// `None` while the machine runs on the replica's thread.
+    worker: Option<Worker>,
+    /// A worker keeps this locked.
+    machine: Arc<Mutex<Machine<S>>>,
 }
 
-pub(super) struct Worker {
+struct Worker {
     /// What we have of the entry that the core is in the middle of.
     entry: Vec<Transition>,
     queue: Arc<Queue>,
@@ -59,65 +68,84 @@ pub(super) enum Work {
 
 impl<S: Store> Applier<S> {
     pub(super) fn start(shared: &Arc<Shared<S>>, machine: Machine<S>) -> io::Result<Applier<S>> {
-        if S::IS_VALUE {
-            return Ok(Applier::Inline(Box::new(machine)));
+        let machine = Arc::new(Mutex::new(machine));
+        let mut applier = Applier { shared: shared.clone(), worker: None, machine };
+        if !S::IS_VALUE {
+            applier.start_worker()?;
         }
+        Ok(applier)
+    }
+
+    fn start_worker(&mut self) -> io::Result<()> {
         let queue = Arc::new(Queue::default());
         let thread = thread::spawn_with_stack("raft apply", STACK_BYTES, {
-            let shared = shared.clone();
+            let shared = self.shared.clone();
+            let machine = self.machine.clone();
             let queue = queue.clone();
-            move || run(&shared, &queue, machine)
+            move || run(&shared, &queue, &mut machine.lock())
         })?;
-        Ok(Applier::Threaded(Worker { entry: Vec::new(), queue, thread: Some(thread) }))
+        self.worker = Some(Worker { entry: Vec::new(), queue, thread: Some(thread) });
+        Ok(())
     }
 
     pub(super) fn add_transition(&mut self, transition: &Transition) {
-        match self {
-            Applier::Inline(machine) => machine.apply_to_value(transition),
-            Applier::Threaded(worker) => worker.entry.push(transition.clone()),
+        match &mut self.worker {
+            None => self.machine.lock().apply_to_value(transition),
+            Some(worker) => worker.entry.push(transition.clone()),
         }
     }
 
     pub(super) fn finish_entry(&mut self, id: LogId) {
-        match self {
-            Applier::Inline(machine) => machine.finish_entry(id),
-            Applier::Threaded(worker) => {
-                worker.queue.push(Work::Entry(id, take(&mut worker.entry)))
-            }
+        match &mut self.worker {
+            None => self.run_inline(|machine| machine.finish_entry(id)),
+            Some(worker) => worker.queue.push(Work::Entry(id, take(&mut worker.entry))),
         }
     }
 
     /// If the core is in the middle of an entry, this must be an import, which overtakes it.
     pub(super) fn push(&mut self, work: Work) {
-        match self {
-            Applier::Inline(machine) => work.run(machine),
-            Applier::Threaded(worker) => {
+        match &mut self.worker {
+            None => self.run_inline(|machine| work.run(machine)),
+            Some(worker) => {
                 worker.entry.clear();
                 worker.queue.push(work);
             }
         }
     }
 
+    /// Runs work that leaves the machine between two entries, and may have begun a clone.
+    fn run_inline(&mut self, work: impl FnOnce(&mut Machine<S>)) {
+        let mut machine = self.machine.lock();
+        work(&mut machine);
+        let is_cloning = machine.take_has_begun_export();
+        drop(machine);
+        let patience = self.shared.config.shortest_election_timeout() / CLONE_FRACTION;
+        if is_cloning && !self.shared.state.is_unlocked_within(patience) {
+            // Without a thread, we have to wait for this clone, and try again at the next.
+            let _ = self.start_worker();
+        }
+    }
+
     /// Answers the callers in the part of an entry that has been applied, if that can happen.
     pub(super) fn settle_calls(&mut self) {
-        if let Applier::Inline(machine) = self {
-            machine.settle_calls();
+        if self.worker.is_none() {
+            self.machine.lock().settle_calls();
         }
     }
 
     pub(super) fn is_full(&self) -> bool {
-        let Applier::Threaded(worker) = self else { return false };
+        let Some(worker) = &self.worker else { return false };
         worker.queue.backlog.lock().bytes >= MAX_QUEUED_BYTES.get()
     }
 }
 
-fn run<S: Store>(shared: &Shared<S>, queue: &Queue, mut machine: Machine<S>) {
+fn run<S: Store>(shared: &Shared<S>, queue: &Queue, machine: &mut Machine<S>) {
     shared.catch_panic(|| {
         while let Some(work) = queue.pop() {
             // An import may take as long as it likes, and shows its progress instead.
             match work {
-                Work::Import(_) => work.run(&mut machine),
-                _ => shared.watch.time_store(|| work.run(&mut machine)),
+                Work::Import(_) => work.run(machine),
+                _ => shared.watch.time_store(|| work.run(machine)),
             }
             // The replica has a new status to publish, and may have room for more.
             shared.replica.wake();

@@ -50,7 +50,7 @@ impl<S: Store> Shared<S> {
         let leader = status.as_ref().and_then(|status| status.leader);
         let overview = leader.and_then(|_| self.watch.overview.lock().clone());
         let overview = overview.unwrap_or_else(|| self.overview_without_leader(status.as_ref()));
-        // A `State` is imported on the replica's own thread.
+        // A `State` is usually imported on the replica's own thread.
         let is_importing = S::IS_VALUE && progress.iter().any(|it| it.task == Task::Importing);
         let phase = match status.as_ref().map(|status| self.phase(status, &progress, now)) {
             None if self.stop_reason() == Error::Ended(End::Removed) => Phase::Removed,

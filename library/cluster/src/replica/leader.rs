@@ -1,6 +1,7 @@
 //! All that a replica only has while it leads. It lasts for one term.
 
 use super::monitor::Monitor;
+use super::notices::Notices;
 use super::pacer::Pacer;
 use super::shared::Shared;
 use crate::calls::envelope::{Envelope, Output, RaftMessage};
@@ -25,6 +26,7 @@ pub(super) struct Leader {
     pub(super) proposals: Proposals,
     pub(super) steps: Steps,
     pub(super) pacer: Pacer,
+    pub(super) notices: Notices,
     pub(super) uploads: Uploads,
     /// `None` if we don't compare states.
     pub(super) tally: Option<Tally>,
@@ -46,6 +48,7 @@ impl Leader {
             proposals: Proposals::new(status.term),
             steps: Steps::default(),
             pacer: Pacer::default(),
+            notices: Notices::default(),
             uploads: Uploads::new(archive, config),
             tally: config.comparison_interval.map(|interval| Tally::new(id, interval, patience)),
             overseer: Overseer::new(status.commit, now),
@@ -135,6 +138,12 @@ impl Leader {
             .into_iter()
             .map(|(to, body)| Message::new(self.id, to, self.term(), body))
             .collect())
+    }
+
+    /// The heartbeats for the followers whose callers are waiting for the latest commit.
+    pub(super) fn take_notices(&mut self, commit: Index) -> Vec<RaftMessage> {
+        let due = self.notices.take_due(commit, !self.proposals.is_empty());
+        due.into_iter().map(|(to, body)| Message::new(self.id, to, self.term(), body)).collect()
     }
 
     pub(super) fn term(&self) -> Term {

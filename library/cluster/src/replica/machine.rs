@@ -28,6 +28,7 @@ use little_raft_system as system;
 use little_raft_system::sync::Latch;
 use little_raft_system::thread::{self, JoinHandle};
 use std::io;
+use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -68,6 +69,7 @@ pub(super) struct Machine<S: Store> {
     export_thread: Option<JoinHandle>,
     digest_thread: Option<JoinHandle>,
     is_digesting: Arc<AtomicBool>,
+    has_begun_export: bool,
 }
 
 impl<S: Store> Machine<S> {
@@ -90,6 +92,7 @@ impl<S: Store> Machine<S> {
             export_thread: None,
             digest_thread: None,
             is_digesting: Arc::default(),
+            has_begun_export: false,
         }
     }
 
@@ -326,7 +329,8 @@ impl<S: Store> Machine<S> {
     /// Lets a new thread export the store and use the result. Returns once that thread has locked
     /// the store, so that we cannot change it too early. Whatever happens, one event follows.
     fn export_in_background<R>(
-        &self, name: &str, job: impl FnOnce(&Shared<S>, Export) -> io::Result<R> + Send + 'static,
+        &mut self, name: &str,
+        job: impl FnOnce(&Shared<S>, Export) -> io::Result<R> + Send + 'static,
         to_event: impl Fn(io::Result<R>) -> Event + Clone + Send + 'static,
     ) -> Option<JoinHandle> {
         let locked = Arc::new(Latch::default());
@@ -353,6 +357,7 @@ impl<S: Store> Machine<S> {
         match thread {
             Ok(thread) => {
                 locked.wait();
+                self.has_begun_export = true;
                 Some(thread)
             }
             Err(error) => {
@@ -361,6 +366,11 @@ impl<S: Store> Machine<S> {
                 None
             }
         }
+    }
+
+    /// Whether we have begun an export since the previous call.
+    pub(super) fn take_has_begun_export(&mut self) -> bool {
+        take(&mut self.has_begun_export)
     }
 
     /// After an error, we no longer use the store. `deed` is what we were trying to do.

@@ -29,6 +29,7 @@ pub(crate) mod home;
 mod leader;
 mod machine;
 mod monitor;
+mod notices;
 mod pacer;
 mod router;
 pub(crate) mod shared;

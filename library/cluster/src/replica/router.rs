@@ -172,6 +172,9 @@ impl<S: Store> Router<S> {
             self.archive_as_follower(is_durable);
             return answers;
         };
+        for message in leader.take_notices(status.commit) {
+            self.gate.send_message(message);
+        }
         // A store that is only exported on demand is too large to send to a follower that has
         // merely been restarted.
         let messages = leader.catch_up(status, &mut self.shared.log.lock(), is_durable, now);
@@ -198,7 +201,10 @@ impl<S: Store> Router<S> {
     /// Sends a message from the core. A snapshot goes its own way.
     pub(super) fn send_message(&mut self, message: RaftMessage) {
         let message = match &mut self.leader {
-            Some(leader) => leader.uploads.on_outgoing(message),
+            Some(leader) => {
+                leader.notices.on_outgoing(message.to_id, &message.body);
+                leader.uploads.on_outgoing(message)
+            }
             None => Some(message).filter(|it| !matches!(it.body, Body::InstallSnapshot { .. })),
         };
         if let Some(message) = message {
@@ -334,6 +340,9 @@ impl<S: Store> Router<S> {
             Envelope::Forward(forward) => {
                 if let Some(leader) = &mut self.leader {
                     leader.proposals.on_forward(from, forward, output);
+                    if from != self.shared.replica.id {
+                        leader.notices.on_forward(from);
+                    }
                 }
             }
             Envelope::Gap(gap) => calls.lock().writes.on_gap(gap, output),

@@ -44,6 +44,8 @@ impl<S: Store> LoadedReplica for Simulated<'_, S> {
     }
 
     fn iterate(&mut self, alarm: &AtomicBool) -> io::Result<Duration> {
-        self.core.iterate(&mut self.recv_msg, &mut self.recv_transition, alarm)
+        // Each channel holds one notification at most.
+        let has_transitions = || self.recv_transition.try_recv().is_ok();
+        self.core.iterate(self.recv_msg.try_recv().is_ok(), has_transitions, alarm)
     }
 }

@@ -228,6 +228,14 @@ impl<S> StateLock<S> {
         result
     }
 
+    /// Waits for the readers, and returns whether they were done in time.
+    pub(super) fn is_unlocked_within(&self, patience: Duration) -> bool {
+        let is_unlocked = self.store.try_write_for(patience).is_some();
+        // We may have turned tasks away meanwhile.
+        self.wake_tasks();
+        is_unlocked
+    }
+
     fn wait_for_readers(
         &self, should_give_up: impl Fn() -> bool,
     ) -> Option<RwLockWriteGuard<'_, Option<S>>> {

@@ -182,6 +182,52 @@ fn a_leader_whose_disk_hangs_says_so_and_no_longer_claims_to_lead() {
     insist(|| replicas[0].submit(0).wait());
 }
 
+/// While this is locked, nobody can clone a [`Large`].
+static CLONING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Large {
+    value: i64,
+}
+
+impl Clone for Large {
+    fn clone(&self) -> Large {
+        drop(CLONING.lock());
+        Large { ..*self }
+    }
+}
+
+impl State for Large {
+    type Command = i64;
+    type Outcome = i64;
+
+    fn apply(&mut self, amount: i64) -> i64 {
+        self.value += amount;
+        self.value
+    }
+}
+
+#[test]
+fn a_leader_goes_on_committing_while_its_state_is_being_cloned() {
+    let mut config = calm(3);
+    // The followers must not clone their states too.
+    config.comparison_interval = None;
+    config.snapshot_bytes = 1 << 20;
+    let (_storages, [leader, follower, _other]) = stalling_cluster::<Large>(config);
+    make_leader(&leader);
+    assert_eq!(leader.submit(1).wait(), Ok(1));
+    let term = leader.status().unwrap().term;
+    let gate = CLONING.lock().unwrap();
+    let snapshot = leader.snapshot();
+    for sum in 2..10 {
+        assert_eq!(follower.submit(1).wait(), Ok(sum));
+    }
+    assert_eq!(follower.status().unwrap().term, term);
+    drop(gate);
+    snapshot.wait().unwrap();
+    assert_eq!(leader.submit(1).wait(), Ok(10));
+}
+
 #[test]
 fn a_probe_finds_a_disk_that_has_hung_in_an_idle_group() {
     let (storages, replicas) = stalling_cluster::<Sum>(calm(3));

@@ -1,7 +1,7 @@
 //! The real code of one replica, from its start until it crashes.
 
 use crate::host::{Core, Disk, Host, Message, Output, Push, Update, Values};
-use crossbeam_channel::{Receiver, bounded, never};
+use crossbeam_channel::never;
 use little_raft::{Hint, Replica, ReplicaID, Request, StateMachine};
 use little_raft_sans_io::{Protocol, ReadIndex};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -121,9 +121,7 @@ impl Process {
                 }
                 drop(host);
                 replica.raft.now = replica.raft.now.max(self.now);
-                replica
-                    .iterate(&mut notified(), &mut notified(), &AtomicBool::new(is_busy))
-                    .unwrap();
+                replica.iterate(true, || true, &AtomicBool::new(is_busy)).unwrap();
             }
             Driver::Protocol(event_loop) => {
                 let mut host = self.host.lock().unwrap();
@@ -145,12 +143,6 @@ impl Process {
         }
         take(&mut self.host.lock().unwrap().outputs)
     }
-}
-
-fn notified() -> Receiver<()> {
-    let (sender, receiver) = bounded(1);
-    sender.send(()).unwrap();
-    receiver
 }
 
 struct EventLoop {

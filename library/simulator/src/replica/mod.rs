@@ -26,7 +26,7 @@ use crate::node::{CrashPoint, Driver, Persisting, Running, UpdateOf};
 use crate::simulation::{Simulation, note};
 use crate::subject::Subject;
 use crate::violation::{Violation, violation};
-use crossbeam_channel::{Receiver, bounded, never};
+use crossbeam_channel::never;
 use little_raft::{Index, Replica, ReplicaID, StateMachine, StateMachineTransition};
 use rand::{RngExt, SeedableRng};
 use replay::broken;
@@ -186,11 +186,11 @@ impl<S: Subject> Simulation<S> {
         iteration.finished_snapshot =
             host.finished_snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
         let alarm = host.alarm.clone();
-        let mut messages = channel(host.has_cluster_inputs());
-        let mut transitions = channel(host.has_client_inputs());
+        let has_messages = host.has_cluster_inputs();
+        let has_transitions = host.has_client_inputs();
         drop(host);
 
-        match replica.iterate(&mut messages, &mut transitions, &alarm) {
+        match replica.iterate(has_messages, || has_transitions, &alarm) {
             Ok(next_at) => iteration.next_at = next_at,
             Err(error) => return violation("start", format!("{id} stops: {error}")),
         }
@@ -255,14 +255,4 @@ impl<S: Subject> Simulation<S> {
         self.schedule_iteration(id, replica, wait, has_backlog);
         Ok(())
     }
-}
-
-/// A channel with or without a notification.
-fn channel(is_notified: bool) -> Receiver<()> {
-    if !is_notified {
-        return never();
-    }
-    let (sender, receiver) = bounded(1);
-    sender.send(()).expect("the receiver is still here");
-    receiver
 }
