@@ -4,7 +4,8 @@
 //!    use. So we hand over if we have such a problem, and another voter does not.
 //! 2. **Preference.** A leader that the operator has chosen stays. Otherwise we hand over to a
 //!    voter with a higher priority.
-//! 3. **Balance.** We hand over to a voter whose host leads at least two groups fewer than ours.
+//! 3. **Balance.** We hand over to a voter whose host leads at least two groups fewer than ours,
+//!    unless it is much further away than another. Every write would pay for that.
 //!
 //! Each move holds up writes for a moment, so a *cool-down* follows every election. It doubles with
 //! every attempt that fails.
@@ -25,6 +26,8 @@ const MAX_DOUBLINGS: u32 = 6;
 /// fraction of the shortest election timeout. By default, that is 50 ms.
 const SLOWER_BY: u32 = 4;
 const NOTICEABLE_FRACTION: u32 = 10;
+/// The same goes for a voter's distance, with this fraction. By default, that is 5 ms.
+const FAR_FRACTION: u32 = 100;
 /// How many cool-downs we remember a write for. If we forgot it sooner, a slow disk with sparse
 /// writes would keep getting its leadership back. If we never did, one slow write could keep an idle
 /// group unbalanced for good.
@@ -52,6 +55,7 @@ pub(crate) struct Placement {
     host: HostLoad,
     cool_down: Duration,
     noticeable: Duration,
+    far: Duration,
     move_interval: Duration,
     attempts: u32,
     quiet_until: Instant,
@@ -77,6 +81,8 @@ pub(crate) struct Situation {
 pub(crate) struct Candidate {
     pub(crate) id: ReplicaID,
     pub(crate) vitals: Vitals,
+    /// How long its latest response took.
+    pub(crate) round_trip: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,6 +117,7 @@ impl Placement {
             host,
             cool_down,
             noticeable: config.shortest_election_timeout() / NOTICEABLE_FRACTION,
+            far: config.shortest_election_timeout() / FAR_FRACTION,
             move_interval: config.heartbeat_timeout * HEARTBEATS_PER_MOVE,
             attempts: 0,
             quiet_until: now + cool_down,
@@ -124,8 +131,11 @@ impl Placement {
         &mut self, situation: &Situation, now: Instant,
     ) -> Option<(ReplicaID, Reason)> {
         let own = &situation.own;
-        let best = situation.candidates.iter().max_by_key(|Candidate { vitals, .. }| {
-            (!self.is_slower(vitals, own), vitals.leader_priority, Reverse(vitals.groups_led))
+        let best = situation.candidates.iter().max_by_key(|candidate| {
+            let vitals = &candidate.vitals;
+            let is_fast = !self.is_slower(vitals, own);
+            let is_near = !self.is_far(candidate, situation);
+            (is_fast, vitals.leader_priority, is_near, Reverse(vitals.groups_led))
         });
         let time_of = |it: &&Candidate| self.write_time_in(&it.vitals).unwrap_or(Duration::MAX);
         let fastest = situation.candidates.iter().min_by_key(time_of);
@@ -145,7 +155,7 @@ impl Placement {
         } else if self.unwell_since.is_some_and(|since| now - since >= self.cool_down) {
             (best?.id, Reason::Unwell)
         } else {
-            (best?.id, self.reason_to_prefer(&best?.vitals, situation, now)?)
+            (best?.id, self.reason_to_prefer(best?, situation, now)?)
         };
         self.attempts = MAX_DOUBLINGS.min(self.attempts + 1);
         self.quiet_until = now + self.cool_down * (1 << self.attempts);
@@ -153,9 +163,10 @@ impl Placement {
     }
 
     fn reason_to_prefer(
-        &self, other: &Vitals, situation: &Situation, now: Instant,
+        &self, candidate: &Candidate, situation: &Situation, now: Instant,
     ) -> Option<Reason> {
         let own = &situation.own;
+        let other = &candidate.vitals;
         if situation.should_stay || self.is_slower(other, own) {
             return None;
         }
@@ -164,7 +175,15 @@ impl Placement {
         }
         let is_uneven = other.leader_priority == own.leader_priority
             && own.groups_led.saturating_sub(other.groups_led) >= 2;
+        if self.is_far(candidate, situation) {
+            return None;
+        }
         (is_uneven && self.host.take_turn(now, self.move_interval)).then_some(Reason::Balance)
+    }
+
+    fn is_far(&self, candidate: &Candidate, situation: &Situation) -> bool {
+        let is_much_nearer = |it: &Candidate| it.round_trip < candidate.round_trip / SLOWER_BY;
+        candidate.round_trip > self.far && situation.candidates.iter().any(is_much_nearer)
     }
 
     fn write_time_in(&self, vitals: &Vitals) -> Option<Duration> {

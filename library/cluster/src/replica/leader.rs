@@ -96,11 +96,15 @@ impl Leader {
     pub(super) fn hand_over_if_due<S: Store>(
         &mut self, status: &Status, monitor: &mut Monitor<S>, cannot_export: bool, now: Instant,
     ) -> Option<(ReplicaID, Reason)> {
+        let Role::Leader { peers, .. } = &status.role else { return None };
         let overview = &self.overseer.overview;
         let mut candidates = Vec::new();
         for member in overview.members.iter().filter(|it| it.is_voter && it.is_ready()) {
             let id = member.id;
-            candidates.extend(monitor.peers.get(id).map(|vitals| Candidate { id, vitals }));
+            if let Some((vitals, peer)) = monitor.peers.get(id).zip(peers.get(&id)) {
+                let round_trip = peer.active_at.saturating_sub(peer.acked_at);
+                candidates.push(Candidate { id, vitals, round_trip });
+            }
         }
         let is_ready = overview.phase_of(self.id) == Phase::Serving;
         let is_busy = status.is_changing || self.uploads.has_followers();

@@ -29,8 +29,9 @@ pub(super) struct Client<S: Release> {
     is_new: bool,
     /// Set before a successor starts, which may show later states than this replica has.
     pub(super) is_retired: Cell<bool>,
-    /// Its folder may be erased from now on, so what it has shown no longer binds its machine.
-    pub(super) has_ended: Cell<bool>,
+    /// As in `Floors`, at its start. An outcome that a caller only collects after the next erasure
+    /// no longer binds the machine.
+    erasures: usize,
     pub(super) is_backing_up: Cell<bool>,
 }
 
@@ -113,7 +114,7 @@ impl<S: Release> Client<S> {
             process,
             is_new,
             is_retired: false.into(),
-            has_ended: false.into(),
+            erasures: history::floors(group).erasures,
             is_backing_up: false.into(),
         }
     }
@@ -219,8 +220,8 @@ impl<S: Release> Client<S> {
 
     fn show(&self, history: &mut History, state: Summary) {
         history.check_state(state);
-        if !self.has_ended.get() {
-            let floors = history.own_floors();
+        let floors = history.own_floors();
+        if floors.erasures == self.erasures {
             floors.shown = floors.shown.max(state.count);
         }
     }
@@ -286,7 +287,9 @@ impl<S: Release> Client<S> {
         let result = self.handle.snapshot().wait();
         stopwatch.check(1);
         trace!("snapshot of g{}: {result:?}", self.group);
-        if self.accept(result, "snapshots on request") == Some(Ok(())) && !self.has_ended.get() {
+        if self.accept(result, "snapshots on request") == Some(Ok(()))
+            && history::floors(self.group).erasures == self.erasures
+        {
             history::with(self.group, |history| {
                 let floors = history.own_floors();
                 floors.in_snapshot = floors.in_snapshot.max(shown);

@@ -65,6 +65,8 @@ pub(super) struct Floors {
     pub(super) shown: usize,
     pub(super) in_snapshot: usize,
     pub(super) in_backup: Option<usize>,
+    /// How often its folder was erased or lost, which frees it from these promises.
+    pub(super) erasures: usize,
 }
 
 thread_local! {

@@ -220,8 +220,11 @@ fn run_replica<S: Release>(
     scheduler::watch(NEVER, || !client.is_backing_up.get());
     match result.map_err(io::Error::downcast) {
         Err(Ok(Error::Ended(end))) => {
-            client.has_ended.set(true);
-            if is_alive() { on_end(host, group, client.handle.id(), end) } else { Ok(()) }
+            if is_alive() {
+                on_end(host, group, client.handle.id(), end)
+            } else {
+                Ok(())
+            }
         }
         Err(Err(error)) => Err(error),
         _ => Ok(()),
@@ -270,7 +273,8 @@ fn forget_promises(machine: MachineID, group: GroupID) {
     logs::with(group, |logs| logs.persisted.remove(&machine));
     history::with(group, |history| {
         let floors = history.floors.entry(machine).or_default();
-        *floors = Floors { in_backup: floors.in_backup, ..Floors::default() };
+        let erasures = floors.erasures + 1;
+        *floors = Floors { in_backup: floors.in_backup, erasures, ..Floors::default() };
     });
 }
 
