@@ -157,6 +157,8 @@ fn hung_leader_disk() {
         let time = time_of_write(follower);
         check!(time <= seconds(3), IN_TIME, "a write has waited {time:?} for a hung disk");
     }
+    // It counts as stuck after its own election timeout, which may still be stretched.
+    scheduler::sleep(16 * scenario().election_timeout());
     let phase = program::ask(leader, 0, |client| client.health().phase);
     check!(phase == Some(Phase::Stuck), IN_TIME, "m{leader} is {phase:?}");
 }
