@@ -21,8 +21,8 @@ pub struct Inspection {
     pub end: Option<End>,
     /// The addresses of the voters and learners in the latest membership of its log.
     pub members: Vec<String>,
-    /// The last entry of its log. Of several replicas, the one with the greatest is the most up to
-    /// date (§5.4.1).
+    /// The last entry of its log. When you compare replicas, the one whose last entry is greatest
+    /// has the most up-to-date log (§5.4.1).
     pub last: LogId,
     /// An index up to which the log is known to be committed.
     pub commit: Index,

@@ -86,9 +86,10 @@ pub(super) fn on_traffic(traffic: Traffic<'_>) {
 impl Recorder {
     fn add(&mut self, event: Event) {
         // The threads of a dead process run on for a while, but reach neither disk nor network.
-        let (true, Some(copy)) = (is_alive(), self.copies.get_mut(&scheduler::thread())) else {
+        if !is_alive() {
             return;
-        };
+        }
+        let Some(copy) = self.copies.get_mut(&scheduler::thread()) else { return };
         if let Event::Received(message) = &event {
             copy.step(message.clone());
         }
