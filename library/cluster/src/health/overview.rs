@@ -21,15 +21,13 @@ pub(crate) struct Overview {
 pub(crate) struct Overseer {
     /// The latest overview.
     pub(crate) overview: Overview,
-    /// The commit index of one to two election timeouts ago. A member that has not got this far is
-    /// behind. Going by time rather than by a number of entries works for any load.
-    required: Index,
+    /// What each member must have applied, or else it is behind. That is the commit index of one to
+    /// two election timeouts ago, which works for any load. But however short a member's absence
+    /// was, it has to apply all that it has missed.
+    required: BTreeMap<ReplicaID, Index>,
+    /// What we require next, and since when we know that. We also send an overview at each move.
     next_required: Index,
-    /// When we last moved those two on. We also send an overview then.
     moved_at: Instant,
-    /// The commit index at the time when a member came back. However short its absence was, it has
-    /// to apply all that it has missed.
-    missed: BTreeMap<ReplicaID, Index>,
 }
 
 impl Overview {
@@ -52,8 +50,7 @@ impl Overview {
 impl Overseer {
     pub(crate) fn new(commit: Index, now: Instant) -> Overseer {
         let overview = Overview::default();
-        let missed = BTreeMap::new();
-        Overseer { overview, required: commit, next_required: commit, moved_at: now, missed }
+        Overseer { overview, required: BTreeMap::new(), next_required: commit, moved_at: now }
     }
 
     /// Makes a new overview, and returns whether the members should get it. `vitals_of` returns
@@ -65,12 +62,13 @@ impl Overseer {
         let is_due = now - self.moved_at >= election_timeout;
         if is_due {
             self.moved_at = now;
-            self.required = replace(&mut self.next_required, status.commit);
+            let next = replace(&mut self.next_required, status.commit);
+            self.required.values_mut().for_each(|required| *required = next.max(*required));
         }
         let mut overview = Overview::default();
         for id in status.membership.members() {
-            if self.overview.phase_of(id) == Phase::Unreachable {
-                self.missed.insert(id, status.commit);
+            if matches!(self.overview.phase_of(id), Phase::Unknown | Phase::Unreachable) {
+                self.required.insert(id, status.commit);
             }
             let address = addresses.get(&id).map(ToString::to_string).unwrap_or_default();
             overview.members.push(self.describe(id, address, vitals_of(id), status));
@@ -100,8 +98,7 @@ impl Overseer {
             return Member { phase: Phase::Unreachable, stored, ..unknown };
         };
         // A follower only learns of a commit along with its entry, so it cannot tell this itself.
-        let is_behind = applied < self.required
-            || self.missed.get(&id).is_some_and(|missed| applied < *missed)
+        let is_behind = self.required.get(&id).is_some_and(|required| applied < *required)
             || peer.is_some_and(|peer| peer.snapshot_sent_at.is_some() || peer.matched == 0);
         let phase = if phase == Phase::Serving && is_behind { Phase::Loading } else { phase };
         Member { id, address, is_voter, phase, stored, applied, progress }

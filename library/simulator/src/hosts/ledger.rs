@@ -2,7 +2,7 @@
 //! history, and sometimes takes its time.
 
 use super::history::{self, CommandID, FOLLOWS_LOG, Summary};
-use super::os::scheduler::{self, MachineID, ThreadID, check, count, is_alive, machine};
+use super::os::scheduler::{self, MachineID, NEVER, ThreadID, check, count, is_alive, machine};
 use super::os::{self, dice};
 use super::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
 use little_raft_cluster::{Recovered, Recovery, State, read_backup, recover};
@@ -15,6 +15,8 @@ thread_local! {
     pub(super) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
     /// The machine on which the next command makes the state differ from the others.
     pub(super) static ROTS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// The machine on which commands hang, until this is reset.
+    pub(super) static HANGS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
     /// This command and all later ones kill the process that applies them.
     pub(super) static FATAL_FROM: Cell<Option<CommandID>> = const { Cell::new(None) };
 }
@@ -129,6 +131,10 @@ impl Ledger {
         if FATAL_FROM.get().is_some_and(|first| item.id >= first) && machine() < STRANGER {
             count("fatal commands");
             os::kill(scheduler::process());
+        }
+        let machine_id = machine();
+        if HANGS_ON.get() == Some(machine_id) {
+            scheduler::watch(NEVER, || HANGS_ON.get() != Some(machine_id));
         }
         let before = Summary { count: self.count, hash: self.hash, bonuses };
         let after = before.after(item.id, bonus);

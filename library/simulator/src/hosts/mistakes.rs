@@ -3,7 +3,7 @@
 //! No system survives the loss of a quorum's disks, so this operator only destroys data while a
 //! quorum has its own. `stories` has the mistakes that need a more careful setting.
 
-use super::database::for_release;
+use super::database::{Database, for_release};
 use super::history::{self, Floors, MISTAKES};
 use super::ledger::{Ledger, New, Release};
 use super::logs::{self, Persisted};
@@ -16,7 +16,7 @@ use super::program::{self, CLUSTER, group_dir};
 use super::replicas::{self, Folder};
 use super::scenario::{DATA, FIRST_CLONE, GroupID, STRANGER, group_name, scenario};
 use little_raft_cluster::{Config, Error, Handle, Host};
-use std::io;
+use std::io::{self, ErrorKind};
 
 /// A disk as a power cut would leave it, with what its machine had promised by then.
 pub(super) struct Image {
@@ -173,6 +173,23 @@ fn run_clone<S: Release>(name: &str, config: Config, until: Time) -> io::Result<
     Ok(replica.read_stale(|_| ()))
 }
 
+/// Starts the first group on a copy of machine 2, with the store of the second.
+pub(super) fn swap_stores() {
+    let volume = disk::with(2, |disk| disk.volume.after_power_cut());
+    disk::with(FIRST_CLONE, |disk| disk.volume = volume);
+    run_outsider(FIRST_CLONE, || {
+        let host = Host::open(DATA, CLUSTER, &name_of(2))?;
+        let store = Database::open(Ledger::wrong(1), true)?;
+        let error = host.start(&group_name(0), scenario().config.clone(), store).err();
+        let is_refused = error.as_ref().is_some_and(|it| it.kind() == ErrorKind::InvalidInput);
+        check!(is_refused, MISTAKES, "a start with another group's store ends with {error:?}");
+        Ok(())
+    });
+    while !scheduler::processes_on(FIRST_CLONE).is_empty() {
+        scheduler::sleep(scenario().election_timeout());
+    }
+}
+
 /// Runs a replica that has the name of our first group, and our founders as its seeds. It either
 /// belongs to another cluster and asks to be added, or has founded a group of its own.
 pub(super) fn start_stranger() {
@@ -189,7 +206,16 @@ pub(super) fn start_stranger() {
             return Ok(());
         }
         config.seeds = vec![name.clone()];
-        let (host, mut replica) = start(CLUSTER, &name, config.founding())?;
+        let (host, replica) = start(CLUSTER, &name, config.clone())?;
+        scheduler::sleep(3 * scenario().election_timeout());
+        let result = replica.read_stale(|_| ());
+        check!(
+            matches!(result, Err(Error::NotMember(_))),
+            MISTAKES,
+            "nobody has asked it to found"
+        );
+        drop(replica);
+        let mut replica = host.start(&group_name(0), config.founding(), wrong_state())?;
         if replica.wait_for(|status| status.leader.is_some()).is_ok() {
             count("strangers");
         }

@@ -155,6 +155,9 @@ pub(super) fn inject(fault: Fault, victim: MachineID, until: Time) {
         Fault::Corruption => {
             each_link(|from, _| from == victim, |link| extend(&mut link.corrupts_until, until));
         }
+        Fault::StalledReceivers => {
+            each_link(|_, to| to == victim, |link| extend(&mut link.stalls_until, until));
+        }
         Fault::Resets => network::with(|wires| wires.reset_some(victim)),
         Fault::BlackHole => network::with(|wires| wires.swallow_one(victim)),
         Fault::StaleName => network::with(|wires| {

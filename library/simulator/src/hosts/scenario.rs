@@ -35,6 +35,12 @@ pub enum Situation {
     HungLeaderDisk,
     /// A follower's disk hangs in an idle group. Removing the other follower causes no outage.
     HungFollowerDisk,
+    /// The leader's store hangs. Within 30 s, another replica leads.
+    HungLeaderStore,
+    /// The leader's snapshot has a flipped bit, and a new replica joins all the same.
+    CorruptSnapshot,
+    /// A replica is started with the store of another group, and refuses it.
+    ForeignStore,
     /// Leaders are killed on disks that take 30 ms. Most failovers take a single term.
     Failovers,
     /// One replica has a higher priority, and leads unless the operator chooses another.
@@ -81,6 +87,7 @@ pub(super) enum Fault {
     Mute,
     SlowLinks,
     Corruption,
+    StalledReceivers,
     Resets,
     BlackHole,
     StaleName,
@@ -159,12 +166,12 @@ pub(super) fn scenario() -> Rc<Scenario> {
 }
 
 pub(super) fn draw(situation: Option<Situation>, is_recorded: bool) {
-    use Situation::{ElectionStorm, LargeRollingRestart, SnapshotStorm};
+    use Situation::{ElectionStorm, ForeignStore, LargeRollingRestart, SnapshotStorm};
     let mut scenario = Scenario::usual();
-    // These take as long as dozens of other runs.
-    let is_quick =
-        |it: &Situation| !matches!(it, ElectionStorm | SnapshotStorm | LargeRollingRestart);
-    let drawn = maybe(any(Situation::value_variants().iter().copied().filter(is_quick)), 0.05);
+    // The first is always the same, and the others take as long as dozens of runs.
+    let left_out = [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart];
+    let situations = Situation::value_variants().iter().copied();
+    let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
     if let Some(situation) = situation.or(drawn) {
         scenario.prepare(situation);
     }
@@ -274,6 +281,14 @@ impl Scenario {
                 self.spares = 1;
                 self.state_bytes = 1_000_000;
                 self.config.comparison_interval = None;
+            }
+            Situation::HungLeaderStore => {
+                self.kind = one_of([Kind::PlainStore, Kind::DurableStore])
+            }
+            Situation::CorruptSnapshot => self.spares = 1,
+            Situation::ForeignStore => {
+                self.kind = Kind::DurableStore;
+                self.groups = 2;
             }
             Situation::ElectionStorm => self.groups = 40,
             Situation::RollingRestart => self.groups = 6,

@@ -4,13 +4,14 @@
 use super::audit;
 use super::clients::AnyClient;
 use super::history::{self, DURABLE};
-use super::ledger::FATAL_FROM;
+use super::ledger::{FATAL_FROM, HANGS_ON};
 use super::logs;
 use super::members::Change;
+use super::mistakes;
 use super::nemesis::inject;
 use super::os::scheduler::{self, MachineID, NEVER, check, count, now, trace};
 use super::os::{dice, disk, network};
-use super::program;
+use super::program::{self, group_dir};
 use super::scenario::{Fault, GroupID, Situation, scenario, set_quiet};
 use super::service::{expect, expect_service};
 use little_raft::Term;
@@ -37,6 +38,9 @@ pub(super) fn play(situation: Situation) {
         Situation::SlowLeaderDisk => slow_leader_disk(),
         Situation::HungLeaderDisk => hung_leader_disk(),
         Situation::HungFollowerDisk => hung_follower_disk(),
+        Situation::HungLeaderStore => hung_leader_store(),
+        Situation::CorruptSnapshot => corrupt_snapshot(),
+        Situation::ForeignStore => mistakes::swap_stores(),
         Situation::Failovers => failovers(),
         Situation::Priority => priority(),
         Situation::DistantReplica => distant_replica(),
@@ -177,6 +181,39 @@ fn hung_follower_disk() {
     }
     program::ask(leader, 0, move |client| client.change(&Change::Remove(healthy)));
     expect_service(&[hung].into());
+}
+
+/// The leader's store hangs, while its heartbeats and its log go on.
+fn hung_leader_store() {
+    let leader = leader_of(0);
+    HANGS_ON.set(Some(leader));
+    keep_writing(any_follower(), seconds(30));
+    check!(leader_of(0) != leader, IN_TIME, "m{leader} still leads with a store that hangs");
+    HANGS_ON.set(None);
+    expect_service(&BTreeSet::new());
+}
+
+/// A bit flips in the snapshots of an idle leader, so it has to make a new one for a learner.
+fn corrupt_snapshot() {
+    let leader = leader_of(0);
+    let files = disk::with(leader, |disk| disk.volume.files(&group_dir(0)));
+    let flip_bits = || {
+        for (_, file) in files.iter().filter(|(path, _)| path.extension() == Some("state".as_ref()))
+        {
+            disk::with(leader, |disk| {
+                let bytes = disk.volume.bytes(*file);
+                let middle = bytes.len() / 2;
+                disk.volume.write(*file, middle, &[bytes[middle] ^ 1]);
+                disk.volume.finish_sync(*file, u64::MAX);
+            });
+        }
+    };
+    // The audits expect intact disks, so they have to wait until we have flipped the bits back.
+    disk::with(leader, |disk| disk.traps.clear());
+    flip_bits();
+    add_spare(0);
+    time_of(SPARE, 0, |client| client.read_one());
+    flip_bits();
 }
 
 /// Each fsync takes longer than the timer of an early election, and yet most take only one term.

@@ -46,6 +46,7 @@ fn hosts_keep_their_promises_under_rare_faults() {
         "refusals for lack of space",
         "repairs",
         "rolled-back disks",
+        "stalled receivers",
         "starts at a wrong address",
         "threads that could not start",
         "wiped disks",
@@ -99,6 +100,21 @@ fn a_leaders_hung_disk_stops_writes_for_three_seconds_at_most() {
 #[test]
 fn a_removal_does_not_make_the_quorum_depend_on_a_hung_disk_even_in_an_idle_group() {
     survive(Situation::HungFollowerDisk, 4);
+}
+
+#[test]
+fn a_leader_whose_store_hangs_is_replaced_within_half_a_minute() {
+    survive(Situation::HungLeaderStore, 2);
+}
+
+#[test]
+fn a_learner_joins_although_a_bit_has_flipped_in_the_leaders_snapshot() {
+    survive(Situation::CorruptSnapshot, 3);
+}
+
+#[test]
+fn a_replica_refuses_the_store_of_another_group() {
+    survive(Situation::ForeignStore, 1);
 }
 
 #[test]

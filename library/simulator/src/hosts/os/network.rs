@@ -54,6 +54,9 @@ pub(crate) struct Link {
     pub(crate) slow_until: Time,
     /// Until then, it flips bits that TCP does not notice.
     pub(crate) corrupts_until: Time,
+    /// Until then, a receiver's thread may stall with bytes in its hands, while the sender dials
+    /// again. That is the only way in which packets overtake each other.
+    pub(crate) stalls_until: Time,
 }
 
 struct Listener {
@@ -328,6 +331,17 @@ impl Socket {
         self.with_end(|end| end.segments.front().map_or(Ok(0), |it| (&*it.bytes).read(buffer)))
     }
 
+    fn stall_now_and_then(&self) {
+        let stalls_until = with(|wires| {
+            wires.link(wires.ends[self.end ^ 1].machine, wires.ends[self.end].machine).stalls_until
+        });
+        if now() < stalls_until && dice::chance(0.1) {
+            count("stalled receivers");
+            with(|wires| wires.reset(self.end ^ 1, now()));
+            scheduler::sleep(dice::up_to(stalls_until - now()));
+        }
+    }
+
     fn with_end<R>(&self, use_it: impl FnOnce(&mut End) -> R) -> R {
         with(|wires| use_it(&mut wires.ends[self.end]))
     }
@@ -345,6 +359,7 @@ impl Stream for Socket {
                 }
             });
             with(|wires| wires.wake(self.end ^ 1, now()));
+            self.stall_now_and_then();
         }
         Ok(count)
     }
