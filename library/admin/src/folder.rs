@@ -7,7 +7,6 @@
 //!
 //! Its permissions are our only access control.
 
-use little_raft_cluster::inspect;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
@@ -71,14 +70,13 @@ impl Folder {
     }
 }
 
-/// Damaged data counts too, and so does that of a replica that is running.
+/// Damaged data counts too.
 ///
 /// # Errors
 /// If this cannot be the name of a group.
 pub(crate) fn has_data(host_dir: &Path, group: &str) -> io::Result<bool> {
-    match inspect(host_dir, group) {
-        Ok(found) => Ok(found.is_some()),
-        Err(error) if error.kind() == ErrorKind::InvalidInput => Err(error),
-        Err(error) => Ok(error.kind() != ErrorKind::NotFound),
+    match little_raft_cluster::has_data(host_dir, group) {
+        Err(error) if error.kind() != ErrorKind::InvalidInput => Ok(true),
+        result => result,
     }
 }

@@ -1,18 +1,20 @@
 //! Turns the health of each replica into metrics. The README lists them.
 
-use crate::protocol::Healths;
 use little_raft_cluster::{Health, Phase};
 use metrics::{Label, gauge};
 use std::collections::BTreeMap;
 
-#[derive(Default)]
-pub(crate) struct Gauges {
+/// Reports the [metrics](crate#metrics) of a program that has no [`Admin`](crate::Admin), because
+/// it brings its own commands.
+#[derive(Debug, Default)]
+pub struct Gauges {
     /// What we have reported last. A gauge cannot be taken back, so we have to set it to 0.
     previous: BTreeMap<String, Health>,
 }
 
 impl Gauges {
-    pub(crate) fn update(&mut self, healths: &Healths) {
+    /// Sets the gauges in the current recorder. `healths` is by the name of the group.
+    pub fn update(&mut self, healths: &BTreeMap<String, Health>) {
         let mut current = healths.clone();
         for (group, previous) in &self.previous {
             let health = current.entry(group.clone()).or_insert_with(|| stopped(previous));

@@ -15,4 +15,5 @@ mod protocol;
 mod server;
 
 pub use cli::{run, run_to};
+pub use gauges::Gauges;
 pub use server::Admin;

@@ -29,6 +29,9 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// Whether a replica without data offers to found the group. Default: never.
     pub founding: Founding,
+    /// Whether a replica without data agrees to be a founder with somebody else's initial state.
+    /// Default: never.
+    pub consent: Consent,
     /// Whether a replica asks to be made a voter. Default: never.
     pub joining: Joining,
     /// The time between two heartbeats. Default: 100 ms.
@@ -81,6 +84,23 @@ pub enum Founding {
     Restore,
 }
 
+/// Whether a replica without data agrees to found a group on the terms of another founder that
+/// lists it. It then gets that founder's initial state.
+///
+/// This lets an operator create or restore a group with a command to just one of its hosts, which
+/// starts its replica again with [`founding`](Config::founding()) or
+/// [`restoring`](Config::restoring). It still takes all founders, without data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Consent {
+    /// It only becomes a founder by making the same offer as the others.
+    Never,
+    /// It agrees to a restore, unless it is restoring something itself.
+    ToRestore,
+    /// If it makes no offer of its own, it also agrees to a new group.
+    ToAny,
+}
+
 /// Whether a replica asks its [seeds](Config::seeds) to make it a voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -100,6 +120,7 @@ impl Config {
         Config {
             seeds: seeds.into_iter().map(|seed| seed.as_ref().into()).collect(),
             founding: Founding::Never,
+            consent: Consent::Never,
             joining: Joining::Never,
             heartbeat_timeout: Duration::from_millis(100),
             election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),

@@ -36,6 +36,11 @@ pub enum Transition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct StreamID(#[serde(with = "postcard::fixint::le")] pub(crate) u64);
 
+impl StreamID {
+    /// The stream of a leader's [stamps](crate::Handle::stamp_entries), which have no caller.
+    pub(crate) const STAMPS: StreamID = StreamID(0);
+}
+
 impl Transition {
     /// Roughly how many bytes this takes up in a queue or in the log.
     pub(crate) fn size(&self) -> usize {

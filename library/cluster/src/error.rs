@@ -63,7 +63,8 @@ pub enum Error {
     TransferFailed,
 }
 
-/// Why a replica is not a member yet. Its log says the same.
+/// Why a replica is not a member yet. Its log says the same, under the target
+/// `little_raft_cluster::waiting`, which you can switch off if you give advice of your own.
 ///
 /// If only an operator can end the wait, calls fail at once. Otherwise they wait along, and only
 /// fail with this when they time out.

@@ -27,7 +27,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 /// A command has to fit into one packet.
@@ -150,15 +150,34 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// A read is always safe to repeat.
     pub fn read<R, F: FnOnce(&S) -> R>(&self, read: F) -> PendingRead<S, F> {
-        let permission = self.call(|calls, deadline| {
-            calls.admit_use_of_state()?;
-            calls.reads.begin(deadline)
-        });
         PendingRead {
             shared: self.shared.clone(),
-            stage: ReadStage::Permission(permission),
+            stage: ReadStage::Permission(self.catch_up()),
             read: Some(read),
         }
+    }
+
+    /// Resolves once this replica has applied every command that was applied anywhere before this
+    /// call. That is a [`read`](Self::read) without the lock, for a store that hands out views of
+    /// its own.
+    ///
+    /// # Errors
+    /// The call is always safe to repeat.
+    pub fn catch_up(&self) -> Pending<()> {
+        self.call(|calls, deadline| {
+            calls.admit_use_of_state()?;
+            calls.reads.begin(deadline)
+        })
+    }
+
+    /// From now on, whenever this replica leads, it puts the command that `stamp` returns in front
+    /// of the commands of each entry. So all replicas can get the time, or a random seed, from one
+    /// source, and it is taken after the callers have submitted their commands.
+    ///
+    /// `stamp` runs on the replica's thread, so it must be quick, and must not use this handle. Some
+    /// of its results are never applied. One that cannot be encoded is left out.
+    pub fn stamp_entries(&self, mut stamp: impl FnMut() -> S::Command + Send + 'static) {
+        *self.shared.stamp.lock() = Some(Box::new(move || stamp().encode().ok()));
     }
 
     /// Reads the local state once that has got as far as `index`, without asking anybody. If a
@@ -317,6 +336,12 @@ impl<S: Store> Handle<S> {
         self.shared.health()
     }
 
+    /// From now on, calls `observe` with the duration of each write to the log, including its fsync.
+    /// It runs on the replica's thread, so it must be quick, like recording a histogram.
+    pub fn observe_log_writes(&self, observe: impl FnMut(Duration) + Send + 'static) {
+        *self.shared.write_observer.lock() = Some(Box::new(observe));
+    }
+
     /// Replaces this replica's note, which all members can see in their [`notes`](Self::notes). It
     /// bypasses the log, and is forgotten at a restart. Use it for a version, a reading of your
     /// clock, or the address of your own API.
@@ -365,6 +390,12 @@ impl<S: Store> Handle<S> {
     /// The ID by which a [`Status`] refers to this replica. A host draws it at random.
     pub fn id(&self) -> ReplicaID {
         self.shared.replica.id
+    }
+
+    /// The number that tells this founding of the group from any other, such as its restore. It is
+    /// `None` until this replica is a member.
+    pub fn group_id(&self) -> Option<u64> {
+        *self.shared.group_id.lock()
     }
 
     /// The address of this replica's host.

@@ -9,11 +9,12 @@ use crate::handle::Handle;
 use crate::health::placement::HostLoad;
 use crate::members::seat::GroupID;
 use crate::net::tcp::transport::Transport;
-use crate::net::tcp::{TcpNetwork, check_group_name};
+use crate::net::tcp::{TcpNetwork, Traffic, check_group_name};
 use crate::replica::home::Home;
 use crate::replica::start::Resources;
 use crate::store::Store;
 use little_raft_system::streams::Stream;
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -169,8 +170,14 @@ impl Host {
         &self.directory.path
     }
 
+    /// The traffic with each peer, by its address. We forget a peer that is neither reachable nor
+    /// needed, so its counts may begin at 0 again.
+    pub fn traffic(&self) -> BTreeMap<String, Traffic> {
+        self.network.traffic()
+    }
+
     /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
-    /// and returns at once.
+    /// or at a further port of yours, and returns at once.
     ///
     /// # Errors
     /// If no thread can be started for the stream. It is dropped then, and the peer dials again.

@@ -48,10 +48,10 @@ mod test_cluster;
 
 pub use bytes::Bytes;
 pub use command::Encode;
-pub use config::{Config, Founding, Joining};
+pub use config::{Config, Consent, Founding, Joining};
 pub use disk::backup::{read_backup, read_backup_exactly, restore_backup};
 pub use disk::backup::{verify_backup, write_backup};
-pub use disk::inspection::{Inspection, inspect, list_groups};
+pub use disk::inspection::{Inspection, has_data, inspect, list_groups};
 pub use disk::journal::CommandPlace;
 pub use disk::recovery::{Recovered, Recovery, recover, recover_store};
 pub use error::{End, Error, StoreError, StoreResult, Waiting};
@@ -64,10 +64,10 @@ pub use little_raft::{Index, LogId, ReplicaID, Role, Status, Term};
 pub use little_raft_codec::Error as CodecError;
 pub use little_raft_system::streams::Stream;
 pub use net::channels::ChannelNetwork;
-pub use net::tcp::TcpNetwork;
 #[cfg(feature = "tls")]
 pub use net::tcp::tls::Tls;
 pub use net::tcp::transport::Transport;
+pub use net::tcp::{TcpNetwork, Traffic};
 pub use pending::Pending;
 pub use progress::{Progress, Task};
 pub use state::State;

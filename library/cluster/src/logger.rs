@@ -49,15 +49,20 @@ impl Logger {
     }
 
     pub(crate) fn warn(&self, text: &str) {
-        self.warn_after(Duration::ZERO, text);
+        self.warn_after(Duration::ZERO, module_path!(), text);
     }
 
     /// Only warns if the same problem is reported again a while later.
     pub(crate) fn warn_if_lasting(&self, text: &str) {
-        self.warn_after(LASTING, text);
+        self.warn_after(LASTING, module_path!(), text);
     }
 
-    fn warn_after(&self, patience: Duration, text: &str) {
+    /// Says why a replica is not a member yet. [`Waiting`](crate::Waiting) documents the target.
+    pub(crate) fn warn_of_waiting(&self, text: &str) {
+        self.warn_after(LASTING, "little_raft_cluster::waiting", text);
+    }
+
+    fn warn_after(&self, patience: Duration, target: &str, text: &str) {
         let now = system::now();
         let mut recent = self.recent.lock();
         recent.retain(|_, problem| now - problem.since < INTERVAL);
@@ -69,7 +74,7 @@ impl Logger {
         if !problem.is_logged && now - problem.since >= patience {
             problem.is_logged = true;
             drop(recent);
-            log::warn!("{} {text}", self.name);
+            log::warn!(target: target, "{} {text}", self.name);
         }
     }
 }

@@ -4,6 +4,7 @@
 use super::envelope::{Envelope, Forward, Gap, Output};
 use crate::entries::{StreamID, Transition};
 use crate::net::packet::BATCH_BYTES;
+use bytes::Bytes;
 use little_raft::{ReplicaID, Term};
 use little_raft_system::Limit;
 use std::collections::{HashMap, VecDeque};
@@ -62,8 +63,12 @@ impl Proposals {
     }
 
     /// The oldest proposals, as many as should go into one entry. They stay in the queue, because
-    /// the core turns them down during a leadership transfer.
-    pub(crate) fn next_batch(&self) -> Vec<Transition> {
+    /// the core turns them down during a leadership transfer. If there are commands among them, a
+    /// new `stamp` comes first.
+    pub(crate) fn next_batch(&mut self, stamp: impl FnOnce() -> Option<Bytes>) -> Vec<Transition> {
+        if let Some(Transition::Command { stream: StreamID::STAMPS, .. }) = self.queue.front() {
+            self.pop();
+        }
         let mut batch = Vec::new();
         let mut bytes = 0;
         for transition in &self.queue {
@@ -73,11 +78,19 @@ impl Proposals {
             }
             batch.push(transition.clone());
         }
+        if batch.iter().any(|transition| matches!(transition, Transition::Command { .. }))
+            && let Some(command) = stamp()
+        {
+            let stamp = Transition::Command { stream: StreamID::STAMPS, command };
+            self.bytes += stamp.size();
+            self.queue.push_front(stamp.clone());
+            batch.insert(0, stamp);
+        }
         batch
     }
 
-    /// The oldest proposal is in the log now.
-    pub(crate) fn on_appended(&mut self) {
+    /// Call this when the oldest proposal is in the log.
+    pub(crate) fn pop(&mut self) {
         if let Some(transition) = self.queue.pop_front() {
             self.bytes -= transition.size();
         }

@@ -99,8 +99,8 @@ impl World {
             },
             3 => {
                 self.commit = self.log.len();
-                for transition in self.leader.next_batch() {
-                    self.leader.on_appended();
+                for transition in self.leader.next_batch(|| None) {
+                    self.leader.pop();
                     self.log.push((self.leader.term(), transition));
                 }
             }

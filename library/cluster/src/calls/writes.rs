@@ -178,7 +178,7 @@ impl<O> Writes<O> {
 
 impl<O> Stream<O> {
     fn new(leadership: Leadership) -> Stream<O> {
-        let id = StreamID(system::random());
+        let id = StreamID(system::random().max(1));
         Stream {
             id,
             leadership,

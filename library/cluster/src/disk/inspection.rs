@@ -1,5 +1,6 @@
 //! Verifies and describes a stopped replica, without changing it.
 
+use super::folder::{folder_path, read_seat};
 use super::journal::CommandPlace;
 use super::recovery::Survivor;
 use crate::error::End;
@@ -44,6 +45,18 @@ pub fn list_groups(dir: impl AsRef<Path>) -> io::Result<Vec<String>> {
     names.retain(|name| check_group_name(name).is_ok());
     names.sort();
     Ok(names)
+}
+
+/// Whether a host's directory has a replica that is, or was, a member of the group. Unlike
+/// [`inspect`], this is quick, and also works while that replica is running.
+///
+/// # Errors
+/// [`ErrorKind::InvalidInput`] if this cannot be the name of a group, or if the folder belongs to
+/// another. Any other error means that there are files which we cannot read.
+pub fn has_data(dir: impl AsRef<Path>, group: &str) -> io::Result<bool> {
+    check_group_name(group)?;
+    let seat = read_seat(&folder_path(dir.as_ref(), group), group)?;
+    Ok(seat.is_some_and(|seat| seat.binding().is_some()))
 }
 
 /// Verifies the checksums of a stopped replica's log and snapshot, and describes it. Returns `None`

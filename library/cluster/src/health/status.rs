@@ -19,6 +19,8 @@ pub struct Health {
     /// Problems that it lives with, such as a disk that is filling up or a peer that it has to
     /// ignore. The texts are for people, and may change in any release.
     pub warnings: Vec<String>,
+    /// Why its latest snapshot or export has failed, if it has. That is among the warnings too.
+    pub snapshot_error: Option<String>,
     /// The address of the leader, if this replica is hearing from one.
     pub leader: Option<String>,
     /// The current term.

@@ -3,9 +3,9 @@
 //!
 //! * **An answer has a view with our ID,** because we are a founder or were added. We bind to that
 //!   group.
-//! * **All founders are blank, and make the same offer.** The one with the lowest address then
-//!   draws the group's ID, and stores its initial state. The others find their IDs in its answers,
-//!   and get that state as followers.
+//! * **All founders are blank, and make the same offer,** or consent to it. Of those that make it,
+//!   the one with the lowest address then draws the group's ID, and stores its initial state. The
+//!   others find their IDs in its answers, and get that state as followers.
 //!
 //! Founding has to be unanimous. If a majority were enough, two wiped disks would start a second
 //! group while the third one has the data. An offer is never stored, so a founder with the wrong
@@ -15,7 +15,7 @@ use super::inquiry::{Answer, Ask, Header, Newcomer, Offer, Presence};
 use super::marks::Marks;
 use super::seat::{Addresses, Binding, GroupID, View};
 use crate::address::Address;
-use crate::config::{Config, Founding, Joining};
+use crate::config::{Config, Consent, Joining};
 use crate::error::Waiting;
 use crate::health::vitals::Vitals;
 use little_raft::ReplicaID;
@@ -31,6 +31,7 @@ pub(crate) struct Applicant {
     /// Set if our configuration asks us to found the group.
     offer: Option<Offer>,
     is_restore: bool,
+    consent: Consent,
     /// Whether our host remembers that we had data.
     is_lost: bool,
     wants_to_join: bool,
@@ -51,6 +52,7 @@ pub(crate) struct Applicant {
 /// The latest that we know about an address.
 enum Heard {
     Applicant { id: ReplicaID, offer: Option<Offer>, at: Instant },
+    Consenting { id: ReplicaID, at: Instant },
     Bound { group: GroupID, view: View },
 }
 
@@ -73,12 +75,14 @@ impl Applicant {
         }
         let may_replace = config.joining == Joining::Replacing;
         let (shortest, longest) = config.election_timeout_range;
-        let is_restore = offer.is_some() && config.founding == Founding::Restore;
+        let is_restore = offer.as_ref().is_some_and(|offer| offer.is_restore);
+        let consent = if previous.is_none() { config.consent } else { Consent::Never };
         Applicant {
             own: Newcomer { id, address, former_ids, is_bound: false, may_replace },
             previous,
             seeds,
             is_restore,
+            consent,
             offer,
             is_lost,
             // Joining some group would silently drop the backup.
@@ -125,15 +129,28 @@ impl Applicant {
     }
 
     pub(crate) fn on_ask(&mut self, from: &Address, ask: &Ask, now: Instant) -> Answer {
-        if let Some((own, other)) = self.offer.as_ref().zip(ask.offer.as_ref())
-            && other.founders.contains(&self.own.address)
+        let other = ask.offer.as_ref().filter(|offer| offer.founders.contains(&self.own.address));
+        // The offers of our own founders are in their answers.
+        if let Some((own, other)) = self.offer.as_ref().zip(other)
+            && !own.founders.contains(from)
             && let Err(difference) = compare(own, other, from.to_string())
         {
             self.dissent = Some((difference, now));
         }
-        let offer = if self.objection(now).is_none() { self.offer.clone() } else { None };
-        let former_ids = self.own.former_ids.clone();
-        Answer { nonce: ask.nonce, former_ids, presence: Presence::Applicant { offer } }
+        let presence = if other.is_some_and(|other| self.consents_to(other)) {
+            Presence::Consenting
+        } else {
+            let offer = if self.objection(now).is_none() { self.offer.clone() } else { None };
+            Presence::Applicant { offer }
+        };
+        Answer { nonce: ask.nonce, former_ids: self.own.former_ids.clone(), presence }
+    }
+
+    fn consents_to(&self, other: &Offer) -> bool {
+        if other.is_restore {
+            return self.consent != Consent::Never && !self.is_restore;
+        }
+        self.consent == Consent::ToAny && self.offer.is_none() && !self.is_lost
     }
 
     /// Call this for each packet.
@@ -153,6 +170,7 @@ impl Applicant {
         }
         let heard = match answer.presence {
             Presence::Applicant { offer } => Heard::Applicant { id: header.from, offer, at: now },
+            Presence::Consenting => Heard::Consenting { id: header.from, at: now },
             Presence::Bound(view) => Heard::Bound { group: GroupID(founding), view },
         };
         if let Heard::Bound { group, .. } = &heard {
@@ -254,6 +272,7 @@ impl Applicant {
         let mut founders = Addresses::from([(self.own.id, self.own.address.clone())]);
         let mut silent = Vec::new();
         let mut unwilling = Vec::new();
+        let mut is_first = true;
         for address in own.founders.iter().filter(|address| **address != self.own.address) {
             let name = address.to_string();
             match self.heard.get(address) {
@@ -264,6 +283,10 @@ impl Applicant {
                     };
                     compare(own, offer, name)?;
                     founders.insert(*id, address.clone());
+                    is_first &= self.own.address < *address;
+                }
+                Some(Heard::Consenting { id, at }) if now - *at < self.answer_lifetime => {
+                    founders.insert(*id, address.clone());
                 }
                 _ => silent.push(name),
             }
@@ -272,7 +295,7 @@ impl Applicant {
             Err(Waiting::NoAnswer { addresses: silent })
         } else if !unwilling.is_empty() {
             Err(Waiting::NoOffer { addresses: unwilling })
-        } else if own.founders.first() != Some(&self.own.address) {
+        } else if !is_first {
             Err(Waiting::Founding)
         } else {
             Ok(founders)

@@ -46,6 +46,8 @@ pub(crate) enum Presence {
     },
     /// With the latest view that it knows.
     Bound(View),
+    /// An applicant that agrees to the offer in the question.
+    Consenting,
 }
 
 /// The terms on which a blank replica is willing to found the group.
@@ -55,6 +57,7 @@ pub(crate) struct Offer {
     /// A hash of the initial state. Its bytes would not do, because two equal `HashMap`s are
     /// encoded in different orders.
     pub(crate) digest: u64,
+    pub(crate) is_restore: bool,
 }
 
 /// A replica that is to become a member or a voter.

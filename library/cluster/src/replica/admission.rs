@@ -116,7 +116,8 @@ fn prepare_offer<S: Store>(shared: &Shared<S>, seat: &Seat) -> io::Result<Option
     if shared.config.founding == Founding::Never || !is_listed || seat.binding().is_some() {
         return Ok(None);
     }
-    if shared.config.founding == Founding::Restore {
+    let is_restore = shared.config.founding == Founding::Restore;
+    if is_restore {
         shared.state.inspect(check_complete)?;
     }
     // This runs on a short-lived thread, so that the allocator can release its temporary copies.
@@ -124,7 +125,7 @@ fn prepare_offer<S: Store>(shared: &Shared<S>, seat: &Seat) -> io::Result<Option
         Some(digest) => Ok(digest),
         None => shared.state.inspect(S::export).map_err(to_io)?.fingerprint().map_err(cannot_store),
     })??;
-    Ok(Some(Offer { founders: shared.seeds.clone(), digest }))
+    Ok(Some(Offer { founders: shared.seeds.clone(), digest, is_restore }))
 }
 
 struct Application<'a, S: Store> {
@@ -202,7 +203,7 @@ impl<S: Store> Application<'_, S> {
     /// Tells our callers and the log why we are waiting.
     fn publish(&self, reason: Waiting, now: Instant) {
         let shared = self.shared;
-        shared.replica.logger.warn_if_lasting(&format!("is not a member yet: {reason}"));
+        shared.replica.logger.warn_of_waiting(&format!("is not a member yet: {reason}"));
         let error = Error::NotMember(reason.clone());
         let admission = if reason.needs_operator() {
             Admission::Nothing(error)

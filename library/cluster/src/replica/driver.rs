@@ -62,6 +62,7 @@ impl<S: Store> Driver<S> {
         files: Option<SnapshotFiles>, note: Option<AppliedNote>, journal: Option<Journal>,
     ) -> io::Result<Driver<S>> {
         let (send_event, events) = unbounded();
+        *shared.group_id.lock() = Some(owner.group);
         let machine = Machine::new(shared.clone(), files.clone(), owner, last, journal, send_event);
         Ok(Driver {
             applier: Applier::start(&shared, machine)?,
@@ -275,7 +276,7 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
         // If we lead, this turns our own writes into proposals.
         self.router.send_calls(now);
         match &mut self.router.leader {
-            Some(leader) if !self.applier.is_full() => leader.offer(now),
+            Some(leader) if !self.applier.is_full() => leader.offer(&self.shared, now),
             _ => Vec::new(),
         }
     }
@@ -284,7 +285,7 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
         let Some(leader) = &mut self.router.leader else { return };
         match state {
             TransitionState::Queued => {
-                leader.proposals.on_appended();
+                leader.proposals.pop();
                 leader.pacer.on_appended();
             }
             TransitionState::Abandoned(NotLeader) => {

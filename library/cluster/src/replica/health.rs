@@ -50,12 +50,16 @@ impl<S: Store> Shared<S> {
         let leader = status.as_ref().and_then(|status| status.leader);
         let overview = leader.and_then(|_| self.watch.overview.lock().clone());
         let overview = overview.unwrap_or_else(|| self.overview_without_leader(status.as_ref()));
-        // A `State` is usually imported on the replica's own thread.
-        let is_importing = S::IS_VALUE && progress.iter().any(|it| it.task == Task::Importing);
+        // The replica's own thread exports the initial state, and usually imports a `State`.
+        let is_founding = status.as_ref().is_some_and(|status| status.commit == 0);
+        let is_excused = progress.iter().any(|progress| match progress.task {
+            Task::Exporting => is_founding,
+            task => S::IS_VALUE && task == Task::Importing,
+        });
         let phase = match status.as_ref().map(|status| self.phase(status, &progress, now)) {
             None if self.stop_reason() == Error::Ended(End::Removed) => Phase::Removed,
             None => Phase::Stopped,
-            Some(_) if self.replica.status.is_stuck(now) && !is_importing => Phase::Stuck,
+            Some(_) if self.replica.status.is_stuck(now) && !is_excused => Phase::Stuck,
             Some(Phase::Serving) if overview.phase_of(self.replica.id) == Phase::Loading => {
                 Phase::Loading
             }
@@ -68,6 +72,7 @@ impl<S: Store> Shared<S> {
             phase,
             reason: self.reason_for(phase, now),
             warnings: self.warnings(phase, space),
+            snapshot_error: self.watch.snapshot_error.lock().clone(),
             leader: leader.and_then(|id| Some(self.members.lock().get(&id)?.to_string())),
             term: status.as_ref().map_or(0, |status| status.term),
             commit: status.as_ref().map_or(0, |status| status.commit),

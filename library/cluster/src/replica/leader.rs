@@ -159,11 +159,11 @@ impl Leader {
     }
 
     /// The proposals that the core should append now.
-    pub(super) fn offer(&mut self, now: Instant) -> Vec<Transition> {
+    pub(super) fn offer<S: Store>(&mut self, shared: &Shared<S>, now: Instant) -> Vec<Transition> {
         if self.proposals.is_empty() || self.is_holding(now) {
             return Vec::new();
         }
-        let batch = self.proposals.next_batch();
+        let batch = self.proposals.next_batch(|| shared.stamp.lock().as_mut()?());
         let has_backlog = batch.len() < self.proposals.len();
         self.pacer.on_offered(now, has_backlog);
         batch

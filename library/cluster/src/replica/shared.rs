@@ -15,6 +15,7 @@ use crate::net::local::LocalReplica;
 use crate::pending::Wakers;
 use crate::store::Store;
 use crate::subscription::Publisher;
+use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::Index;
 use little_raft_system::sync::{Latch, Mutex};
@@ -24,7 +25,10 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+type Stamp = Box<dyn FnMut() -> Option<Bytes> + Send>;
+type WriteObserver = Box<dyn FnMut(Duration) + Send>;
 
 pub(crate) struct Shared<S: Store> {
     pub(crate) config: Config,
@@ -39,6 +43,10 @@ pub(crate) struct Shared<S: Store> {
     pub(crate) calls: Mutex<Calls<S::Outcome>>,
     pub(crate) publisher: Publisher,
     pub(crate) notes: Mutex<Notes>,
+    /// These two are the program's, and are called on the replica's thread.
+    pub(crate) stamp: Mutex<Option<Stamp>>,
+    pub(crate) write_observer: Mutex<Option<WriteObserver>>,
+    pub(crate) group_id: Mutex<Option<u64>>,
     /// The addresses of the latest membership.
     pub(crate) members: Mutex<Addresses>,
     /// The log, as the storage has it.
@@ -68,6 +76,9 @@ impl<S: Store> Shared<S> {
             state: StateLock::new(state),
             calls: Mutex::new(Calls::new(&config)),
             publisher: Publisher::default(),
+            stamp: Mutex::default(),
+            write_observer: Mutex::default(),
+            group_id: Mutex::default(),
             members: Mutex::default(),
             log: Mutex::default(),
             failure: Mutex::default(),

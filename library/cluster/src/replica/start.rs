@@ -225,6 +225,11 @@ impl<S: Store> Storage<Transition, SnapshotData> for Preloaded<S> {
         observe(Traffic::Writing(&update));
         self.shared.watch.time_write(|| self.storage.persist(update))?;
         observe(Traffic::Written);
+        if let Some(observer) = &mut *self.shared.write_observer.lock()
+            && let Some(write) = self.shared.watch.latest_write()
+        {
+            observer(write.time);
+        }
         self.shared.log.lock().on_update(mirrored);
         self.report_snapshot(new_snapshot);
         Ok(())

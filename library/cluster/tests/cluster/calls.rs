@@ -242,3 +242,16 @@ fn calls_at_all_replicas_are_linearizable_under_partitions_and_restarts() {
     });
     assert_eq!(check(&Counter, &history, 100_000_000), Verdict::Linearizable);
 }
+
+#[test]
+fn only_the_leader_stamps_an_entry_and_no_caller_gets_the_outcome_of_a_stamp() {
+    let cluster = TestCluster::start(calm(2), Sum::default());
+    cluster.replica(1).stamp_entries(|| 100);
+    cluster.replica(2).stamp_entries(|| 10_000);
+    make_leader(cluster.replica(1));
+    assert_eq!(cluster.replica(2).submit(1).wait(), Ok(101));
+    assert_eq!(cluster.replica(1).submit(1).wait(), Ok(202));
+    // The entries of an election have no commands, and so get no stamp.
+    make_leader(cluster.replica(2));
+    assert_eq!(cluster.replica(1).submit(1).wait(), Ok(10_203));
+}

@@ -3,7 +3,7 @@
 use crate::operator::*;
 use crate::streams::Switchboard;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Founding, Host, Recovery, Waiting};
+use little_raft_cluster::{Consent, End, Error, Founding, Host, Recovery, Waiting};
 use little_raft_cluster::{read_backup, recover, write_backup};
 use std::time::Duration;
 
@@ -36,6 +36,32 @@ fn nobody_founds_a_group_without_being_told_to() {
 }
 
 #[test]
+fn one_founder_brings_the_state_if_all_others_consent() {
+    let disks = Disks::new(3, 0);
+    let config = |founding, consent| {
+        let mut config = disks.config.clone();
+        config.founding = founding;
+        config.consent = consent;
+        config
+    };
+    let offer = |config| disks.host(3).start("main", config, numbers(0..5)).unwrap();
+    let one = disks.boot_with(1, config(Founding::Never, Consent::ToAny));
+    let two = disks.boot_with(2, config(Founding::Never, Consent::ToRestore));
+    let three = offer(config(Founding::New, Consent::Never));
+    wait_for_reason(&three, Waiting::NoOffer { addresses: disks.addresses_of(&[2]) });
+
+    // A restore also wins over an offer to found an empty group.
+    drop((two, three));
+    let two = disks.boot_with(2, config(Founding::New, Consent::ToRestore));
+    assert_eq!(two.group_id(), None);
+    let three = offer(config(Founding::Restore, Consent::Never));
+    wait_for_voters(&[&one, &two, &three]);
+    assert_has(&one, 0..5);
+    assert_has(&two, 0..5);
+    assert!(one.group_id().is_some() && one.group_id() == three.group_id());
+}
+
+#[test]
 fn a_wrong_list_of_founders_is_named_and_can_be_mended() {
     let disks = Disks::new(3, 1);
     let [one, two] = [1, 2].map(|id| disks.boot(id));
@@ -45,7 +71,7 @@ fn a_wrong_list_of_founders_is_named_and_can_be_mended() {
         founders: disks.addresses_of(founders),
     };
     wait_for_reason(&one, other_list(3, &[1, 3, 4]));
-    wait_for_reason(&three, other_list(1, &[1, 2, 3]));
+    wait_for_reason(&three, other_list(2, &[1, 2, 3]));
 
     drop(three);
     // The order makes no difference.

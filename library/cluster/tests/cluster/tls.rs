@@ -266,3 +266,37 @@ fn every_connection_gets_a_full_handshake() {
         assert_eq!(stream.conn.handshake_kind(), Some(rustls::HandshakeKind::Full));
     }
 }
+
+#[test]
+fn an_ordinary_certificate_must_name_the_host_and_satisfy_the_program() {
+    keep_warnings();
+    let authority = Authority::new();
+    let disks = Disks::new(2, 0);
+    let open = |name: &str, is_replica| {
+        authority.sign(name, days(1, 365));
+        let [ca, certificate, key] = ["ca", "cert", "key"].map(|file| authority.path(file));
+        Tls::open_for_hosts(ca, certificate, key, is_replica)
+    };
+    assert!(open("127.0.0.1", |_| false).is_err());
+    let start = |id, tls| {
+        let host = Host::open_with(disks.dir(id), CLUSTER, disks.address(id), over_tcp(tls));
+        let host = host.unwrap();
+        (host.start("main", disks.config.clone(), Sum::default()).unwrap(), host)
+    };
+    let (one, host) = start(1, open("127.0.0.1", |_| true).unwrap());
+    // The first host watches its files, so the second needs a directory of its own.
+    let elsewhere = Authority { dir: TempDir::new().unwrap(), ..authority };
+    fs::write(elsewhere.path("ca"), elsewhere.issuer.pem()).unwrap();
+    let open = |name: &str| {
+        elsewhere.sign(name, days(1, 365));
+        let [ca, certificate, key] = ["ca", "cert", "key"].map(|file| elsewhere.path(file));
+        Tls::open_for_hosts(ca, certificate, key, |_| true).unwrap()
+    };
+    let two = start(2, open("other.example"));
+    wait_for_warning("it is not valid for the name 127.0.0.1");
+    drop(two);
+    let _two = start(2, open("127.0.0.1"));
+    insist(|| one.submit(1).wait());
+    let traffic = host.traffic()[disks.address(2)];
+    assert!(traffic.sent_bytes > 0 && traffic.received_bytes > 0);
+}

@@ -11,7 +11,7 @@ use super::os::{self, scheduler::machine};
 use super::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use super::{logs, replicas};
 use little_raft::ReplicaID;
-use little_raft_cluster::{Config, End, Error, Host, Joining};
+use little_raft_cluster::{Config, Consent, End, Error, Founding, Host, Joining};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -160,6 +160,12 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     if !is_founded || (has_witness && !is_dissolved) {
         config = config.founding();
     }
+    // Nothing keeps a replica from consenting, so an operator only allows that for the first time.
+    let only_consents = scenario.has_one_offer && id != 1 && !is_founded;
+    if only_consents {
+        config.founding = Founding::Never;
+        config.consent = Consent::ToAny;
+    }
     if is_mistyped {
         config.joining = Joining::Never;
     }
@@ -171,7 +177,7 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
         return (config, Ledger::initial(group));
     }
     // The initial state must only matter while the group is being founded.
-    let is_wrong = is_odd || is_bound(id) || id > scenario.founders;
+    let is_wrong = is_odd || only_consents || is_bound(id) || id > scenario.founders;
     (config, if is_wrong { Ledger::wrong(group) } else { Ledger::initial(group) })
 }
 

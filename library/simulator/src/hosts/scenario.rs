@@ -41,6 +41,8 @@ pub enum Situation {
     CorruptSnapshot,
     /// A replica is started with the store of another group, and refuses it.
     ForeignStore,
+    /// A request for a transfer arrives long after it was carried out, and is not repeated.
+    LateRequests,
     /// Leaders are killed on disks that take 30 ms. Most failovers take a single term.
     Failovers,
     /// One replica has a higher priority, and leads unless the operator chooses another.
@@ -129,6 +131,8 @@ pub(super) struct Scenario {
     /// `mended_at`.
     pub(super) odd_founder: Option<MachineID>,
     pub(super) mended_at: Duration,
+    /// Whether only machine 1 offers to found the groups, and the other founders consent.
+    pub(super) has_one_offer: bool,
     /// Founding needs all machines at once, so some runs only begin their faults after that.
     pub(super) has_calm_start: bool,
     pub(super) state_bytes: usize,
@@ -227,6 +231,7 @@ impl Scenario {
             odd_founder: (founders >= 2 && !has_calm_start && chance(0.5))
                 .then(|| within(1..=founders)),
             mended_at: up_to(faults_end / 2).max(founding_time),
+            has_one_offer: has_calm_start && chance(0.3),
             has_calm_start,
             state_bytes: one_of([0, 0, 700, 5000, 20_000]),
             command_bytes: one_of([0, 0, 300, 2000]),

@@ -41,6 +41,7 @@ pub(super) fn play(situation: Situation) {
         Situation::HungLeaderStore => hung_leader_store(),
         Situation::CorruptSnapshot => corrupt_snapshot(),
         Situation::ForeignStore => mistakes::swap_stores(),
+        Situation::LateRequests => late_requests(),
         Situation::Failovers => failovers(),
         Situation::Priority => priority(),
         Situation::DistantReplica => distant_replica(),
@@ -187,7 +188,11 @@ fn hung_follower_disk() {
 fn hung_leader_store() {
     let leader = leader_of(0);
     HANGS_ON.set(Some(leader));
-    keep_writing(any_follower(), seconds(30));
+    let follower = any_follower();
+    keep_writing(follower, seconds(3));
+    let can_spare = program::ask(follower, 0, |client| client.health().can_spare_a_voter);
+    check!(can_spare == Some(false), IN_TIME, "m{leader} is behind, but counts as ready");
+    keep_writing(follower, seconds(27));
     check!(leader_of(0) != leader, IN_TIME, "m{leader} still leads with a store that hangs");
     HANGS_ON.set(None);
     expect_service(&BTreeSet::new());
@@ -214,6 +219,19 @@ fn corrupt_snapshot() {
     add_spare(0);
     time_of(SPARE, 0, |client| client.read_one());
     flip_bits();
+}
+
+/// Some of machine 2's packets only reach machine 1 once that has lost its office and won it back.
+fn late_requests() {
+    for _ in 0..8 {
+        make_leader_of_all(1);
+        let end = now() + seconds(8);
+        network::with(|wires| wires.link(2, 1).stalls_until = end);
+        program::ask(2, 0, |client| client.change(&Change::Transfer(3)));
+        make_leader_of_all(1);
+        scheduler::sleep_until(end + seconds(1));
+        check!(leader_of(0) == 1, IN_TIME, "a transfer was made twice");
+    }
 }
 
 /// Each fsync takes longer than the timer of an early election, and yet most take only one term.

@@ -118,6 +118,11 @@ fn a_replica_refuses_the_store_of_another_group() {
 }
 
 #[test]
+fn a_request_that_arrives_in_a_later_term_is_ignored() {
+    survive(Situation::LateRequests, 2);
+}
+
+#[test]
 fn a_failover_takes_one_term_even_if_a_vote_takes_longer_than_an_early_election() {
     survive(Situation::Failovers, 2);
 }

@@ -7,6 +7,7 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use std::error::Error;
 use std::fmt::Display;
@@ -19,6 +20,15 @@ use x509_cert::der::Decode;
 
 /// The name for which a replica's certificate must be valid.
 const NAME: &str = "little-raft-node";
+
+/// How we tell the certificate of a replica from the others that the CA has signed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Rule {
+    /// It is valid for [`NAME`].
+    Name,
+    /// It is valid for the host that we have dialed, and the program's function accepts it.
+    Host(fn(&[u8]) -> bool),
+}
 
 pub(super) struct Paths {
     pub(super) ca: PathBuf,
@@ -54,21 +64,22 @@ impl Paths {
 
     /// Fails unless a peer with the same CA would accept us. The files are replaced one after the
     /// other, so they may not belong together at the moment.
-    pub(super) fn verify(&self, content: &Content) -> io::Result<Credentials> {
+    pub(super) fn verify(&self, content: &Content, rule: Rule) -> io::Result<Credentials> {
         let mut roots = RootCertStore::empty();
         for authority in &content.authorities {
             roots
                 .add(authority.clone())
                 .map_err(|_| unusable(&self.ca, "it has a damaged certificate"))?;
         }
-        credentials(content, Arc::new(roots)).map_err(|error| unusable(&self.certificate, error))
+        credentials(content, Arc::new(roots), rule)
+            .map_err(|error| unusable(&self.certificate, error))
     }
 }
 
 fn credentials(
-    Content { authorities, chain, key }: &Content, roots: Arc<RootCertStore>,
+    Content { authorities, chain, key }: &Content, roots: Arc<RootCertStore>, rule: Rule,
 ) -> Result<Credentials, Box<dyn Error>> {
-    check_name(chain)?;
+    rule.check(chain)?;
     let provider = Arc::new(default_provider());
     let of_clients =
         WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
@@ -76,15 +87,19 @@ fn credentials(
         WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?;
     let now = UnixTime::now();
     of_clients.verify_client_cert(&chain[0], &chain[1..], now).map_err(explain)?;
-    of_servers.verify_server_cert(&chain[0], &chain[1..], &name(), &[], now).map_err(explain)?;
+    if let Rule::Name = rule {
+        of_servers
+            .verify_server_cert(&chain[0], &chain[1..], &name(), &[], now)
+            .map_err(explain)?;
+    }
 
     let mut server = ServerConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()?
+        .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(of_clients)
         .with_single_cert(chain.clone(), key.clone_key())
         .map_err(explain)?;
     let mut client = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
+        .with_protocol_versions(&[&TLS13])?
         .with_webpki_verifier(of_servers)
         .with_client_auth_cert(chain.clone(), key.clone_key())?;
     // Our connections are few and last long, so each can afford to check the certificates in full.
@@ -102,11 +117,30 @@ fn credentials(
     Ok(Credentials { client: Arc::new(client), server: Arc::new(server), lifetime })
 }
 
-pub(super) fn name() -> ServerName<'static> {
+fn name() -> ServerName<'static> {
     ServerName::try_from(NAME).expect("the constant is a DNS name")
 }
 
-pub(super) fn check_name(chain: &[CertificateDer<'_>]) -> io::Result<()> {
+impl Rule {
+    /// The name that we expect in the certificate of the peer at `address`.
+    pub(super) fn name_at(self, address: &str) -> io::Result<ServerName<'static>> {
+        let Rule::Host(_) = self else { return Ok(name()) };
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        ServerName::try_from(host.trim_matches(['[', ']']).to_string()).map_err(io::Error::other)
+    }
+
+    pub(super) fn check(self, chain: &[CertificateDer<'_>]) -> io::Result<()> {
+        match self {
+            Rule::Name => check_name(chain),
+            Rule::Host(is_replica) if chain.first().is_some_and(|own| is_replica(own)) => Ok(()),
+            Rule::Host(_) => {
+                Err(invalid("the certificate was not issued to a server of the cluster"))
+            }
+        }
+    }
+}
+
+fn check_name(chain: &[CertificateDer<'_>]) -> io::Result<()> {
     let certificate = chain.first().and_then(|first| ParsedCertificate::try_from(first).ok());
     if certificate.is_some_and(|certificate| verify_server_name(&certificate, &name()).is_ok()) {
         return Ok(());
@@ -127,7 +161,8 @@ fn lifetime_of(certificate: &CertificateDer<'_>) -> Option<Range<SystemTime>> {
 /// Says in plain words what is wrong with a certificate. Those of rustls also contain the current
 /// time, so the logger would not recognize that they repeat.
 pub(super) fn explain(error: rustls::Error) -> String {
-    use CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
+    use CertificateError::{BadSignature, ExpiredContext, UnknownIssuer};
+    use CertificateError::{NotValidForNameContext, NotValidYetContext};
     use rustls::Error::{InconsistentKeys, InvalidCertificate};
     let text = match error {
         InvalidCertificate(ExpiredContext { .. }) => "it has expired: renew it",
@@ -135,6 +170,9 @@ pub(super) fn explain(error: rustls::Error) -> String {
         // We get `BadSignature` if the other CA happens to have the same name.
         InvalidCertificate(UnknownIssuer | BadSignature) => {
             "it was signed by another CA, or comes without its intermediate certificates"
+        }
+        InvalidCertificate(NotValidForNameContext { expected, .. }) => {
+            return format!("it is not valid for the name {}", expected.to_str());
         }
         InconsistentKeys(_) => "the key belongs to another certificate",
         other => return other.to_string(),

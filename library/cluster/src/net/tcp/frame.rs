@@ -19,7 +19,7 @@ pub(super) const MAGIC: [u8; 6] = *b"LRAFT\n";
 pub(super) const OLDEST_VERSION: u8 = 1;
 pub(super) const NEWEST_VERSION: u8 = 1;
 
-const HEADER_BYTES: usize = 8;
+pub(super) const HEADER_BYTES: usize = 8;
 
 /// Tells one connection from the earlier ones between the same two processes. It is random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 //! reads from it. That thread never waits for a replica, so a stuck group holds up no other.
 
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
-use super::frame::{invalid, read_array};
+use super::frame::{HEADER_BYTES, invalid, read_array};
 use super::link::{Group, Link};
 use super::outgoing::ensure_dialer;
 use super::peers::{Naming, Peers};
@@ -316,6 +316,8 @@ impl Reader<'_> {
                 }
                 _ => return Err(invalid("it has sent a second handshake")),
             }
+            let length = HEADER_BYTES + body.len();
+            self.link.received_bytes.fetch_add(length as u64, Ordering::Relaxed);
         }
     }
 

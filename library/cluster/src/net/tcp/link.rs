@@ -11,6 +11,7 @@ use little_raft_system::Limit;
 use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 /// We drop a group's packets while this many bytes of them are waiting, and Raft sends their
@@ -33,6 +34,8 @@ pub(super) struct Link {
     changed: Condvar,
     /// Signals that the dialer has completed a handshake.
     answered: Condvar,
+    pub(super) sent_bytes: AtomicU64,
+    pub(super) received_bytes: AtomicU64,
 }
 
 #[derive(Default)]

@@ -36,17 +36,18 @@ use super::messenger::{Attachment, Dropped, Messenger};
 use super::packet::Packet;
 use crate::address::Address;
 use incoming::{Incoming, Listener};
-use link::Group;
+use link::{Group, Link};
 use little_raft::ReplicaID;
 use little_raft_disk::Identity;
 use little_raft_system::streams::{self, Stream};
 use outgoing::ensure_dialer;
 use peers::{Naming, Peers};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use transport::Transport;
 
 /// The network for a [`Replica`](little_raft::Replica) that you run yourself, over TCP unless you
@@ -77,6 +78,16 @@ use transport::Transport;
 #[derive(Clone)]
 pub struct TcpNetwork {
     port: Arc<Port>,
+}
+
+/// How much a host has exchanged with one peer, for all groups together, and before encryption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Traffic {
+    /// The bytes that we have written to its connections.
+    pub sent_bytes: u64,
+    /// The bytes that we have read from them.
+    pub received_bytes: u64,
 }
 
 struct Port {
@@ -138,6 +149,14 @@ impl TcpNetwork {
 
     pub(crate) fn own_address(&self) -> &Address {
         &self.port.peers.own
+    }
+
+    pub(crate) fn traffic(&self) -> BTreeMap<String, Traffic> {
+        let count = |link: &Link| Traffic {
+            sent_bytes: link.sent_bytes.load(Ordering::Relaxed),
+            received_bytes: link.received_bytes.load(Ordering::Relaxed),
+        };
+        self.port.peers.links().iter().map(|(to, link)| (to.to_string(), count(link))).collect()
     }
 
     /// From now on, whoever sends us a packet of this founding is told that it was dissolved.

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::mem::{replace, take};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The first retry comes quickly, because a refused connection is how we learn that a leader is
@@ -125,7 +126,8 @@ impl Dialer {
     fn dial_and_serve(&self) -> io::Result<()> {
         let mut last_error = io::Error::other("it has no address");
         for address in self.peers.locations_of(&self.to) {
-            match self.peers.transport.dial(&address).and_then(|socket| self.serve(&*socket)) {
+            let dialed = self.peers.transport.dial(&address);
+            match dialed.and_then(|socket| self.serve(&*socket, &address)) {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error,
             }
@@ -139,9 +141,9 @@ impl Dialer {
     }
 
     /// Uses the connection until it closes. Returns an error only if the handshake fails.
-    fn serve(&self, socket: &dyn Stream) -> io::Result<()> {
+    fn serve(&self, socket: &dyn Stream, address: &str) -> io::Result<()> {
         let id = ConnectionID(system::random());
-        let mut wire = self.peers.transport.prepare_dialed(socket)?;
+        let mut wire = self.peers.transport.prepare_dialed(socket, address)?;
         self.handshake(&mut wire, id)?;
         self.peers.tell_all_groups(&self.to, News::Reconnected);
         let now = system::now();
@@ -238,6 +240,7 @@ impl Writer<'_> {
             if is_all_buffered || self.buffer.len() >= WRITE_BYTES.get() {
                 wire.write_all(&self.buffer)?;
                 wire.flush()?;
+                self.link.sent_bytes.fetch_add(self.buffer.len() as u64, Ordering::Relaxed);
                 self.buffer.clear();
             }
         }

@@ -5,7 +5,7 @@
 //! watches the files. They may be on a mount that hangs, which is why no connection ever touches
 //! them.
 
-use super::certificates::{Content, Credentials, Paths, check_name, explain, name};
+use super::certificates::{Content, Credentials, Paths, Rule, explain};
 use super::frame::invalid;
 use crate::logger::Logger;
 use little_raft_system::streams::Stream;
@@ -52,6 +52,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Clone, Debug)]
 pub struct Tls {
     current: Arc<Mutex<Credentials>>,
+    rule: Rule,
 }
 
 impl Tls {
@@ -65,15 +66,33 @@ impl Tls {
     pub fn open(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
+        Tls::open_with(ca.as_ref(), certificate.as_ref(), key.as_ref(), Rule::Name)
+    }
+
+    /// Like [`open`](Self::open), but for ordinary server certificates, which lack our fixed name.
+    /// A peer's certificate must be valid for the host in its address, and `is_replica` must accept
+    /// it. That gets the certificate in DER, and has to tell it from those that the same CA has
+    /// signed for clients.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open).
+    pub fn open_for_hosts(
+        ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
+        is_replica: fn(&[u8]) -> bool,
+    ) -> io::Result<Tls> {
+        Tls::open_with(ca.as_ref(), certificate.as_ref(), key.as_ref(), Rule::Host(is_replica))
+    }
+
+    fn open_with(ca: &Path, certificate: &Path, key: &Path, rule: Rule) -> io::Result<Tls> {
         let paths =
             Paths { ca: absolute(ca)?, certificate: absolute(certificate)?, key: absolute(key)? };
         let content = paths.read()?;
-        let current = Arc::new(Mutex::new(paths.verify(&content)?));
+        let current = Arc::new(Mutex::new(paths.verify(&content, rule)?));
         let logger = Logger::new(format!("the certificate {}", paths.certificate.display()));
-        let watcher = Watcher { paths, content, logger, days_left: None };
+        let watcher = Watcher { paths, rule, content, logger, days_left: None };
         let watched = Arc::downgrade(&current);
         thread::spawn("raft certificates", move || watcher.run(&watched))?;
-        Ok(Tls { current })
+        Ok(Tls { current, rule })
     }
 
     /// When the certificate that new connections use expires, or an intermediate one if that is
@@ -83,11 +102,13 @@ impl Tls {
     }
 
     pub(super) fn connect<'a>(
-        &self, mut socket: &'a dyn Stream,
+        &self, mut socket: &'a dyn Stream, address: &str,
     ) -> io::Result<StreamOwned<ClientConnection, &'a dyn Stream>> {
         let config = self.current.lock().client.clone();
-        let mut connection = ClientConnection::new(config, name()).map_err(io::Error::other)?;
+        let name = self.rule.name_at(address)?;
+        let mut connection = ClientConnection::new(config, name).map_err(io::Error::other)?;
         connection.complete_io(&mut socket).map_err(explain_handshake)?;
+        self.rule.check(connection.peer_certificates().unwrap_or_default())?;
         Ok(StreamOwned::new(connection, socket))
     }
 
@@ -98,7 +119,7 @@ impl Tls {
         let mut connection = ServerConnection::new(config).map_err(io::Error::other)?;
         connection.complete_io(&mut socket).map_err(explain_handshake)?;
         // The CA may also sign certificates for programs that are not replicas.
-        check_name(connection.peer_certificates().unwrap_or_default())?;
+        self.rule.check(connection.peer_certificates().unwrap_or_default())?;
         Ok(StreamOwned::new(connection, socket))
     }
 }
@@ -118,6 +139,7 @@ fn explain_handshake(error: io::Error) -> io::Error {
 
 struct Watcher {
     paths: Paths,
+    rule: Rule,
     /// What the current credentials were made from. We compare that rather than the files' times,
     /// which many tools preserve or set to a constant.
     content: Content,
@@ -145,7 +167,7 @@ impl Watcher {
     fn reload(&mut self, current: &Mutex<Credentials>) -> io::Result<()> {
         let content = self.paths.read()?;
         if content != self.content {
-            *current.lock() = self.paths.verify(&content)?;
+            *current.lock() = self.paths.verify(&content, self.rule)?;
             self.content = content;
             self.days_left = None;
             let trusted = self.content.authorities.len();

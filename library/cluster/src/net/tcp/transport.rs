@@ -133,12 +133,12 @@ impl Transport {
     }
 
     pub(super) fn prepare_dialed<'a>(
-        &self, socket: &'a dyn Stream,
+        &self, socket: &'a dyn Stream, _address: &str,
     ) -> io::Result<Box<dyn Wire + 'a>> {
         configure(socket)?;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            return Ok(Box::new(tls.connect(socket)?));
+            return Ok(Box::new(tls.connect(socket, _address)?));
         }
         Ok(Box::new(socket))
     }
