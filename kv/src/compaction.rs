@@ -16,7 +16,7 @@ pub(crate) async fn compact_by_revisions(database: Arc<Database>, period: Durati
     while database.is_running() {
         tokio::time::sleep(period).await;
         let Ok(latest) = database.store().map(|store| store.revision()) else { continue };
-        if database.leader() == Some(database.own().id) {
+        if database.own_term().is_some() {
             // The store refuses a revision that is already compacted, which does no harm.
             let revision = latest.saturating_sub_unsigned(kept);
             let request = CompactRequest { revision, physical: false };

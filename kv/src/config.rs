@@ -3,12 +3,13 @@
 //! We validate everything up front, and report each error with its line, so that a typo stops a
 //! node when it starts and not at some later request.
 
+use crate::store::RELEASE;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::Spanned;
 use std::collections::HashMap;
 use std::fmt::{Display, Formatter};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -22,8 +23,7 @@ const MAX_FOUNDERS: usize = 9;
 /// charged at most half of that (see `budget.rs`). At this size, that is just enough to account for
 /// a request of [`MAX_TRANSACTION`] bytes in full.
 const MIN_MEMORY: usize = 32 << 20;
-/// The upper limit for `transaction_bytes`, and the largest gRPC request that a node reads. A write
-/// has to fit into the node's 4 MB call, with room to spare.
+/// The upper limit for `transaction_bytes`, and the largest gRPC request that a node reads.
 pub const MAX_TRANSACTION: usize = 2 << 20;
 
 /// The configuration of a cluster. Use [`Config::load`] or [`Config::parse`] to read and validate
@@ -49,6 +49,9 @@ pub struct Config {
     /// development only, so it comes from the command line and cannot be set in the file.
     #[serde(skip)]
     pub bootstraps: bool,
+    /// The newest version of the commands that the node claims to understand. Only tests change it.
+    #[serde(skip)]
+    pub release: u32,
     /// Where the data goes. Each node uses a subdirectory named after itself.
     pub data_directory: PathBuf,
     /// Whether this is a translation of etcd's flags. Those have no IDs, so each new member gets the
@@ -148,7 +151,9 @@ impl TryFrom<String> for Url {
 
     fn try_from(text: String) -> Result<Url, String> {
         match text.trim_end_matches('/').split_once("://") {
-            Some((scheme @ ("http" | "https"), address)) if is_address(address) => {
+            Some((scheme @ ("http" | "https"), address))
+                if is_address(address) || is_any_port(address) =>
+            {
                 Ok(Url { has_tls: scheme == "https", address: address.into() })
             }
             _ => Err(format!("cannot use {text:?}; write http://host:port or https://host:port")),
@@ -357,6 +362,7 @@ impl Config {
             nodes,
             replicas: None,
             bootstraps: false,
+            release: RELEASE,
             data_directory: data_directory.to_path_buf(),
             replaces_etcd: false,
             grpc_only: false,
@@ -436,6 +442,11 @@ impl Config {
             let reason = format!("there is no node {name:?}; --name must be one of {names}");
             ConfigError { line: None, file: None, reason }
         })
+    }
+
+    /// The nodes that a bootstrap creates the cluster with.
+    pub(crate) fn founders(&self) -> impl Iterator<Item = &NodeConfig> {
+        self.nodes.iter().filter(|node| !node.joining)
     }
 
     /// Adds replica number `ordinal` to `nodes`, unless it is already there, and returns its name.
@@ -553,6 +564,36 @@ pub fn without_port(address: &str) -> &str {
 pub(crate) fn is_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
     !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+/// Whether `address` has the form `host:0`, which leaves the port to the operating system.
+pub fn is_any_port(address: &str) -> bool {
+    address.strip_suffix(":0").is_some_and(|host| !host.is_empty())
+}
+
+/// Whether the library takes two Raft addresses for the same. Like DNS, it ignores case and a final
+/// dot.
+pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
+    let canonical = |address| dialable(address).to_ascii_lowercase().replace(".:", ":");
+    canonical(one) == canonical(other)
+}
+
+/// The Raft address that we give to the library. Many recipes for a single etcd advertise `0.0.0.0`,
+/// which the library refuses. Whoever dials that reaches their own machine, so we say that instead.
+pub(crate) fn dialable(address: &str) -> String {
+    let Ok(mut socket) = address.parse::<SocketAddr>() else { return address.into() };
+    match socket.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => socket.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => socket.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    socket.to_string()
+}
+
+/// Generates a token with 256 random bits.
+pub fn new_token() -> String {
+    let bits: [u128; 2] = rand::random();
+    format!("kv_{:032x}{:032x}", bits[0], bits[1])
 }
 
 /// The IP address in `host:port`, or `None` if the host is a name.

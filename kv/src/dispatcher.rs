@@ -309,13 +309,12 @@ impl Drop for Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::own_command;
     use crate::proto::etcdserverpb::request_op::Request as Op;
     use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
     use crate::proto::kv::Command;
     use crate::proto::kv::command::Action;
+    use crate::store::own_command;
     use crate::store::{DurableStore, Retention};
-    use little_raft_node::Durable;
     use prost::Message;
 
     fn write(store: &mut DurableStore, operations: impl IntoIterator<Item = Op>) {
@@ -323,7 +322,7 @@ mod tests {
         let txn = Action::Txn(TxnRequest { success, ..TxnRequest::default() });
         let command = Command { response_limit: 1 << 20, ..own_command(txn) };
         let retention = Retention { milliseconds: Retention::ANY_AGE, quota_bytes: 1 << 30 };
-        store.apply(vec![command.encode_to_vec().into()], retention);
+        store.apply_batch(vec![command.encode_to_vec().into()], retention).unwrap();
     }
 
     fn put(key: &str) -> Op {

@@ -37,6 +37,7 @@
 //! the node's status warns as soon as one would not fit.
 
 use crate::database::Database;
+use crate::directory::Directory;
 use crate::proto::kv::SpaceReport;
 use crate::proto::kv::command::Action;
 use crate::store::{EXPANSION, Store, bytes_on_disk};
@@ -58,7 +59,7 @@ const MIN_FREE: i64 = 24 << 20;
 /// A disk is always tight when it has less room than this. See [`Usage::is_tight`].
 const TIGHT_ROOM: i64 = 192 << 20;
 /// With less free space than this, we abort backups before they cause puts to be refused. It is
-/// below the 256 MB at which the node stops writing a backup, so one that only just fits can still
+/// below the 256 MB at which we stop writing a backup, so one that only just fits can still
 /// be sent.
 const BACKUP_SPACE: i64 = 224 << 20;
 /// A smaller change in the quota is not worth a log entry. The number is arbitrary.
@@ -98,9 +99,10 @@ struct Count {
 }
 
 impl Usage {
-    fn measure(dir: &Path, store: &Store) -> io::Result<Usage> {
+    fn measure(directory: &Directory, store: &Store) -> io::Result<Usage> {
+        let dir = &directory.path;
         let disk = rustix::fs::statvfs(dir)?;
-        let file = bytes_below(&dir.join("state"));
+        let file = bytes_below(&directory.store());
         Ok(Usage {
             free: i64::try_from(disk.f_bavail.saturating_mul(disk.f_frsize)).unwrap_or(i64::MAX),
             other_files: bytes_below(dir).saturating_sub(file) as i64,
@@ -154,7 +156,7 @@ fn bytes_below(dir: &Path) -> u64 {
 fn assess(
     database: &Database, store: &Store, count: &mut Option<Count>,
 ) -> io::Result<SpaceReport> {
-    let mut usage = Usage::measure(&database.dir(), store)?;
+    let mut usage = Usage::measure(database.directory(), store)?;
     database.is_disk_short.store(usage.free < BACKUP_SPACE, Ordering::Relaxed);
     let is_tight = usage.is_tight();
     if !is_tight {
@@ -196,9 +198,9 @@ fn is_news(report: SpaceReport, known: Option<SpaceReport>, size: u64) -> bool {
 pub(crate) async fn report_space(database: Arc<Database>) {
     let mut count = None;
     while let Some(status) = database.node_status() {
-        let can_report = status.leader.is_some() && status.members.contains_key(&status.id);
+        let can_report = status.leader.is_some() && status.own().is_some();
         if can_report && let Ok(store) = database.store() {
-            let known = store.space_report(status.id.into());
+            let known = store.space_report(status.id);
             let size = store.size();
             let has_garbage = store.history().has_garbage();
             let measured = database.clone();

@@ -1,10 +1,9 @@
-//! TLS. The library loads and reloads the certificates, and warns before they expire. That leaves
-//! two jobs for us: deciding which certificates belong to nodes, and serving clients with the same
-//! files. Only if clients have certificates of their own (`client_tls`) do we load those ourselves,
-//! because they need not satisfy any of the library's rules for a node.
+//! TLS. For the Raft port, the library loads and reloads the certificates, and warns before they
+//! expire, so we only have to decide which certificates belong to nodes. For the client port, we load
+//! the files ourselves, whether they are the same or not.
 
 use crate::config::{ClientTls, Config, Tls as TlsFiles, path_for_node};
-use little_raft_node::Tls;
+use little_raft_cluster::Tls;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +21,7 @@ use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{ExtendedKeyUsage, SubjectAltName};
 
-/// How often we load the files of `client_tls` again. The library checks its own as often.
+/// How often we load the files for the client port again. The library checks its own as often.
 const RELOAD_PERIOD: Duration = Duration::from_secs(1);
 
 /// What a certificate says about its holder.
@@ -74,16 +73,21 @@ pub(crate) fn open(files: &TlsFiles) -> io::Result<Tls> {
 /// Returns the current TLS configuration of the client port.
 pub(crate) type ServerConfigs = Box<dyn Fn() -> ServerConfig + Send + Sync>;
 
-/// Sets up TLS for the clients of the node `name`, if they use it. `node` is the result of [`open`].
-pub(crate) fn open_for_clients(
-    config: &Config, name: &str, node: Option<Tls>,
-) -> io::Result<Option<ServerConfigs>> {
-    if let Some((tls, files)) = node.zip(config.tls.clone().filter(|files| files.clients)) {
-        return Ok(Some(Box::new(move || tls.server_config(files.require_client_certificates))));
-    }
-    let Some(files) = config.client_tls.clone() else { return Ok(None) };
+/// Sets up TLS for the clients of the node `name`, if they use it.
+pub(crate) fn open_for_clients(config: &Config, name: &str) -> io::Result<Option<ServerConfigs>> {
+    let shared = config.tls.as_ref().filter(|tls| tls.clients);
+    let allows_anonymous = shared.is_some_and(|tls| !tls.require_client_certificates);
+    let shared = shared.map(|tls| ClientTls {
+        certificate: tls.certificate.clone(),
+        key: tls.key.clone(),
+        authority: Some(tls.authority.clone()),
+        ..ClientTls::default()
+    });
+    let Some(files) = shared.or(config.client_tls.clone()) else { return Ok(None) };
     let name = name.to_string();
-    let load = move || load(&files, &name).map_err(|it| format!("TLS for clients: {it}"));
+    let load = move || {
+        load(&files, &name, allows_anonymous).map_err(|it| format!("TLS for clients: {it}"))
+    };
     let (publish, current) = watch::channel(load().map_err(io::Error::other)?);
     std::thread::Builder::new().name("certificates".into()).spawn(move || {
         let mut last_error = None;
@@ -105,7 +109,9 @@ fn read_pem<T: PemObject>(path: &Path, name: &str) -> Result<Vec<T>, String> {
     items.map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
-fn load(files: &ClientTls, name: &str) -> Result<ServerConfig, Box<dyn std::error::Error>> {
+fn load(
+    files: &ClientTls, name: &str, allows_anonymous: bool,
+) -> Result<ServerConfig, Box<dyn std::error::Error>> {
     let mut provider = default_provider();
     provider.cipher_suites.retain(|suite| {
         // Go also knows the ChaCha20 suites without the hash at the end of their names.
@@ -120,7 +126,8 @@ fn load(files: &ClientTls, name: &str) -> Result<ServerConfig, Box<dyn std::erro
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(read_pem::<CertificateDer>(authority, name)?);
         let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-        verifier = builder.build()?;
+        verifier =
+            if allows_anonymous { builder.allow_unauthenticated() } else { builder }.build()?;
     }
     let key = read_pem::<PrivateKeyDer>(&files.key, name)?.pop();
     let key = key.ok_or_else(|| format!("{} has no private key", files.key.display()))?;

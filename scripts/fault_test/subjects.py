@@ -266,8 +266,9 @@ class Kv(Subject):
     stale_query = "consistency=stale"
     swaps_missing_keys = True
     has_transactions = True
-    # kv has no setting for this. It keeps two intervals between checkpoints, of up to 24 MiB each.
-    ballast_writes = 52
+    snapshot_message = "installed a snapshot"
+    # kv keeps 32 MiB of its log for a member that is down, and compacts it every 24 MiB.
+    ballast_writes = 90
     ballast_bytes = 1 << 20
 
     def command(self, node, members):

@@ -11,7 +11,6 @@
 //! `store/access.rs`.
 
 use crate::api::{Client, RpcResult, Server, client_of, run_blocking};
-use crate::database::own_command;
 use crate::proto::etcdserverpb::auth_server::Auth;
 use crate::proto::etcdserverpb::{
     AuthStatusResponse, AuthenticateResponse, ChangePasswordRequest, Done, Empty,
@@ -21,6 +20,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::caller::Credential;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Caller, Token, UserRecord};
+use crate::store::own_command;
 use crate::store::{ROOT, WRONG_PASSWORD};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine;
@@ -47,12 +47,6 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 /// Returns the SHA-256 of `token` as 64 hexadecimal digits.
 pub fn sha256(token: &str) -> String {
     digest(&SHA256, token.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Generates a root token with 256 random bits.
-pub fn new_token() -> String {
-    let bits: [u128; 2] = rand::random();
-    format!("kv_{:032x}{:032x}", bits[0], bits[1])
 }
 
 /// Derives the token for `password`, without checking that the password is correct.

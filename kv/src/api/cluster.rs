@@ -7,21 +7,20 @@
 //!
 //! Adding a voter that is not running would weaken the quorum, so for that second order we only
 //! record the plan in the store, as an `UnstartedMember`. The member list includes it straight
-//! away, and the leader makes the real change once the node answers (see `add_unstarted_members` in
-//! `database.rs`).
+//! away, and the leader makes the real change once the node answers (see
+//! `database/members.rs`).
 
 use crate::api::{Client, RpcResult, Server, client_of};
-use crate::config::{id_at, is_address};
-use crate::database::{Failure, own_command};
+use crate::config::{id_at, is_address, is_same_address};
+use crate::database::Failure;
 use crate::proto::etcdserverpb::cluster_server::Cluster;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberChange, MemberListRequest, MembersResponse,
 };
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Caller, NodeRecord, UnstartedMember};
-use crate::store::Store;
-use little_raft_node::status::MemberState;
-use little_raft_node::{CallError, NodeID};
+use crate::store::{Store, own_command};
+use little_raft_cluster::Phase;
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
 
@@ -43,10 +42,10 @@ impl Server {
         let config = self.database.config();
         let raft_scheme = if config.tls.is_some() { "https" } else { "http" };
         let mut members = Vec::new();
-        for (id, member) in self.database.node_status().unwrap_or_default().members {
-            let node = self.database.describe(id);
+        for member in self.database.node_status().unwrap_or_default().members() {
+            let node = self.database.describe(member.id);
             members.push(Member {
-                id: id.into(),
+                id: member.id,
                 name: node.name.clone(),
                 peer_ur_ls: vec![format!("{raft_scheme}://{}", member.address)],
                 client_ur_ls: config.client_urls(&node).iter().map(ToString::to_string).collect(),
@@ -112,7 +111,9 @@ impl Server {
 
     /// Fails if a member other than `except` already has the address `raft`.
     fn check_unused(&self, raft: &str, except: Option<u64>) -> Result<(), Status> {
-        let is_there = |member: &Member| address(&member.peer_ur_ls).is_ok_and(|own| own == raft);
+        let is_there = |member: &Member| {
+            address(&member.peer_ur_ls).is_ok_and(|own| is_same_address(&own, raft))
+        };
         if self.members().iter().any(|member| Some(member.id) != except && is_there(member)) {
             return Err(Status::failed_precondition("etcdserver: Peer URLs already exists"));
         }
@@ -141,69 +142,25 @@ impl Server {
     /// Adds a running node, or changes its address or whether it votes.
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
         let raft = address(urls)?;
-        let conflicts = |plan: UnstartedMember| {
-            plan.raft != raft || plan.is_move || plan.is_learner != is_learner
-        };
-        if self.planned(id)?.is_some_and(conflicts) {
-            // Drop the old plan, or the leader would keep looking for the member at its address, or
-            // give it the planned role again after we have reported success.
-            self.database.write(&own_command(Action::Forget(id)), None).await?;
-        }
-        let cluster = self.database.cluster();
-        let change = match is_learner {
-            true => cluster.add_learner(id, &raft),
-            false => cluster.add_node(id, &raft),
-        };
-        change.await.map_err(change_error)?;
-        Ok(self.read_back_change().await?)
-    }
-
-    /// The planned change for this member that the leader has not made yet, if there is one.
-    fn planned(&self, id: u64) -> Result<Option<UnstartedMember>, Status> {
-        Ok(self.database.store()?.nodes().get(&id).and_then(|node| node.unstarted.clone()))
+        self.check_unused(&raft, Some(id))?;
+        let plan = UnstartedMember { raft, is_learner, is_move: false };
+        // The change goes on even if its client gives up.
+        let database = self.database.clone();
+        let change = tokio::spawn(async move { database.set_member(id, plan).await });
+        Ok(change.await.unwrap_or(Err(Failure::OutcomeUnknown))?)
     }
 
     /// Removes a member. The caller's permissions must already have been checked.
     async fn remove_member(&self, id: u64) -> Result<MembersResponse, Status> {
-        let forget = own_command(Action::Forget(id));
-        if self.planned(id)?.is_some() {
-            // Drop the plan first, or the leader would add the member right back.
-            self.database.write(&forget, None).await?;
-        }
-        let cluster = self.database.cluster().with_timeout(self.database.config().request_timeout);
-        let removal = cluster.remove_node(id);
-        let mut response;
-        if id == self.database.own().id {
-            // The leader only replies to members, so its answer may never arrive, but finding that
-            // we are no longer a member is just as good.
-            response = self.members_response();
-            tokio::select! {
-                biased;
-                () = self.database.until_outsider(true) => {}
-                removed = removal => removed.map_err(change_error)?,
-            }
-        } else {
-            removal.await.map_err(change_error)?;
+        let mut response = self.members_response();
+        self.database.remove_member(id).await?;
+        if id != self.database.own().id {
             // The member is gone, so the request has succeeded even if this cleanup fails. In that
             // case the leader deletes the record later, in `forget_former_members`.
-            if self.database.write(&forget, None).await.is_ok() {
-                let _ = self.database.read().await;
-            }
-            response = self.members_response();
+            let _ = self.database.write(&own_command(Action::Forget(id)), None).await;
         }
         response.members.retain(|member| member.id != id);
         Ok(response)
-    }
-}
-
-/// Translates the error of a membership change or a leadership transfer. Clients take any
-/// `Unavailable` to mean that nothing was done, unless it has the text for a timeout.
-pub(super) fn change_error(error: CallError) -> Status {
-    match error {
-        CallError::NotDone(reason) | CallError::Invalid(reason) => {
-            Status::failed_precondition(reason)
-        }
-        _ => Failure::OutcomeUnknown.into(),
     }
 }
 
@@ -233,6 +190,10 @@ impl Cluster for Arc<Server> {
         let client = client_of(&request)?;
         self.store_for_root(&client.caller).await?;
         let MemberAddRequest { peer_ur_ls, is_learner, mut id } = request.into_inner();
+        if is_learner && self.database.config().replicas.is_some() {
+            let message = "numbered replicas always ask for a vote; use `nodes` to have a learner";
+            return Err(Status::failed_precondition(message));
+        }
         // `id` is our own addition to etcd's request. `kv members add` sets it for a node that is
         // already running. etcd's tools leave it at 0, and start the node afterwards.
         if id == 0 {
@@ -261,9 +222,8 @@ impl Cluster for Arc<Server> {
         self.member(id)?;
         let raft = address(&peer_ur_ls)?;
         self.check_unused(&raft, Some(id))?;
-        let unstarted = Some(UnstartedMember { raft, is_learner: false, is_move: true });
-        let known = self.database.store()?.nodes().get(&id).cloned().unwrap_or_default();
-        self.change_only(&client, Action::Announce(NodeRecord { id, unstarted, ..known })).await?;
+        let plan = UnstartedMember { raft, is_learner: false, is_move: true };
+        self.change_only(&client, self.database.plan(id, plan)?).await?;
         self.read_back_change().await?;
         Ok(Response::new(self.members_response()))
     }
@@ -276,10 +236,9 @@ impl Cluster for Arc<Server> {
             return Err(Status::failed_precondition(message));
         }
         // A node clears `unstarted` by announcing itself, which it only does once it has caught up.
-        let has_started = self.planned(member.id)?.is_none();
-        let status = self.database.node_status();
-        let state = status.and_then(|status| Some(status.members.get(&NodeID(member.id))?.state));
-        if !has_started || state != Some(MemberState::Follower) {
+        let has_started = self.database.planned(member.id)?.is_none();
+        let status = self.database.node_status().unwrap_or_default();
+        if !has_started || !status.replicas_of(member.id).any(|it| it.phase == Phase::Serving) {
             return Err(Status::failed_precondition(NOT_IN_SYNC));
         }
         self.set_member(member.id, &member.peer_ur_ls, false).await?;

@@ -73,7 +73,7 @@ impl Server {
             Patience::For(limit) => return limit,
             Patience::IfReadWithin(limit) => limit,
         };
-        match timeout(limit, self.database.cluster_time()).await {
+        match timeout(limit, self.database.read()).await {
             Ok(Ok(_)) => Duration::MAX,
             _ => Duration::ZERO,
         }
@@ -136,8 +136,8 @@ impl Lease for Arc<Server> {
     ) -> RpcResult<LeaseTimeToLiveResponse> {
         let client = client_of(&request)?;
         let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
-        let now = self.database.cluster_time().await?;
         self.database.read().await?;
+        let now = self.database.cluster_time();
         let response = self.respond_from_store(&client, |store| {
             store.access().check_user(&client.caller)?;
             let header = self.header(store.revision());
@@ -146,7 +146,7 @@ impl Lease for Arc<Server> {
             let Some(lease) = store.lease(id) else { return Ok(response) };
             response.granted_ttl = lease.ttl;
             response.ttl = match store.term() < self.database.term() {
-                // The first call of the new term will renew every lease.
+                // The first stamp of the new term will renew every lease.
                 true => lease.ttl,
                 false => lease.ttl.min((lease.expires_at.saturating_sub(now) / 1000) as i64),
             };

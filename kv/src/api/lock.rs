@@ -4,7 +4,7 @@
 
 use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, until};
 use crate::budget::SMALL;
-use crate::database::{Failure, own_command};
+use crate::database::Failure;
 use crate::dispatcher::Subscription;
 use crate::locks::queue::{Contender, Turn, delete_if_created, if_created, range};
 use crate::locks::renewal::{Decision, Keeper};
@@ -21,6 +21,7 @@ use crate::proto::v3electionpb::{
 };
 use crate::proto::v3lockpb::lock_server::Lock;
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use crate::store::own_command;
 use crate::store::{Change, DiskError, Entry, Key, NO_LEASE, Sequence, Span, Store};
 use bytes::Bytes;
 use futures_util::stream;
@@ -420,6 +421,7 @@ mod tests {
             caller: Caller::default(),
             memory: server.budget.open_account().begin_request(),
             keep_open: Box::new(|| true),
+            has_certificate: false,
             requires_leader: false,
         });
         let proclaim = async |bytes: usize| {

@@ -6,10 +6,10 @@
 //! To keep a slow client from filling the disk, we limit the number of backups, and abort one that
 //! stalls or whose space is needed for something more important.
 
-use crate::api::cluster::change_error;
 use crate::api::{
     Client, NO_LEADER, ResponseStream, RpcResult, Server, client_of, run_blocking, until,
 };
+use crate::database::NodeStatus;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::maintenance_server::Maintenance;
 use crate::proto::etcdserverpb::{
@@ -21,12 +21,11 @@ use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
 use crate::proto::kv::command::Action;
 use crate::snapshot;
-use crate::status::is_learner;
-use crate::store::{Allowance, Span, Store};
+use crate::store::{Allowance, Span, Store, check_export_reserve};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use little_raft_node::status::{CatchUpStep, Member, MemberState, NodeStatus};
+use little_raft_cluster::{Phase, Progress, Task};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::io;
@@ -51,9 +50,6 @@ const BACKUP_STALL: Duration = Duration::from_secs(30);
 /// How often a backup that is waiting for its client checks whether the disk needs its space. That
 /// is about as often as `space.rs` measures the disk.
 const DISK_CHECK: Duration = Duration::from_millis(200);
-/// We stop writing a snapshot when the disk has less free space than this, so that it does not cause
-/// puts to be refused. The node does the same for a backup.
-const SNAPSHOT_RESERVE: u64 = 256 << 20;
 /// The size of each message of a backup, in bytes. etcd uses the same.
 const PIECE: usize = 32 << 10;
 
@@ -131,16 +127,16 @@ impl Server {
         errors.extend(alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE ")));
         Ok(Response::new(StatusResponse {
             notes: notes(&node),
-            is_learner: is_learner(&node),
+            is_learner: node.is_learner(),
             // Why this node cannot export or store a snapshot (not about leadership transfer).
-            transfer_error: node.transfer_error.unwrap_or_default(),
+            transfer_error: node.health.snapshot_error.unwrap_or_default(),
             header: self.header(revision),
             version: config.etcd_version.clone(),
             db_size: size as i64,
-            leader: node.leader.unwrap_or_default().into(),
-            raft_index: node.committed as u64,
-            raft_term: node.term as u64,
-            raft_applied_index: node.applied as u64,
+            leader: node.leader.unwrap_or_default(),
+            raft_index: node.health.commit as u64,
+            raft_term: node.health.term as u64,
+            raft_applied_index: node.health.applied as u64,
             errors,
             db_size_in_use: size as i64,
             storage_version: config.etcd_cluster_version(),
@@ -168,11 +164,7 @@ pub(super) enum Format {
 fn write_snapshot(server: &Server, store: &Store, path: &Path) -> io::Result<()> {
     let file = std::fs::File::create(path)?;
     let has_root_token = server.database.config().root_token_sha256.is_some();
-    snapshot::write(store, has_root_token, &file, || {
-        let disk = rustix::fs::fstatvfs(&file)?;
-        let has_room = disk.f_bavail.saturating_mul(disk.f_frsize) >= SNAPSHOT_RESERVE;
-        if has_room { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
-    })
+    snapshot::write(store, has_root_token, &file, || check_export_reserve(path))
 }
 
 /// A backup that is being sent. Dropping it deletes the file.
@@ -186,7 +178,7 @@ struct Backup {
 impl Backup {
     async fn open(server: Arc<Server>, store: Arc<Store>, format: Format) -> io::Result<Backup> {
         let database = &server.database;
-        let parent = database.scratch_dir();
+        let parent = database.directory().scratch();
         std::fs::create_dir_all(&parent)?;
         let dir = TempDir::new_in(parent)?;
         let path = dir.path().join("backup");
@@ -248,14 +240,9 @@ impl Server {
     /// and so does the snapshot that a follower needs in order to catch up.
     fn needs_space_of_backups(&self) -> bool {
         let node = self.database.node_status().unwrap_or_default();
-        // Every step of catching up, other than replaying the log, involves a snapshot. A member
-        // that is loading one may still need ours if we are its leader.
-        let needs_snapshot = |member: &Member| match member.state {
-            MemberState::CatchingUp { step, .. } => step != CatchUpStep::Log,
-            MemberState::LoadingState { .. } => node.leader == Some(node.id),
-            _ => false,
-        };
-        let is_crowded = node.disk_alert.is_some() && node.members.values().any(needs_snapshot);
+        let is_catching_up = |phase| matches!(phase, Phase::Joining | Phase::Loading);
+        let is_crowded = node.health.snapshot_error.is_some()
+            && node.replicas.iter().any(|member| is_catching_up(member.phase));
         is_crowded || self.database.is_disk_short.load(Ordering::Relaxed)
     }
 
@@ -294,27 +281,30 @@ impl Server {
     }
 }
 
-/// Notes for the operator about long-running work, stopped members and disk space.
+/// Notes for the operator about long-running work, and about problems that the node lives with.
 fn notes(node: &NodeStatus) -> Vec<String> {
     let mut notes = Vec::new();
-    for (id, Member { state, .. }) in &node.members {
-        let is_busy =
-            matches!(state, MemberState::CatchingUp { .. } | MemberState::LoadingState { .. });
-        if is_busy && node.leader == Some(node.id) {
-            notes.push(format!("member {id} is {state}"));
-        }
+    let is_busy = |phase| matches!(phase, Phase::Joining | Phase::Loading | Phase::Stuck);
+    for member in node.replicas.iter().filter(|member| node.is_leader && is_busy(member.phase)) {
+        let work = member.progress.as_ref().map_or(member.phase.to_string(), describe);
+        notes.push(format!("member {} is {work}", member.id));
     }
-    for (id, error) in &node.stopped {
-        notes.push(format!("member {id} has stopped: {error}"));
-    }
-    if let Some(progress) = &node.writing {
-        notes.push(format!("writing an export or a backup: {progress}"));
-    }
-    if let Some(alert) = &node.disk_alert {
-        notes.push(format!("the disk is running low on space: {alert}"));
-    }
-    notes.extend(node.transfer_error.clone());
+    notes.extend(node.health.progress.iter().map(describe));
+    notes.extend(node.health.warnings.iter().cloned());
     notes
+}
+
+fn describe(progress: &Progress) -> String {
+    let task = match progress.task {
+        Task::Exporting => "writing a snapshot",
+        Task::Sending(_) => "sending a snapshot",
+        Task::Receiving => "receiving a snapshot",
+        Task::BackingUp => "writing a backup",
+        _ => "loading a snapshot",
+    };
+    let megabytes = |bytes: u64| bytes / 1_000_000;
+    let total = progress.total.map_or(String::new(), |total| format!(" of {}", megabytes(total)));
+    format!("{task}: {}{total} MB", megabytes(progress.bytes))
 }
 
 fn backup_failed(error: io::Error) -> Status {
@@ -391,8 +381,7 @@ impl Maintenance for Arc<Server> {
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<Done> {
         self.store_for_root(&client_of(&request)?.caller).await?;
         let member = self.member(request.into_inner().target_id)?;
-        let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
-        client.transfer_leadership(member.id).await.map_err(change_error)?;
+        self.database.transfer_leadership(member.id).await?;
         // etcd sends no header here, and one client's test suite checks for that.
         Ok(Response::new(Done::default()))
     }
@@ -404,7 +393,7 @@ impl HealthService for Arc<Server> {
         if !request.get_ref().service.is_empty() {
             return Err(Status::not_found("unknown service"));
         }
-        let is_alive = self.database.node_status().is_some_and(|status| status.stuck_in.is_none());
+        let is_alive = self.database.node_status().is_some_and(|it| !self.database.is_stuck(&it));
         let is_serving = is_alive && !*self.is_stopping.borrow();
         let status = if is_serving { Health::Serving } else { Health::NotServing };
         Ok(Response::new(CheckResponse { status: status as i32 }))

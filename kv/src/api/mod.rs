@@ -4,12 +4,11 @@
 //! all need: proposing a command, getting a store that is recent enough for a request, and building
 //! a response within the memory budget.
 //!
-//! A request gets its store in one of these ways, depending on how recent it has to be:
+//! A request gets its store in one of two ways, depending on how recent it has to be:
 //!
 //! | Method | The store includes | Asks the leader |
 //! | --- | --- | --- |
-//! | `Database::store` | whatever this node has applied | no |
-//! | `Database::own_store` | also the writes that it has acknowledged, if that is quick | no |
+//! | `Database::store` | the writes that this node has acknowledged | no |
 //! | `Database::read` | every acknowledged write | yes |
 //!
 //! `own_store_for`, `store_for_user` and `store_for_root` build on these, and take the caller's
@@ -29,10 +28,10 @@ mod maintenance;
 mod operator;
 mod watch;
 
-pub use access::{new_token, sha256};
+pub use access::sha256;
 
 use crate::budget::{Budget, RequestMemory, SMALL};
-use crate::database::{Database, Failure};
+use crate::database::{Database, Failure, NOT_CURRENT};
 use crate::dispatcher::Dispatcher;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer;
@@ -47,7 +46,6 @@ use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, Refusal};
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
-use crate::status::NOT_CURRENT;
 use crate::store::{self, Allowance, DiskError, Store};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use prost::Message;
@@ -94,6 +92,8 @@ pub(crate) struct Server {
 /// find it in the request's extensions.
 pub(crate) struct Client {
     pub(crate) caller: Caller,
+    /// Whether the client has shown a certificate from our CA, even if that names no user.
+    pub(crate) has_certificate: bool,
     pub(crate) memory: RequestMemory,
     /// Marks the connection as active, so that it is not closed for being idle. Returns false if it
     /// is already closed.
@@ -273,8 +273,7 @@ impl Server {
     async fn own_store_for(
         &self, caller: &Caller, check: impl Fn(&Store) -> Result<(), Refusal>,
     ) -> Result<Arc<Store>, Failure> {
-        self.database.wait_for_store().await?;
-        let store = self.database.own_store().await?;
+        let store = self.database.wait_for_store().await?;
         if check(&store).is_ok() {
             return Ok(store);
         }

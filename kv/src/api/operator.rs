@@ -2,67 +2,68 @@
 //! etcd's services, it also answers on a node that is not part of a cluster.
 
 use crate::api::maintenance::Format;
-use crate::api::{ResponseStream, RpcResult, Server, client_of};
-use crate::config::NodeConfig;
+use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, sha256};
+use crate::database::Failure;
+use crate::directory::create_dir;
 use crate::proto::etcdserverpb::{Empty, SnapshotResponse, StatusResponse};
+use crate::proto::kv::caller::Credential;
 use crate::proto::kv::operator_server::Operator;
-use crate::proto::kv::{BackupPiece, FoundersResponse, InPlaceRequest};
-use crate::snapshot;
+use crate::proto::kv::{BackupPiece, FoundersResponse};
+use crate::restore::stage_upload;
 use crate::store::Access;
-use little_raft_node::{Bootstrap, CallError};
 use std::io;
 use std::sync::Arc;
-use tempfile::{NamedTempFile, TempPath};
+use tempfile::{NamedTempFile, TempDir};
 use tokio::io::AsyncWriteExt;
-use tokio::runtime::Handle;
 use tonic::{Request, Response, Status, Streaming};
 
 fn unusable(error: io::Error) -> Status {
-    Status::internal(format!("cannot use the backup, so nothing was done: {error}"))
+    let message = format!("cannot use the backup, so nothing was done: {error}");
+    match error.kind() {
+        io::ErrorKind::InvalidData => Status::failed_precondition(message),
+        _ => Status::internal(message),
+    }
 }
 
 impl Server {
-    async fn run_bootstrap(&self, bootstrap: Bootstrap) -> RpcResult<Empty> {
-        match self.database.cluster().bootstrap(bootstrap).await {
-            Ok(()) => Ok(Response::new(Empty {})),
-            Err(CallError::NotDone(reason) | CallError::Invalid(reason)) => {
-                Err(Status::failed_precondition(reason))
-            }
-            // The cluster may or may not exist now, which `kv bootstrap` recognizes by `Aborted`.
-            // With `Unavailable`, it would assume that nothing was done, and go on to the next
-            // node.
-            Err(error) => Err(Status::aborted(format!("{error}; see `kv status`"))),
+    /// Whoever uploads a backup decides what the cluster contains, and who its users are.
+    fn check_may_upload(&self, client: &Client, token: &str) -> Result<(), Status> {
+        let is_root = client.caller.credential == Some(Credential::Root(true));
+        // Comparing the hashes reveals nothing about the token through its timing.
+        let has_token = self.database.bootstrap_token.as_deref().map(sha256) == Some(sha256(token));
+        if is_root || client.has_certificate || has_token {
+            return Ok(());
         }
+        Err(Status::permission_denied(format!(
+            "uploading a backup needs the root token, a client certificate, or access to the data \
+             directory. Run this command on the node as a user who can read {}, or pass the content \
+             of that file with --bootstrap-token",
+            self.database.directory().bootstrap_token().display()
+        )))
     }
 
-    /// Saves an uploaded backup to a temporary file. Returns `None` if the stream is empty,
-    /// which asks for an empty cluster.
+    /// Loads an uploaded backup into a new store. Returns `None` if the stream is empty, which asks
+    /// for an empty cluster.
     async fn receive_backup(
-        &self, mut pieces: Streaming<BackupPiece>,
-    ) -> Result<Option<TempPath>, Status> {
+        &self, client: &Client, mut pieces: Streaming<BackupPiece>,
+    ) -> Result<Option<TempDir>, Status> {
         let Some(first) = pieces.message().await? else { return Ok(None) };
-        let dir = self.database.scratch_dir();
-        tokio::fs::create_dir_all(&dir).await.map_err(unusable)?;
-        let backup = NamedTempFile::new_in(dir).map_err(unusable)?;
-        let mut file = tokio::fs::File::from_std(backup.reopen().map_err(unusable)?);
+        self.check_may_upload(client, &first.token)?;
+        let dir = self.database.directory().scratch();
+        create_dir(&dir).map_err(unusable)?;
+        let upload = NamedTempFile::new_in(dir).map_err(unusable)?;
+        let mut file = tokio::fs::File::from_std(upload.reopen().map_err(unusable)?);
         file.write_all(&first.bytes).await.map_err(unusable)?;
         while let Some(piece) = pieces.message().await? {
             file.write_all(&piece.bytes).await.map_err(unusable)?;
         }
         file.flush().await.map_err(unusable)?;
-        if !snapshot::is_snapshot(backup.as_file()) {
-            return Ok(Some(backup.into_temp_path()));
-        }
-        log::info!("converting the snapshot, with the help of a temporary one-node cluster");
-        let data_dir = self.database.config().data_directory.clone();
-        // Once the snapshot has been read, the backup takes its place.
-        let converting = tokio::task::spawn_blocking(move || {
-            let (file, path) = backup.into_parts();
-            let revision = Handle::current().block_on(snapshot::convert(file, &path))?;
-            snapshot::check_is_latest(&data_dir, revision)?;
-            Ok(Some(path))
+        drop(file);
+        let database = self.database.clone();
+        let staging = tokio::task::spawn_blocking(move || {
+            stage_upload(upload, database.config(), database.directory())
         });
-        converting.await.map_err(|error| unusable(error.into()))?.map_err(unusable)
+        staging.await.map_err(|error| unusable(error.into()))?.map(Some).map_err(unusable)
     }
 }
 
@@ -79,43 +80,37 @@ impl Operator for Arc<Server> {
     }
 
     async fn bootstrap(&self, request: Request<Streaming<BackupPiece>>) -> RpcResult<Empty> {
+        let client = client_of(&request)?;
         // An empty node has no users yet, so the root token is the only thing we can check.
-        Access::default().check_root(&client_of(&request)?.caller)?;
-        // The node would refuse as well, but only after we had stored the backup. Without a root
-        // token the check above lets everyone through, so a stranger could fill the disk of a
-        // running cluster.
-        if self.database.node_status().is_some_and(|status| !status.members.is_empty()) {
-            return Err(Status::failed_precondition(
-                "this node already belongs to a cluster, and `kv bootstrap` needs empty nodes. To \
-                 bring an empty node into that cluster, use `kv members add`. If a quorum has new \
-                 addresses, use `kv bootstrap --in-place`",
-            ));
+        Access::default().check_root(&client.caller)?;
+        self.database.check_can_bootstrap()?;
+        let restored = self.receive_backup(&client, request.into_inner()).await?;
+        let database = self.database.clone();
+        match tokio::spawn(async move { database.bootstrap(restored).await }).await {
+            Ok(Ok(())) => Ok(Response::new(Empty {})),
+            Ok(Err(Failure::Refused(reason))) => Err(Status::failed_precondition(reason)),
+            // `kv bootstrap` recognizes this case by `Aborted`. With `Unavailable`, it would assume
+            // that nothing was done, and go on to the next node.
+            _ => Err(Status::aborted("the cluster may or may not exist now; see `kv status`")),
         }
-        let backup = self.receive_backup(request.into_inner()).await?;
-        let founders = self.database.config().nodes.iter().filter(|node| !node.joining);
-        let mut bootstrap = Bootstrap::new().nodes(founders.map(|node| (node.id, &node.raft)));
-        if let Some(backup) = &backup {
-            bootstrap = bootstrap.from_backup(backup.to_path_buf());
-        }
-        self.run_bootstrap(bootstrap).await
     }
 
     async fn founders(&self, request: Request<Empty>) -> RpcResult<FoundersResponse> {
         Access::default().check_root(&client_of(&request)?.caller)?;
-        let founders = self.database.config().nodes.iter().filter(|node| !node.joining);
-        let founders = founders.map(|node| node.id).collect();
-        let NodeConfig { id, raft, .. } = self.database.own().clone();
-        let may_be_partial = self.database.config().replaces_etcd;
-        Ok(Response::new(FoundersResponse { id, founders, raft, may_be_partial }))
-    }
-
-    async fn bootstrap_in_place(&self, request: Request<InPlaceRequest>) -> RpcResult<Empty> {
-        // Without a leader, nobody can log in, and our store may not have the latest users.
-        Access::default().check_root(&client_of(&request)?.caller)?;
-        let nodes = self.database.config().nodes.iter().map(|node| {
-            let answer = request.get_ref().nodes.iter().find(|it| it.raft == node.raft);
-            (answer.map_or(node.id, |answer| answer.id), &node.raft)
-        });
-        self.run_bootstrap(Bootstrap::new().nodes(nodes).in_place()).await
+        let database = &self.database;
+        let mut response = FoundersResponse {
+            id: database.own().id,
+            founders: database.config().founders().map(|node| node.id).collect(),
+            may_be_partial: database.config().replaces_etcd,
+            ..FoundersResponse::default()
+        };
+        if let Some(token) = &database.bootstrap_token
+            && database.check_can_bootstrap().is_ok()
+        {
+            let file = std::path::absolute(database.directory().bootstrap_token())?;
+            response.token_file = file.to_string_lossy().into();
+            response.token_sha256 = sha256(token);
+        }
+        Ok(Response::new(response))
     }
 }

@@ -309,15 +309,11 @@ impl WatchStream {
                 let id = cancel.watch_id;
                 self.subscription.remove(id);
                 if self.watches.remove(&id).is_some() || self.cancelled.remove(&id).is_some() {
-                    let notice =
-                        self.notice(id, self.server.database.own_store().await?.revision());
+                    let notice = self.notice(id, self.server.database.store()?.revision());
                     self.notices.push_back(WatchResponse { canceled: true, ..notice });
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                // Wait until we have applied the writes that we have acknowledged, so that the next
-                // round, and the revision that it reports, includes the client's own writes.
-                self.server.database.own_store().await?;
                 self.is_progress_requested = true;
             }
             None => {}
@@ -557,13 +553,13 @@ impl Filter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::own_command;
     use crate::proto::etcdserverpb::request_op::Request as Op;
     use crate::proto::etcdserverpb::{CompactRequest, PutRequest, RequestOp, TxnRequest};
     use crate::proto::kv::Command;
     use crate::proto::kv::command::Action;
+    use crate::store::own_command;
     use crate::store::{DurableStore, Retention};
-    use little_raft_node::Durable;
+    use little_raft_cluster::Store as _;
     use tempfile::TempDir;
 
     #[test]
@@ -577,10 +573,10 @@ mod tests {
         for action in actions {
             let command = Command { response_limit: 1000, ..own_command(action) };
             let retention = Retention { milliseconds: Retention::ANY_AGE, quota_bytes: 1 << 20 };
-            leader.apply(vec![command.encode_to_vec().into()], retention);
+            leader.apply_batch(vec![command.encode_to_vec().into()], retention).unwrap();
         }
         let mut snapshot = Vec::new();
-        leader.export().unwrap()(&mut snapshot).unwrap();
+        leader.store().export(&mut snapshot).unwrap();
         let mut follower = DurableStore::open(dirs[1].path()).unwrap();
         let seen = follower.store().history().end();
         follower.import(&mut &snapshot[..]).unwrap();

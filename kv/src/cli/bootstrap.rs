@@ -1,5 +1,4 @@
-//! `kv bootstrap`, which creates a cluster, either empty, from a backup, or from the data that its
-//! nodes already have.
+//! `kv bootstrap`, which creates a cluster, either empty or from a backup.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::cluster::STATUS_TIMEOUT;
@@ -8,15 +7,17 @@ use crate::cli::output::{Output, spinner};
 use clap::Args;
 use futures_util::future::join_all;
 use futures_util::stream::{self, Stream, StreamExt};
+use kv::api::sha256;
+use kv::directory::BOOTSTRAP_TOKEN;
 use kv::proto::etcdserverpb::Empty;
 use kv::proto::health::CheckRequest;
 use kv::proto::health::health_client::HealthClient;
 use kv::proto::kv::operator_client::OperatorClient;
-use kv::proto::kv::{BackupPiece, FoundersResponse, InPlaceRequest};
+use kv::proto::kv::{BackupPiece, FoundersResponse};
 use serde_json::json;
 use std::fs::File;
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tonic::Request;
 
@@ -29,30 +30,44 @@ pub(crate) struct Bootstrap {
     /// need no copy; /dev/stdin works too
     #[arg(long, value_name = "BACKUP")]
     from: Option<PathBuf>,
-    /// Keep the data that the nodes already have, after a quorum has got new addresses. The old
-    /// machines must stay off
-    #[arg(long, conflicts_with = "from")]
-    in_place: bool,
+    /// The content of the file bootstrap-token in a founder's data directory. An upload needs it,
+    /// unless you have the root token or a certificate, or can read that file from here
+    #[arg(long, env = "KV_BOOTSTRAP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    bootstrap_token: Option<String>,
 }
 
 /// Streams a file in pieces. We always send an empty piece first, because a stream with no pieces
 /// at all asks for an empty cluster, and an empty file must not do that. If reading fails, the
 /// stream ends early and the node rejects the truncated backup.
-fn pieces(file: Arc<File>) -> impl Stream<Item = BackupPiece> {
+fn pieces(file: Arc<File>, token: String) -> impl Stream<Item = BackupPiece> {
     let rest = std::iter::from_fn(move || {
         let mut bytes = Vec::new();
         if let Err(error) = (&*file).take(PIECE).read_to_end(&mut bytes) {
             log::error!("cannot read the backup: {error}");
             return None;
         }
-        (!bytes.is_empty()).then(|| BackupPiece { bytes: bytes.into() })
+        (!bytes.is_empty()).then(|| BackupPiece { bytes: bytes.into(), ..BackupPiece::default() })
     });
-    stream::iter(std::iter::once(BackupPiece::default()).chain(rest))
+    stream::iter(std::iter::once(BackupPiece { token, ..BackupPiece::default() }).chain(rest))
+}
+
+impl Bootstrap {
+    /// The bootstrap token of a node, if we have it. The node names the file, so we only ever send
+    /// what it has proved to know already.
+    fn token_for(&self, node: &FoundersResponse) -> Option<String> {
+        let file = Path::new(&node.token_file);
+        let is_token = file.ends_with(BOOTSTRAP_TOKEN) && file.is_file();
+        let read = is_token.then(|| std::fs::read_to_string(file).ok()).flatten();
+        let mut tokens = self.bootstrap_token.iter().cloned().chain(read);
+        tokens.find(|token| sha256(token) == node.token_sha256)
+    }
 }
 
 /// Asks the nodes that the operator has named for their lists of founders. The list that covers most of
 /// them comes first. They need not agree: kubeadm only tells each node about those that joined before it.
-async fn ask_for_founders(client: &Client) -> Vec<(Client, FoundersResponse)> {
+async fn ask_for_founders(
+    client: &Client, bootstrap: &Bootstrap,
+) -> Vec<(Client, FoundersResponse)> {
     let ask = client.each().map(async |node| {
         let mut quick = node.clone();
         quick.timeout = quick.timeout.min(STATUS_TIMEOUT);
@@ -63,7 +78,7 @@ async fn ask_for_founders(client: &Client) -> Vec<(Client, FoundersResponse)> {
     answers.retain(|(_, list)| list.founders.contains(&list.id));
     let named: Vec<u64> = answers.iter().map(|(_, list)| list.id).collect();
     let missing = |ids: &[u64]| named.iter().filter(|id| !ids.contains(id)).count();
-    answers.sort_by_key(|(_, list)| missing(&list.founders));
+    answers.sort_by_key(|(_, list)| (missing(&list.founders), bootstrap.token_for(list).is_none()));
     answers
 }
 
@@ -79,7 +94,7 @@ pub(crate) async fn bootstrap(
     client
         .call(Repeat::Yes, CheckRequest::default(), HealthClient::new, HealthClient::check)
         .await?;
-    let answers = ask_for_founders(client).await;
+    let answers = ask_for_founders(client, &bootstrap).await;
     let is_short = |list: &FoundersResponse| list.founders.len() < client.each().count();
     if answers.first().is_some_and(|(_, list)| list.may_be_partial && is_short(list)) {
         let advice = "start all of these nodes, and list them all in one node's --initial-cluster";
@@ -87,13 +102,11 @@ pub(crate) async fn bootstrap(
     }
     let client = answers.first().map_or(client, |(founder, _)| founder);
     let progress = spinner("{spinner} bootstrapping");
-    let in_place = bootstrap.in_place;
+    let token = answers.first().and_then(|(_, list)| bootstrap.token_for(list)).unwrap_or_default();
     let send = async |node: &mut OperatorClient<_>, request: Request<Option<Arc<File>>>| {
-        if in_place {
-            let nodes = answers.iter().map(|(_, list)| list.clone()).collect();
-            return node.bootstrap_in_place(request.map(|_| InPlaceRequest { nodes })).await;
-        }
-        node.bootstrap(request.map(|backup| stream::iter(backup).flat_map(pieces))).await
+        let token = token.clone();
+        let upload = move |file| pieces(file, token.clone());
+        node.bootstrap(request.map(|backup| stream::iter(backup).flat_map(upload))).await
     };
     let result = client.patient().call(Repeat::No, backup, OperatorClient::new, send).await;
     progress.finish_and_clear();

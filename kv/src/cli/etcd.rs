@@ -4,7 +4,7 @@ use crate::cli::failure::Failure;
 use crate::cli::serve::{Threads, run_node};
 use clap::Args;
 use kv::config::ETCD_VERSION;
-use kv::etcd::{Flags, Identity, translate};
+use kv::etcd::{Flags, Identity, take_over_restore, translate};
 use std::cell::OnceCell;
 use std::ffi::OsString;
 use std::io::{Write, stdout};
@@ -61,6 +61,7 @@ pub(crate) async fn etcd(etcd: Etcd) -> Result<(), Failure> {
     }
     let dir = flags.data_dir();
     let unusable = |error| Failure::other(format!("cannot use {}: {error}", dir.display()));
+    take_over_restore(&dir).map_err(unusable)?;
     let known = Identity::load(&dir).map_err(unusable)?;
     let translation = translate(flags, known.as_ref()).map_err(Failure::usage)?;
     for warning in &translation.warnings {

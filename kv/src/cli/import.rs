@@ -92,12 +92,12 @@ fn make_writable(limits: &mut Limits, kv: &KeyValue) -> Result<(), Failure> {
 
 /// Copies the leases that have not been copied yet.
 async fn copy_leases(
-    etcd: &Client, backup: &BackupBuilder, copied: &mut BTreeSet<i64>, ids: BTreeSet<i64>,
+    etcd: &Client, backup: &mut BackupBuilder, copied: &mut BTreeSet<i64>, ids: BTreeSet<i64>,
 ) -> Result<(), Failure> {
     let new = ids.difference(copied).filter(|id| **id != 0).map(|id| read_lease(etcd, *id));
     let leases: Vec<_> = stream::iter(new).buffered(LEASES_AT_ONCE).try_collect().await?;
     copied.extend(leases.iter().map(|lease| lease.id));
-    Ok(backup.add_leases(leases).await?)
+    Ok(backup.add_leases(leases)?)
 }
 
 /// Fails if the source requires a login. etcd 3.4 has no `AuthStatus`, so we try to log in without a
@@ -150,7 +150,7 @@ pub(crate) async fn import(
     let listing = etcd.call(Repeat::Yes, Empty {}, LeaseClient::new, LeaseClient::lease_leases);
     let listed = listing.await?.leases.iter().map(|lease| lease.id).collect();
     let mut leases = BTreeSet::new();
-    copy_leases(&etcd, &backup, &mut leases, listed).await?;
+    copy_leases(&etcd, &mut backup, &mut leases, listed).await?;
 
     let mut limits = Limits::default();
     request.revision = revision;
@@ -166,17 +166,17 @@ pub(crate) async fn import(
         request.limit = fitting.clamp(1, MAX_PAGE) as i64;
         // A key may refer to a lease that expired between our revision and the listing above.
         let attached = page.kvs.iter().map(|kv| kv.lease).collect();
-        copy_leases(&etcd, &backup, &mut leases, attached).await?;
+        copy_leases(&etcd, &mut backup, &mut leases, attached).await?;
         for kv in page.kvs {
             make_writable(&mut limits, &kv)?;
-            backup.add_key(kv).await?;
+            backup.add_key(kv)?;
             progress.inc(1);
         }
         if !page.more {
             break;
         }
     }
-    backup.finish().await?;
+    backup.finish()?;
     progress.finish_and_clear();
     if limits != Limits::default() {
         let Limits { transaction_bytes, key_bytes, .. } = limits;

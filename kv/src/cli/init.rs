@@ -5,7 +5,8 @@
 
 use crate::cli::failure::Failure;
 use clap::Args;
-use kv::api::{new_token, sha256};
+use kv::api::sha256;
+use kv::config::new_token;
 use kv::config::{Config, NodeConfig, Replicas, is_plain, without_port};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,

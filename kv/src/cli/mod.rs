@@ -11,7 +11,9 @@ mod import;
 mod init;
 mod keys;
 mod lock;
+mod offline;
 mod output;
+mod process;
 mod serve;
 
 use clap::{Args, Parser, Subcommand, value_parser};
@@ -167,14 +169,15 @@ enum Command {
             If the source requires a login, use --user, or --from-token for another kv cluster.")]
     Import(import::Import),
     /// Verify a backup, a snapshot or the data directory of a stopped node, and say what it holds
-    Inspect(serve::Inspect),
-    /// Make a backup from a stopped node's data directory, after losing the quorum for good
+    Inspect(offline::Inspect),
+    /// Make a backup from the data directories of stopped nodes, for a cluster that cannot run
     #[command(after_help = "\
-            Example:\n\
-            \x20 kv recover data/node1 last.backup\n\n\
-            Use the node with the highest term in `kv inspect`, and among those the highest \
-            index.")]
-    Recover(serve::Recover),
+            Examples:\n\
+            \x20 kv recover data/node1 last.backup                       the quorum is lost\n\
+            \x20 kv recover --quorum data/node1 data/node2 last.backup   it has new addresses\n\n\
+            Name all directories that you still have, and the most up-to-date one is used. Then \
+            start empty nodes, and run `kv bootstrap --from`.")]
+    Recover(offline::Recover),
     #[command(hide = true)]
     Guard(guard::Guard),
     #[command(hide = true)]
@@ -189,7 +192,7 @@ pub(crate) fn run() -> ExitCode {
         Command::Serve(_) => "info",
         _ => "error",
     };
-    let logger = little_raft_node::cli::init_logger(level);
+    let logger = process::start_logger(level);
     let output = arguments.shared.output;
     let threads = match &arguments.command {
         Command::Serve(serve) => serve.threads.client_threads(),
@@ -204,7 +207,7 @@ pub(crate) fn run() -> ExitCode {
     let result = runtime.block_on(execute(arguments));
     // The log comes before the error.
     match result {
-        Err(_) if is_server => logger.finish_or_exit(),
+        Err(_) if is_server => process::finish_logger_or_exit(logger),
         _ => drop(logger),
     }
     match result {
@@ -258,8 +261,8 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Transfer(arguments) => cluster::transfer(&client()?, output, arguments).await,
         Command::Backup(arguments) => cluster::backup(&client()?, output, arguments).await,
         Command::Import(arguments) => import::import(timeout, &tls, output, arguments).await,
-        Command::Inspect(arguments) => serve::inspect(output, &arguments).await,
-        Command::Recover(arguments) => serve::recover(output, &arguments),
+        Command::Inspect(arguments) => offline::inspect(output, &arguments),
+        Command::Recover(arguments) => offline::recover(output, &arguments),
         Command::Guard(arguments) => return guard::guard(arguments),
         Command::Exec(arguments) => Err(guard::exec(arguments)),
     }?;

@@ -1,15 +1,12 @@
-//! `kv serve`, and the two commands that work on a node's files: `kv inspect` and `kv recover`.
+//! `kv serve`, which runs a node.
 
 use crate::cli::failure::Failure;
-use crate::cli::output::Output;
+use crate::cli::process::{exit_after_signal, ordinal, raise_file_limit, resolve_own};
 use clap::{Args, value_parser};
-use kv::config::Config;
+use futures_util::future::select_all;
+use kv::config::{Config, is_any_port, without_port};
 use kv::database::Database;
 use kv::http;
-use kv::store::DurableStore;
-use little_raft_node::offline::{DataDirSummary, Inspection};
-use little_raft_node::transport::resolve_own;
-use serde_json::{Value, json};
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -57,9 +54,9 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
 }
 
 /// Runs the node `name` until a signal stops it.
-pub(crate) async fn run_node(config: Config, name: &str) -> Result<(), Failure> {
+pub(crate) async fn run_node(mut config: Config, name: &str) -> Result<(), Failure> {
     let own = config.node(name).map_err(|error| Failure::usage(error.to_string()))?;
-    let Some(url) = config.client_urls(own).into_iter().next() else {
+    let Some(mut url) = config.client_urls(own).into_iter().next() else {
         return Err(Failure::usage(format!("{name} needs `http` in its own configuration")));
     };
     let listeners = config.listeners(own);
@@ -74,9 +71,16 @@ pub(crate) async fn run_node(config: Config, name: &str) -> Result<(), Failure> 
     };
     resolve(&listeners.raft[0])?;
     let listener = listen(&resolve(&listeners.http[0].address)?.to_string()).await?;
+    if is_any_port(&url.address) {
+        url.address = format!("{}:{}", without_port(&url.address), listener.local_addr()?.port());
+        for node in config.nodes.iter_mut().filter(|node| node.name == name) {
+            node.http = url.address.clone();
+            node.client_urls = vec![url.clone()];
+        }
+    }
     let stop = stop_signal()?;
     limit_shutdown(&config)?;
-    little_raft_node::cli::raise_file_limit();
+    raise_file_limit();
     if config.root_token_sha256.is_some() && config.tls.is_none() {
         log::warn!(
             "the root token only protects the client port: without `tls`, anyone who can \
@@ -100,9 +104,9 @@ pub(crate) async fn run_node(config: Config, name: &str) -> Result<(), Failure> 
 
 /// Makes sure that SIGTERM ends the process, even if the node or its disk hangs.
 pub(crate) fn limit_shutdown(config: &Config) -> io::Result<()> {
-    /// After the last request has timed out, this is ample for a handover and a checkpoint.
+    /// After the last request has timed out, this is ample for a handover.
     const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-    little_raft_node::cli::limit_shutdown(config.request_timeout + STOP_TIMEOUT)
+    exit_after_signal(config.request_timeout + STOP_TIMEOUT)
 }
 
 /// Tells systemd that the service has started, if it is of `Type=notify`. We do not wait for a leader,
@@ -124,7 +128,7 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
     let ordinal = match (&config.replicas, name) {
         (None, Some(name)) => return Ok(name),
         (None, None) => return Err(Failure::usage("use --name to say which node to run")),
-        (Some(_), None) => little_raft_node::cli::ordinal()
+        (Some(_), None) => ordinal()
             .map_err(|error| Failure::usage(format!("{error}; name the node with --name")))?,
         (Some(_), Some(name)) => {
             let number = name.strip_prefix(&format!("{}-", config.cluster));
@@ -139,17 +143,13 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
 
 /// Resolves on Ctrl-C, SIGTERM or SIGHUP, unless SIGHUP is being ignored.
 pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
-    let shutdown = little_raft_node::cli::shutdown_signal();
-    let mut hangup = match ignores_hangup() {
-        true => None,
-        false => Some(signal(SignalKind::hangup())?),
-    };
+    let mut kinds = vec![SignalKind::interrupt(), SignalKind::terminate(), SignalKind::quit()];
+    if !ignores_hangup() {
+        kinds.push(SignalKind::hangup());
+    }
+    let mut signals = kinds.into_iter().map(signal).collect::<io::Result<Vec<_>>>()?;
     Ok(async move {
-        let Some(hangup) = &mut hangup else { return shutdown.await };
-        tokio::select! {
-            () = shutdown => {}
-            _ = hangup.recv() => {}
-        }
+        select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     })
 }
 
@@ -173,59 +173,4 @@ pub(crate) async fn listen(address: &str) -> Result<TcpListener, Failure> {
 
 fn load(path: &Path) -> Result<Config, Failure> {
     Config::load(path).map_err(|error| Failure::usage(error.to_string()))
-}
-
-#[derive(Args)]
-pub(crate) struct Inspect {
-    /// A backup, a snapshot in etcd's format, or the data directory of one node, such as data/node1
-    path: PathBuf,
-}
-
-pub(crate) async fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> {
-    let path = inspect.path.display();
-    let unusable = |error| Failure::other(format!("{path} is not usable: {error}"));
-    let file = std::fs::File::open(&inspect.path).map_err(unusable)?;
-    if kv::snapshot::is_snapshot(&file) {
-        let scratch = tempfile::TempDir::with_prefix("kv-inspect-")?;
-        let backup = scratch.path().join("backup");
-        let revision = kv::snapshot::convert(file, &backup).await.map_err(unusable)?;
-        let text = || format!("an intact snapshot in etcd's format, as of revision {revision}");
-        return Ok(output.print(&json!({ "revision": revision }), text)?);
-    }
-    let inspection = kv::backup::inspect(&inspect.path).map_err(unusable)?;
-    let report = match &inspection {
-        Inspection::DataDir(summary) => summary_json(summary),
-        Inspection::Backup { time, term, .. } => json!({ "time": time, "term": term }),
-    };
-    Ok(output.print(&report, || inspection.to_string())?)
-}
-
-#[derive(Args)]
-pub(crate) struct Recover {
-    /// The data directory of one node, such as data/node1
-    dir: PathBuf,
-    /// The backup file to write
-    file: PathBuf,
-    /// Leave out the log entry at this index and everything after it
-    #[arg(long, value_name = "INDEX")]
-    before: Option<usize>,
-}
-
-pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
-    let file = recover.file.display();
-    let summary = little_raft_node::offline::recover::<DurableStore>(
-        &recover.dir,
-        &recover.file,
-        recover.before,
-    )
-    .map_err(|error| Failure::other(format!("cannot create {file}: {error}")))?;
-    Ok(output.print(&summary_json(&summary), || format!("wrote {file} from {summary}"))?)
-}
-
-fn summary_json(summary: &DataDirSummary) -> Value {
-    json!({
-        "cluster": summary.cluster, "id": summary.node, "last_term": summary.last_term,
-        "last_index": summary.last_index, "commit_index": summary.commit_index,
-        "defect": summary.defect,
-    })
 }

@@ -1,4 +1,4 @@
-//! Decides how long requests wait for each other, so that they can share one call to the node.
+//! Decides how long requests wait for each other, so that they can share one call to the library.
 //!
 //! A call costs about the same whether it carries one request or many, so under load we want large
 //! batches. Simply taking whatever has arrived gives small ones: the first client to send its next

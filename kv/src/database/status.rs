@@ -1,52 +1,131 @@
-//! What kv adds to the node's [`NodeStatus`]: the names of the members, and advice in terms of our
-//! own commands.
+//! What the library reports about this node, in terms of kv's member IDs and commands.
+//!
+//! The library knows a member by its address, and by a random ID that a node draws anew when it loses
+//! its disk or moves. etcd's API needs an ID that survives both. So each node announces its ID and its
+//! address in the store, and we go from one to the other.
 
-use crate::config::{NodeConfig, Url};
+use crate::config::{NodeConfig, Url, id_at, is_same_address};
 use crate::database::Database;
-use little_raft_node::NodeID;
-use little_raft_node::status::{MemberState, NodeStatus};
-use metrics::{counter, histogram};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use little_raft_cluster::{Error, Handle, Health, Phase, Progress, ReplicaID, Traffic, Waiting};
+use std::time::SystemTime;
 
 pub(crate) const NOT_CURRENT: &str =
     "this node is not current yet; try another node, or wait for this one to catch up";
 
-/// How long we wait for another member's status. It has to be less than the five seconds after
-/// which the status page gives up on us.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often we measure the round trip to each member. etcd's alert looks at a five-minute window,
-/// which gives it 60 samples.
-const PROBE_PERIOD: Duration = Duration::from_secs(5);
+/// How a node and its cluster are doing.
+#[derive(Clone, Debug, Default)]
+pub struct NodeStatus {
+    /// The node's member ID.
+    pub id: u64,
+    /// The member ID of the leader, if the node hears from one.
+    pub leader: Option<u64>,
+    /// Whether the node itself is the leader.
+    pub is_leader: bool,
+    /// All voters and learners, in the order of their IDs. While a member is being replaced or moved,
+    /// it has two replicas here, and a voter comes first.
+    pub replicas: Vec<Member>,
+    /// The library's own report.
+    pub health: Health,
+}
 
-/// Whether a node is a member that does not vote.
-pub(crate) fn is_learner(status: &NodeStatus) -> bool {
-    status.members.get(&status.id).is_some_and(|member| !member.is_voter)
+/// One replica of a member.
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// The member's ID.
+    pub id: u64,
+    /// The library's ID for this replica.
+    pub replica: ReplicaID,
+    /// Whether this is the replica of the node that reports.
+    pub is_own: bool,
+    /// Its Raft address.
+    pub address: String,
+    /// Whether it has a vote.
+    pub is_voter: bool,
+    /// What it is doing, as far as the leader knows.
+    pub phase: Phase,
+    /// The snapshot that it is working on.
+    pub progress: Option<Progress>,
+}
+
+impl NodeStatus {
+    /// One replica of each member.
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        self.replicas.chunk_by(|one, next| one.id == next.id).flat_map(<[_]>::first)
+    }
+
+    /// The replicas of one member.
+    pub fn replicas_of(&self, id: u64) -> impl Iterator<Item = &Member> {
+        self.replicas.iter().filter(move |member| member.id == id)
+    }
+
+    /// The node's own replica, if that is a member.
+    pub fn own(&self) -> Option<&Member> {
+        self.replicas.iter().find(|member| member.is_own)
+    }
+
+    /// Whether the node is a member that does not vote.
+    pub fn is_learner(&self) -> bool {
+        self.own().is_some_and(|own| !own.is_voter)
+    }
 }
 
 impl Database {
-    /// Explains why this node cannot serve and what to do about it, or returns `None` if it can.
-    pub(crate) fn notice(&self) -> Option<String> {
-        let status = self.node_status().unwrap_or_default();
-        if let Some(call) = status.stuck_in {
-            return Some(format!("this node is stuck in {call}"));
+    /// The node's status, or `None` if it has stopped.
+    pub fn node_status(&self) -> Option<NodeStatus> {
+        if !self.is_running() {
+            return None;
         }
-        if self.etcd_advice.is_some() && status.members.is_empty() {
-            return self.etcd_advice.clone();
+        let mut node = NodeStatus { id: self.own.id, ..NodeStatus::default() };
+        // A bootstrap may be restarting the replica.
+        node.health.phase = Phase::Waiting;
+        let report = self.replica.with(|it| (it.id(), it.health(), it.status(), it.members()));
+        let Some((own, health, status, addresses)) = report else { return Some(node) };
+        node.health = health;
+        let Some(status) = status else { return Some(node) };
+        let voters = status.membership.all_voters();
+        // The members in `health` are a moment old, so they could lack a change that has succeeded.
+        for (replica, address) in addresses {
+            let seen = node.health.members.iter().find(|member| member.id == replica);
+            node.replicas.push(Member {
+                id: self.id_of(&address),
+                replica,
+                is_own: replica == own,
+                address,
+                is_voter: voters.contains(&replica),
+                phase: seen.map(|member| member.phase).unwrap_or_default(),
+                progress: seen.and_then(|member| member.progress),
+            });
         }
-        if let Some(notice) = status.notice {
-            return Some(format!("this node {}", with_our_commands(&notice, self.own())));
+        node.replicas.sort_by_key(|member| (member.id, !member.is_voter));
+        let leader = node.replicas.iter().find(|member| Some(member.replica) == status.leader);
+        node.leader = leader.map(|leader| leader.id);
+        node.is_leader = status.leader == Some(own);
+        Some(node)
+    }
+
+    /// The ID of the member at a Raft address.
+    pub(crate) fn id_of(&self, address: &str) -> u64 {
+        let is_there = |other: &str| is_same_address(other, address);
+        if is_there(&self.own.raft) {
+            return self.own.id;
         }
-        self.store().is_err().then(|| NOT_CURRENT.into())
+        // A store that was just restored still describes the old cluster.
+        let store = self.any_store().filter(|store| !store.is_restored());
+        let records = || store.iter().flat_map(|store| store.nodes().values());
+        let planned = records().find(|it| it.unstarted.iter().any(|plan| is_there(&plan.raft)));
+        let recorded = planned.or_else(|| records().find(|record| is_there(&record.raft)));
+        let configured = || self.config.nodes.iter().find(|node| is_there(&node.raft));
+        let id = recorded.map(|record| record.id).or_else(|| Some(configured()?.id));
+        id.unwrap_or_else(|| id_at(address))
     }
 
     /// A node's name and client addresses. If the configuration has those, it takes precedence over
     /// what the node has announced.
-    pub(crate) fn describe(&self, id: NodeID) -> NodeConfig {
-        let configured = self.config().nodes.iter().find(|node| NodeID(node.id) == id);
+    pub(crate) fn describe(&self, id: u64) -> NodeConfig {
+        let configured = self.config().nodes.iter().find(|node| node.id == id);
         let unknown = || NodeConfig { name: format!("node{id}"), ..NodeConfig::default() };
         let mut node = configured.cloned().unwrap_or_else(unknown);
-        let record = self.store().ok().and_then(|it| it.nodes().get(&u64::from(id)).cloned());
+        let record = self.store().ok().and_then(|it| it.nodes().get(&id).cloned());
         if let Some(record) = record.filter(|it| node.http.is_empty() && !it.name.is_empty()) {
             node.name = record.name;
             node.http = record.http;
@@ -55,48 +134,102 @@ impl Database {
         node
     }
 
-    /// The status that a member reports, or `None` if it does not answer.
-    pub(crate) async fn status_of(&self, id: NodeID) -> Option<NodeStatus> {
-        let own = self.node_status()?;
-        if id == own.id {
-            return Some(own);
-        }
-        if let MemberState::Unreachable { .. } = own.members.get(&id)?.state {
-            return None;
-        }
-        self.cluster().with_timeout(STATUS_TIMEOUT).status_of(id).await.ok()
+    /// The traffic with each peer, along with its member ID.
+    pub(crate) fn traffic(&self) -> impl Iterator<Item = (u64, Traffic)> {
+        self.replica.traffic().into_iter().map(|(address, bytes)| (self.id_of(&address), bytes))
     }
-}
 
-/// The node's advice refers to the commands of its `cli` module, so we substitute kv's own.
-fn with_our_commands(advice: &str, own: &NodeConfig) -> String {
-    let NodeConfig { name, id, raft, .. } = own;
-    let add = format!("kv members add {name} --id {id} --raft {raft}");
-    advice
-        .replace(&format!("`add {id}={raft}`"), &format!("`{add}`"))
-        .replace(&format!("`add-learner {id}={raft}`"), &format!("`{add} --learner`"))
-        .replace("`add`", "`kv members add`")
-        .replace("`bootstrap", "`kv bootstrap")
-        .replace("`recover`", "`kv recover`")
-}
+    /// When the certificate for the Raft port expires.
+    pub(crate) fn certificate_expiry(&self) -> Option<SystemTime> {
+        self.replica.tls.as_ref()?.expires_at()
+    }
 
-/// While the node runs, measures how long the other members take to answer, for etcd's alerts.
-pub(crate) async fn probe_members(database: Arc<Database>) {
-    while let Some(status) = database.node_status() {
-        for id in status.members.into_keys().filter(|id| *id != status.id) {
-            let began = Instant::now();
-            let has_answered = database.status_of(id).await.is_some();
-            // etcd writes the IDs of members in hexadecimal.
-            let to = [("To", format!("{:x}", u64::from(id)))];
-            database.metrics().scope(|| {
-                let failures = counter!("etcd_network_peer_sent_failures_total", &to);
-                failures.increment(u64::from(!has_answered));
-                if has_answered {
-                    histogram!("etcd_network_peer_round_trip_time_seconds", &to)
-                        .record(began.elapsed());
-                }
-            });
+    /// Why the node is not a member yet, or `None` if it is or was one.
+    pub(super) fn waiting(&self) -> Option<Waiting> {
+        // A member's read could have to wait for the apply thread.
+        let ask =
+            |handle: &Handle<_>| handle.group_id().is_none().then(|| handle.read_stale(|_| ()));
+        match self.replica.with(ask)?? {
+            Err(Error::NotMember(reason)) => Some(reason),
+            _ => None,
         }
-        tokio::time::sleep(PROBE_PERIOD).await;
+    }
+
+    /// Whether a restart might help. Being stuck for a moment is normal on a slow disk.
+    pub(crate) fn is_stuck(&self, status: &NodeStatus) -> bool {
+        status.health.phase == Phase::Stuck && self.has_stalled()
+    }
+
+    /// Explains why this node cannot serve and what to do about it, or returns `None` if it can.
+    pub(crate) fn notice(&self) -> Option<String> {
+        let health = self.node_status().unwrap_or_default().health;
+        let notice = match (health.phase, self.waiting()) {
+            (Phase::Stuck, _) => format!("is stuck: {}", health.reason),
+            (Phase::Removed, _) => format!(
+                "was removed from the cluster; to bring it back, start it with an empty data \
+                 directory, and run `{}`",
+                self.add_command()
+            ),
+            (_, Some(_)) if self.etcd_advice().is_some() => {
+                return self.etcd_advice().map(String::from);
+            }
+            (_, Some(reason)) => self.explain_wait(&reason),
+            _ => return self.store().is_err().then(|| NOT_CURRENT.into()),
+        };
+        Some(format!("this node {notice}"))
+    }
+
+    fn add_command(&self) -> String {
+        let NodeConfig { name, id, raft, .. } = &self.own;
+        format!("kv members add {name} --id {id} --raft {raft}")
+    }
+
+    fn explain_wait(&self, reason: &Waiting) -> String {
+        let add = self.add_command();
+        match reason {
+            Waiting::Joining => "is empty, and has asked the cluster to add it".into(),
+            Waiting::NotAdded { .. } | Waiting::EarlierGroup { .. } => {
+                format!("is empty, and its cluster exists; run `{add}`")
+            }
+            Waiting::Wiped | Waiting::Lost => format!(
+                "is empty, but has had data before; start it with the right volume, or if that is \
+                 lost, run `{add}`"
+            ),
+            Waiting::Moved { from } => format!(
+                "is not a member at this address, because its data belongs to the one at {from}; to \
+                 move that member here, run `{add}`. If a quorum has new addresses, stop all nodes, \
+                 and restore what `kv recover --quorum` makes of their data directories"
+            ),
+            Waiting::NoOffer { .. } | Waiting::OtherFounders { .. } | Waiting::OtherState { .. } => {
+                format!("is empty, and cannot create the cluster: {}", self.explain_obstacle(reason))
+            }
+            _ => "is empty, and is waiting for a cluster; if this is a new one, start all nodes, and \
+                  run `kv bootstrap` once"
+                .into(),
+        }
+    }
+
+    /// Explains why an offer to create the cluster has not been accepted.
+    pub(super) fn explain_obstacle(&self, reason: &Waiting) -> String {
+        let name = |address: &String| format!("node {}", self.id_of(address));
+        let names = |addresses: &[String]| Vec::from_iter(addresses.iter().map(name)).join(", ");
+        match reason {
+            Waiting::NoAnswer { addresses } => format!(
+                "{} cannot be reached; start all founders, and check their Raft addresses",
+                names(addresses)
+            ),
+            Waiting::NoOffer { addresses } => format!(
+                "{} does not agree, and its log says why. Beside etcd's data, a node only accepts \
+                 `kv bootstrap --from FILE`, and with data of its own, nothing",
+                names(addresses)
+            ),
+            Waiting::OtherFounders { address, founders } => {
+                format!("{} has other founders: {}", name(address), founders.join(", "))
+            }
+            Waiting::OtherState { address } => {
+                format!("{} has other data; restore the same snapshot everywhere", name(address))
+            }
+            _ => "the cluster exists already; use `kv members add`, or empty all nodes".into(),
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Shares a data directory with etcd. We only ever read etcd's part of it, which is `member`.
+//! Shares a data directory with etcd. We never change etcd's files, which are in `member`.
 //!
 //! Two things must not happen there. If we started empty beside etcd's data, clients would conclude
 //! that all their keys were deleted. And if an operator goes back to etcd for a month and then tries
@@ -6,12 +6,12 @@
 //! etcd's data, and once we have data of our own, we only start if that has not changed.
 
 use crate::config::{Config, NodeConfig, SUBDIRECTORY};
-use little_raft_disk::{create_dir, write_atomically};
-use little_raft_node::offline::has_data;
+use crate::directory::{Directory, write_durably};
+use crate::etcd::restored::founders_to_restore;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::path::Path;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 
 const IDENTITY: &str = "etcd-identity";
 const CHECKSUM: &str = "etcd-checksum";
@@ -36,7 +36,7 @@ impl Identity {
     pub fn load(data_dir: &Path) -> io::Result<Option<Identity>> {
         let dir = data_dir.join(SUBDIRECTORY);
         let explain = |error| io::Error::other(format!("{SUBDIRECTORY}/{IDENTITY}: {error}"));
-        has_data(&dir)?.then(|| Identity::read(&dir).map_err(explain)).transpose()
+        Directory::at(&dir)?.has_data()?.then(|| Identity::read(&dir).map_err(explain)).transpose()
     }
 
     fn read(dir: &Path) -> io::Result<Identity> {
@@ -49,30 +49,34 @@ impl Identity {
     /// Fails if the directory cannot be written.
     pub fn save(&self, data_dir: &Path) -> io::Result<()> {
         let dir = data_dir.join(SUBDIRECTORY);
-        match Identity::read(&dir) {
-            Ok(old) if old == *self => return Ok(()),
-            // The operator has corrected the address of a node that never joined. The library ties
-            // even an empty directory to its ID.
-            Ok(old) if old.id != self.id && !has_data(&dir)? => fs::remove_dir_all(&dir)?,
-            _ => {}
+        if Identity::read(&dir).is_ok_and(|old| old == *self) {
+            return Ok(());
         }
-        write_durably(&dir, IDENTITY, &serde_json::to_vec(self)?)
+        write_durably(&dir.join(IDENTITY), &serde_json::to_vec(self)?)
     }
 }
 
-fn write_durably(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    create_dir(dir)?;
-    write_atomically(&dir.join(name), |file, _| file.write_all(content))
+/// What etcd's data means for a node that is starting.
+pub(crate) enum EtcdData {
+    /// There is none, or the node has taken over.
+    None,
+    /// The node has to wait for a snapshot of it.
+    AwaitsSnapshot { advice: String },
+    /// It comes from `etcdutl snapshot restore`, for a cluster with these Raft addresses.
+    Restored { db: PathBuf, founders: Vec<String> },
 }
 
-/// Looks for etcd's data before a node starts. If the node has to wait for a snapshot of that data,
-/// returns the advice for its operator. Fails if the node's own data may be outdated.
-pub(crate) fn check_data(config: &Config, own: &NodeConfig) -> io::Result<Option<String>> {
-    let dir = config.dir_of(own);
-    let places = [&config.data_directory, &dir].map(|parent| parent.join("member"));
+/// Looks for etcd's data before a node starts. Fails if the node's own data may be outdated.
+pub(crate) fn check_data(
+    config: &Config, own: &NodeConfig, directory: &Directory,
+) -> io::Result<EtcdData> {
+    let dir = &directory.path;
+    let places = [&config.data_directory, dir].map(|parent| parent.join("member"));
     // etcd keeps other users out of its directory, so an error may well hide data.
     let is_etcds = |it: &Path| it.is_dir() && it.join("snap").try_exists().unwrap_or(true);
-    let Some(member) = places.iter().find(|member| is_etcds(member)) else { return Ok(None) };
+    let Some(member) = places.iter().find(|member| is_etcds(member)) else {
+        return Ok(EtcdData::None);
+    };
     let theirs = member.display();
     let mut pages = Vec::new();
     let db = File::open(member.join("snap/db"));
@@ -82,16 +86,18 @@ pub(crate) fn check_data(config: &Config, own: &NodeConfig) -> io::Result<Option
         return Err(io::Error::other(format!("cannot read {theirs}: {error}; run as etcd's user")));
     }
     let checksum = crc32fast::hash(&pages).to_string();
-    if !has_data(&dir)? {
-        write_durably(&dir, CHECKSUM, checksum.as_bytes())?;
+    if !directory.has_data()? {
+        write_durably(&dir.join(CHECKSUM), checksum.as_bytes())?;
+        if let Some(founders) = founders_to_restore(member, dir, own)? {
+            return Ok(EtcdData::Restored { db: member.join("snap/db"), founders });
+        }
         let advice = format!(
             "{theirs} holds etcd's data, so this node waits instead of starting empty. Take a \
              snapshot of etcd with `etcdctl snapshot save FILE`, start kv on all members, and run \
              `kv bootstrap --from FILE --nodes ALL,CLIENT,URLS`. If the others already have a \
              cluster, use `etcdctl member add`. To start empty, move that directory away"
         );
-        log::warn!("{advice}");
-        return Ok(Some(advice));
+        return Ok(EtcdData::AwaitsSnapshot { advice });
     }
     if fs::read_to_string(dir.join(CHECKSUM)).ok() != Some(checksum) {
         let ours = dir.display();
@@ -101,5 +107,5 @@ pub(crate) fn check_data(config: &Config, own: &NodeConfig) -> io::Result<Option
              new snapshot. To go on with kv's, move {theirs} away"
         )));
     }
-    Ok(None)
+    Ok(EtcdData::None)
 }

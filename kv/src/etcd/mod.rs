@@ -1,7 +1,8 @@
 //! Lets kv take etcd's place, with the same command line and the same data directory.
 //!
 //! `flags` collects etcd's settings, and this file translates them into a [`Config`], without any
-//! I/O. From there on, the node runs like any other. `data` looks after the directory.
+//! I/O. From there on, the node runs like any other. `data` looks after the directory, and
+//! `restored` recognizes one that comes from `etcdutl snapshot restore`.
 //!
 //! The flags lack two things that a node needs before it can talk to its peers: its ID and the name
 //! of its cluster. An etcd member that joins asks a peer for them. We need no such request, because
@@ -10,10 +11,12 @@
 
 mod data;
 mod flags;
+mod restored;
 
 pub use data::Identity;
-pub(crate) use data::check_data;
+pub(crate) use data::{EtcdData, check_data};
 pub use flags::Flags;
+pub use restored::take_over_restore;
 
 use crate::config::{ClientTls, Config, Listen, MAX_TRANSACTION, NodeConfig, Tls, Url, id_at};
 use std::path::PathBuf;

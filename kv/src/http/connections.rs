@@ -16,7 +16,6 @@ use crate::http::metrics::GrpcCall;
 use crate::http::silence::wait_for_request;
 use crate::http::{Audience, Port};
 use crate::space::report_space;
-use crate::status::probe_members;
 use crate::tls;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -134,7 +133,7 @@ pub async fn serve(
     }
     tokio::spawn(report_space(database.clone()));
     tokio::spawn(compact_by_revisions(database.clone(), compaction::PERIOD));
-    tokio::spawn(probe_members(database.clone()));
+    tokio::spawn(log_when_ready(database.clone()));
     // These checks have to run on the threads that serve clients, so that they slow down with them.
     let checks = tokio::spawn(check_regularly(server.clone(), connections.clone()));
     tokio::select! {
@@ -151,6 +150,22 @@ pub async fn serve(
         tokio::time::sleep(TICK).await;
     }
     database.stop().await
+}
+
+/// Logs the line with which etcd says that it is ready, because some test fixtures wait for it.
+async fn log_when_ready(database: Arc<Database>) {
+    let mut changes = database.follow();
+    while database.store().is_err() {
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+    while database.leader().is_none() && database.is_running() {
+        tokio::time::sleep(TICK).await;
+    }
+    if database.is_running() {
+        log::info!("ready to serve client requests");
+    }
 }
 
 async fn bind(url: &Url) -> io::Result<TcpListener> {
@@ -230,6 +245,12 @@ struct Accepted {
     account: Arc<Account>,
 }
 
+/// A client's certificate, which we have verified.
+struct Certificate {
+    /// The user that it logs in as.
+    user: Option<String>,
+}
+
 impl Accepted {
     async fn serve(&self, stream: TcpStream) -> io::Result<()> {
         let database = &self.port.server.database;
@@ -243,7 +264,8 @@ impl Accepted {
         let files = database.config().client_tls.as_ref();
         let ignores_name = files.is_some_and(|it| it.ignore_common_names);
         let user = if ignores_name { None } else { subject.common_name };
-        let serving = self.serve_requests(stream, user.as_deref());
+        let certificate = Certificate { user };
+        let serving = self.serve_requests(stream, Some(&certificate));
         timeout(validity, serving)
             .await
             .map_err(|_| io::Error::other("its certificate has expired"))?
@@ -251,12 +273,12 @@ impl Accepted {
 
     async fn serve_requests(
         &self, mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        common_name: Option<&str>,
+        certificate: Option<&Certificate>,
     ) -> io::Result<()> {
         let database = &self.port.server.database;
         let can_serve = || !database.is_outsider() && database.store().is_ok();
         if can_serve() || self.audience == Audience::Monitoring {
-            return self.answer(Box::new(stream), common_name).await;
+            return self.answer(Box::new(stream), certificate).await;
         }
         // We stay silent for now (see `silence.rs`). After a restart, catching up only takes a
         // moment, so keep checking, and spare the client from having to reconnect.
@@ -268,12 +290,15 @@ impl Accepted {
         let opening = wait_for_request(&mut stream, caught_up).await?;
         let (incoming, outgoing) = tokio::io::split(stream);
         let stream = tokio::io::join(io::Cursor::new(opening).chain(incoming), outgoing);
-        self.answer(Box::new(stream), common_name).await
+        self.answer(Box::new(stream), certificate).await
     }
 
-    async fn answer(&self, stream: Box<dyn Socket>, common_name: Option<&str>) -> io::Result<()> {
+    async fn answer(
+        &self, stream: Box<dyn Socket>, certificate: Option<&Certificate>,
+    ) -> io::Result<()> {
         let Accepted { port, activity, account, .. } = self;
         let audience = self.audience;
+        let common_name = certificate.and_then(|certificate| certificate.user.as_deref());
         let handler = |request: hyper::Request<hyper::body::Incoming>| {
             let busy = Busy::new(activity.clone());
             if request.version() == Version::HTTP_2 {
@@ -282,6 +307,7 @@ impl Accepted {
             let connection = Arc::downgrade(activity);
             let client = Arc::new(Client {
                 caller: port.server.caller(request.headers(), common_name),
+                has_certificate: certificate.is_some(),
                 memory: account.begin_request(),
                 keep_open: Box::new(move || keep_open(&connection)),
                 requires_leader: requires_leader(request.headers()),

@@ -337,6 +337,7 @@ mod tests {
             caller: Caller::default(),
             memory: account.begin_request(),
             keep_open: Box::new(|| true),
+            has_certificate: false,
             requires_leader: false,
         });
         // Our response takes half of its share, another takes the rest, and a third has to wait.

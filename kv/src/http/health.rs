@@ -2,8 +2,8 @@
 
 use crate::api::Server;
 use crate::http::{Response, json_response, response};
-use crate::status::is_learner;
 use hyper::Uri;
+use little_raft_cluster::Phase;
 use serde_json::json;
 use tonic::Status;
 
@@ -15,7 +15,7 @@ pub(super) async fn probe(server: &Server, uri: &Uri) -> Result<Response, Status
         "/readyz" => readiness(server)?,
         "/readyz/serializable_read" => drop(database.store()?),
         "/readyz/linearizable_read" => drop(database.read().await?),
-        "/readyz/non_learner" if is_learner(&database.node_status().unwrap_or_default()) => {
+        "/readyz/non_learner" if database.node_status().is_some_and(|it| it.is_learner()) => {
             return Err(Status::unavailable("this node is a learner"));
         }
         // A node that finds corruption stops, so being alive is enough.
@@ -31,8 +31,9 @@ pub(super) fn liveness(server: &Server) -> Result<Response, Status> {
     let Some(status) = server.database.node_status() else {
         return Err(Status::unavailable("the node has failed; check its log, and restart it"));
     };
-    if let Some(call) = status.stuck_in {
-        return Err(Status::unavailable(format!("the node is stuck in {call}; restart it")));
+    if server.database.is_stuck(&status) {
+        let reason = status.health.reason;
+        return Err(Status::unavailable(format!("the node is stuck, so restart it: {reason}")));
     }
     // etcd also sends `"true"` as a string.
     Ok(json_response(&json!({ "health": "true", "reason": "" })))
@@ -66,8 +67,21 @@ fn readiness(server: &Server) -> Result<(), Status> {
         let message = "there is no leader; if the other nodes are running, check this node's log";
         return Err(Status::unavailable(message));
     }
-    if let Some(Err(reason)) = server.database.node_status().map(|status| status.health()) {
-        return Err(Status::unavailable(format!("this node {reason}")));
+    let database = &server.database;
+    let status = database.node_status().unwrap_or_default();
+    if status.health.phase != Phase::Serving {
+        return Err(Status::unavailable(format!(
+            "this node is not ready: {}",
+            status.health.reason
+        )));
+    }
+    let is_planned_voter =
+        database.planned(status.id)?.is_some_and(|it| !it.is_learner && !it.is_move);
+    let replaces_voter = status.replicas_of(status.id).any(|member| member.is_voter);
+    // Numbered replicas always ask for a vote.
+    let should_vote = is_planned_voter || replaces_voter || database.config().replicas.is_some();
+    if status.is_learner() && should_vote {
+        return Err(Status::unavailable("this node has not got its vote yet"));
     }
     Ok(())
 }
@@ -77,7 +91,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::database::Database;
-    use little_raft_node::Consistency;
+    use crate::proto::kv::command::Action;
     use std::sync::mpsc;
     use std::time::Duration;
     use test_support::free_address;
@@ -108,7 +122,16 @@ mod tests {
 
         // Block the apply thread until we drop `release`.
         let (release, released) = mpsc::channel::<()>();
-        let _read = database.node().read_with(Consistency::Stale, move |_| released.recv());
+        let (has_blocked, blocked) = tokio::sync::oneshot::channel();
+        let blocker = database.clone();
+        std::thread::spawn(move || {
+            blocker.block_store(|| {
+                has_blocked.send(()).unwrap();
+                let _ = released.recv();
+            });
+        });
+        blocked.await.unwrap();
+        database.make_own_call(Action::Forget(9)).await;
         wait_until_liveness_is(&server, false).await;
         drop(release);
         wait_until_liveness_is(&server, true).await;

@@ -2,19 +2,21 @@
 //! its dashboards and alerts work. `docs/operations.md` explains the few whose meaning differs.
 
 use crate::api::Server;
+use crate::database::Database;
+use crate::directory::GROUP;
 use crate::http::gateway::grpc_methods;
 use crate::http::{Response, response};
 use crate::metrics::Metrics;
-use crate::status::is_learner;
 use crate::store::Store;
 use bytes::Bytes;
 use hyper::body::Frame;
 use hyper::{HeaderMap, StatusCode};
+use little_raft_cluster::Phase;
 use metrics::{Counter, Histogram, Label, counter, gauge, histogram};
 use prost_reflect::MethodDescriptor;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tonic::Code;
 
 /// The metrics of one gRPC method, registered once so that a request need not look them up.
@@ -154,6 +156,7 @@ pub(super) fn handle(server: &Server) -> Response {
     let metrics = server.database.metrics();
     metrics.scope(|| {
         set_node_gauges(server);
+        set_replication_gauges(&server.database);
         set_process_gauges();
     });
     response("text/plain; version=0.0.4; charset=utf-8", metrics.render())
@@ -166,14 +169,15 @@ fn set_node_gauges(server: &Server) {
     let of_store = |read: fn(&Store) -> u64| store.as_deref().map_or(0, read);
     let gauges = [
         ("etcd_server_has_leader", u64::from(node.leader.is_some())),
-        ("etcd_server_is_leader", u64::from(node.leader == Some(node.id))),
-        ("etcd_server_is_learner", u64::from(is_learner(&node))),
-        ("etcd_server_proposals_committed_total", node.committed as u64),
-        ("etcd_server_proposals_applied_total", node.applied as u64),
+        ("etcd_server_is_leader", u64::from(node.is_leader)),
+        ("etcd_server_is_learner", u64::from(node.is_learner())),
+        ("etcd_server_proposals_committed_total", node.health.commit as u64),
+        ("etcd_server_proposals_applied_total", node.health.applied as u64),
         ("etcd_server_quota_backend_bytes", server.quota()),
         ("etcd_mvcc_db_total_size_in_bytes", of_store(Store::size_with_history)),
         ("etcd_mvcc_db_total_size_in_use_in_bytes", of_store(Store::size_with_history)),
         ("etcd_debugging_mvcc_current_revision", of_store(|store| store.revision() as u64)),
+        ("etcd_debugging_mvcc_compact_revision", of_store(|store| store.compacted() as u64)),
         ("etcd_debugging_mvcc_keys_total", of_store(|store| store.len() as u64)),
         ("etcd_debugging_mvcc_watcher_total", server.dispatcher.watches() as u64),
         ("kv_leases", of_store(|store| store.lease_count() as u64)),
@@ -193,6 +197,25 @@ fn set_node_gauges(server: &Server) {
         "etcd_server_heartbeat_send_failures_total",
     ] {
         counter!(name).increment(0);
+    }
+}
+
+fn set_replication_gauges(database: &Database) {
+    let node = database.node_status().unwrap_or_default();
+    let unreachable = node.members().filter(|member| member.phase == Phase::Unreachable).count();
+    gauge!("little_raft_unreachable_members").set(unreachable as f64);
+    crate::lock(&database.metrics().library).update(&[(GROUP.into(), node.health)].into());
+    if let Some(expiry) = database.certificate_expiry() {
+        let left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
+        gauge!("little_raft_certificate_seconds_left").set(left);
+    }
+    for (member, traffic) in database.traffic() {
+        // etcd writes the IDs of members in hexadecimal.
+        let id = format!("{member:x}");
+        counter!("etcd_network_peer_sent_bytes_total", "To" => id.clone())
+            .absolute(traffic.sent_bytes);
+        counter!("etcd_network_peer_received_bytes_total", "From" => id)
+            .absolute(traffic.received_bytes);
     }
 }
 

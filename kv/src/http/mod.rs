@@ -20,11 +20,12 @@ pub use connections::serve;
 
 use crate::api::{Client, Server};
 use crate::config::{MAX_TRANSACTION, NodeConfig};
+use crate::database::Member;
 use crate::proto::GRPC_PREFIX;
 use crate::proto::etcdserverpb::kv_server::KvServer;
+use crate::proto::kv::Note;
 use body::{Framing, receive};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use gateway::Gateway;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Frame, Incoming};
@@ -249,8 +250,8 @@ impl Port {
         self.server.unless_cut_off(client, self.gateway.handle(call, client, &received.bytes)).await
     }
 
-    /// `GET /cluster/status`, which feeds the status page. It has each member's own status, or null
-    /// for a member that does not answer.
+    /// `GET /cluster/status`, which feeds the status page. It has what each member has said about
+    /// itself a moment ago, or null for a member that is not responding.
     async fn cluster_status(&self, client: &Client) -> Result<Response, Status> {
         let database = &self.server.database;
         // Without a current store we cannot check permissions. The page shows this error instead,
@@ -260,12 +261,22 @@ impl Port {
         let revision = store.revision();
         let keys = store.len();
         drop(store);
-        let members = database.node_status().unwrap_or_default().members;
-        let ask = members.into_keys().map(async |id| {
-            let NodeConfig { name, http, .. } = database.describe(id);
-            json!({ "id": id, "name": name, "http": http, "status": database.status_of(id).await })
-        });
-        let nodes = join_all(ask).await;
+        let status = database.node_status().unwrap_or_default();
+        let notes = database.notes();
+        let describe = |member: &Member| {
+            let NodeConfig { name, http, .. } = database.describe(member.id);
+            let status = notes.get(&member.replica).map(|heard| {
+                let Note { term, leader, committed, applied, is_current, .. } = heard.note;
+                let leader = (leader != 0).then_some(leader);
+                json!({
+                    "term": term, "leader": leader, "committed": committed, "applied": applied,
+                    "is_current": is_current,
+                })
+            });
+            let Member { id, is_voter, .. } = member;
+            json!({ "id": id, "name": name, "http": http, "is_voter": is_voter, "status": status })
+        };
+        let nodes: Vec<_> = status.members().map(describe).collect();
         let asked = &database.own().name;
         let cluster = json!({ "asked": asked, "revision": revision, "keys": keys, "nodes": nodes });
         Ok(json_response(&cluster))

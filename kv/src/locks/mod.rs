@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | `queue` | whose turn it is | `api/lock.rs` |
 //! | `renewal` | when to renew a lease, and when to give up | `cli/lock.rs`, `api/lock.rs`, `api/lease.rs` |
-//! | `expiry` | when the leader may end a lease | `database.rs` |
+//! | `expiry` | when the leader may end a lease | `database/tasks.rs` |
 //!
 //! The drivers make the calls and read the clocks. A point in time is a `Duration` on the driver's
 //! monotonic clock. The simulator in `tests.rs` has drivers of its own, and runs all three against

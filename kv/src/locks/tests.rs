@@ -5,24 +5,25 @@
 //! task on one thread with a virtual clock, so a seed always gives the same run. We check that:
 //!
 //! * The lock never has two holders, a holder's key stays, and fencing tokens increase.
-//! * A lease never expires within its TTL of a renewal or an election, whatever the wall clocks do.
+//! * A lease never expires within its TTL of a renewal or an election, although each leader
+//!   counts the time differently.
 //! * A call keeps waiting while it has a lease and others are ahead, and leaves when it is cancelled.
 //! * A client that keeps renewing keeps its lease, except in [`Scenario::Chaos`].
 //! * Once the clients are gone, all leases expire.
 //!
 //! `SEEDS=10000` runs more seeds, and `SEED=7` prints the log of one.
 
-use crate::locks::expiry::{Expiry, Reading, Step};
+use crate::locks::expiry::is_due;
 use crate::locks::queue::{Contender, Turn, delete_if_created, exists};
 use crate::locks::renewal::{Decision, Holder, Keeper, Patience, RETRY, patience};
 use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseId};
+use crate::proto::kv::Expiry;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Outcome;
 use crate::store::{DurableStore, Span, Store};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use little_raft_node::Durable;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
@@ -40,7 +41,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the clients run. A [`Keeper`]'s lease can run out twice in that time.
 const RUN: Duration = Duration::from_secs(150);
 
-/// The faults of a run. The wall clocks jump forward in all but the first two.
+/// The faults of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Scenario {
     /// One follower is cut off for half a minute.
@@ -114,7 +115,8 @@ struct World {
     tasks: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
     committed: Published,
     nodes: [Node; NODES],
-    clock_offset: Cell<Duration>,
+    /// When the current term began, and the cluster time with which it did.
+    term_start: Cell<(Duration, u64)>,
     /// For each lease, when its TTL last started over.
     renewed_at: RefCell<BTreeMap<i64, Duration>>,
     sessions: RefCell<BTreeMap<i64, Session>>,
@@ -138,7 +140,8 @@ impl World {
     }
 
     fn cluster_time(&self) -> u64 {
-        (self.now() + self.clock_offset.get()).as_millis() as u64
+        let (began, time) = self.term_start.get();
+        time + (self.now() - began).as_millis() as u64
     }
 
     fn store(&self) -> Rc<Store> {
@@ -182,7 +185,8 @@ impl World {
         self.spawn(async move {
             if world.travel(node).await {
                 let result = execute(&world);
-                if world.travel(node).await {
+                // A node only answers once it has applied the call itself.
+                if world.travel(node).await && !world.nodes[node].is_hung.get() {
                     return drop(reply.send(result));
                 }
             }
@@ -197,10 +201,6 @@ impl World {
     }
 
     async fn read(self: &Rc<Self>, node: usize) -> Option<Rc<Store>> {
-        if self.nodes[node].is_hung.get() {
-            sleep(REQUEST_TIMEOUT).await;
-            return None;
-        }
         self.call(node, World::store).await
     }
 
@@ -262,9 +262,8 @@ impl World {
                 (Scenario::Chaos, 0) => {
                     self.spawn(self.clone().cut_off(self.pick(NODES), self.millis(1..20_000)));
                 }
-                (Scenario::Chaos, 1) => self.elect().await,
-                // `Expiry` may take a smaller step for drift.
-                _ => self.clock_offset.set(self.clock_offset.get() + self.millis(500..3000)),
+                (Scenario::Chaos, 1 | 2) => self.elect().await,
+                _ => {}
             }
         }
     }
@@ -283,6 +282,9 @@ impl World {
             view.leader = Some(self.pick(NODES));
             view.term += 1;
         });
+        // The new leader only knows the last stamp for sure, and may be far ahead of that.
+        let lead = [0, 60_000][self.pick(2)];
+        self.term_start.set((self.now(), self.store().time() + lead));
         self.renewed_at.borrow_mut().values_mut().for_each(|time| *time = self.now());
     }
 }
@@ -291,22 +293,12 @@ impl World {
 impl World {
     async fn expire_leases(self: Rc<Self>, node: usize) {
         let own = &self.nodes[node].view;
-        let mut expiry = Expiry::default();
         loop {
             sleep(RETRY).await;
             let term = own.wait_for(|view| (view.leader == Some(node)).then_some(view.term)).await;
-            let asked_at = self.now();
-            let Some(time) = self.call(node, World::cluster_time).await else { continue };
-            let reading = Reading { term, time, asked_at, answered_at: self.now() };
-            let Some(next) = own.get().store.next_expiry() else { continue };
-            match expiry.on_reading(reading, next) {
-                Step::RenewAll => {
-                    if self.write(node, Action::RenewLeases(true)).await.is_some() {
-                        expiry.on_renewed(reading);
-                    }
-                }
-                Step::Expire(time) => drop(self.write(node, Action::ExpireLeases(time)).await),
-                Step::Sleep(pause) => sleep(pause).await,
+            let now = Expiry { time: self.cluster_time(), term };
+            if is_due(&own.get().store, now) && self.call(node, |_| ()).await.is_some() {
+                self.write(node, Action::ExpireLeases(now)).await;
             }
         }
     }
@@ -536,7 +528,7 @@ async fn run(empty: &Store, seed: u64, is_verbose: bool) -> Vec<(Duration, i64)>
             is_hung: false.into(),
         }),
         committed: Published::new(view),
-        clock_offset: Cell::default(),
+        term_start: Cell::default(),
         renewed_at: RefCell::default(),
         sessions: RefCell::default(),
         acquisitions: RefCell::default(),

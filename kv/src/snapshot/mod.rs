@@ -19,6 +19,6 @@ mod read;
 mod write;
 
 pub use bbolt::is_snapshot;
-pub(crate) use read::check_is_latest;
 pub use read::convert;
+pub(crate) use read::{convert_db, count_members, latest_revision};
 pub(crate) use write::write;

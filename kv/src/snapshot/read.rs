@@ -23,17 +23,21 @@ const REVISION_BYTES: usize = 17;
 const MAX_REVISION: i64 = 1 << 62;
 
 /// Writes the contents of the snapshot in `file` to a new `backup`, and returns their revision.
-/// This blocks the thread while it reads and writes.
 ///
 /// # Errors
 /// Fails if the snapshot is damaged, lacks its hash or exceeds kv's limits, or if the directory of
 /// `backup` has no room for a store and a backup.
-pub async fn convert(file: File, backup: &Path) -> io::Result<i64> {
+pub fn convert(file: File, backup: &Path) -> io::Result<i64> {
     verify(&file)?;
-    let revision = latest_revision(&file)?;
+    convert_db(&file, backup)
+}
+
+/// Like [`convert`], but for a file without a hash, such as etcd's `member/snap/db`.
+pub(crate) fn convert_db(file: &File, backup: &Path) -> io::Result<i64> {
+    let revision = latest_revision(file)?;
     // The first pass finds the row with the current value of each key, and the second copies it.
     let mut current = BTreeMap::new();
-    let mut cursor = changes(&file)?;
+    let mut cursor = changes(file)?;
     while let Some(row) = cursor.next()? {
         let KeyValue { key, .. } = decode(&row)?;
         // `etcdutl snapshot restore --bump-revision` leaves a row without a key.
@@ -44,14 +48,14 @@ pub async fn convert(file: File, backup: &Path) -> io::Result<i64> {
     }
 
     let mut builder = BackupBuilder::new(backup, revision)?;
-    builder.apply(access(&file)?).await?;
+    builder.apply(access(file)?)?;
     let mut leases = BTreeMap::new();
-    for row in rows(&file, "lease")? {
+    for row in rows(file, "lease")? {
         let EtcdLease { id, ttl } = decode(&row)?;
         leases.insert(id, LeaseGrantRequest { id, ttl });
     }
-    builder.add_leases(leases.values().copied().collect()).await?;
-    let mut cursor = changes(&file)?;
+    builder.add_leases(leases.values().copied().collect())?;
+    let mut cursor = changes(file)?;
     while let Some(row) = cursor.next()? {
         let mut kv: KeyValue = decode(&row)?;
         if kv.mod_revision > revision || kv.version > MAX_REVISION {
@@ -61,27 +65,20 @@ pub async fn convert(file: File, backup: &Path) -> io::Result<i64> {
         kv.lease = leases.get(&kv.lease).map_or(0, |lease| lease.id);
         if current.get(&kv.key).is_some_and(|put| row.key == put[..]) {
             current.remove(&kv.key);
-            builder.add_key(kv).await?;
+            builder.add_key(kv)?;
         }
     }
-    builder.finish().await?;
+    builder.finish()?;
     Ok(revision)
 }
 
-/// Fails if etcd has gone on writing in `data_dir` after it saved the snapshot at `revision`. Data that
-/// we cannot read is no obstacle, because it may be the very reason for the restore.
-pub(crate) fn check_is_latest(data_dir: &Path, revision: i64) -> io::Result<()> {
-    match File::open(data_dir.join("member/snap/db")).and_then(|db| latest_revision(&db)) {
-        Ok(latest) if latest > revision => Err(io::Error::other(format!(
-            "it ends at revision {revision}, but etcd's data goes on to {latest}. Take a new \
-             snapshot, or move `member` out of the data directories to give up those writes"
-        ))),
-        _ => Ok(()),
-    }
+/// The number of members of the etcd that has written `file`.
+pub(crate) fn count_members(file: &File) -> io::Result<usize> {
+    Ok(rows(file, "members")?.len())
 }
 
 /// The revision of a snapshot, or of etcd's `member/snap/db`.
-fn latest_revision(file: &File) -> io::Result<i64> {
+pub(crate) fn latest_revision(file: &File) -> io::Result<i64> {
     // A compaction may have removed the last row, if that was a deletion.
     let mut revision = 1;
     for row in rows(file, "meta")?.iter().filter(|row| row.key.ends_with(b"CompactRev")) {

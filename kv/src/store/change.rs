@@ -13,7 +13,7 @@ pub struct Change {
     /// The revision of the write that made this change. It is 0 if the change only loaded a key
     /// that is older than the history, from a snapshot, a backup or `kv import`.
     pub revision: i64,
-    /// The cluster time of that write, in milliseconds since 1970.
+    /// The cluster time of that write, in milliseconds.
     pub time: u64,
     /// The key.
     #[serde(with = "key_as_bytes")]

@@ -9,12 +9,12 @@
 //! | `values` | compressed values, by the sequence number of the change that wrote them |
 //! | `changes` | the history without values, in chunks, by their first sequence number |
 //! | `base` | the keys as they were before the first chunk, without values |
-//! | `leases`, `summary`, `records` | the rest of the state, and the node's own records |
+//! | `leases`, `summary`, `position` | the rest of the state, and how far it has applied the log |
 //!
 //! At startup, we build the index in memory by loading `base` and replaying `changes`. Garbage
 //! collection later folds compacted changes into `base`, and deletes the values that they replaced.
 //!
-//! Only checkpoints are guaranteed to be durable, and after a restart the node expects the state of
+//! Only checkpoints are guaranteed to be durable, and after a restart we need exactly the state of
 //! the last one. The commits in between may survive too, for example because redb persists them
 //! when it closes the file. That is harmless because of this invariant: such a commit only adds
 //! changes that come after the last checkpoint, and only collects changes that were compacted
@@ -32,10 +32,9 @@
 //! * **A row is missing,** because a pointer leads to the wrong page. Values and changes are looked
 //!   up by number, so we notice at once. The other tables are only read when the file is opened,
 //!   and by then a later commit may have given the bad pointer a valid checksum. So we compare them
-//!   with digests: the [state's](super::digest) for keys and leases, and one for the records.
-//! * **redb panics.** The node would take that for the result of the call, and carry on with half a
-//!   transaction applied. So every call into redb goes through [`Fuse::guard`], which turns a panic
-//!   into a [`DiskError`].
+//!   with the state's [digest](super::digest).
+//! * **redb panics.** On a thread that serves a client, that would only end one request. So every
+//!   call into redb goes through [`Fuse::guard`], which turns a panic into a [`DiskError`].
 //!
 //! The first error of any kind, on any thread, blows the [`Fuse`]. From then on nothing is read,
 //! committed or exported, and a marker file says that the store is suspect. A node that is
@@ -46,10 +45,8 @@
 
 use crate::proto::kv::Summary;
 use crate::store::change::Change;
-use crate::store::digest::Digest;
 use crate::store::{Entry, Sequence};
 use bytes::Bytes;
-use little_raft_node::Records;
 use prost::Message;
 use redb::{
     CompactionMode, Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable,
@@ -69,8 +66,13 @@ const CHANGES: TableDefinition<Sequence, &[u8]> = TableDefinition::new("changes"
 const BASE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("base");
 const LEASES: TableDefinition<i64, &[u8]> = TableDefinition::new("leases");
 const SUMMARY: TableDefinition<(), &[u8]> = TableDefinition::new("summary");
-const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
-const RECORDS_DIGEST: TableDefinition<(), u64> = TableDefinition::new("records digest");
+const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
+
+/// The name of the store's file.
+pub(crate) const FILE: &str = "store.redb";
+/// The name of the marker file. See "Damage" above.
+const SUSPECT: &str = "store.suspect";
+const CLOSED: &str = "its file has been closed";
 
 /// How many bytes of file one byte of quota can take in the worst case. redb rounds a large value
 /// up to a power of two, and only merges pages of small values when they are less than a third
@@ -178,10 +180,23 @@ impl Fuse {
         }));
         let result = result.unwrap_or_else(|_| Err(corrupt("the storage engine panicked")));
         result.map_err(|error| {
-            // Without the marker, the next start would merely find the damage later.
-            let _ = File::create(&*self.marker);
-            self.failure.get_or_init(|| error).clone()
+            let blow = || {
+                // Without the marker, the next start would merely find the damage later.
+                let _ = File::create(&*self.marker);
+                error
+            };
+            self.failure.get_or_init(blow).clone()
         })
+    }
+
+    /// The first failure, unless the file was merely closed.
+    pub(super) fn damage(&self) -> Option<DiskError> {
+        self.failure.get().filter(|DiskError(reason)| reason != CLOSED).cloned()
+    }
+
+    /// Sends all readers away, without casting suspicion on the file.
+    fn close(&self) {
+        let _ = self.failure.set(DiskError(CLOSED.into()));
     }
 }
 
@@ -206,16 +221,6 @@ fn verify_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], DiskErr
     }
 }
 
-/// A stored row ends with a checksum of its key and contents, which we reuse as its hash.
-fn hash_of_row(stored: &[u8]) -> Digest {
-    let checksum = stored.last_chunk().map_or(0, |checksum| u32::from_le_bytes(*checksum));
-    Digest::from(u64::from(checksum))
-}
-
-fn records_digest(table: &impl ReadableTable<(), u64>) -> Result<Digest, DiskError> {
-    Ok(Digest::from(table.get(())?.map_or(0, |row| row.value())))
-}
-
 /// Starts a thread that syncs the file in the background. All calls wait during a checkpoint, so we
 /// want little to be left for it to write. The thread can ignore errors: it opens the file
 /// separately, so the checkpoint's own fsync still reports them.
@@ -226,7 +231,7 @@ fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
         for () in requests {
             let _ = file.sync_data();
         }
-        // The database has been closed. If the node has also deleted it, an import is about to need
+        // The database has been closed. If it has also been deleted, an import is about to need
         // its space, but any remaining reader would keep the file alive. Truncating frees it now.
         if file.metadata().is_ok_and(|file| file.nlink() == 0) {
             let _ = file.set_len(0);
@@ -255,7 +260,7 @@ fn only_row<V: redb::Value>(
 impl Disk {
     /// Opens the store's file in `dir`, creating it if necessary.
     pub(super) fn open(dir: &Path) -> Result<Disk, DiskError> {
-        let path = dir.join("store.redb");
+        let path = dir.join(FILE);
         if !path.exists() {
             // redb refuses to open a file whose creation was interrupted, so we create it under
             // another name and rename it.
@@ -265,13 +270,26 @@ impl Disk {
             std::fs::rename(new, &path)?;
             File::open(dir)?.sync_all()?;
         }
-        let fuse = Fuse { marker: Arc::new(dir.join("store.suspect")), ..Fuse::default() };
+        let fuse = Fuse { marker: Arc::new(dir.join(SUSPECT)), ..Fuse::default() };
         let database = fuse.guard(|| {
             let mut builder = Database::builder();
             builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(fuse.marker.exists());
             Ok(builder.open(&path)?)
         })?;
         Ok(Disk { database, fuse, write_back: start_write_back(&path)?, path })
+    }
+
+    /// Deletes the file, and starts over with an empty one.
+    pub(super) fn clear(&mut self) -> Result<(), DiskError> {
+        self.fuse.check()?;
+        self.fuse.close();
+        std::fs::remove_file(&self.path)?;
+        *self = Disk::open(self.dir())?;
+        Ok(())
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        self.path.parent().unwrap_or(Path::new("."))
     }
 
     /// Whether an earlier run failed while it was using this file.
@@ -313,7 +331,7 @@ impl Disk {
                 Some(row) => Ok(Some(verify_checksum(&[], row.value())?.to_vec())),
                 // Every checkpoint writes both rows. If we took a damaged file for a new one,
                 // `roll_back` would delete all of its values.
-                None if only_row(&transaction, RECORDS_DIGEST)?.is_some() => {
+                None if only_row(&transaction, POSITION)?.is_some() => {
                     Err(corrupt("the summary of its last checkpoint is missing"))
                 }
                 None => Ok(None),
@@ -335,8 +353,6 @@ impl Disk {
             }
             transaction.open_table(BASE)?;
             transaction.open_table(LEASES)?;
-            transaction.open_table(RECORDS)?;
-            transaction.open_table(RECORDS_DIGEST)?;
             self.commit(writer)
         })
     }
@@ -363,21 +379,12 @@ impl Disk {
         })
     }
 
-    pub(super) fn records(&self) -> Result<Records, DiskError> {
+    /// The position of the last checkpoint, of which there must have been one.
+    pub(super) fn position(&self) -> Result<Vec<u8>, DiskError> {
         self.fuse.guard(|| {
-            let transaction = self.database.begin_read()?;
-            let mut records = Records::new();
-            let mut digest = Digest::default();
-            for row in transaction.open_table(RECORDS)?.iter()? {
-                let (key, record) = row?;
-                digest.add(hash_of_row(record.value()));
-                let record = verify_checksum(key.value(), record.value())?;
-                records.insert(key.value().to_vec(), record.to_vec());
-            }
-            if digest != records_digest(&transaction.open_table(RECORDS_DIGEST)?)? {
-                return Err(corrupt("some of the node's records are missing"));
-            }
-            Ok(records)
+            let row = only_row(&self.database.begin_read()?, POSITION)?;
+            let row = row.ok_or_else(|| corrupt("its position in the log is missing"))?;
+            Ok(verify_checksum(&[], row.value())?.to_vec())
         })
     }
 
@@ -421,6 +428,12 @@ impl Disk {
             leases: transaction.open_table(LEASES)?,
             fuse: self.fuse.clone(),
         })
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        self.fuse.close();
     }
 }
 
@@ -530,26 +543,10 @@ impl Writer {
         })
     }
 
-    pub(super) fn set_records(
-        &self, changed: &Records, removed: &[Vec<u8>],
-    ) -> Result<(), DiskError> {
+    pub(super) fn set_position(&self, position: Vec<u8>) -> Result<(), DiskError> {
         self.fuse.guard(|| {
-            let mut table = self.transaction.open_table(RECORDS)?;
-            let mut digests = self.transaction.open_table(RECORDS_DIGEST)?;
-            let mut digest = records_digest(&digests)?;
-            for (key, record) in changed {
-                let row = append_checksum(key, record.clone());
-                digest.add(hash_of_row(&row));
-                if let Some(old) = table.insert(&key[..], &row[..])? {
-                    digest.remove(hash_of_row(old.value()));
-                }
-            }
-            for key in removed {
-                if let Some(old) = table.remove(&key[..])? {
-                    digest.remove(hash_of_row(old.value()));
-                }
-            }
-            digests.insert((), u64::from(digest))?;
+            let row = append_checksum(&[], position);
+            self.transaction.open_table(POSITION)?.insert((), &row[..])?;
             Ok(())
         })
     }

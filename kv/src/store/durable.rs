@@ -1,217 +1,369 @@
-//! Connects the store to the node: its replicated methods, checkpoints and exports.
-//!
-//! The node sees just one method for all commands, [`DurableStore::apply`], which takes a batch of
-//! encoded `Command`s and returns their `Outcome`s.
+//! Makes the store a [`little_raft_cluster::Store`]: its calls, checkpoints and exports.
 //!
 //! # Changing the commands
 //!
-//! During a rolling upgrade, two releases apply the same log. The node cannot protect us, because
-//! to it every command is just bytes, and protobuf silently drops fields that it does not know. So
-//! a release that adds an action or a field, or changes what one does, has to follow these rules:
+//! During a rolling upgrade, two releases apply the same log, and protobuf silently drops fields
+//! that it does not know. So a release that adds an action or a field, or changes what one does, has
+//! to follow these rules:
 //!
-//! 1. Raise `version` in the attribute `#[replicated]` below. The cluster moves to that version at
-//!    one index of its log, once all members run the new release.
+//! 1. Raise [`RELEASE`]. The leader moves the cluster to that version at one index of its log, once
+//!    all members run the new release.
 //! 2. Set `needed_version` in each command that uses something new. Until the cluster has that
 //!    version, old and new nodes alike refuse the command.
-//! 3. Ask for [`version()`] wherever an existing command behaves differently, and before writing
-//!    anything new into an outcome or an export.
+//! 3. Ask for [`Store::version`] wherever an existing command behaves differently, and before
+//!    writing anything new into an export.
 //!
 //! If a release forgets rule 2, an old node stops at the first command that it does not fully
 //! understand. It never acknowledges one, and catches up once it is upgraded.
 
+use crate::directory::create_dir;
+use crate::proto::kv::call::Content;
 use crate::proto::kv::outcome::Result as CommandResult;
-use crate::proto::kv::{self, Command, Outcome};
+use crate::proto::kv::{self, Batch, Call, Command};
 use crate::store::disk::{Disk, corrupt};
 use crate::store::history::History;
 use crate::store::index::Keys;
-use crate::store::{DiskError, Error, Retention, Store, export, refuse};
+use crate::store::{Error, Retention, Store, export, refuse};
 use bytes::Bytes;
-use little_raft_node::service::leader_time;
-use little_raft_node::{
-    Durable, Export, OrStop, Records, StoreResult, now, replicated, term, version,
-};
+use little_raft_cluster::{CodecError, Encode, Export, Position, StoreResult, Term};
 use prost::Message;
-use std::io::{self, Read};
-use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::io::{self, Read, Write};
+use std::mem::take;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
 use tonic::Code;
 
-/// We compact by age this many milliseconds late. That lets one log entry cover a whole second of
-/// changes, instead of waking up the cluster for each.
-const COMPACTION_DELAY: u64 = 1000;
+/// The newest version of the commands that this release understands.
+pub const RELEASE: u32 = 1;
 
-/// A [`Store`] together with its file. This is the state machine that the node replicates.
+/// Calls wait during a checkpoint. The library asks for one before it compacts its log, and we make
+/// one after this long, because garbage is only collected once a checkpoint has passed it.
+const CHECKPOINT_PAUSE: Duration = Duration::from_secs(5);
+/// The same, while some disk is short of space.
+const URGENT_CHECKPOINT_PAUSE: Duration = Duration::from_secs(1);
+/// A running node gives up an export or a backup when its disk has less free space than this, so
+/// that they do not cause puts to be refused.
+const EXPORT_RESERVE: u64 = 256 << 20;
+/// We look at the disk after this many bytes of an export, so a small one always succeeds.
+const EXPORT_STEP: usize = 4 << 20;
+pub(crate) const NEWER_RELEASE: &str = "the cluster uses a newer release of kv; upgrade this node";
+
+/// A [`Store`] together with its file. This is the state machine that the library replicates.
 pub struct DurableStore {
     store: Store,
     disk: Disk,
+    release: u32,
+    position: Option<Position>,
+    /// Whether `store` has changed since the last commit.
+    has_changed: bool,
+    /// Whether it has changed since the last checkpoint.
+    is_dirty: bool,
+    checkpointed_at: Instant,
+    /// Gets a clone after each change, if the store belongs to a running node.
+    readers: Option<watch::Sender<Option<Arc<Store>>>>,
 }
 
-fn milliseconds_since_1970(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+impl Call {
+    /// A call with encoded commands. Even without any, it gets a stamp from the leader.
+    pub fn batch(commands: Vec<Bytes>, retention: Retention) -> Call {
+        let Retention { milliseconds: history_milliseconds, quota_bytes } = retention;
+        let batch = Batch { commands, history_milliseconds, quota_bytes };
+        Call { content: Some(Content::Batch(batch)) }
+    }
+
+    /// The call with which a leader tells the time.
+    pub fn stamp(time: u64, unix_seconds: i64) -> Call {
+        Call { content: Some(Content::Stamp(kv::Stamp { time, unix_seconds })) }
+    }
 }
 
-/// Decodes a command, or refuses it in the same way as every other node will. If other nodes may
-/// understand more of the command than we do, this stops the node instead.
-fn decode(bytes: Bytes) -> Result<Command, Error> {
-    let length = bytes.len();
-    let command = match Command::decode(bytes) {
-        Ok(command) => command,
-        Err(error) => {
-            return refuse(Code::Internal, format!("cannot decode the command: {error}"))?;
+impl Encode for Call {
+    fn encode(self) -> Result<Bytes, CodecError> {
+        Ok(self.encode_to_vec().into())
+    }
+
+    fn decode(bytes: &Bytes, _: &[&str]) -> Result<Call, CodecError> {
+        match Message::decode(bytes.clone()) {
+            Ok(call) if is_complete(&call, bytes.len()) => Ok(call),
+            _ => Err(NEWER_RELEASE.to_string().into()),
         }
-    };
-    if command.needed_version > version() {
-        let message = "this request needs a newer release of kv on all members, so nothing was \
-                       done; finish the upgrade first";
-        return refuse(Code::FailedPrecondition, message)?;
     }
-    // All nodes use the same encoder, so if the command got shorter, we dropped unknown fields.
-    if command.encoded_len() != length {
-        Err("the log contains a command from a newer release of kv; upgrade this node").or_stop()
-    }
-    Ok(command)
 }
 
-#[replicated(durable, version = 1)]
-impl DurableStore {
-    /// Applies `commands` in order. Each is an encoded `Command`, and each result an encoded
-    /// `Outcome`.
-    pub fn apply(&mut self, commands: Vec<Bytes>, retention: Retention) -> Vec<Bytes> {
-        self.begin_call().or_stop();
-        let store = &mut self.store;
-        let mut outcomes = Vec::with_capacity(commands.len());
-        for command in commands {
-            let result =
-                decode(command).and_then(|it| store.apply_command(it, retention.quota_bytes));
-            let result =
-                Some(result.or_else(|it| it.into_refusal().map(CommandResult::Refusal)).or_stop());
-            let outcome = Outcome { result, digest: store.digest() };
-            outcomes.push(outcome.encode_to_vec().into());
-        }
-        store.limit_history(retention).or_stop();
-        outcomes
-    }
-
-    /// The cluster time, in milliseconds since 1970. We don't use `now()`, because a slow disk makes
-    /// that advance in jumps, which the leader would take for steps of the clocks.
-    pub fn time(&self) -> u64 {
-        milliseconds_since_1970(leader_time())
-    }
-
-    /// When the node should next call `compact_by_age`, or `None` if nothing is due. After a
-    /// restore we return a time in the past, which asks for a call right away.
-    fn next_compaction(&self) -> Option<SystemTime> {
-        if self.store.is_restored {
-            return Some(UNIX_EPOCH);
-        }
-        if self.store.history_milliseconds == Retention::ANY_AGE {
-            return None;
-        }
-        let retention = self.store.history_milliseconds.saturating_add(COMPACTION_DELAY);
-        let next = self.store.history.superseded_at()?.saturating_add(retention);
-        UNIX_EPOCH.checked_add(Duration::from_millis(next))
-    }
-
-    /// Compacts the history that has outlived its retention. The node also calls this right after a
-    /// restore, so that the revision jumps even if no client writes.
-    #[call_at(next_compaction)]
-    fn compact_by_age(&mut self) {
-        self.begin_call().or_stop();
-        let Store { history, time, history_milliseconds, .. } = &mut self.store;
-        history.compact_until(time.saturating_sub(*history_milliseconds)).or_stop();
-    }
+/// All nodes use the same encoder, so if a message got shorter, we have dropped unknown fields.
+fn is_complete(decoded: &impl Message, length: usize) -> bool {
+    decoded.encoded_len() == length
 }
 
 impl DurableStore {
+    /// Opens the store in a directory, and returns it to its last checkpoint. Both are created if
+    /// necessary.
+    ///
+    /// # Errors
+    /// Fails if the file is in use, is damaged or cannot be read.
+    pub fn open(dir: &Path) -> StoreResult<DurableStore> {
+        create_dir(dir)?;
+        let mut disk = Disk::open(dir)?;
+        let mut position = None;
+        let mut summary = empty_summary();
+        if let Some(row) = disk.summary()? {
+            summary = export::decode_summary(&row)?;
+            position = Some(Position::from_bytes(&disk.position()?)?);
+        }
+        disk.shrink(&summary)?;
+        let store = load(&disk, summary)?;
+        if disk.is_suspect() {
+            // We have read everything but the values by now, and an export reads all of those.
+            store.export(&mut io::sink())?;
+            disk.clear_suspicion()?;
+        }
+        Ok(DurableStore {
+            store,
+            disk,
+            release: RELEASE,
+            position,
+            has_changed: false,
+            is_dirty: false,
+            checkpointed_at: Instant::now(),
+            readers: None,
+        })
+    }
+
+    /// Prepares the store for a node of this `release`. From now on, `readers` has the latest state.
+    pub(crate) fn serve(&mut self, release: u32, readers: watch::Sender<Option<Arc<Store>>>) {
+        self.release = release;
+        self.readers = Some(readers);
+        self.publish();
+    }
+
     /// The current state. A clone of it can be read from any thread until `self` is dropped.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    fn begin_call(&mut self) -> Result<(), DiskError> {
-        self.store.check()?;
-        // This flushes the changes of earlier calls. If we flushed at the end of a call instead,
+    /// Applies encoded commands in order, and returns their results.
+    ///
+    /// # Errors
+    /// Fails if the file does, or if a command comes from a newer release. The store must not be
+    /// used after that.
+    pub fn apply_batch(
+        &mut self, commands: Vec<Bytes>, retention: Retention,
+    ) -> StoreResult<Vec<CommandResult>> {
+        // This flushes the changes of earlier batches. If we flushed at the end of a batch instead,
         // its changes would leave memory just before the watches come to read them.
         self.store.history.flush_if_due(&self.disk, self.store.time)?;
-        self.store.begin_call(milliseconds_since_1970(now()), term() as u64)
+        let mut results = Vec::with_capacity(commands.len());
+        for command in commands {
+            results.push(match self.apply_command(command, retention.quota_bytes)? {
+                Ok(result) => result,
+                Err(error) => CommandResult::Refusal(error.into_refusal()?),
+            });
+        }
+        self.store.limit_history(retention)?;
+        Ok(results)
     }
-}
 
-impl Durable for DurableStore {
-    fn open(dir: &Path) -> StoreResult<DurableStore> {
-        let mut disk = Disk::open(dir)?;
-        let summary = match disk.summary()? {
-            Some(row) => export::decode_summary(&row)?,
-            None => kv::Summary { revision: 1, ..kv::Summary::default() },
+    /// The inner error is a refusal, which every other node arrives at too. The outer one stops this
+    /// node, because the others may understand more of the command than we do.
+    fn apply_command(
+        &mut self, bytes: Bytes, quota: u64,
+    ) -> StoreResult<Result<CommandResult, Error>> {
+        let refusal = |code, message| Ok(refuse(code, message).map_err(Error::from));
+        let length = bytes.len();
+        let command = match Command::decode(bytes) {
+            Ok(command) => command,
+            Err(error) => {
+                return refusal(Code::Internal, format!("cannot decode the command: {error}"));
+            }
         };
-        disk.shrink(&summary)?;
-        let reader = disk.roll_back(&summary)?;
-        let mut keys = Keys::default();
-        disk.read_base(|key, entry| _ = keys.insert(key, entry))?;
-        let mut store = Store::new(History::open(reader, &summary, &mut keys)?);
-        store.history.compact(summary.compacted)?;
-        for row in disk.leases()? {
-            store.leases.load(kv::Lease::decode(&row[..]).map_err(corrupt)?);
+        if command.needed_version > self.store.version {
+            let message = "this request needs a newer release of kv on all members, so nothing was \
+                           done; finish the upgrade first";
+            return refusal(Code::FailedPrecondition, message.into());
         }
-        // Loading has marked every lease as changed, but the next checkpoint need not write them
-        // again.
-        store.leases.take_changed();
-        keys.visit_leased(0..keys.len(), |key, entry| store.leases.attach(entry.lease, key));
-        store.keys = keys;
-        store.adopt_summary(summary)?;
-        if disk.is_suspect() {
-            // We have read everything but the values by now, and an export reads all of those.
-            export::write(&store, &mut io::sink())?;
-            disk.clear_suspicion()?;
+        if !is_complete(&command, length) {
+            return Err(NEWER_RELEASE.into());
         }
-        Ok(DurableStore { store, disk })
+        Ok(self.store.apply_command(command, quota))
     }
 
-    fn records(&self) -> StoreResult<Records> {
-        Ok(self.disk.records()?)
-    }
-
-    fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()> {
+    /// Makes the current state durable, as that of `position`.
+    fn checkpoint(&mut self, position: Position) -> StoreResult<()> {
         let store = &mut self.store;
         let writer = self.disk.begin()?;
-        writer.set_records(changed, removed)?;
+        writer.set_position(position.to_bytes())?;
         let leases = store.leases.take_changed().into_iter();
         writer.set_leases(
             leases.map(|id| (id, store.leases.record(id).map(|it| it.encode_to_vec()))),
         )?;
         let summary = kv::Summary { held_bytes: store.held_bytes(), ..store.summary() };
-        Ok(store.history.checkpoint(&self.disk, writer, summary)?)
+        store.history.checkpoint(&self.disk, writer, summary)?;
+        self.is_dirty = false;
+        self.checkpointed_at = Instant::now();
+        Ok(())
+    }
+
+    fn publish(&self) {
+        if let Some(readers) = &self.readers {
+            readers.send_replace(Some(Arc::new(self.store.clone())));
+        }
+    }
+}
+
+fn empty_summary() -> kv::Summary {
+    let history_milliseconds = Retention::ANY_AGE;
+    kv::Summary { revision: 1, version: 1, history_milliseconds, ..kv::Summary::default() }
+}
+
+/// Builds the state of the checkpoint that has this summary.
+fn load(disk: &Disk, summary: kv::Summary) -> StoreResult<Store> {
+    let reader = disk.roll_back(&summary)?;
+    let mut keys = Keys::default();
+    disk.read_base(|key, entry| _ = keys.insert(key, entry))?;
+    let mut store = Store::new(History::open(reader, &summary, &mut keys)?);
+    store.history.compact(summary.compacted)?;
+    for row in disk.leases()? {
+        store.leases.load(kv::Lease::decode(&row[..]).map_err(corrupt)?);
+    }
+    // Loading has marked every lease as changed, but the next checkpoint need not write them again.
+    store.leases.take_changed();
+    keys.visit_leased(0..keys.len(), |key, entry| store.leases.attach(entry.lease, key));
+    store.keys = keys;
+    store.adopt_summary(summary)?;
+    Ok(store)
+}
+
+impl little_raft_cluster::Store for DurableStore {
+    type Command = Call;
+    type Outcome = Vec<CommandResult>;
+
+    fn apply(&mut self, call: Call, term: Term) -> StoreResult<Vec<CommandResult>> {
+        self.store.check()?;
+        if self.store.version > self.release {
+            return Err(NEWER_RELEASE.into());
+        }
+        self.has_changed = true;
+        match call.content {
+            Some(Content::Batch(Batch { commands, history_milliseconds, quota_bytes })) => {
+                let retention = Retention { milliseconds: history_milliseconds, quota_bytes };
+                return self.apply_batch(commands, retention);
+            }
+            Some(Content::Stamp(stamp)) => self.store.apply_stamp(stamp, term as u64)?,
+            None => {}
+        }
+        Ok(Vec::new())
+    }
+
+    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+        self.store.check()?;
+        self.position = Some(position);
+        if take(&mut self.has_changed) {
+            self.is_dirty = true;
+            self.publish();
+        }
+        let is_urgent = self.store.history.is_collection_urgent;
+        let pause = if is_urgent { URGENT_CHECKPOINT_PAUSE } else { CHECKPOINT_PAUSE };
+        if sync || (self.is_dirty && self.checkpointed_at.elapsed() >= pause) {
+            self.checkpoint(position)?;
+            // The old clone would keep the file from reusing the pages that this has freed.
+            self.publish();
+        }
+        Ok(())
+    }
+
+    fn committed(&self) -> StoreResult<Option<Position>> {
+        Ok(self.position)
     }
 
     fn export(&self) -> StoreResult<Export> {
         self.store.check()?;
         let store = self.store.clone();
-        Ok(Box::new(move |to| export::write(&store, to)))
+        if self.readers.is_none() {
+            return Ok(Export::new(move |to| store.export(to)));
+        }
+        let dir = self.disk.dir().to_path_buf();
+        Ok(Export::new(move |to| store.export(&mut Sparing { to, dir, unchecked_bytes: 0 })))
     }
 
     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        // Until the next checkpoint, a crash leaves a new, empty store.
+        self.disk.clear()?;
+        self.store = load(&self.disk, empty_summary())?;
+        self.has_changed = true;
+        // This frees the memory of the old index.
+        if let Some(readers) = &self.readers {
+            readers.send_replace(None);
+        }
         export::read(&mut self.store, &self.disk, from)
     }
 
-    fn restored(&mut self) {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        self.import(from)?;
         self.store.is_restored = true;
+        Ok(())
     }
+
+    fn digest(&self) -> StoreResult<Option<u64>> {
+        Ok(Some(self.store.digest().wrapping_add_signed(self.store.revision)))
+    }
+}
+
+/// A writer that fails rather than use up the [`EXPORT_RESERVE`] of the disk that `dir` is on.
+struct Sparing<'a> {
+    to: &'a mut dyn Write,
+    dir: PathBuf,
+    unchecked_bytes: usize,
+}
+
+impl Write for Sparing<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.unchecked_bytes += bytes.len();
+        if self.unchecked_bytes >= EXPORT_STEP {
+            self.unchecked_bytes = 0;
+            check_export_reserve(&self.dir)?;
+        }
+        self.to.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}
+
+/// Fails if the disk that `dir` is on has no space to spare for an export or a backup.
+pub(crate) fn check_export_reserve(dir: &Path) -> io::Result<()> {
+    let disk = rustix::fs::statvfs(dir)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < EXPORT_RESERVE {
+        let text = "the disk has too little space left; enlarge it, or delete keys";
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::own_command;
     use crate::proto::etcdserverpb::request_op::Request as Op;
     use crate::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
     use crate::proto::kv::command::Action;
-    use std::panic::{AssertUnwindSafe, catch_unwind};
+    use crate::store::own_command;
+    use little_raft_cluster::Store as _;
     use tempfile::TempDir;
 
-    fn apply(store: &mut DurableStore, action: Action) {
+    fn try_apply(store: &mut DurableStore, action: Action) -> StoreResult<()> {
         let command = Command { response_limit: 1000, ..own_command(action) };
         let retention = Retention { milliseconds: Retention::ANY_AGE, quota_bytes: 1 << 20 };
-        store.apply(vec![command.encode_to_vec().into()], retention);
+        store.apply_batch(vec![command.encode_to_vec().into()], retention).map(drop)
+    }
+
+    fn apply(store: &mut DurableStore, action: Action) {
+        try_apply(store, action).unwrap();
+    }
+
+    fn checkpoint(store: &mut DurableStore) -> StoreResult<()> {
+        store.commit(Position::from_bytes(&[1; 32]).unwrap(), true)
     }
 
     /// A transaction that puts `keys` and returns their previous values.
@@ -227,7 +379,7 @@ mod tests {
     fn about_to_panic(dir: &TempDir) -> DurableStore {
         let mut store = DurableStore::open(dir.path()).unwrap();
         apply(&mut store, swap(&["b"]));
-        store.checkpoint(&Records::new(), &[]).unwrap();
+        checkpoint(&mut store).unwrap();
         store.store().inject_panic();
         store
     }
@@ -236,12 +388,9 @@ mod tests {
     fn a_panic_in_the_middle_of_a_transaction_stops_the_node_and_leaves_nothing_of_it() {
         let dir = TempDir::new().unwrap();
         let mut store = about_to_panic(&dir);
-        let write = AssertUnwindSafe(|| apply(&mut store, swap(&["a", "b", "c"])));
-        let reason = catch_unwind(write).unwrap_err();
-        // `or_stop` unwinds with the error, while the injected panic has a `&str`.
-        assert!(reason.is::<String>());
+        assert!(try_apply(&mut store, swap(&["a", "b", "c"])).is_err());
         assert!(store.store().get(b"a").is_none());
-        assert!(store.checkpoint(&Records::new(), &[]).is_err());
+        assert!(checkpoint(&mut store).is_err());
         drop(store);
         assert_eq!(DurableStore::open(dir.path()).unwrap().store().len(), 1);
     }
@@ -250,13 +399,13 @@ mod tests {
     fn after_a_reader_has_panicked_nothing_is_checkpointed_or_exported() {
         let dir = TempDir::new().unwrap();
         let mut store = about_to_panic(&dir);
-        let earlier_export = store.export().unwrap();
+        let earlier = store.store().clone();
         let reader = store.store().clone();
         assert!(reader.value(reader.get(b"b").unwrap()).is_err());
         assert!(store.store().check().is_err());
-        assert!(earlier_export(&mut Vec::new()).is_err());
+        assert!(earlier.export(&mut Vec::new()).is_err());
         assert!(store.export().is_err());
-        assert!(store.checkpoint(&Records::new(), &[]).is_err());
+        assert!(checkpoint(&mut store).is_err());
     }
 
     #[test]
@@ -273,7 +422,7 @@ mod tests {
     fn a_damaged_value_keeps_the_file_closed_even_if_its_page_has_been_rewritten() {
         let dir = TempDir::new().unwrap();
         let mut store = store_with(&dir, "brown fox");
-        store.checkpoint(&Records::new(), &[]).unwrap();
+        checkpoint(&mut store).unwrap();
         drop(store);
         let path = dir.path().join("store.redb");
         let mut file = std::fs::read(&path).unwrap();
@@ -284,7 +433,7 @@ mod tests {
         let mut store = DurableStore::open(dir.path()).unwrap();
         // The new value goes into the same page, for which redb then computes a new checksum.
         apply(&mut store, swap(&["b"]));
-        store.checkpoint(&Records::new(), &[]).unwrap();
+        checkpoint(&mut store).unwrap();
         assert!(store.store().value(store.store().get(b"a").unwrap()).is_err());
         drop(store);
         let error = DurableStore::open(dir.path()).err().unwrap();
@@ -299,7 +448,7 @@ mod tests {
         apply(&mut store, swap(&["c"]));
         store.store.history.compact(3).unwrap();
         let mut export = Vec::new();
-        store.export().unwrap()(&mut export).unwrap();
+        store.store().export(&mut export).unwrap();
         // The field for a key of one byte, so this renames `a` to `d`.
         let key = export.windows(3).position(|field| field == b"\x1a\x01a").unwrap();
         export[key + 2] = b'd';
@@ -329,14 +478,14 @@ mod tests {
         let mut change = store.store.changes(0).unwrap().remove(0);
         change.new.as_mut().unwrap().value_id = store.store.history.end();
         store.store.history.add(change, Some("crown fox".into()));
-        assert!(store.checkpoint(&Records::new(), &[]).is_err());
+        assert!(checkpoint(&mut store).is_err());
     }
 
     #[test]
     fn an_export_with_a_changed_value_is_not_imported() {
         let dir = TempDir::new().unwrap();
         let mut export = Vec::new();
-        store_with(&dir, "brown fox").export().unwrap()(&mut export).unwrap();
+        store_with(&dir, "brown fox").store().export(&mut export).unwrap();
         let import = |export: &[u8]| {
             let other = TempDir::new().unwrap();
             DurableStore::open(other.path()).unwrap().import(&mut &*export)
@@ -348,13 +497,32 @@ mod tests {
     }
 
     #[test]
+    fn an_import_sends_the_readers_of_the_old_file_away_without_calling_it_damaged() {
+        let dirs = [(); 2].map(|()| TempDir::new().unwrap());
+        let mut export = Vec::new();
+        store_with(&dirs[0], "new").store().export(&mut export).unwrap();
+        let mut store = store_with(&dirs[1], "old");
+        checkpoint(&mut store).unwrap();
+        let old = store.store().clone();
+        store.import(&mut &export[..]).unwrap();
+        assert!(old.value(old.get(b"a").unwrap()).is_err());
+        assert!(old.damage().is_none() && !store.disk.is_suspect());
+        let new = store.store();
+        assert_eq!(new.value(new.get(b"a").unwrap()).unwrap(), "new");
+
+        drop(store);
+        let interrupted = DurableStore::open(dirs[1].path()).unwrap();
+        assert!(interrupted.store().is_empty() && interrupted.committed().unwrap().is_none());
+    }
+
+    #[test]
     fn a_file_that_has_lost_a_row_is_not_opened() {
         let dir = TempDir::new().unwrap();
         let mut store = DurableStore::open(dir.path()).unwrap();
         apply(&mut store, Action::Grant(LeaseGrantRequest { id: 1, ttl: 60 }));
         // The checkpoint will not write the lease.
         store.store.leases.take_changed();
-        store.checkpoint(&Records::new(), &[]).unwrap();
+        checkpoint(&mut store).unwrap();
         drop(store);
         assert!(DurableStore::open(dir.path()).is_err());
     }

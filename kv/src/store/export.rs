@@ -12,7 +12,7 @@ use crate::proto::kv::{self, Record, Summary};
 use crate::store::disk::{Disk, DiskError, corrupt};
 use crate::store::{BEFORE_HISTORY, Entry, Span, Store};
 use bytes::Bytes;
-use little_raft_node::StoreResult;
+use little_raft_cluster::StoreResult;
 use prost::Message;
 use std::io::{self, Read, Write};
 
@@ -54,7 +54,7 @@ fn read_message(from: &mut dyn Read) -> StoreResult<Bytes> {
     Ok(bytes.into())
 }
 
-pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
+fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
     let history = &store.history;
     // The index only holds the present, so we undo the history to get the keys that it starts from.
     let mut keys = store.keys.clone();
@@ -118,6 +118,14 @@ pub(super) fn read(store: &mut Store, disk: &Disk, from: &mut dyn Read) -> Store
 }
 
 impl Store {
+    /// Writes the whole store as a stream.
+    ///
+    /// # Errors
+    /// Fails if `to` does, or if the store's file is damaged.
+    pub fn export(&self, to: &mut dyn Write) -> StoreResult<()> {
+        write(self, to)
+    }
+
     /// All of the state except for keys, history and leases.
     pub(super) fn summary(&self) -> Summary {
         // We store the roles as a flat list. Each has one element without a permission, so that an
@@ -149,6 +157,7 @@ impl Store {
             space: self.space.values().copied().collect(),
             unwritten_deletions: Vec::new(),
             held_bytes: 0,
+            version: self.version,
         }
     }
 
@@ -162,6 +171,7 @@ impl Store {
         self.revision = summary.revision;
         self.time = summary.time;
         self.term = summary.term;
+        self.version = summary.version;
         self.history_milliseconds = summary.history_milliseconds;
         self.is_restored = summary.is_restored;
         self.alarms = summary.alarms.into_iter().collect();

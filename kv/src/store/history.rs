@@ -242,7 +242,7 @@ impl History {
         self.latest
     }
 
-    /// When the oldest readable revision was superseded, in milliseconds since 1970.
+    /// When the oldest readable revision was superseded, as a cluster time in milliseconds.
     pub(super) fn superseded_at(&self) -> Option<u64> {
         self.superseded_at
     }

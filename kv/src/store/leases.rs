@@ -22,7 +22,7 @@ pub(crate) struct Leases {
 pub struct Lease {
     /// How long it lasts without being renewed, in seconds.
     pub ttl: i64,
-    /// When it expires, as a cluster time in milliseconds since 1970.
+    /// When it expires, as a cluster time in milliseconds.
     pub expires_at: u64,
     /// The keys that are deleted when it expires or is revoked.
     pub keys: OrdSet<Key>,

@@ -4,8 +4,8 @@
 //! nothing in here may depend on the local configuration, on random numbers or on the machine's
 //! clock. Whatever a command needs of those comes through the log: see [`Retention`], for example.
 //!
-//! Commands arrive in batches. Each batch is one *call*, which is one entry of the log. The only
-//! clock that we use is the *cluster time*, which comes with the call and is the same on all nodes.
+//! Commands arrive in batches. The only clock that we use is the *cluster time*, with which the
+//! leader stamps each entry of the log, so it is the same on all nodes.
 //!
 //! The apply thread owns the [`DurableStore`], and requests read from clones of its [`Store`]. A
 //! clone is a consistent snapshot that shares its memory with the original, so reading needs no
@@ -16,7 +16,7 @@
 //! * `index` has the current keys in memory, and `keys` answers reads from it.
 //! * `transaction` makes all writes to keys.
 //! * `history` has the changes and the values, which `disk` stores in a file.
-//! * `durable` and `export` connect all this to the node, for checkpoints and snapshots.
+//! * `durable` and `export` connect all this to the library, for checkpoints and snapshots.
 
 mod access;
 mod change;
@@ -36,8 +36,9 @@ pub use access::Access;
 pub(crate) use access::{ROOT, WRONG_PASSWORD};
 pub use change::Change;
 pub use disk::DiskError;
-pub(crate) use disk::{EXPANSION, bytes_on_disk};
-pub use durable::{DurableStore, DurableStoreClient};
+pub(crate) use disk::{EXPANSION, FILE, bytes_on_disk};
+pub use durable::{DurableStore, RELEASE};
+pub(crate) use durable::{NEWER_RELEASE, check_export_reserve};
 pub(crate) use history::{ChangedKeys, History};
 pub use index::Entry;
 pub(crate) use index::Span;
@@ -50,17 +51,17 @@ use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{
     Done, KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, ResponseHeader,
 };
+use crate::proto::kv::caller::Credential;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{
-    Caller, Command, Import, NodeRecord, Refusal, SpaceReport, UnstartedMember,
+    Caller, Command, Expiry, Import, NodeRecord, Refusal, SpaceReport, Stamp, UnstartedMember,
 };
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use index::Keys;
 use leases::Leases;
 use old_keys::OldKeys;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;
@@ -81,6 +82,10 @@ const DELETION_BYTES: u64 = 95;
 const MIN_TTL: i64 = 2;
 /// The longest TTL of a lease, in seconds. This is etcd's limit.
 const MAX_TTL: i64 = 9_000_000_000;
+
+/// We compact by age this many milliseconds late. That lets one log entry cover a whole second of
+/// changes, instead of waking up the cluster for each.
+const COMPACTION_DELAY: u64 = 1000;
 
 /// After a restore, clients of the old cluster may have seen later revisions than the backup
 /// contains. If we reused those numbers, their watches would silently miss events. So the revision
@@ -115,9 +120,9 @@ pub type Key = Arc<[u8]>;
 /// The position of a change in the history, counting from 0. It is the same on all nodes.
 pub(crate) type Sequence = u64;
 
-/// How much history to keep if no client compacts it. We pass this with every call, so that all
+/// How much history to keep if no client compacts it. We pass this with every batch, so that all
 /// nodes compact in the same way even while their configurations differ.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug)]
 pub struct Retention {
     /// How long a revision stays readable after it is superseded, in milliseconds, or
     /// [`Retention::ANY_AGE`].
@@ -143,13 +148,15 @@ pub struct Store {
     revision: i64,
     history: History,
     old_keys: OldKeys,
-    /// The cluster time of the latest call, in milliseconds since 1970.
+    /// The cluster time of the latest stamp, in milliseconds.
     time: u64,
-    /// The term of the latest call.
+    /// The term of the latest stamp.
     term: u64,
-    /// [`Retention::milliseconds`] of the latest call.
+    /// The version of the commands that the cluster has. See `durable.rs`.
+    version: u32,
+    /// [`Retention::milliseconds`] of the latest batch.
     history_milliseconds: u64,
-    /// The store was restored from a backup, and no call has been applied since.
+    /// The store was restored from a backup, and no stamp has been applied since.
     is_restored: bool,
     leases: Leases,
     access: Access,
@@ -203,13 +210,18 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Ref
     Err(Refusal { code: code as i32, message: message.into() })
 }
 
+/// A command that a node issues on its own behalf, with root's permissions.
+pub(crate) fn own_command(action: Action) -> Command {
+    let caller = Caller { credential: Some(Credential::Root(true)), requires_user: false };
+    Command { caller: Some(caller), action: Some(action), ..Command::default() }
+}
+
 /// The first revision of a cluster that was restored from a backup at `revision`.
 ///
 /// It must depend on the time of the restore rather than on the backup, or restoring one backup twice
-/// would use the same revisions twice. The cluster time won't do, because a backup carries it along
-/// if it was ahead. But the terms of a restored cluster start at the Unix time, so we use `term`.
-fn revision_after_restore(revision: i64, term: u64) -> i64 {
-    let seconds = (term as i64).saturating_sub(REVISION_EPOCH);
+/// would use the same revisions twice.
+fn revision_after_restore(revision: i64, unix_seconds: i64) -> i64 {
+    let seconds = unix_seconds.saturating_sub(REVISION_EPOCH);
     let by_time = seconds.saturating_mul(REVISIONS_PER_SECOND);
     if by_time > revision { by_time } else { revision.saturating_add(FALLBACK_REVISION_JUMP) }
 }
@@ -231,7 +243,8 @@ impl Store {
             old_keys: OldKeys::default(),
             time: 0,
             term: 0,
-            history_milliseconds: 0,
+            version: 1,
+            history_milliseconds: Retention::ANY_AGE,
             is_restored: false,
             leases: Leases::default(),
             access: Access::default(),
@@ -241,10 +254,11 @@ impl Store {
         }
     }
 
-    /// Prepares for a call at the given cluster time and term.
-    fn begin_call(&mut self, time: u64, term: u64) -> Result<(), DiskError> {
-        self.time = time;
-        self.old_keys.expire(time);
+    /// Lets time pass.
+    fn apply_stamp(&mut self, stamp: Stamp, term: u64) -> Result<(), DiskError> {
+        // A new leader may stamp an entry before it has applied those of its predecessor.
+        self.time = self.time.max(stamp.time);
+        self.old_keys.expire(self.time);
         let is_restored = take(&mut self.is_restored);
         // A new term means that there may have been no leader for a while. Clients could not renew
         // their leases then, so we do not hold that time against them.
@@ -253,15 +267,18 @@ impl Store {
             self.leases.renew_all(self.time);
         }
         if is_restored {
-            // This is the first call of a new cluster. We jump past every revision that the old one
+            // This is the first stamp of a new cluster. We jump past every revision that the old one
             // can have used (see `REVISIONS_PER_SECOND`), and compact up to there, so that a
             // client that resumes an old watch gets an error instead of missing events.
-            self.revision = revision_after_restore(self.revision, term);
+            self.revision = revision_after_restore(self.revision, stamp.unix_seconds);
             self.history.compact(self.revision)?;
             // These describe the old cluster's members and their disks.
             self.nodes.clear();
             self.alarms.clear();
             self.space.clear();
+        }
+        if self.next_compaction().is_some_and(|due| due <= self.time) {
+            self.history.compact_until(self.time - self.history_milliseconds)?;
         }
         Ok(())
     }
@@ -336,10 +353,10 @@ impl Store {
         }
     }
 
-    /// Applies a call with one command, without ever writing to the file.
+    /// Applies a stamp and a command, without ever writing to the file.
     #[cfg(test)]
     pub(crate) fn simulate(&mut self, action: Action, time: u64, term: u64) -> CommandResult {
-        self.begin_call(time, term).unwrap();
+        self.apply_stamp(Stamp { time, unix_seconds: 0 }, term).unwrap();
         let command = Command { action: Some(action), response_limit: 1000, ..Command::default() };
         let result = self.apply_command(command, u64::MAX);
         result.unwrap_or_else(|error| CommandResult::Refusal(error.into_refusal().unwrap()))
@@ -363,6 +380,13 @@ impl Store {
                     (Some(plan), None) => (plan.raft != node.raft).then_some(plan),
                     (None, update) => update,
                 };
+                // If an operator has given a node another ID, its old record would shadow the new.
+                let is_here =
+                    |other: &&NodeRecord| !node.raft.is_empty() && other.raft == node.raft;
+                let old = self.nodes.values().filter(is_here).find(|it| it.unstarted.is_none());
+                if let Some(old) = old.map(|old| old.id) {
+                    self.nodes.remove(&old);
+                }
                 self.nodes.insert(node.id, node);
             }
             // This only records a plan to add a node that is not running yet, which the leader
@@ -374,7 +398,7 @@ impl Store {
                 }
                 self.nodes.insert(node.id, node);
             }
-            Action::RenewLeases(_) => self.leases.renew_all(self.time),
+            Action::RaiseVersion(version) => self.version = self.version.max(version),
             Action::Forget(id) => {
                 self.nodes.remove(&id);
                 self.space.remove(&id);
@@ -403,8 +427,10 @@ impl Store {
                     self.space.remove(&report.member);
                 }
             }
-            Action::ExpireLeases(time) => {
-                while let Some(lease) = self.leases.take_expired(time) {
+            Action::ExpireLeases(Expiry { time, term }) => {
+                while term == self.term
+                    && let Some(lease) = self.leases.take_expired(time)
+                {
                     self.delete_leased_keys(&lease);
                 }
             }
@@ -543,6 +569,11 @@ impl Store {
         self.history.disk().fuse.check()
     }
 
+    /// Like [`check`](Self::check), but a file that was closed for an import does not count.
+    pub(crate) fn damage(&self) -> Option<DiskError> {
+        self.history.disk().fuse.damage()
+    }
+
     /// Makes the next access to the file panic, as redb may when it meets a damaged page.
     #[cfg(test)]
     pub(crate) fn inject_panic(&self) {
@@ -661,7 +692,7 @@ impl Store {
         self.leases.len()
     }
 
-    /// When the next lease expires, as a cluster time in milliseconds since 1970.
+    /// When the next lease expires, as a cluster time in milliseconds.
     pub fn next_expiry(&self) -> Option<u64> {
         self.leases.next_expiry()
     }
@@ -671,9 +702,25 @@ impl Store {
         self.leases.get(id)
     }
 
-    /// The term of the latest call. The first call of a later term renews all leases.
+    /// The cluster time from which a stamp would compact some history because of its age.
+    pub fn next_compaction(&self) -> Option<u64> {
+        let superseded_at = self.history.superseded_at()?;
+        superseded_at.checked_add(self.history_milliseconds)?.checked_add(COMPACTION_DELAY)
+    }
+
+    /// The cluster time of the latest stamp, in milliseconds.
+    pub fn time(&self) -> u64 {
+        self.time
+    }
+
+    /// The term of the latest stamp. The first one of a later term renews all leases.
     pub fn term(&self) -> u64 {
         self.term
+    }
+
+    /// The version of the commands that the cluster has.
+    pub fn version(&self) -> u32 {
+        self.version
     }
 
     /// The members that have a NOSPACE alarm, because an operator raised it or their disk is full.

@@ -284,18 +284,17 @@ async fn the_life_of_a_cluster_under_kubeadm() {
     assert_eq!(restored.code, 0, "{restored:?}");
     wait_for_three_voters(nodes, &ca).await;
 
-    // All get new peer addresses, from which their IDs no longer follow.
+    // All get new peer addresses.
     for own in all {
         nodes.kill(own);
         nodes.raft[own] = free_address();
     }
+    assert_eq!(run_with_tls(nodes, "recover --quorum data0/kv data2/kv moved").code, 0);
     for own in all {
+        fs::remove_dir_all(nodes.dir.path().join(format!("data{own}"))).unwrap();
         spawn(nodes, own, &kubeadm(nodes, own, &all));
     }
-    eventually("a bootstrap in place", async || {
-        run_with_tls(nodes, "bootstrap --in-place").code == 0
-    })
-    .await;
+    eventually("a restore", async || run_with_tls(nodes, "bootstrap --from moved").code == 0).await;
     wait_for_three_voters(nodes, &ca).await;
 }
 
@@ -330,6 +329,94 @@ async fn an_outdated_snapshot_is_refused_and_the_gateway_can_be_turned_off() {
     assert_eq!(restore("pear").code, 0);
     run(&http, &["get", "fruit"]).prints("pear");
     assert_eq!(send(&http, "GET", "/kv/fruit", &[], "").await.status, 404);
+}
+
+#[tokio::test]
+async fn a_script_can_restore_with_etcds_own_tool_again_and_again() {
+    // Since etcd 3.6, only `etcdutl` can do this.
+    let has_tool = |tool: &&str| Command::new(tool).arg("version").output().is_ok();
+    let Some(tool) = ["etcdutl", "etcdctl"].into_iter().find(has_tool) else {
+        return test_support::skip("etcdctl is not installed");
+    };
+    let source = Processes::start(1, "").await;
+    send(&source.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
+    let nodes = &mut Processes::prepare(2, "");
+    let dir = nodes.dir.path().to_path_buf();
+    let run_tool = |tool: &str, line: String| {
+        let ran = finish(Command::new(tool).args(line.split_whitespace()).current_dir(&dir), b"");
+        assert_eq!(ran.code, 0, "{ran:?}");
+    };
+    run_tool("etcdctl", format!("--endpoints {} snapshot save saved", source.http[0]));
+    let list = format!("m0=http://{},m1=http://{}", nodes.raft[0], nodes.raft[1]);
+    let identities = [0, 1].map(|own| {
+        let peer = &nodes.raft[own];
+        format!(
+            "--name m{own} --initial-cluster {list} --initial-advertise-peer-urls http://{peer}"
+        )
+    });
+    let lines = [0, 1].map(|own| {
+        format!(
+            "{} --data-dir data{own} --listen-peer-urls http://{} --listen-client-urls http://{}",
+            identities[own], nodes.raft[own], nodes.http[own]
+        )
+    });
+    for _ in 0..2 {
+        for own in 0..2 {
+            nodes.kill(own);
+            // Some scripts only replace `member`, and so leave our own data behind.
+            run_tool(
+                tool,
+                format!("snapshot restore saved --data-dir new{own} {}", identities[own]),
+            );
+            let member = dir.join(format!("data{own}/member"));
+            fs::create_dir_all(&member).unwrap();
+            fs::remove_dir_all(&member).unwrap();
+            fs::rename(dir.join(format!("new{own}/member")), member).unwrap();
+            fs::remove_dir(dir.join(format!("new{own}"))).unwrap();
+        }
+        spawn(nodes, 0, &lines[0]);
+        run(&nodes.http[0], &["bootstrap"]).fails(1, "is restoring");
+        spawn(nodes, 1, &lines[1]);
+        run(&nodes.http[1], &["get", "fruit"]).prints("apple");
+        assert_eq!(run(&nodes.http[0], &["put", "fruit", "pear"]).code, 0);
+        // A restart is no restore.
+        (0..2).for_each(|own| nodes.kill(own));
+        (0..2).for_each(|own| spawn(nodes, own, &lines[own]));
+        run(&nodes.http[0], &["get", "fruit"]).prints("pear");
+    }
+}
+
+#[tokio::test]
+async fn a_test_fixture_can_leave_all_ports_to_the_system() {
+    const ANY: &str = "http://127.0.0.1:0";
+    let nodes = &mut Processes::prepare(1, "");
+    let line = format!(
+        "--listen-client-urls {ANY} --listen-peer-urls {ANY} --initial-advertise-peer-urls {ANY}"
+    );
+    let banner = regex::Regex::new(r"serves clients at http://(\S+)/").unwrap();
+    for (start, command) in [&["put", "fruit", "apple"][..], &["get", "fruit"]].iter().enumerate() {
+        spawn(nodes, 0, &line);
+        let is_ready = async || nodes.logs().matches("ready to serve client").count() > start;
+        eventually("etcd's line about being ready", is_ready).await;
+        let logs = nodes.logs();
+        let address = &banner.captures_iter(&logs).last().unwrap()[1];
+        assert_eq!(run(address, command).code, 0);
+        nodes.kill(0);
+    }
+}
+
+#[tokio::test]
+async fn a_lone_member_may_advertise_all_interfaces() {
+    let nodes = &mut Processes::prepare(1, "");
+    let peer = format!("http://{}", nodes.raft[0].replace("127.0.0.1", "0.0.0.0"));
+    let line = format!(
+        "--name s1 --initial-cluster s1={peer} --initial-advertise-peer-urls {peer}
+         --listen-peer-urls {peer} --listen-client-urls http://{}",
+        nodes.http[0]
+    );
+    spawn(nodes, 0, &line);
+    assert_eq!(run(&nodes.http[0], &["put", "fruit", "apple"]).code, 0, "{}", nodes.logs());
+    assert!(run(&nodes.http[0], &["members"]).out.contains("s1"));
 }
 
 async fn wait_for_advice(http: &str) {

@@ -85,12 +85,6 @@ impl Operator for ScriptedNode {
         Err(self.failure.clone())
     }
 
-    async fn bootstrap_in_place(
-        &self, _: Request<kv::proto::kv::InPlaceRequest>,
-    ) -> RpcResult<Empty> {
-        Err(self.failure.clone())
-    }
-
     async fn status(&self, _: Request<Empty>) -> RpcResult<StatusResponse> {
         Err(self.failure.clone())
     }

@@ -8,26 +8,22 @@ use kv::proto::etcdserverpb::{
 };
 use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as CommandResult;
-use kv::proto::kv::{Command, NodeRecord, Outcome, SpaceReport, UserRecord};
+use kv::proto::kv::{Call, Command, NodeRecord, Outcome, SpaceReport, UserRecord};
 use kv::store::{DurableStore, Retention};
-use little_raft_node::service::{answer, decode};
-use little_raft_node::testing::at;
-use little_raft_node::{Durable, Records, Service};
+use little_raft_cluster::{Position, Store as _};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
 use tempfile::TempDir;
 use test_support::fixtures;
 
 const RETENTION: Retention = Retention { milliseconds: 600_000, quota_bytes: 100 << 20 };
 
-/// A call of `DurableStore::apply`, with the bytes that the node logs and replies with.
+/// An entry of the log, and the encoded `Outcome` of its only command.
 #[derive(Serialize, Deserialize)]
-struct Call {
-    second: u64,
-    arguments: Vec<u8>,
+struct Entry {
+    calls: Vec<Vec<u8>>,
     result: Vec<u8>,
 }
 
@@ -87,45 +83,39 @@ fn actions() -> Vec<Action> {
     ]
 }
 
-fn arguments(action: Action) -> Vec<u8> {
+fn calls(second: u64, action: Action) -> Vec<Vec<u8>> {
     let command = Command { response_limit: u64::MAX, action: Some(action), ..Command::default() };
-    let mut arguments = Vec::new();
-    answer(&(vec![Bytes::from(command.encode_to_vec())], RETENTION), &mut arguments);
-    arguments
+    let batch = Call::batch(vec![command.encode_to_vec().into()], RETENTION);
+    vec![Call::stamp(second * 1000, 0).encode_to_vec(), batch.encode_to_vec()]
 }
 
-fn call(store: &mut DurableStore, second: u64, arguments: &[u8]) -> Vec<u8> {
-    let mut result = Vec::new();
-    let time = UNIX_EPOCH + Duration::from_secs(second);
-    at(time, || Service::apply(store, "apply", arguments, &mut result)).unwrap();
-    result
+fn apply(store: &mut DurableStore, calls: &[Vec<u8>]) -> Outcome {
+    let results =
+        calls.iter().map(|call| store.apply(Call::decode(&call[..]).unwrap(), 1).unwrap());
+    Outcome { result: results.flatten().last() }
 }
 
-fn outcome(result: &[u8]) -> Outcome {
-    Outcome::decode(decode::<Vec<Bytes>>(result).unwrap().remove(0)).unwrap()
-}
-
-fn records() -> Records {
-    Records::from([(b"key".to_vec(), b"record".to_vec())])
+fn position() -> Position {
+    Position::from_bytes(&[7; 32]).unwrap()
 }
 
 fn write(dir: &Path) {
     let mut store = DurableStore::open(dir).unwrap();
-    let mut calls = Vec::new();
+    let mut log = Vec::new();
     for (second, action) in (1_000_000..).step_by(10).zip(actions()) {
-        let arguments = arguments(action);
-        let result = call(&mut store, second, &arguments);
-        assert!(!matches!(outcome(&result).result, Some(CommandResult::Refusal(_))));
-        calls.push(Call { second, arguments, result });
-        store.checkpoint(&records(), &[]).unwrap();
+        let calls = calls(second, action);
+        let outcome = apply(&mut store, &calls);
+        assert!(!matches!(outcome.result, Some(CommandResult::Refusal(_))));
+        log.push(Entry { calls, result: outcome.encode_to_vec() });
+        store.commit(position(), true).unwrap();
     }
-    store.export().unwrap()(&mut File::create(dir.join("export")).unwrap()).unwrap();
-    fs::write(dir.join("calls"), postcard::to_stdvec(&calls).unwrap()).unwrap();
+    store.store().export(&mut File::create(dir.join("export")).unwrap()).unwrap();
+    fs::write(dir.join("calls"), postcard::to_stdvec(&log).unwrap()).unwrap();
 }
 
 /// What a store shows of its content, for comparison with another one.
 fn content(store: &mut DurableStore) -> String {
-    let mut read = |revision| outcome(&call(store, 1_000_500, &arguments(read_all(revision))));
+    let mut read = |revision| apply(store, &calls(1_000_500, read_all(revision)));
     let revisions: Vec<Outcome> = (2..=8).map(&mut read).collect();
     let store = store.store();
     let leases: Vec<i64> = store.leases().collect();
@@ -144,11 +134,10 @@ fn the_log_the_store_and_the_export_of_every_release_give_the_same_state() {
         let [mut replayed, mut imported] =
             dirs.each_ref().map(|dir| DurableStore::open(dir.path()).unwrap());
 
-        let calls = fs::read(fixture.path().join("calls")).unwrap();
-        for Call { second, arguments, result } in postcard::from_bytes::<Vec<Call>>(&calls).unwrap()
-        {
-            // In a mixed cluster, a different result would count as a divergence.
-            assert_eq!(call(&mut replayed, second, &arguments), result);
+        let log = fs::read(fixture.path().join("calls")).unwrap();
+        for Entry { calls, result } in postcard::from_bytes::<Vec<Entry>>(&log).unwrap() {
+            // In a mixed cluster, the answer must not depend on the node that a client asks.
+            assert_eq!(apply(&mut replayed, &calls).encode_to_vec(), result);
         }
         assert_eq!(replayed.store().revision(), 8);
         let expected = content(&mut replayed);
@@ -157,7 +146,7 @@ fn the_log_the_store_and_the_export_of_every_release_give_the_same_state() {
         assert_eq!(content(&mut imported), expected);
 
         let mut opened = DurableStore::open(fixture.path()).unwrap();
-        assert_eq!(opened.records().unwrap(), records());
+        assert_eq!(opened.committed().unwrap(), Some(position()));
         assert_eq!(content(&mut opened), expected);
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::cli::run;
 use crate::common::processes::Processes;
-use crate::common::proxy::Line;
+use crate::common::proxy::{Line, Proxy};
 use crate::common::{HttpResponse, send};
 use kv::api::TIMED_OUT;
 use kv::proto::kv::caller::Credential;
@@ -31,14 +31,15 @@ async fn interrupted_change(change: &str, body: Value, last_bytes: &[u8]) -> Htt
 
 #[tokio::test]
 async fn a_transfer_that_may_still_happen_is_reported_as_unknown() {
-    /// How the frame of a transfer begins: its length, and the kind `Admin`.
-    const REQUEST: [u8; 5] = [19, 0, 0, 0, 5];
     let cluster = Processes::start_with_proxies(3, SETTINGS).await;
     cluster.make_first_lead().await;
     cluster.wait_until_writable(1).await;
     // The leader gets the request from node 2, which never hears what has become of it.
     let line = &cluster.lines[&(1, 0)];
-    line.send_replace(Line::HangsAfter(REQUEST.to_vec()));
+    // The request is the variant `Transfer` of the library's `Change`, followed by an address.
+    let third = Proxy::address(&cluster.raft[2]);
+    line.send_replace(Line::HangsAfter([&[4, third.len() as u8], third.as_bytes()].concat()));
+    cluster.lines[&(2, 1)].send_replace(Line::Hangs);
     // The proxies run on this thread, so the command must not block it.
     let second = cluster.http[1].clone();
     let command = spawn_blocking(move || run(&second, &["transfer", "node3"]));

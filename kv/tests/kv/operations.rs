@@ -13,7 +13,6 @@ use kv::proto::etcdserverpb::{
     Empty, LeaseId, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     WatchCreateRequest,
 };
-use little_raft_node::NodeID;
 use prost::Message;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -191,6 +190,30 @@ async fn adding_a_voter_overrides_the_plan_to_add_it_as_a_learner() {
 }
 
 #[tokio::test]
+async fn a_mistaken_addition_costs_no_member_its_place_or_its_vote() {
+    let new = kv::config::NodeConfig { joining: true, ..node_config(4) };
+    let url = format!("http://{}", new.raft);
+    let mut cluster = Cluster::start_with(3, |config| config.nodes.push(new)).await;
+    cluster.run(3).await;
+    let add =
+        async |body: Value| cluster.post(0, "/v3/cluster/member/add", &body.to_string()).await;
+    add(json!({ "peerURLs": [url], "ID": 2, "isLearner": true })).await.is(412, "at its address");
+    add(json!({ "peerURLs": [url], "ID": 2 })).await.is(412, "has the ID 4");
+    eventually("the node is listed under its own ID", async || {
+        let status = cluster.database(0).node_status().unwrap();
+        let roles = status.replicas.iter().map(|member| (member.id, member.is_voter));
+        roles.eq([(1, true), (2, true), (3, true), (4, false)])
+    })
+    .await;
+
+    let second = &cluster.config.nodes[1].raft;
+    let demoted =
+        add(json!({ "peerURLs": [second], "ID": 2, "isLearner": true })).await.ok().json();
+    assert_eq!(demoted["member"]["isLearner"], true);
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn a_removal_that_would_cost_the_quorum_is_refused_with_its_reason() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -205,7 +228,7 @@ async fn a_removal_that_would_cost_the_quorum_is_refused_with_its_reason() {
     cluster
         .post(leader, "/v3/cluster/member/remove", &healthy)
         .await
-        .is(412, "the voters would be");
+        .is(412, "too few of the remaining voters");
     cluster.end().await;
 }
 
@@ -309,8 +332,11 @@ async fn a_member_is_given_its_new_address_before_it_moves_there() {
     cluster.config.nodes[2].raft = address.clone();
     cluster.run(2).await;
     eventually("it has moved", async || {
-        let member = &cluster.database(0).node_status().unwrap().members[&NodeID(3)];
-        member.address == address && !member.awaits_vote
+        let status = cluster.database(0).node_status().unwrap();
+        status
+            .replicas_of(3)
+            .map(|member| (&member.address, member.is_voter))
+            .eq([(&address, true)])
     })
     .await;
     // From here on, there is no quorum without this node.

@@ -1,6 +1,7 @@
 //! Runs clusters of real processes whose nodes are cut off, replaced, moved or cloned, or run out
 //! of disk. Each test sets up one such situation; `scripts/faults` injects faults at random.
 
+use crate::cli::run;
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
 use crate::common::{HttpResponse, TIMEOUT, eventually, send, try_send};
@@ -426,10 +427,17 @@ async fn all_nodes_can_move_at_once_even_if_some_have_joined_later() {
         processes.write_config(index, 1);
         processes.spawn(index);
     }
-    wait_for_notice(&http, "bootstrap --in-place`").await;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
-    let output = command.args(["bootstrap", "--in-place"]).env("KV_NODES", &http).output().unwrap();
-    assert!(output.status.success(), "{output:?}\n{}", processes.logs());
+    wait_for_notice(&http, "`kv recover --quorum`").await;
+    let root = processes.dir.path().to_path_buf();
+    let [first, second, backup] =
+        ["old/node1", "old/node2", "backup"].map(|it| root.join(it).to_str().unwrap().to_string());
+    processes.kill(0);
+    processes.kill(1);
+    std::fs::rename(root.join("data"), root.join("old")).unwrap();
+    run("", &["recover", "--quorum", &first, &backup]).fails(5, "no quorum");
+    assert_eq!(run("", &["recover", "--quorum", &first, &second, &backup]).code, 0);
+    processes.spawn_all();
+    assert_eq!(run(&http, &["bootstrap", "--from", &backup]).code, 0, "{}", processes.logs());
     processes.wait_until_writable(1).await;
     assert!(revision().await > before + 1_000_000, "the revision jumps, as after a restore");
 }
@@ -482,7 +490,7 @@ async fn a_former_single_node_does_not_start_a_second_cluster() {
         processes.write_config(index, 1);
         processes.spawn(index);
     }
-    crate::cli::run(&processes.http[0], &["bootstrap"]).prints("the cluster is running\n");
+    run(&processes.http[0], &["bootstrap"]).prints("the cluster is running\n");
     change_members(&processes, &["add", "node2", "--id", "2", "--raft", &processes.raft[1]]).await;
     wipe(&mut processes, 0, "is empty").await;
 }

@@ -96,6 +96,55 @@ async fn a_failed_bootstrap_says_why_and_changes_nothing() {
 }
 
 #[tokio::test]
+async fn an_upload_needs_the_token_from_the_data_directory_and_must_fit_the_quota() {
+    let source = Processes::start(1, "").await;
+    send(&source.http[0], "PUT", "/kv/fruit", &[], "apple".repeat(400)).await.ok();
+    let backup = source.dir.path().join("backup");
+    let backup = backup.to_str().unwrap();
+    assert_eq!(run(&source.addresses(), &["backup", backup]).code, 0);
+
+    let mut small = Processes::prepare(1, "limits: { quota_bytes: 2000 }\n");
+    small.spawn_all();
+    run(&small.addresses(), &["bootstrap", "--from", backup]).fails(1, "Set `quota_bytes` to more");
+
+    let mut cluster = Processes::prepare(1, "");
+    cluster.spawn_all();
+    let file = cluster.dir.path().join("data/node1/bootstrap-token");
+    eventually("the node has started", async || file.exists()).await;
+    let token = std::fs::read_to_string(&file).unwrap();
+    std::fs::remove_file(file).unwrap();
+    let restore = |token| {
+        run(&cluster.addresses(), &["bootstrap", "--from", backup, "--bootstrap-token", token])
+    };
+    restore("guess").fails(2, "--bootstrap-token");
+    assert_eq!(restore(&token).code, 0);
+    restore(&token).fails(1, "--initial-cluster-state=existing");
+}
+
+#[tokio::test]
+async fn a_directory_of_the_old_format_or_without_its_log_is_left_alone() {
+    let mut cluster = Processes::start(1, "").await;
+    cluster.kill(0);
+    let dir = cluster.dir.path().join("data/node1");
+    std::fs::rename(dir.join("raft"), dir.join("elsewhere")).unwrap();
+    cluster.spawn(0);
+    assert_eq!(cluster.wait(0), Some(5));
+    assert!(cluster.logs().contains("raft is missing"), "{}", cluster.logs());
+    std::fs::remove_dir_all(dir.join("raft")).unwrap();
+
+    std::fs::write(dir.join("node"), "").unwrap();
+    cluster.spawn(0);
+    assert_eq!(cluster.wait(0), Some(5));
+    assert!(cluster.logs().contains("etcdctl snapshot save"), "{}", cluster.logs());
+    assert!(!dir.join("raft").exists());
+
+    std::fs::remove_file(dir.join("node")).unwrap();
+    std::fs::rename(dir.join("elsewhere"), dir.join("raft")).unwrap();
+    cluster.spawn(0);
+    run(&cluster.addresses(), &["get", "ready"]).prints("yes");
+}
+
+#[tokio::test]
 async fn one_data_directory_is_enough_for_a_new_cluster() {
     let mut old = Processes::start(2, "").await;
     send(&old.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
@@ -103,7 +152,7 @@ async fn one_data_directory_is_enough_for_a_new_cluster() {
     old.kill(1);
     let dir = old.dir.path().join("data/node2");
     let dir = dir.to_str().unwrap();
-    assert!(run("", &["inspect", dir]).out.contains("node 2 of the cluster \"test\""));
+    assert!(run("", &["inspect", dir]).out.contains("the data of node 2"));
     let backup = old.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
     assert_eq!(run("", &["recover", dir, backup]).code, 0);
@@ -130,8 +179,8 @@ async fn identical_replicas_bootstrap_grow_and_heal() {
     let votes = async |cluster: &Processes, ordinal: usize| {
         let response = try_send(&cluster.http[ordinal], "GET", "/cluster/status", &[], "", TIMEOUT);
         response.await.is_ok_and(|response| {
-            let own = &response.json()["nodes"][ordinal]["status"];
-            own["members"][(ordinal + 1).to_string()]["is_voter"] == true && own["notice"].is_null()
+            let own = &response.json()["nodes"][ordinal];
+            own["is_voter"] == true && own["status"]["is_current"] == true
         })
     };
     for ordinal in 0..4 {
@@ -180,18 +229,23 @@ async fn clients_that_do_not_read_hold_two_backups_at_most() {
 async fn inspect_finds_a_damaged_value_and_a_node_that_reads_it_stays_down() {
     let mut cluster = Processes::start(1, "").await;
     send(&cluster.http[0], "PUT", "/kv/a", &[], "The quick brown fox.").await.ok();
-    // A backup starts with a checkpoint, which puts the value into the file.
-    let backup = cluster.dir.path().join("backup");
-    assert_eq!(run(&cluster.addresses(), &["backup", backup.to_str().unwrap()]).code, 0);
-    cluster.kill(0);
     let dir = cluster.dir.path().join("data/node1");
+    let path = dir.join("state/current/store.redb");
+    let value = regex::bytes::Regex::new("brown").unwrap();
+    let write = async || send(&cluster.http[0], "PUT", "/kv/b", &[], "").await.ok();
+    eventually("a checkpoint puts the value into the file", async || {
+        write().await;
+        value.is_match(&std::fs::read(&path).unwrap())
+    })
+    .await;
+    // This write waits until that checkpoint is complete.
+    write().await;
+    cluster.kill(0);
     let inspect = ["inspect", dir.to_str().unwrap()];
     assert_eq!(run("", &inspect).code, 0);
 
-    let store = std::fs::read_to_string(dir.join("state/current")).unwrap();
-    let path = dir.join("state").join(store).join("store.redb");
     let content = std::fs::read(&path).unwrap();
-    let damaged = regex::bytes::Regex::new("brown").unwrap().replace_all(&content, b"crown");
+    let damaged = value.replace_all(&content, b"crown");
     std::fs::write(&path, damaged).unwrap();
 
     // A start does not read the values, so the node only finds out when it is asked for this one.

@@ -11,14 +11,12 @@ use kv::proto::v3electionpb::LeaderRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
 use kv::proto::v3lockpb::LockRequest;
 use kv::proto::v3lockpb::lock_client::LockClient;
-use little_raft_node::Client;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
 };
 use serde_json::{Value, json};
 use std::path::Path;
-use std::time::Duration;
 use tempfile::TempDir;
 use test_support::free_address;
 use tokio::time::timeout;
@@ -180,14 +178,6 @@ async fn only_a_server_certificate_identifies_a_node() {
 }
 
 #[tokio::test]
-async fn clients_cannot_bypass_authentication_through_the_raft_port() {
-    let cluster = Cluster::start(1).await;
-    let stranger = Client::connect([&cluster.config.nodes[0].raft]);
-    assert!(stranger.with_timeout(Duration::from_secs(2)).transfer_leadership(1).await.is_err());
-    cluster.end().await;
-}
-
-#[tokio::test]
 async fn renewed_certificates_are_used_without_a_restart() {
     let dir = TempDir::new().unwrap();
     let old = Ca::new();
@@ -206,7 +196,8 @@ async fn renewed_certificates_are_used_without_a_restart() {
     let new = Ca::new();
     new.write_node(dir.path(), 2300);
     eventually("the metric follows", async || years_left().await > before + 99.0).await;
-    try_put(new.connect(cluster.address(0), Some("ann"))).await.unwrap();
+    let renewed = new.connect(cluster.address(0), Some("ann"));
+    eventually("the client port follows", async || try_put(renewed.clone()).await.is_ok()).await;
     assert!(try_put(old.connect(cluster.address(0), Some("ann"))).await.is_err());
     try_put(open).await.unwrap();
     cluster.end().await;

@@ -15,17 +15,15 @@ use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as CommandResult;
 use kv::proto::kv::{
-    Caller, Command, NodeRecord, Outcome, SpaceReport, Token, UnstartedMember, UserRecord,
+    Call, Caller, Command, Expiry, NodeRecord, SpaceReport, Token, UnstartedMember, UserRecord,
 };
 use kv::store::{Change, DurableStore, Entry, Retention, Store, check_transaction};
-use little_raft_node::testing::{at, at_term, run_timers};
-use little_raft_node::{Durable, Records, StoreResult};
-use little_raft_node_simulator::Check;
+use little_raft_cluster::{Position, Store as _, StoreResult};
 use prost::Message;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 
 const RETENTION: Retention = Retention { milliseconds: 600_000, quota_bytes: 100 << 20 };
@@ -49,8 +47,30 @@ impl Replica {
         Ok(new)
     }
 
+    fn restored(mut export: &[u8]) -> Replica {
+        let mut new = Replica::new();
+        new.durable.restore(&mut export).unwrap();
+        new
+    }
+
     fn checkpoint(&mut self) {
-        self.durable.checkpoint(&Records::new(), &[]).unwrap();
+        self.durable.commit(Position::from_bytes(&[1; 32]).unwrap(), true).unwrap();
+    }
+
+    /// Applies a stamp and a batch, as if they were one entry of the log.
+    fn call(&mut self, commands: Vec<Bytes>, retention: Retention) -> Vec<CommandResult> {
+        let seconds = (TIME.get() / 1000) as i64;
+        self.durable.apply(Call::stamp(TIME.get(), seconds), TERM.get()).unwrap();
+        self.durable.apply(Call::batch(commands, retention), TERM.get()).unwrap()
+    }
+
+    /// Compacts by age if that is due, as the leader would. Returns whether it was.
+    fn run_timers(&mut self, retention: Retention) -> bool {
+        let is_due = self.next_compaction().is_some_and(|due| due <= TIME.get());
+        if is_due {
+            self.call(Vec::new(), retention);
+        }
+        is_due
     }
 
     fn reopened(self) -> Replica {
@@ -61,7 +81,7 @@ impl Replica {
 
     fn export(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.durable.export().unwrap()(&mut bytes).unwrap();
+        self.durable.store().export(&mut bytes).unwrap();
         bytes
     }
 
@@ -79,16 +99,32 @@ impl Deref for Replica {
 }
 
 fn apply(store: &mut Replica, command: Command) -> CommandResult {
-    let outcome = store.durable.apply(vec![command.encode_to_vec().into()], RETENTION).remove(0);
-    Outcome::decode(outcome).unwrap().result.unwrap()
+    store.call(vec![command.encode_to_vec().into()], RETENTION).remove(0)
 }
 
 fn act(store: &mut Replica, action: Action) -> CommandResult {
     apply(store, Command { response_limit: u64::MAX, action: Some(action), ..Command::default() })
 }
 
-fn second(second: u64) -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(1_000_000 + second)
+/// A cluster time, in milliseconds.
+fn second(second: u64) -> u64 {
+    (1_000_000 + second) * 1000
+}
+
+thread_local! {
+    /// The time and the term with which [`Replica::call`] stamps.
+    static TIME: Cell<u64> = Cell::new(second(0));
+    static TERM: Cell<usize> = const { Cell::new(1) };
+}
+
+fn at<T>(time: u64, run: impl FnOnce() -> T) -> T {
+    TIME.set(time);
+    run()
+}
+
+fn at_term<T>(term: usize, run: impl FnOnce() -> T) -> T {
+    TERM.set(term);
+    run()
 }
 
 fn transact(store: &mut Replica, operations: Vec<Op>) -> Result<TxnResponse, String> {
@@ -586,10 +622,10 @@ fn garbage_collection_does_not_overtake_a_large_delete() {
         let command = Command { response_limit: u64::MAX, action, ..Command::default() };
         command.encode_to_vec().into()
     };
-    at(second(0), || store.durable.apply(actions.map(Some).map(command).into(), RETENTION));
+    at(second(0), || store.call(actions.map(Some).map(command).into(), RETENTION));
     store.checkpoint();
     let changes = store.changes(0).unwrap().len();
-    at(second(10), || act(&mut store, Action::RenewLeases(true)));
+    at(second(10), || store.call(Vec::new(), RETENTION));
     // Each checkpoint collects a little, and none of them writes any more of the deletion.
     for _ in 0..30 {
         store.checkpoint();
@@ -702,15 +738,15 @@ fn a_corrupt_value_is_never_served_and_stops_the_node() {
     assert!(DurableStore::open(dir.path()).is_err());
 }
 
-/// Runs real servers and clients in simulated clusters, where nodes crash between checkpoints and
-/// catch up from exports. All replicas must give the same answers.
+/// Applies the same random calls to three stores. One of them keeps crashing and replaying its log,
+/// and one keeps being replaced by an export. All must give the same answers.
 #[test]
-fn the_store_is_deterministic_in_the_simulator() {
+fn the_store_is_deterministic() {
     let mut actions = vec![
         Action::Grant(LeaseGrantRequest { ttl: 2, id: 1 }),
         Action::KeepAlive(LeaseId { id: 1 }),
         Action::Revoke(LeaseId { id: 1 }),
-        Action::ExpireLeases(u64::MAX),
+        Action::ExpireLeases(Expiry { time: u64::MAX, term: 1 }),
         Action::AddRole("reader".into()),
         Action::DeleteRole("reader".into()),
         report(Some(900), false),
@@ -731,15 +767,46 @@ fn the_store_is_deterministic_in_the_simulator() {
             actions.push(Action::Txn(txn_of(steps)));
         }
     }
-    let mut check = Check::<DurableStore>::new();
-    for action in actions {
+    let encode = |action| {
         let command =
             Command { response_limit: 1 << 20, action: Some(action), ..Command::default() };
-        let commands = vec![Bytes::from(command.encode_to_vec())];
-        let retention = Retention { milliseconds: 3000, quota_bytes: 8000 };
-        check = check.example("apply", (commands, retention));
+        Bytes::from(command.encode_to_vec())
+    };
+    let commands: Vec<Bytes> = actions.into_iter().map(encode).collect();
+    let retention = Retention { milliseconds: 3000, quota_bytes: 8000 };
+    for seed in 0..std::env::var("KV_SEEDS").map_or(10, |seeds| seeds.parse().unwrap()) {
+        let mut random = Random(seed);
+        let [mut steady, mut crashing, mut importing] = [(); 3].map(|()| Replica::new());
+        let mut since_checkpoint = Vec::new();
+        let mut time = second(0);
+        for _ in 0..100 {
+            time += random.below(700);
+            let command = &commands[random.below(commands.len() as u64) as usize];
+            let call = |store: &mut Replica, time, command: &Bytes| {
+                at(time, || store.call(vec![command.clone()], retention))
+            };
+            let expected = call(&mut steady, time, command);
+            for other in [&mut crashing, &mut importing] {
+                assert_eq!(call(other, time, command), expected, "seed {seed}");
+                assert_eq!(other.durable.digest().unwrap(), steady.durable.digest().unwrap());
+            }
+            since_checkpoint.push((time, command));
+            match random.below(20) {
+                0 => importing.durable.import(&mut &steady.export()[..]).unwrap(),
+                1 | 2 => {
+                    crashing.checkpoint();
+                    since_checkpoint.clear();
+                }
+                3 => {
+                    crashing = crashing.reopened();
+                    for (time, command) in &since_checkpoint {
+                        call(&mut crashing, *time, command);
+                    }
+                }
+                _ => {}
+            }
+        }
     }
-    check.run(0..std::env::var("KV_SEEDS").map_or(10, |seeds| seeds.parse().unwrap()));
 }
 
 #[test]
@@ -757,7 +824,7 @@ fn a_lease_expires_on_time_but_not_while_the_cluster_is_down() {
         })
     });
     let expire = |store: &mut Replica, term: usize, now: u64| {
-        let action = Action::ExpireLeases((1_000_000 + now) * 1000);
+        let action = Action::ExpireLeases(Expiry { time: second(now), term: term as u64 });
         at_term(term, || at(second(now), || act(store, action)));
     };
     // The leader has lost its quorum, but still appends entries that get committed later.
@@ -765,6 +832,8 @@ fn a_lease_expires_on_time_but_not_while_the_cluster_is_down() {
     // An hour passes without a leader, during which no client can renew its lease.
     expire(&mut store, 2, 3600);
     expire(&mut store, 2, 3604);
+    // The previous leader may have counted the time differently.
+    act(&mut store, Action::ExpireLeases(Expiry { time: u64::MAX, term: 1 }));
     assert!(store.get(b"short").is_some());
     expire(&mut store, 2, 3605);
     assert!(store.get(b"short").is_none());
@@ -781,14 +850,14 @@ fn a_revision_stays_readable_for_the_set_time_after_the_next_one() {
     let mut store = Replica::new();
     at(second(0), || put(&mut store, "a", "2"));
     at(second(3600), || {
-        run_timers(&mut store.durable);
+        store.run_timers(RETENTION);
         put(&mut store, "a", "3");
     });
-    at(second(4199), || run_timers(&mut store.durable));
+    at(second(4199), || store.run_timers(RETENTION));
     assert_eq!(store.compacted(), 2);
-    at(second(4201), || run_timers(&mut store.durable));
+    at(second(4201), || store.run_timers(RETENTION));
     assert_eq!(store.compacted(), 3);
-    assert!(at(second(9999), || run_timers(&mut store.durable)).is_empty(), "an idle store rests");
+    assert!(!at(second(9999), || store.run_timers(RETENTION)), "an idle store rests");
 }
 
 #[test]
@@ -811,10 +880,9 @@ fn leases_count_towards_the_quota() {
 
 #[test]
 fn each_restore_starts_beyond_the_previous_one_whichever_backup_it_uses() {
-    let restore = |backup: &[u8], minute: usize| {
-        let mut store = Replica::imported(backup).unwrap();
-        store.durable.restored();
-        at_term(1_800_000_000 + 60 * minute, || put(&mut store, "a", "1"));
+    let restore = |backup: &[u8], minute: u64| {
+        let mut store = Replica::restored(backup);
+        at((1_800_000_000 + 60 * minute) * 1000, || put(&mut store, "a", "1"));
         store
     };
     let older = Replica::new().export();
@@ -829,8 +897,7 @@ fn each_restore_starts_beyond_the_previous_one_whichever_backup_it_uses() {
 fn a_restored_store_repeats_no_revisions() {
     let mut store = Replica::new();
     put(&mut store, "a", "1");
-    let mut restored = Replica::imported(&store.export()).unwrap();
-    restored.durable.restored();
+    let mut restored = Replica::restored(&store.export());
     for _ in 0..1000 {
         put(&mut store, "b", "lost");
     }
@@ -1014,8 +1081,8 @@ fn history_never_expires_without_a_maximum_age() {
     at(second(0), || {
         put(&mut store, "a", "2");
         put(&mut store, "a", "3");
-        store.durable.apply(Vec::new(), retention);
+        store.call(Vec::new(), retention);
     });
-    assert!(at(second(1_000_000_000), || run_timers(&mut store.durable)).is_empty());
+    assert!(!at(second(1_000_000_000), || store.run_timers(retention)));
     assert_eq!(store.compacted(), 0);
 }

@@ -45,7 +45,7 @@ struct Running {
 }
 
 impl Cluster {
-    /// Starts a cluster, and waits until it has a leader.
+    /// Starts a cluster, and waits until all of its nodes are ready.
     pub(crate) async fn start(nodes: usize) -> Cluster {
         Cluster::start_with(nodes, |_| {}).await
     }
@@ -65,12 +65,14 @@ impl Cluster {
                 cluster.run(index).await;
             }
         }
-        eventually("a leader", async || {
-            let response =
-                try_send(cluster.monitoring(0), "GET", "/readyz", &[], "", TIMEOUT).await;
-            response.is_ok_and(|response| response.status == 200)
-        })
-        .await;
+        for index in (0..cluster.nodes.len()).filter(|index| cluster.nodes[*index].is_some()) {
+            eventually("a leader", async || {
+                let address = cluster.monitoring(index);
+                let response = try_send(address, "GET", "/readyz", &[], "", TIMEOUT).await;
+                response.is_ok_and(|response| response.status == 200)
+            })
+            .await;
+        }
         cluster
     }
 

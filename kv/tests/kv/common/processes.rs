@@ -43,10 +43,12 @@ impl Processes {
         }
         for to in 0..nodes {
             let mut proxy = Proxy { node: processes.raft[to].clone(), lines: BTreeMap::new() };
-            for from in 0..nodes {
+            for from in (0..nodes).filter(|from| *from != to) {
                 let inbound = processes.lines[&(from, to)].clone();
                 let outbound = processes.lines[&(to, from)].clone();
-                proxy.lines.insert(from + 1, Lines { inbound, outbound });
+                proxy
+                    .lines
+                    .insert(Proxy::address(&processes.raft[from]), Lines { inbound, outbound });
             }
             proxy.start().await;
         }

@@ -26,8 +26,8 @@ pub(crate) enum Line {
 pub(crate) struct Proxy {
     /// Where the node listens.
     pub(crate) node: String,
-    /// Keyed by the ID of the node that connects.
-    pub(crate) lines: BTreeMap<usize, Lines>,
+    /// Keyed by the Raft address of the node that connects.
+    pub(crate) lines: BTreeMap<String, Lines>,
 }
 
 /// The two directions between the proxy's node and one peer.
@@ -37,13 +37,8 @@ pub(crate) struct Lines {
     pub(crate) outbound: watch::Sender<Line>,
 }
 
-/// The ID of the node that sent this handshake. It follows the first MessagePack key `node`, which
-/// is the one in the sender's identity, and takes one byte as long as it is below 128.
-fn sender_of(handshake: &[u8]) -> usize {
-    const KEY: &[u8] = b"\xa4node";
-    let field = handshake.windows(KEY.len() + 1).find(|field| field.starts_with(KEY));
-    field.expect("a node has an ID")[KEY.len()].into()
-}
+/// A connection begins with six magic bytes and the header of a frame, which starts with its length.
+const OPENING_BYTES: usize = 6 + 8;
 
 impl Proxy {
     /// The address of a node's proxy. It has the same port as the node, because `listen` can only
@@ -64,11 +59,14 @@ impl Proxy {
     }
 
     async fn serve(self: Arc<Self>, mut outside: TcpStream) -> io::Result<()> {
-        let length = outside.read_u32_le().await?;
-        let mut frame = vec![0; length as usize];
-        outside.read_exact(&mut frame).await?;
-        let node = sender_of(&frame);
-        let Lines { inbound, outbound } = self.lines[&node].clone();
+        let mut first = vec![0; OPENING_BYTES];
+        outside.read_exact(&mut first).await?;
+        first.resize(OPENING_BYTES + usize::from(u16::from_le_bytes([first[6], first[7]])), 0);
+        outside.read_exact(&mut first[OPENING_BYTES..]).await?;
+        // That frame has the sender's address, and ours.
+        let hello = String::from_utf8_lossy(&first);
+        let (_, lines) = self.lines.iter().find(|(sender, _)| hello.contains(*sender)).unwrap();
+        let Lines { inbound, outbound } = lines.clone();
         if *inbound.borrow() == Line::IsBroken || *outbound.borrow() == Line::IsBroken {
             return Ok(());
         }
@@ -77,7 +75,6 @@ impl Proxy {
         outside.set_nodelay(true)?;
         let (from_outside, to_outside) = outside.split();
         let (from_inside, to_inside) = inside.split();
-        let first = [&length.to_le_bytes()[..], &frame].concat();
         tokio::select! {
             ended = pass_on(first, from_outside, to_inside, inbound) => ended,
             ended = pass_on(Vec::new(), from_inside, to_outside, outbound) => ended,

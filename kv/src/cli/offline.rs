@@ -1,0 +1,100 @@
+//! The two commands that work on a node's files: `kv inspect` and `kv recover`.
+
+use crate::cli::failure::Failure;
+use crate::cli::output::Output;
+use clap::Args;
+use kv::offline::{self, Contents, NodeData};
+use little_raft_cluster::Recovery;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+
+#[derive(Args)]
+pub(crate) struct Inspect {
+    /// A backup, a snapshot in etcd's format, or the data directory of one node, such as data/node1
+    path: PathBuf,
+}
+
+pub(crate) fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> {
+    let path = &inspect.path;
+    let unusable = |error| Failure::other(format!("{} is not usable: {error}", path.display()));
+    if path.is_dir() {
+        let Some(node) = offline::inspect_node(path).map_err(unusable)? else {
+            return Ok(output.print(&json!({ "id": null }), || "an empty node".into())?);
+        };
+        return Ok(output.print(&node_json(&node), || describe_node(&node))?);
+    }
+    // Opening a pipe twice would break it, and a snapshot has to be a file anyway.
+    if path.is_file()
+        && let file = std::fs::File::open(path).map_err(unusable)?
+        && kv::snapshot::is_snapshot(&file)
+    {
+        let scratch = tempfile::TempDir::with_prefix("kv-inspect-")?;
+        let backup = scratch.path().join("backup");
+        let revision = kv::snapshot::convert(file, &backup).map_err(unusable)?;
+        let text = || format!("an intact snapshot in etcd's format, as of revision {revision}");
+        return Ok(output.print(&json!({ "revision": revision }), text)?);
+    }
+    let contents = offline::inspect_backup(path).map_err(unusable)?;
+    let text = || format!("an intact backup with {}", describe(contents));
+    Ok(output.print(&contents_json(contents), text)?)
+}
+
+fn describe(contents: Contents) -> String {
+    format!("{} keys, as of revision {}", contents.keys, contents.revision)
+}
+
+fn contents_json(contents: Contents) -> Value {
+    json!({ "keys": contents.keys, "revision": contents.revision })
+}
+
+fn describe_node(node: &NodeData) -> String {
+    let replica = &node.replica;
+    let name = node.id.map_or("the node".into(), |id| format!("node {id}"));
+    let mut lines = vec![
+        format!("the data of {name} at {}", replica.address),
+        format!("members: {}", replica.members.join(", ")),
+        format!("its log ends at index {} in term {}", replica.last.index, replica.last.term),
+    ];
+    lines.extend(node.contents.map(|contents| format!("it has {}", describe(contents))));
+    lines.extend(replica.end.map(|end| format!("it has stopped for good: {end:?}")));
+    lines.extend(replica.fatal_command.map(|command| format!("it has died in {command}")));
+    lines.join("\n")
+}
+
+fn node_json(node: &NodeData) -> Value {
+    let replica = &node.replica;
+    json!({
+        "id": node.id, "raft": replica.address, "members": replica.members,
+        "last_term": replica.last.term, "last_index": replica.last.index,
+        "commit_index": replica.commit, "end": replica.end, "fatal_command": replica.fatal_command,
+        "contents": node.contents.map(contents_json),
+    })
+}
+
+#[derive(Args)]
+pub(crate) struct Recover {
+    /// The data directories of stopped nodes, such as data/node1
+    #[arg(required = true)]
+    dirs: Vec<PathBuf>,
+    /// The backup file to write
+    file: PathBuf,
+    /// Fail unless the directories are a quorum, and so have every acknowledged write
+    #[arg(long)]
+    quorum: bool,
+    /// Leave out the command that has killed all nodes twice, and everything after it
+    #[arg(long)]
+    before_fatal_command: bool,
+}
+
+pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
+    let mut recovery =
+        if recover.quorum { Recovery::from_quorum() } else { Recovery::accepting_loss() };
+    if recover.before_fatal_command {
+        recovery = recovery.before_fatal_command();
+    }
+    let file = recover.file.display();
+    let contents = offline::recover(&recover.dirs, recovery, &recover.file)
+        .map_err(|error| Failure::other(format!("cannot create {file}: {error}")))?;
+    let text = || format!("wrote {file} with {}", describe(contents));
+    Ok(output.print(&contents_json(contents), text)?)
+}

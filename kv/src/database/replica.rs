@@ -1,0 +1,264 @@
+//! Runs the library's replica. A bootstrap has to start it again with other settings, so nobody else
+//! holds on to its handle.
+
+use crate::budget::Budget;
+use crate::clock::Clock;
+use crate::config::{Config, NodeConfig, dialable, is_any_port};
+use crate::directory::{Directory, GROUP, create_dir, remove_dir, sync_parent};
+use crate::lock;
+use crate::metrics::Metrics;
+use crate::proto::kv::Call;
+use crate::store::{DurableStore, Store};
+use little_raft_cluster::{self as raft, Consent, End, Error, Founding, Handle, Host, Joining};
+use little_raft_cluster::{Pending, Store as _, Tls, Traffic, Transport};
+use metrics::histogram;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+/// How much of its compacted log a node keeps for a member that is down or behind. It has to fit into
+/// the reserve in `space.rs`.
+const CATCH_UP_BYTES: usize = 32 << 20;
+/// The most that the log grows between two checkpoints. It takes up to five times that on the disk,
+/// which has to fit into the reserve too.
+const MAX_SNAPSHOT_BYTES: usize = 24 << 20;
+/// How soon after a change the nodes compare their digests, which costs one log entry.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
+const REPLACE: &str = "start it with an empty data directory, and run `kv members add`";
+
+pub(super) struct Replica {
+    pub(super) directory: Directory,
+    pub(super) tls: Option<Tls>,
+    pub(super) clock: Arc<Mutex<Clock>>,
+    /// The zero of the monotonic clock that we pass to `clock`.
+    pub(super) started: Instant,
+    /// The settings of a start without an [`Offer`].
+    settings: raft::Config,
+    release: u32,
+    metrics: Metrics,
+    /// `None` once the node has stopped.
+    parts: RwLock<Option<Parts>>,
+    failure: OnceLock<String>,
+}
+
+struct Parts {
+    /// `None` while the replica is being started.
+    handle: Option<Arc<Handle<DurableStore>>>,
+    host: Host,
+    readers: watch::Sender<Option<Arc<Store>>>,
+}
+
+/// What a replica shares with the rest of its node.
+pub(super) struct Shared {
+    pub(super) tls: Option<Tls>,
+    pub(super) metrics: Metrics,
+    /// Gets a clone of the store after each change.
+    pub(super) readers: watch::Sender<Option<Arc<Store>>>,
+}
+
+/// An offer to create the cluster.
+pub(super) struct Offer {
+    /// Their Raft addresses.
+    pub(super) founders: Vec<String>,
+    /// The directory of a store with a backup in it, or `None` for an empty cluster.
+    pub(super) restored: Option<TempDir>,
+}
+
+/// Translates our configuration into the library's.
+fn settings(config: &Config) -> raft::Config {
+    let mut settings = raft::Config::new(config.nodes.iter().map(|node| dialable(&node.raft)));
+    if config.replicas.is_some() {
+        settings.joining = Joining::Replacing;
+    }
+    settings.heartbeat_timeout = config.heartbeat;
+    settings.election_timeout_range = config.election_timeout;
+    settings.call_timeout = config.request_timeout;
+    let memory = Budget::replication_share(config.limits.memory_bytes);
+    // The library keeps about twice this much of the log in memory, which leaves a quarter of the
+    // share for what is on its way.
+    settings.snapshot_bytes = (memory / 8 * 3).min(MAX_SNAPSHOT_BYTES);
+    settings.max_pending_bytes = memory;
+    settings.catch_up_bytes = CATCH_UP_BYTES;
+    settings.comparison_interval = Some(COMPARISON_INTERVAL);
+    // The cluster's version makes all releases behave the same.
+    settings.release = Some("kv".into());
+    settings
+}
+
+fn transport(config: &Config, own: &NodeConfig) -> Transport {
+    // The library would choose a free port, and so have a new address at every start. A node with
+    // such an address can have no peers anyway.
+    if is_any_port(&own.raft) {
+        return Transport::custom(|_| Err::<TcpStream, _>(io::ErrorKind::Unsupported.into()));
+    }
+    Transport::tcp_at(&config.listeners(own).raft[0])
+}
+
+impl Replica {
+    /// Locks the directory and opens the Raft port. Call [`start`](Self::start) next.
+    pub(super) fn open(
+        config: &Config, own: &NodeConfig, directory: Directory, consent: Consent, shared: Shared,
+    ) -> io::Result<Replica> {
+        let Shared { tls, metrics, readers } = shared;
+        let mut transport = transport(config, own);
+        if let Some(tls) = &tls {
+            transport = transport.with_tls(tls.clone());
+        }
+        create_dir(&directory.path)?;
+        let host =
+            Host::open_with(directory.raft(), &config.cluster, &dialable(&own.raft), transport)?;
+        remove_dir(&directory.scratch())?;
+        let mut settings = settings(config);
+        settings.consent = consent;
+        Ok(Replica {
+            directory,
+            tls,
+            clock: Arc::default(),
+            started: Instant::now(),
+            settings,
+            release: config.release,
+            metrics,
+            parts: RwLock::new(Some(Parts { handle: None, host, readers })),
+            failure: OnceLock::new(),
+        })
+    }
+
+    /// Starts the replica, after stopping the one that is running. This blocks.
+    pub(super) fn start(&self, offer: Option<Offer>) -> io::Result<()> {
+        let mut parts = self.write();
+        let Some(Parts { handle, host, readers }) = &mut *parts else { return Ok(()) };
+        let previous = handle.take();
+        let host = host.clone();
+        let readers = readers.clone();
+        drop(parts);
+        drop(previous);
+
+        let mut settings = self.settings.clone();
+        let mut restored = None;
+        if let Some(offer) = offer {
+            settings.seeds = offer.founders.iter().map(|address| dialable(address)).collect();
+            restored = offer.restored;
+            settings.founding = if restored.is_some() { Founding::Restore } else { Founding::New };
+        }
+        let mut store = self.open_store(restored)?;
+        store.serve(self.release, readers);
+        let handle = host.start(GROUP, settings, store)?;
+        let clock = self.clock.clone();
+        let started = self.started;
+        handle.stamp_entries(move || {
+            let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            Call::stamp(lock(&clock).advance(started.elapsed()), wall.as_secs() as i64)
+        });
+        let fsyncs = self.metrics.scope(|| histogram!("etcd_disk_wal_fsync_duration_seconds"));
+        handle.observe_log_writes(move |duration| fsyncs.record(duration));
+        if let Some(parts) = &mut *self.write() {
+            parts.handle = Some(Arc::new(handle));
+        }
+        Ok(())
+    }
+
+    /// Opens the node's store. If the node has no data, `restored` takes its place.
+    fn open_store(&self, restored: Option<TempDir>) -> io::Result<DurableStore> {
+        let path = self.directory.store();
+        let open = || DurableStore::open(&path).map_err(io::Error::other);
+        let store = open()?;
+        if self.directory.has_data()? {
+            return match restored {
+                Some(_) => Err(io::Error::other("the node has joined a cluster in the meantime")),
+                None => Ok(store),
+            };
+        }
+        // A bootstrap that has failed may have left its backup behind. Any other data is precious.
+        if !store.store().is_restored() && store.committed().map_err(io::Error::other)?.is_some() {
+            let raft = self.directory.raft();
+            let text = format!("{} is missing; put it back, or {REPLACE}", raft.display());
+            return Err(io::Error::other(text));
+        }
+        drop(store);
+        remove_dir(&path)?;
+        if let Some(restored) = restored {
+            std::fs::rename(restored.path(), &path)?;
+            sync_parent(&path)?;
+        }
+        open()
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Option<Parts>> {
+        self.parts.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Option<Parts>> {
+        self.parts.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs something quick on the handle. Returns `None` if no replica is running.
+    pub(super) fn with<T>(&self, run: impl FnOnce(&Handle<DurableStore>) -> T) -> Option<T> {
+        Some(run(self.read().as_ref()?.handle.as_ref()?))
+    }
+
+    /// The handle, for work that blocks. Only a member may use this, because it keeps the store open.
+    pub(super) fn handle(&self) -> Option<Arc<Handle<DurableStore>>> {
+        self.read().as_ref()?.handle.clone()
+    }
+
+    /// Makes a call at once, and returns its result later.
+    pub(super) fn call<T, F: FnOnce(&Handle<DurableStore>) -> Pending<T>>(
+        &self, begin: F,
+    ) -> impl Future<Output = Result<T, Error>> + use<T, F> {
+        let pending = self.with(begin);
+        async move { pending.ok_or(Error::Stopped)?.await }
+    }
+
+    /// Tells those who follow the store to look at it again.
+    pub(super) fn wake_readers(&self) {
+        if let Some(parts) = &*self.read() {
+            parts.readers.send_modify(|_| {});
+        }
+    }
+
+    pub(super) fn traffic(&self) -> BTreeMap<String, Traffic> {
+        self.read().as_ref().map(|parts| parts.host.traffic()).unwrap_or_default()
+    }
+
+    /// Serves a further Raft port.
+    pub(super) async fn accept_peers(self: Arc<Self>, listener: TcpListener) {
+        loop {
+            let accepted = listener.accept().await.and_then(|(stream, _)| {
+                let stream = stream.into_std()?;
+                stream.set_nonblocking(false)?;
+                self.read().as_ref().map_or(Ok(()), |parts| parts.host.accept(stream))
+            });
+            if let Err(error) = accepted {
+                log::warn!("cannot accept a connection from a peer: {error}");
+                tokio::time::sleep(self.settings.heartbeat_timeout).await;
+            }
+        }
+    }
+
+    pub(super) fn set_failure(&self, reason: String) {
+        let _ = self.failure.set(reason);
+    }
+
+    /// Stops the replica, and releases its port and its files. This blocks.
+    pub(super) fn stop(&self) -> io::Result<()> {
+        let parts = self.write().take();
+        let result = parts.and_then(|parts| parts.handle).map_or(Ok(()), |handle| handle.stop());
+        if let Some(reason) = self.failure.get() {
+            return Err(io::Error::other(reason.clone()));
+        }
+        let Err(error) = result else { return Ok(()) };
+        let reason = match error.downcast::<Error>()? {
+            Error::Ended(End::Removed) => return Ok(()),
+            Error::Ended(End::RolledBack) => "its data directory is an old copy",
+            Error::Ended(End::Diverged) => "its data differs from that of the other nodes",
+            Error::Ended(End::Superseded) => "it has created a second cluster beside its old one",
+            other => return Err(io::Error::other(other)),
+        };
+        Err(io::Error::other(format!("{reason}; {REPLACE}")))
+    }
+}

@@ -1,0 +1,96 @@
+//! What is where in a node's data directory. `docs/formats.md` describes the files.
+
+use std::fs::{DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use tempfile::NamedTempFile;
+
+/// The name of our one Raft group.
+pub(crate) const GROUP: &str = "kv";
+
+/// The data directory of one node.
+#[derive(Clone, Debug)]
+pub(crate) struct Directory {
+    pub(crate) path: PathBuf,
+}
+
+impl Directory {
+    /// Fails if the directory has the format that kv had before it ran on the library. Creates nothing.
+    pub(crate) fn at(path: &Path) -> io::Result<Directory> {
+        if path.join("node").is_file() {
+            return Err(io::Error::other(format!(
+                "{} has the format of an earlier release, which this one cannot read, so it was left \
+                 as it is. Start that release again, and take a snapshot with `etcdctl snapshot save \
+                 FILE`. Then start all nodes with empty directories, under etcd's flags with \
+                 --initial-cluster-state=existing, and run `kv bootstrap --from FILE`",
+                path.display()
+            )));
+        }
+        Ok(Directory { path: path.into() })
+    }
+
+    /// The library's part: the log, and snapshots on their way.
+    pub(crate) fn raft(&self) -> PathBuf {
+        self.path.join("raft")
+    }
+
+    pub(crate) fn store(&self) -> PathBuf {
+        self.path.join("state/current")
+    }
+
+    /// For backups that are being sent or received. It is wiped at every start.
+    pub(crate) fn scratch(&self) -> PathBuf {
+        self.path.join("scratch")
+    }
+
+    /// Whoever can read this file may upload a backup to the node while that is empty.
+    pub(crate) fn bootstrap_token(&self) -> PathBuf {
+        self.path.join(BOOTSTRAP_TOKEN)
+    }
+
+    /// Whether the node is, or was, a member of a cluster.
+    pub(crate) fn has_data(&self) -> io::Result<bool> {
+        little_raft_cluster::has_data(self.raft(), GROUP)
+    }
+}
+
+/// The name of the file with a node's bootstrap token.
+pub const BOOTSTRAP_TOKEN: &str = "bootstrap-token";
+
+/// Creates a directory that only its owner can enter, along with any missing parents, durably.
+pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    create_dir(parent_of(path))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    sync_parent(path)
+}
+
+/// Replaces a file atomically and durably. Only its owner can read it.
+pub(crate) fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
+    create_dir(parent_of(path))?;
+    let mut file = NamedTempFile::new_in(parent_of(path))?;
+    file.write_all(content)?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    sync_parent(path)
+}
+
+/// Makes it durable that `path` was created or renamed.
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(parent_of(path))?.sync_all()
+}
+
+pub(crate) fn parent_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Deletes a directory, if it exists.
+pub(crate) fn remove_dir(path: &Path) -> io::Result<()> {
+    match std::fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}

@@ -1,0 +1,100 @@
+//! Works on backups, and on the data directories of stopped nodes. Nothing here changes those.
+
+use crate::config::is_same_address;
+use crate::directory::{Directory, GROUP, parent_of};
+use crate::restore;
+use crate::store::{DurableStore, FILE, Store};
+use little_raft_cluster::{Inspection, Recovery, recover_store, write_backup};
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use tempfile::TempDir;
+
+/// What a store holds.
+#[derive(Clone, Copy, Debug)]
+pub struct Contents {
+    /// The revision of its latest write.
+    pub revision: i64,
+    /// The number of keys.
+    pub keys: usize,
+}
+
+impl Contents {
+    fn of(store: &Store) -> Contents {
+        Contents { revision: store.revision(), keys: store.len() }
+    }
+}
+
+/// What the data directory of a member holds.
+#[derive(Clone, Debug)]
+pub struct NodeData {
+    /// Its member ID, if it has got as far as announcing that.
+    pub id: Option<u64>,
+    /// Its log and its members.
+    pub replica: Inspection,
+    /// Its store, after all of its log. `None` if it has received nothing yet, or if it has diverged.
+    pub contents: Option<Contents>,
+}
+
+/// Verifies a backup. The only proof that it can be restored is to restore it, so this needs room
+/// for a copy and a store in the temporary directory.
+///
+/// # Errors
+/// Fails if `path` is corrupt, is not a backup, or cannot be read.
+pub fn inspect_backup(path: &Path) -> io::Result<Contents> {
+    let scratch = TempDir::with_prefix("kv-inspect-")?;
+    // A restore reads the backup twice, and `path` may be a pipe.
+    let copy = scratch.path().join("backup");
+    io::copy(&mut File::open(path)?, &mut File::create(&copy)?)?;
+    Ok(Contents::of(restore::load(&copy, &scratch.path().join("store"))?.store()))
+}
+
+/// Verifies the data directory of a stopped node, with a copy of its store in the temporary
+/// directory. Returns `None` if the node has never been a member.
+///
+/// # Errors
+/// Fails if `dir` is corrupt, is not a data directory, cannot be read, or is in use.
+pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
+    let raft = Directory::at(dir)?.raft();
+    let Some(replica) = little_raft_cluster::inspect(raft, GROUP)? else { return Ok(None) };
+    if replica.last.index == 0 || replica.end == Some(little_raft_cluster::End::Diverged) {
+        return Ok(Some(NodeData { id: None, replica, contents: None }));
+    }
+    let mut recovery = Recovery::accepting_loss();
+    if replica.fatal_command.is_some() {
+        recovery = recovery.before_fatal_command();
+    }
+    let scratch = TempDir::with_prefix("kv-inspect-")?;
+    let recovered = rebuild(&[dir.into()], recovery, scratch.path())?;
+    let store = recovered.store();
+    store.export(&mut io::sink()).map_err(io::Error::other)?;
+    let id = store
+        .nodes()
+        .values()
+        .find(|node| is_same_address(&node.raft, &replica.address))
+        .map(|node| node.id);
+    Ok(Some(NodeData { id, replica, contents: Some(Contents::of(store)) }))
+}
+
+/// Writes a backup with all that the most up-to-date of these data directories has. This needs room
+/// for a copy of its store beside `file`.
+///
+/// # Errors
+/// Fails if a directory is corrupt or in use, if they do not satisfy `recovery`, or if `file` cannot
+/// be written.
+pub fn recover(dirs: &[PathBuf], recovery: Recovery, file: &Path) -> io::Result<Contents> {
+    let scratch = TempDir::with_prefix_in("kv-recover-", parent_of(file))?;
+    let recovered = rebuild(dirs, recovery, scratch.path())?;
+    write_backup(file, &recovered)?;
+    Ok(Contents::of(recovered.store()))
+}
+
+/// Copies the best node's store into `scratch`, and applies the rest of its log there.
+fn rebuild(dirs: &[PathBuf], recovery: Recovery, scratch: &Path) -> io::Result<DurableStore> {
+    let logs: io::Result<Vec<_>> = dirs.iter().map(|dir| Ok(Directory::at(dir)?.raft())).collect();
+    let open_copy = |raft: &Path| {
+        std::fs::copy(Directory::at(parent_of(raft))?.store().join(FILE), scratch.join(FILE))?;
+        DurableStore::open(scratch)
+    };
+    Ok(recover_store(logs?, GROUP, recovery, open_copy)?.state)
+}
