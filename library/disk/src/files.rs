@@ -88,13 +88,26 @@ pub fn write_atomically<R>(
         let mut file = open_patiently(|| files().open(&temporary, Access::Create))?;
         let result = write(&mut file, &temporary)?;
         file.sync_all()?;
-        drop(file);
-        files().rename(&temporary, path).map(|()| result)
+        rename_open(&file, &temporary, path).map(|()| result)
     };
     let result = replace().inspect_err(|_| drop(files().remove_file(&temporary)))?;
     // Without this, a power loss could undo the rename.
     sync_dir(path.parent().unwrap_or(path))?;
     Ok(result)
+}
+
+/// Renames a file that we have written, unless `from` no longer leads to it.
+///
+/// If somebody has replaced the directory with a copy in the meantime, the file of that name is only
+/// as complete as it was at that moment.
+///
+/// # Errors
+/// If `from` is another file, or if the disk fails.
+pub fn rename_open(file: &File, from: &Path, to: &Path) -> io::Result<()> {
+    if files().metadata(from)?.id != file.metadata()?.id {
+        return Err(io::Error::other("its directory was moved or mounted over in the meantime"));
+    }
+    files().rename(from, to)
 }
 
 /// A lock on a data directory, which keeps other replicas from using it. Released on drop.
@@ -253,5 +266,20 @@ mod tests {
         assert!(lock_dir(dir.path()).is_err());
         drop(lock);
         lock_dir(dir.path()).expect("locked again");
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn half_a_file_in_a_copy_of_the_directory_never_gets_its_name() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("file");
+        let result = write_atomically(&path, |file, temporary| {
+            file.write_all(b"half")?;
+            // This is what we see if a copy of the directory is mounted over it right now.
+            fs::remove_file(temporary)?;
+            fs::write(temporary, b"half")?;
+            file.write_all(b" and the rest")
+        });
+        assert!(result.is_err() && !path.exists());
     }
 }

@@ -31,7 +31,8 @@ pub use storage::DiskStorage;
 // These are for the other packages of Little Raft, and may change in any release.
 #[doc(hidden)]
 pub use files::{
-    Lock, create_dir, explain, list_dir, lock_dir, open_patiently, sync_dir, write_atomically,
+    Lock, create_dir, explain, list_dir, lock_dir, open_patiently, rename_open, sync_dir,
+    write_atomically,
 };
 #[doc(hidden)]
 pub use identity::{check_owner, create_empty};

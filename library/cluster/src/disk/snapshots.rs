@@ -14,7 +14,7 @@ use crate::progress::Meter;
 use crate::snapshot_data::{SnapshotData, export_to_file, hash};
 use little_raft::{LogId, LogUpdate, Snapshot};
 use little_raft_disk::{Paced, check_owner, explain, list_dir, open_patiently};
-use little_raft_disk::{STEP, sync_dir, write_atomically};
+use little_raft_disk::{STEP, rename_open, sync_dir, write_atomically};
 use little_raft_system::files::{Access, File};
 use little_raft_system::{self as system, files};
 use std::io::{self, Seek, SeekFrom, Write};
@@ -191,7 +191,7 @@ impl PartialFile {
             self.file.seek(SeekFrom::End(0))?;
             self.file.write_all(&checksum.to_le_bytes())?;
             self.file.sync_all()?;
-            files().rename(&self.path, &self.files.path(self.last))
+            rename_open(&self.file, &self.path, &self.files.path(self.last))
         };
         let result = complete();
         self.give_up_on_error(result)?;
