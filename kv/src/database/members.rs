@@ -78,17 +78,18 @@ impl Database {
     }
 
     async fn wait_for_plan(&self, id: u64, plan: &UnstartedMember) -> Result<(), Failure> {
-        let mut changes = self.follow();
         while self.planned(id).map_or(true, |current| current.as_ref() == Some(plan)) {
-            let is_other = |it: &&NodeRecord| it.id != id && is_same_address(&it.raft, &plan.raft);
-            let store = self.store().ok();
-            if let Some(other) = store.and_then(|it| Some(it.nodes().values().find(is_other)?.id)) {
+            if let Some(other) = self.claimed_id(&plan.raft).filter(|claimed| *claimed != id) {
                 self.make_own_call(Action::Forget(id)).await;
-                let reason =
-                    format!("the node there has the ID {other}, so it has only become a learner");
-                return Err(Failure::Refused(reason));
+                return Err(Failure::Refused(format!(
+                    "the node there has the ID {other}, so it has only become a learner; add it \
+                     under that ID, or remove it"
+                )));
             }
-            changes.changed().await.map_err(|_| Failure::OutcomeUnknown)?;
+            sleep(TICK).await;
+            if !self.is_running() {
+                return Err(Failure::OutcomeUnknown);
+            }
         }
         let status = self.node_status().unwrap_or_default();
         let member = status.replicas_of(id).find(|it| is_same_address(&it.address, &plan.raft));

@@ -6,6 +6,7 @@
 
 use crate::config::{NodeConfig, Url, id_at, is_same_address};
 use crate::database::Database;
+use crate::etcd::EtcdData;
 use little_raft_cluster::{Error, Handle, Health, Phase, Progress, ReplicaID, Traffic, Waiting};
 use std::time::SystemTime;
 
@@ -173,6 +174,9 @@ impl Database {
             (_, Some(_)) if self.etcd_advice().is_some() => {
                 return self.etcd_advice().map(String::from);
             }
+            (_, Some(reason)) if matches!(self.etcd_data, EtcdData::Restored { .. }) => {
+                format!("is restoring what etcdutl has written: {}", self.explain_obstacle(&reason))
+            }
             (_, Some(reason)) => self.explain_wait(&reason),
             _ => return self.store().is_err().then(|| NOT_CURRENT.into()),
         };
@@ -211,7 +215,11 @@ impl Database {
 
     /// Explains why an offer to create the cluster has not been accepted.
     pub(super) fn explain_obstacle(&self, reason: &Waiting) -> String {
-        let name = |address: &String| format!("node {}", self.id_of(address));
+        // Under etcd's flags, an ID is a hash that the operator has never seen.
+        let name = |address: &String| match self.config.replaces_etcd {
+            true => format!("the node at {address}"),
+            false => format!("node {}", self.id_of(address)),
+        };
         let names = |addresses: &[String]| Vec::from_iter(addresses.iter().map(name)).join(", ");
         match reason {
             Waiting::NoAnswer { addresses } => format!(
@@ -229,6 +237,7 @@ impl Database {
             Waiting::OtherState { address } => {
                 format!("{} has other data; restore the same snapshot everywhere", name(address))
             }
+            Waiting::Founding => "the founders have not all agreed yet".into(),
             _ => "the cluster exists already; use `kv members add`, or empty all nodes".into(),
         }
     }

@@ -361,13 +361,10 @@ async fn a_script_can_restore_with_etcds_own_tool_again_and_again() {
         )
     });
     for _ in 0..2 {
-        for own in 0..2 {
+        for (own, identity) in identities.iter().enumerate() {
             nodes.kill(own);
             // Some scripts only replace `member`, and so leave our own data behind.
-            run_tool(
-                tool,
-                format!("snapshot restore saved --data-dir new{own} {}", identities[own]),
-            );
+            run_tool(tool, format!("snapshot restore saved --data-dir new{own} {identity}"));
             let member = dir.join(format!("data{own}/member"));
             fs::create_dir_all(&member).unwrap();
             fs::remove_dir_all(&member).unwrap();

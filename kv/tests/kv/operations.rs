@@ -214,6 +214,19 @@ async fn a_mistaken_addition_costs_no_member_its_place_or_its_vote() {
 }
 
 #[tokio::test]
+async fn adding_a_node_that_returns_empty_and_with_another_id_is_refused() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.stop(2).await;
+    std::fs::remove_dir_all(cluster.dir.path().join("node3")).unwrap();
+    cluster.config.nodes[2].id = 9;
+    cluster.run(2).await;
+    let raft = &cluster.config.nodes[2].raft;
+    let body = json!({ "peerURLs": [raft], "ID": 3 }).to_string();
+    cluster.post(0, "/v3/cluster/member/add", &body).await.is(412, "has the ID 9");
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn a_removal_that_would_cost_the_quorum_is_refused_with_its_reason() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
