@@ -270,6 +270,7 @@ class Kv(Subject):
     # kv keeps 32 MiB of its log for a member that is down, and compacts it every 24 MiB.
     ballast_writes = 90
     ballast_bytes = 1 << 20
+    elections = Library.elections
 
     def command(self, node, members):
         nodes = [
