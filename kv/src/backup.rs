@@ -26,8 +26,8 @@ pub fn too_large(kv: &KeyValue) -> io::Error {
 
 /// Builds a backup from data that comes from another system.
 ///
-/// Rather than write the format a second time, we feed the data to a store, and export that. It lives
-/// in a temporary directory next to the backup. All methods block while they write.
+/// Rather than write the format a second time, we feed the data to a store, and export that. It
+/// lives in a temporary directory next to the backup. All methods block while they write.
 pub struct BackupBuilder {
     store: DurableStore,
     file: PathBuf,

@@ -1,8 +1,8 @@
 //! The cluster time, by which leases expire and history ages. This file does no I/O.
 //!
 //! A lock is safe as long as that time never runs faster than real time. It does not have to be the
-//! time of day, so we ignore the wall clocks, and no step of theirs can do any harm. The time simply
-//! follows the leader's monotonic clock, and goes on from the last stamp in the log.
+//! time of day, so we ignore the wall clocks, and no step of theirs can do any harm. The time
+//! simply follows the leader's monotonic clock, and goes on from the last stamp in the log.
 //!
 //! That clock could run fast, though. So the nodes tell each other their readings, and each one
 //! slows its time down to the rate that a quorum of the clocks reach. Time that is lost, to that or

@@ -578,8 +578,9 @@ pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
     canonical(one) == canonical(other)
 }
 
-/// The Raft address that we give to the library. Many recipes for a single etcd advertise `0.0.0.0`,
-/// which the library refuses. Whoever dials that reaches their own machine, so we say that instead.
+/// The Raft address that we give to the library. Many recipes for a single etcd advertise
+/// `0.0.0.0`, which the library refuses. Whoever dials that reaches their own machine, so we say
+/// that instead.
 pub(crate) fn dialable(address: &str) -> String {
     let Ok(mut socket) = address.parse::<SocketAddr>() else { return address.into() };
     match socket.ip() {

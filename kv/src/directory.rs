@@ -16,7 +16,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Fails if the directory has the format that kv had before it ran on the library. Creates nothing.
+    /// Fails if the directory has the format that kv had before it ran on the library. Creates
+    /// nothing.
     pub(crate) fn at(path: &Path) -> io::Result<Directory> {
         if path.join("node").is_file() {
             return Err(io::Error::other(format!(

@@ -12,8 +12,8 @@
 //! 6. [`config`], [`etcd`], [`backup`], `restore`, [`offline`], [`snapshot`] and `cli` can each be
 //!    read on their own.
 //!
-//! The remaining modules are small helpers. Look up `compaction`, [`directory`], `metrics`, [`proto`]
-//! and `tls` when you come across them.
+//! The remaining modules are small helpers. Look up `compaction`, [`directory`], `metrics`,
+//! [`proto`] and `tls` when you come across them.
 
 pub mod api;
 pub mod backup;

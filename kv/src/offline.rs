@@ -32,7 +32,8 @@ pub struct NodeData {
     pub id: Option<u64>,
     /// Its log and its members.
     pub replica: Inspection,
-    /// Its store, after all of its log. `None` if it has received nothing yet, or if it has diverged.
+    /// Its store, after all of its log. `None` if it has received nothing yet, or if it has
+    /// diverged.
     pub contents: Option<Contents>,
 }
 
@@ -80,8 +81,8 @@ pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
 /// for a copy of its store beside `file`.
 ///
 /// # Errors
-/// Fails if a directory is corrupt or in use, if they do not satisfy `recovery`, or if `file` cannot
-/// be written.
+/// Fails if a directory is corrupt or in use, if they do not satisfy `recovery`, or if `file`
+/// cannot be written.
 pub fn recover(dirs: &[PathBuf], recovery: Recovery, file: &Path) -> io::Result<Contents> {
     let scratch = TempDir::with_prefix_in("kv-recover-", parent_of(file))?;
     let recovered = rebuild(dirs, recovery, scratch.path())?;

@@ -1,6 +1,6 @@
 //! TLS. For the Raft port, the library loads and reloads the certificates, and warns before they
-//! expire, so we only have to decide which certificates belong to nodes. For the client port, we load
-//! the files ourselves, whether they are the same or not.
+//! expire, so we only have to decide which certificates belong to nodes. For the client port, we
+//! load the files ourselves, whether they are the same or not.
 
 use crate::config::{ClientTls, Config, Tls as TlsFiles, path_for_node};
 use little_raft_cluster::Tls;

@@ -16,11 +16,11 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a new container may take to appear in the DNS.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Logs to standard error for as long as the result exists. `default_level` applies if `RUST_LOG` is
-/// not set.
+/// Logs to standard error for as long as the result exists. `default_level` applies if `RUST_LOG`
+/// is not set.
 ///
-/// With an ordinary logger, a node would hang when nobody reads its output and the pipe fills up. This
-/// one writes on a thread of its own, and drops lines if it has to.
+/// With an ordinary logger, a node would hang when nobody reads its output and the pipe fills up.
+/// This one writes on a thread of its own, and drops lines if it has to.
 pub(super) fn start_logger(default_level: &str) -> WorkerGuard {
     let queue = NonBlockingBuilder::default().buffered_lines_limit(MAX_WAITING_LINES);
     let (writer, guard) = queue.thread_name("logger").finish(io::stderr());
@@ -32,8 +32,8 @@ pub(super) fn start_logger(default_level: &str) -> WorkerGuard {
 }
 
 /// Stops the logger of a node that is about to print an error and exit. If nobody reads standard
-/// error, printing would block, and no supervisor would restart the node. So in that case, this ends
-/// the process with exit code 1.
+/// error, printing would block, and no supervisor would restart the node. So in that case, this
+/// ends the process with exit code 1.
 pub(super) fn finish_logger_or_exit(logger: WorkerGuard) {
     let (sender, is_finished) = channel();
     let finish = move || {
@@ -67,8 +67,8 @@ pub(super) fn raise_file_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// The number at the end of the host name, such as 2 for `kv-2.example.com`. That is how the pods of a
-/// StatefulSet tell themselves apart.
+/// The number at the end of the host name, such as 2 for `kv-2.example.com`. That is how the pods
+/// of a StatefulSet tell themselves apart.
 pub(super) fn ordinal() -> Result<usize, String> {
     let system = || rustix::system::uname().nodename().to_string_lossy().into_owned();
     let name = std::env::var("HOSTNAME").unwrap_or_else(|_| system());
@@ -77,8 +77,8 @@ pub(super) fn ordinal() -> Result<usize, String> {
     number.ok_or(format!("the host name {name:?} does not end with a number, as \"kv-2\" does"))
 }
 
-/// Resolves a `host:port` at which we are going to listen. This blocks until the name points to this
-/// machine, because a new container may start before the DNS knows about it.
+/// Resolves a `host:port` at which we are going to listen. This blocks until the name points to
+/// this machine, because a new container may start before the DNS knows about it.
 pub(super) fn resolve_own(address: &str) -> io::Result<SocketAddr> {
     if let Ok(socket) = address.parse() {
         return Ok(socket);

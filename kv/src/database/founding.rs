@@ -1,8 +1,8 @@
 //! Creates a cluster, either empty or from a backup.
 //!
 //! The library founds a group once all founders agree. An empty node consents to whatever another
-//! founder offers, so `kv bootstrap` only has to make one of them restart its replica with an offer.
-//! If the others do not all agree in time, that node withdraws the offer in the same way.
+//! founder offers, so `kv bootstrap` only has to make one of them restart its replica with an
+//! offer. If the others do not all agree in time, that node withdraws the offer in the same way.
 
 use crate::config::{Config, NodeConfig, new_token};
 use crate::database::replica::{Offer, Replica, Shared};
@@ -95,8 +95,8 @@ impl Database {
         Ok(())
     }
 
-    /// Creates the cluster with the `restored` store, or an empty one. Returns once all founders have
-    /// the data. Do not drop this future, or the offer stays open.
+    /// Creates the cluster with the `restored` store, or an empty one. Returns once all founders
+    /// have the data. Do not drop this future, or the offer stays open.
     pub(crate) async fn bootstrap(&self, restored: Option<TempDir>) -> Result<(), Failure> {
         let in_progress = |_| Failure::Refused("another bootstrap is in progress".into());
         let _only_one = self.founding.try_lock().map_err(in_progress)?;

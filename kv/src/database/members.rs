@@ -54,7 +54,8 @@ impl Database {
         Ok(Action::Announce(NodeRecord { id, unstarted: Some(plan), ..record }))
     }
 
-    /// Adds a running node, or changes its address or whether it votes, and waits until that is done.
+    /// Adds a running node, or changes its address or whether it votes, and waits until that is
+    /// done.
     pub(crate) async fn set_member(&self, id: u64, plan: UnstartedMember) -> Result<(), Failure> {
         let action = self.plan(id, plan.clone())?;
         if plan.is_learner {
@@ -175,8 +176,8 @@ impl Database {
         there.find_map(|member| Some(notes.get(&member.replica)?.note.id))
     }
 
-    /// Takes the steps of a plan. Each of them is safe to repeat, unless an operator has changed the
-    /// plan in the meantime. So we confirm it with a linearizable read before each.
+    /// Takes the steps of a plan. Each of them is safe to repeat, unless an operator has changed
+    /// the plan in the meantime. So we confirm it with a linearizable read before each.
     async fn carry_out(&self, id: u64, plan: &UnstartedMember) -> Result<(), Error> {
         let is_wanted = async || {
             self.read().await.is_ok() && self.planned(id).is_ok_and(|it| it.as_ref() == Some(plan))

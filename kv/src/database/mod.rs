@@ -101,8 +101,8 @@ struct Role {
     cluster: u64,
     /// When `leader` last changed.
     since: Instant,
-    /// The node is empty, was removed, or has a new address. We turn its clients away, but may still
-    /// use its store to report its status.
+    /// The node is empty, was removed, or has a new address. We turn its clients away, but may
+    /// still use its store to report its status.
     is_outsider: bool,
     /// The store is at least as new as any that this node has served before it restarted.
     is_current: bool,
@@ -411,8 +411,8 @@ impl Database {
         self.role.borrow().term
     }
 
-    /// The cluster's ID and its latest term. Every bootstrap draws a new ID. If a new cluster reused
-    /// its predecessor's ID, Patroni would mistake its lower term for that of a stale node.
+    /// The cluster's ID and its latest term. Every bootstrap draws a new ID. If a new cluster
+    /// reused its predecessor's ID, Patroni would mistake its lower term for that of a stale node.
     pub(crate) fn cluster_and_term(&self) -> (u64, u64) {
         let role = self.role.borrow();
         (role.cluster, role.term)

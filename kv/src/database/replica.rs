@@ -1,5 +1,5 @@
-//! Runs the library's replica. A bootstrap has to start it again with other settings, so nobody else
-//! holds on to its handle.
+//! Runs the library's replica. A bootstrap has to start it again with other settings, so nobody
+//! else holds on to its handle.
 
 use crate::budget::Budget;
 use crate::clock::Clock;
@@ -21,8 +21,8 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// How much of its compacted log a node keeps for a member that is down or behind. It has to fit into
-/// the reserve in `space.rs`.
+/// How much of its compacted log a node keeps for a member that is down or behind. It has to fit
+/// into the reserve in `space.rs`.
 const CATCH_UP_BYTES: usize = 32 << 20;
 /// The most that the log grows between two checkpoints. It takes up to five times that on the disk,
 /// which has to fit into the reserve too.
@@ -201,7 +201,8 @@ impl Replica {
         Some(run(self.read().as_ref()?.handle.as_ref()?))
     }
 
-    /// The handle, for work that blocks. Only a member may use this, because it keeps the store open.
+    /// The handle, for work that blocks. Only a member may use this, because it keeps the store
+    /// open.
     pub(super) fn handle(&self) -> Option<Arc<Handle<DurableStore>>> {
         self.read().as_ref()?.handle.clone()
     }

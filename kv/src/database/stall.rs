@@ -1,8 +1,8 @@
 //! Notices when this node has stopped applying the log, for example because its disk hangs.
 //!
-//! Such a node still has a leader and still forwards writes, so it looks healthy to a client that is
-//! waiting for a change. But that client would wait forever, and so would everybody behind it in the
-//! queue for a lock. We only look at the symptom, so it does not matter which part is stuck.
+//! Such a node still has a leader and still forwards writes, so it looks healthy to a client that
+//! is waiting for a change. But that client would wait forever, and so would everybody behind it in
+//! the queue for a lock. We only look at the symptom, so it does not matter which part is stuck.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! What the library reports about this node, in terms of kv's member IDs and commands.
 //!
-//! The library knows a member by its address, and by a random ID that a node draws anew when it loses
-//! its disk or moves. etcd's API needs an ID that survives both. So each node announces its ID and its
-//! address in the store, and we go from one to the other.
+//! The library knows a member by its address, and by a random ID that a node draws anew when it
+//! loses its disk or moves. etcd's API needs an ID that survives both. So each node announces its
+//! ID and its address in the store, and we go from one to the other.
 
 use crate::config::{NodeConfig, Url, id_at, is_same_address};
 use crate::database::Database;
@@ -22,8 +22,8 @@ pub struct NodeStatus {
     pub leader: Option<u64>,
     /// Whether the node itself is the leader.
     pub is_leader: bool,
-    /// All voters and learners, in the order of their IDs. While a member is being replaced or moved,
-    /// it has two replicas here, and a voter comes first.
+    /// All voters and learners, in the order of their IDs. While a member is being replaced or
+    /// moved, it has two replicas here, and a voter comes first.
     pub replicas: Vec<Member>,
     /// The library's own report.
     pub health: Health,

@@ -101,10 +101,11 @@ impl Writer {
                 call.await;
                 drop(permit);
             });
-            // Two waits help the next batch to fill. Here we wait for this call to finish, while new
-            // writes pile up. Then `gather` waits for this call's clients to send their next writes.
-            // We skip the first wait after a small call, because a few clients are served faster if
-            // their calls overlap, and after a full one, because batches are large enough already.
+            // Two waits help the next batch to fill. Here we wait for this call to finish, while
+            // new writes pile up. Then `gather` waits for this call's clients to send their next
+            // writes. We skip the first wait after a small call, because a few clients are served
+            // faster if their calls overlap, and after a full one, because batches are large enough
+            // already.
             if (MIN_EXPECTED..MAX_EXPECTED).contains(&requests) && size < MAX_BATCH {
                 let _ = timeout(MAX_WAIT, completing).await;
             }

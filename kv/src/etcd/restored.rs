@@ -1,12 +1,12 @@
 //! Recognizes a data directory that `etcdutl snapshot restore` has written, so that an operator's
 //! script can go on restoring that way.
 //!
-//! Unlike any other data of etcd, this is complete without its log, and all members have the same. We
-//! know it by that log, which only adds the members, and has never seen an election.
+//! Unlike any other data of etcd, this is complete without its log, and all members have the same.
+//! We know it by that log, which only adds the members, and has never seen an election.
 //!
 //! A restore must happen exactly once. So when we first see one, we put a mark into `member`, which
-//! goes away with the next restore, and a request into our own directory, which goes away if that is
-//! emptied.
+//! goes away with the next restore, and a request into our own directory, which goes away if that
+//! is emptied.
 
 use crate::config::{NodeConfig, SUBDIRECTORY, Url, is_same_address};
 use crate::directory::{Directory, sync_parent, write_durably};
@@ -83,8 +83,8 @@ pub(super) fn founders_to_restore(
     }
 }
 
-/// The peer address of each member, or `None` unless `member` is a restore on which etcd has never had
-/// a leader.
+/// The peer address of each member, or `None` unless `member` is a restore on which etcd has never
+/// had a leader.
 fn restored_members(member: &Path) -> Option<Vec<String>> {
     let names = |dir| fs::read_dir(member.join(dir)).into_iter().flatten().flatten();
     let count = |dir, kind| {

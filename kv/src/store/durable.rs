@@ -3,8 +3,8 @@
 //! # Changing the commands
 //!
 //! During a rolling upgrade, two releases apply the same log, and protobuf silently drops fields
-//! that it does not know. So a release that adds an action or a field, or changes what one does, has
-//! to follow these rules:
+//! that it does not know. So a release that adds an action or a field, or changes what one does,
+//! has to follow these rules:
 //!
 //! 1. Raise [`RELEASE`]. The leader moves the cluster to that version at one index of its log, once
 //!    all members run the new release.
@@ -131,7 +131,8 @@ impl DurableStore {
         })
     }
 
-    /// Prepares the store for a node of this `release`. From now on, `readers` has the latest state.
+    /// Prepares the store for a node of this `release`. From now on, `readers` has the latest
+    /// state.
     pub(crate) fn serve(&mut self, release: u32, readers: watch::Sender<Option<Arc<Store>>>) {
         self.release = release;
         self.readers = Some(readers);
@@ -165,8 +166,8 @@ impl DurableStore {
         Ok(results)
     }
 
-    /// The inner error is a refusal, which every other node arrives at too. The outer one stops this
-    /// node, because the others may understand more of the command than we do.
+    /// The inner error is a refusal, which every other node arrives at too. The outer one stops
+    /// this node, because the others may understand more of the command than we do.
     fn apply_command(
         &mut self, bytes: Bytes, quota: u64,
     ) -> StoreResult<Result<CommandResult, Error>> {

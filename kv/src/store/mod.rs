@@ -267,8 +267,8 @@ impl Store {
             self.leases.renew_all(self.time);
         }
         if is_restored {
-            // This is the first stamp of a new cluster. We jump past every revision that the old one
-            // can have used (see `REVISIONS_PER_SECOND`), and compact up to there, so that a
+            // This is the first stamp of a new cluster. We jump past every revision that the old
+            // one can have used (see `REVISIONS_PER_SECOND`), and compact up to there, so that a
             // client that resumes an old watch gets an error instead of missing events.
             self.revision = revision_after_restore(self.revision, stamp.unix_seconds);
             self.history.compact(self.revision)?;

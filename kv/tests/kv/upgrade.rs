@@ -13,7 +13,8 @@ use std::io::Read;
 use tempfile::TempDir;
 use test_support::free_address;
 
-/// The encoding of a new action, which is field 99 with the value 1. It raises the alarm for member 7.
+/// The encoding of a new action, which is field 99 with the value 1. It raises the alarm for member
+/// 7.
 const NEW_ACTION: [u8; 3] = [0x98, 0x06, 0x01];
 
 fn raise_alarm() -> Command {

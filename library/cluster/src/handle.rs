@@ -174,8 +174,8 @@ impl<S: Store> Handle<S> {
     /// of the commands of each entry. So all replicas can get the time, or a random seed, from one
     /// source, and it is taken after the callers have submitted their commands.
     ///
-    /// `stamp` runs on the replica's thread, so it must be quick, and must not use this handle. Some
-    /// of its results are never applied. One that cannot be encoded is left out.
+    /// `stamp` runs on the replica's thread, so it must be quick, and must not use this handle.
+    /// Some of its results are never applied. One that cannot be encoded is left out.
     pub fn stamp_entries(&self, mut stamp: impl FnMut() -> S::Command + Send + 'static) {
         *self.shared.stamp.lock() = Some(Box::new(move || stamp().encode().ok()));
     }
@@ -336,8 +336,8 @@ impl<S: Store> Handle<S> {
         self.shared.health()
     }
 
-    /// From now on, calls `observe` with the duration of each write to the log, including its fsync.
-    /// It runs on the replica's thread, so it must be quick, like recording a histogram.
+    /// From now on, calls `observe` with the duration of each write to the log, including its
+    /// fsync. It runs on the replica's thread, so it must be quick, like recording a histogram.
     pub fn observe_log_writes(&self, observe: impl FnMut(Duration) + Send + 'static) {
         *self.shared.write_observer.lock() = Some(Box::new(observe));
     }

@@ -98,8 +98,8 @@ pub fn write_atomically<R>(
 
 /// Renames a file that we have written, unless `from` no longer leads to it.
 ///
-/// If somebody has replaced the directory with a copy in the meantime, the file of that name is only
-/// as complete as it was at that moment.
+/// If somebody has replaced the directory with a copy in the meantime, the file of that name is
+/// only as complete as it was at that moment.
 ///
 /// # Errors
 /// If `from` is another file, or if the disk fails.

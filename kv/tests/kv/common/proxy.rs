@@ -37,7 +37,8 @@ pub(crate) struct Lines {
     pub(crate) outbound: watch::Sender<Line>,
 }
 
-/// A connection begins with six magic bytes and the header of a frame, which starts with its length.
+/// A connection begins with six magic bytes and the header of a frame, which starts with its
+/// length.
 const OPENING_BYTES: usize = 6 + 8;
 
 impl Proxy {
