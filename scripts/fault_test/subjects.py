@@ -270,7 +270,10 @@ class Kv(Subject):
     # kv keeps 32 MiB of its log for a member that is down, and compacts it every 24 MiB.
     ballast_writes = 90
     ballast_bytes = 1 << 20
-    elections = Library.elections
+
+    def elections(self):
+        found = re.findall(r"replica [\d.]+\.(\d+):\d+ of kv is the leader for term (\d+)", self.logs())
+        return {(int(term), int(node)) for node, term in found}
 
     def command(self, node, members):
         nodes = [
