@@ -387,7 +387,8 @@ impl Database {
         }
         let mut role = self.role.clone();
         // One election timeout to start an election, and another in case the vote is split.
-        let max_wait = (2 * self.config.election_timeout.1).saturating_sub(since.elapsed());
+        let (_, election) = self.config.election_timeout;
+        let max_wait = (2 * election).saturating_sub(since.elapsed());
         match timeout(max_wait, role.wait_for(|role| role.leader.is_some())).await {
             Ok(Ok(_)) => Ok(()),
             Err(_) if self.is_running() => Err(Failure::NoLeader),
@@ -517,7 +518,7 @@ async fn follow_role(database: Arc<Database>, role: watch::Sender<Role>) {
     let changes = database.metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
     let essence = |update: Update| (update.leader, update.term, update.applied > 0);
     loop {
-        // A bootstrap replaces the replica, so we subscribe anew each time.
+        // We subscribe in every round, because a bootstrap may have replaced the replica.
         let mut subscription = database.replica.with(Handle::subscribe);
         let mut next_update = async || subscription.as_mut()?.changed().await.ok();
         let seen = next_update().await;

@@ -1,8 +1,8 @@
 //! What the library reports about this node, in terms of kv's member IDs and commands.
 //!
-//! The library knows a member by its address, and by a random ID that a node draws anew when it
-//! loses its disk or moves. etcd's API needs an ID that survives both. So each node announces its
-//! ID and its address in the store, and we go from one to the other.
+//! The library knows a member by its address and by a random ID. That ID changes when a node loses
+//! its disk or moves, but etcd's API needs one that survives both. So each node announces its own ID
+//! and its address in the store, and we look up the ID by the address.
 
 use crate::config::{NodeConfig, Url, id_at, is_same_address};
 use crate::database::Database;
