@@ -1,11 +1,16 @@
 //! The one policy that moves the leadership (thesis §3.10). It has three reasons, in this order:
 //!
-//! 1. **Health.** Our heartbeats keep us in office even if our disk is slow or our store is of no
-//!    use. So we hand over if we have such a problem, and another voter does not.
+//! 1. **Health.** Our heartbeats keep us in office even if our disk is slow, our link to a voter is
+//!    slow, or our store is of no use. So we hand over if we have such a problem, and another voter
+//!    does not.
 //! 2. **Preference.** A leader that the operator has chosen stays. Otherwise we hand over to a
 //!    voter with a higher priority.
 //! 3. **Balance.** We hand over to a voter whose host leads at least two groups fewer than ours,
 //!    unless it is much further away than another. Every write would pay for that.
+//!
+//! We cannot see the links between other voters, so any move may turn out badly. That is why each
+//! replica remembers its *reach*, which is the round trip to the furthest voter when it last led.
+//! A successor whose reach is much longer than ours hands back, and we then leave it out.
 //!
 //! Each move holds up writes for a moment, so a *cool-down* follows every election. It doubles with
 //! every attempt that fails.
@@ -15,6 +20,7 @@ use crate::config::Config;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,7 +28,7 @@ use std::time::{Duration, Instant};
 /// while others are not, so that a checkpoint or a slow import causes no handover.
 const COOL_DOWN_IN_ELECTIONS: u32 = 10;
 const MAX_DOUBLINGS: u32 = 6;
-/// A disk is slower than another if a write takes this many times as long, and more than this
+/// A disk or a link is slower than another if it takes this many times as long, and more than this
 /// fraction of the shortest election timeout. By default, that is 50 ms.
 const SLOWER_BY: u32 = 4;
 const NOTICEABLE_FRACTION: u32 = 10;
@@ -32,6 +38,9 @@ const FAR_FRACTION: u32 = 100;
 /// writes would keep getting its leadership back. If we never did, one slow write could keep an idle
 /// group unbalanced for good.
 const MEMORY_IN_COOL_DOWNS: u32 = 3;
+/// The same for a reach. It takes two moves to find out whether a link has recovered, so we rarely
+/// try. By default, this is ten minutes.
+const REACH_MEMORY_IN_COOL_DOWNS: u32 = 60;
 /// How many slow writes in a row are more than a hiccup. The value is arbitrary.
 const MAX_SLOW_WRITES: u32 = 8;
 /// The counts that we hear are up to a heartbeat old. So a host makes at most one move for balance
@@ -60,6 +69,8 @@ pub(crate) struct Placement {
     attempts: u32,
     quiet_until: Instant,
     slow_writes: u32,
+    /// The shortest round trip to each voter in this term. Longer ones only show that it was busy.
+    round_trips: BTreeMap<ReplicaID, Duration>,
     /// Since when we have been unwell, while some other voter was ready.
     unwell_since: Option<Instant>,
 }
@@ -88,6 +99,7 @@ pub(crate) struct Candidate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
     SlowDisk,
+    SlowLink,
     Unwell,
     Priority,
     Balance,
@@ -122,8 +134,20 @@ impl Placement {
             attempts: 0,
             quiet_until: now + cool_down,
             slow_writes: 0,
+            round_trips: BTreeMap::new(),
             unwell_since: None,
         }
+    }
+
+    /// Takes the latest round trip to each voter that we hear from, and returns our reach.
+    pub(crate) fn measure_reach(
+        &mut self, mut latest: BTreeMap<ReplicaID, Duration>,
+    ) -> Option<Duration> {
+        for (id, time) in &mut latest {
+            *time = self.round_trips.get(id).map_or(*time, |shortest| *shortest.min(time));
+        }
+        self.round_trips = latest;
+        self.round_trips.values().max().copied()
     }
 
     /// Returns the voter that should take over now. Call this about once per heartbeat.
@@ -133,7 +157,7 @@ impl Placement {
         let own = &situation.own;
         let best = situation.candidates.iter().max_by_key(|candidate| {
             let vitals = &candidate.vitals;
-            let is_fast = !self.is_slower(vitals, own);
+            let is_fast = !self.is_worse(vitals, own);
             let is_near = !self.is_far(candidate, situation);
             (is_fast, vitals.leader_priority, is_near, Reverse(vitals.groups_led))
         });
@@ -154,6 +178,9 @@ impl Placement {
             (fastest?.id, Reason::SlowDisk)
         } else if self.unwell_since.is_some_and(|since| now - since >= self.cool_down) {
             (best?.id, Reason::Unwell)
+        } else if let Some(nearer) = situation.candidates.iter().find(|it| self.is_nearer(it, own))
+        {
+            (nearer.id, Reason::SlowLink)
         } else {
             (best?.id, self.reason_to_prefer(best?, situation, now)?)
         };
@@ -167,7 +194,7 @@ impl Placement {
     ) -> Option<Reason> {
         let own = &situation.own;
         let other = &candidate.vitals;
-        if situation.should_stay || self.is_slower(other, own) {
+        if situation.should_stay || self.is_worse(other, own) {
             return None;
         }
         if other.leader_priority > own.leader_priority {
@@ -186,6 +213,25 @@ impl Placement {
         candidate.round_trip > self.far && situation.candidates.iter().any(is_much_nearer)
     }
 
+    /// Whether a candidate has reached all voters much sooner than we do. If it is slow to answer us
+    /// now, its own link may be the one that has gone bad since.
+    fn is_nearer(&self, candidate: &Candidate, own: &Vitals) -> bool {
+        let reaches = self.reach_in(own).zip(self.reach_in(&candidate.vitals));
+        !self.is_slower(&candidate.vitals, own)
+            && reaches.is_some_and(|(own, its)| self.exceeds(own, its.max(candidate.round_trip)))
+    }
+
+    /// Whether `one` has a much slower disk or a much longer reach.
+    fn is_worse(&self, one: &Vitals, other: &Vitals) -> bool {
+        let reaches = self.reach_in(one).zip(self.reach_in(other));
+        self.is_slower(one, other) || reaches.is_some_and(|(one, other)| self.exceeds(one, other))
+    }
+
+    fn reach_in(&self, vitals: &Vitals) -> Option<Duration> {
+        let reach = vitals.reach?;
+        (reach.age < self.cool_down * REACH_MEMORY_IN_COOL_DOWNS).then_some(reach.time)
+    }
+
     fn write_time_in(&self, vitals: &Vitals) -> Option<Duration> {
         let write = vitals.latest_write?;
         (write.age < self.cool_down * MEMORY_IN_COOL_DOWNS).then_some(write.time)
@@ -193,6 +239,10 @@ impl Placement {
 
     fn is_slower(&self, one: &Vitals, other: &Vitals) -> bool {
         let [one, other] = [one, other].map(|it| self.write_time_in(it).unwrap_or_default());
+        self.exceeds(one, other)
+    }
+
+    fn exceeds(&self, one: Duration, other: Duration) -> bool {
         one > self.noticeable && one / SLOWER_BY > other
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! A leader or a candidate has to wait for a quorum, so it goes by the quorum's disks as well.
 
-use super::vitals::{LatestWrite, Vitals};
+use super::vitals::{Measurement, Vitals};
 use crate::config::Config;
 use little_raft::Hint;
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl Timeouts {
     /// caused. If the next is slow again, we find out before our timer can fire, because we are
     /// busy with that write too.
     pub(crate) fn write_time_in(&self, vitals: &Vitals) -> Duration {
-        let is_recent = |it: &LatestWrite| it.age < self.longest * self.factor_for(it.time);
+        let is_recent = |it: &Measurement| it.age < self.longest * self.factor_for(it.time);
         vitals.latest_write.filter(is_recent).map_or(Duration::ZERO, |write| write.time)
     }
 

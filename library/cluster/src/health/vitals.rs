@@ -15,17 +15,20 @@ pub(crate) struct Vitals {
     pub(crate) phase: Phase,
     pub(crate) applied: Index,
     pub(crate) progress: Option<Progress>,
-    pub(crate) latest_write: Option<LatestWrite>,
+    /// How long the latest write to its log took.
+    pub(crate) latest_write: Option<Measurement>,
+    /// The round trip to the furthest voter when it last led. Only a leader can measure that.
+    pub(crate) reach: Option<Measurement>,
     /// As in `Config`.
     pub(crate) leader_priority: i32,
     /// How many groups its host leads.
     pub(crate) groups_led: usize,
 }
 
-/// How long the latest write to a replica's log took, and how long ago it ended. An idle replica
-/// cannot see its disk recover, so whoever uses this has to forget it after a while.
+/// How long something took, and how long ago that was. An idle replica cannot see its disk recover,
+/// nor a follower its links, so whoever uses this has to forget it after a while.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct LatestWrite {
+pub(crate) struct Measurement {
     pub(crate) time: Duration,
     pub(crate) age: Duration,
 }

@@ -18,6 +18,7 @@ use crate::health::tally::Tally;
 use crate::members::seat::Addresses;
 use crate::store::Store;
 use little_raft::{Index, Message, ReplicaID, Role, Status, Term};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
@@ -99,12 +100,20 @@ impl Leader {
         let Role::Leader { peers, .. } = &status.role else { return None };
         let overview = &self.overseer.overview;
         let mut candidates = Vec::new();
-        for member in overview.members.iter().filter(|it| it.is_voter && it.is_ready()) {
+        let mut round_trips = BTreeMap::new();
+        for member in overview.members.iter().filter(|it| it.is_voter) {
             let id = member.id;
-            if let Some((vitals, peer)) = monitor.peers.get(id).zip(peers.get(&id)) {
-                let round_trip = peer.active_at.saturating_sub(peer.acked_at);
+            let Some((vitals, peer)) = monitor.peers.get(id).zip(peers.get(&id)) else { continue };
+            let round_trip = peer.active_at.saturating_sub(peer.acked_at);
+            if !peer.acked_at.is_zero() {
+                round_trips.insert(id, round_trip);
+            }
+            if member.is_ready() {
                 candidates.push(Candidate { id, vitals, round_trip });
             }
+        }
+        if let Some(reach) = self.placement.measure_reach(round_trips) {
+            monitor.on_reach(reach, now);
         }
         let is_ready = overview.phase_of(self.id) == Phase::Serving;
         let is_busy = status.is_changing || self.uploads.has_followers();

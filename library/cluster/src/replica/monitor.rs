@@ -6,12 +6,12 @@ use super::watch::Write;
 use crate::health::overview::Overview;
 use crate::health::status::Member;
 use crate::health::timeouts::Timeouts;
-use crate::health::vitals::{LatestWrite, PeerVitals, Vitals};
+use crate::health::vitals::{Measurement, PeerVitals, Vitals};
 use crate::store::Store;
 use little_raft::{Hint, ReplicaID, Role, Status};
 use std::mem::{replace, take};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A peer counts as silent after this many of the longest election timeouts. One that has just
 /// become slow needs a while to tell us so.
@@ -25,6 +25,8 @@ pub(super) struct Monitor<S: Store> {
     /// Our latest write as of the previous status.
     write: Option<Write>,
     has_written_since_check: bool,
+    /// Our [reach](Vitals::reach), and when we last measured it.
+    reach: Option<(Duration, Instant)>,
     /// Whether some member was not ready in the latest overview, whichever leader that came from.
     pub(super) has_laggard: bool,
     /// A busy replica runs thousands of iterations a second, but only checks its health twice per
@@ -40,6 +42,7 @@ impl<S: Store> Monitor<S> {
             timeouts: Timeouts::new(&shared.config),
             write: None,
             has_written_since_check: false,
+            reach: None,
             has_laggard: false,
             check_at: None,
             shared,
@@ -81,7 +84,7 @@ impl<S: Store> Monitor<S> {
         let has_written = replace(&mut self.write, write) != write;
         self.has_written_since_check |= has_written;
         let describe =
-            |write: Write| LatestWrite { time: write.time, age: now - write.finished_at };
+            |write: Write| Measurement { time: write.time, age: now - write.finished_at };
         self.own.latest_write = write.map(describe);
         let time_in = |vitals: &Vitals| self.timeouts.write_time_in(vitals);
         let own_time = time_in(&self.own);
@@ -118,7 +121,13 @@ impl<S: Store> Monitor<S> {
         (self.own.applied, _) = self.shared.state.applied();
         self.own.progress = progress.first().copied();
         self.own.groups_led = self.shared.host.groups_led();
+        self.own.reach = self.reach.map(|(time, at)| Measurement { time, age: now - at });
         true
+    }
+
+    /// While we lead, call this with the round trip to the furthest voter.
+    pub(super) fn on_reach(&mut self, time: Duration, now: Instant) {
+        self.reach = Some((time, now));
     }
 
     /// Whether we have written to our log since the previous call.

@@ -144,6 +144,7 @@ impl<S: Store> Router<S> {
         {
             let (level, why) = match reason {
                 Reason::SlowDisk => (log::Level::Warn, "its own disk is much slower"),
+                Reason::SlowLink => (log::Level::Warn, "its link to a voter is much slower"),
                 Reason::Unwell => (log::Level::Warn, "its own store is behind or cannot export"),
                 Reason::Priority => (log::Level::Info, "that replica has a higher priority"),
                 Reason::Balance => (log::Level::Info, "that host leads fewer groups"),

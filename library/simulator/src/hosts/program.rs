@@ -149,7 +149,8 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     let scenario = scenario();
     let id = machine();
     let mut config = scenario.config.clone();
-    if matches!(scenario.situation, Some(Situation::Priority | Situation::SlowLeaderDisk)) {
+    use Situation::{Priority, SlowLeaderDisk, SlowLeaderLink};
+    if matches!(scenario.situation, Some(Priority | SlowLeaderDisk | SlowLeaderLink)) {
         config.leader_priority = i32::from(id == 3);
     }
     let is_bound = |machine| replicas::folder(group, machine).is_bound;

@@ -31,6 +31,8 @@ pub enum Situation {
     SlowDisks,
     /// Only the leader's fsyncs are slow. After 20 s, no write waits for them.
     SlowLeaderDisk,
+    /// A new leader has a slow link to one voter. After 15 s, no write crosses that link.
+    SlowLeaderLink,
     /// The leader's disk hangs. No write waits for more than 3 s.
     HungLeaderDisk,
     /// A follower's disk hangs in an idle group. Removing the other follower causes no outage.

@@ -36,6 +36,7 @@ pub(super) fn play(situation: Situation) {
     match situation {
         Situation::SlowDisks => slow_disks(),
         Situation::SlowLeaderDisk => slow_leader_disk(),
+        Situation::SlowLeaderLink => slow_leader_link(),
         Situation::HungLeaderDisk => hung_leader_disk(),
         Situation::HungFollowerDisk => hung_follower_disk(),
         Situation::HungLeaderStore => hung_leader_store(),
@@ -144,6 +145,27 @@ fn slow_leader_disk() {
         let time = time_of_write(follower);
         check!(time < fsync / 2, IN_TIME, "a write takes {time:?} beside the slow disk of m{slow}");
         scheduler::sleep(pause);
+    }
+}
+
+/// The leadership moves to a replica whose link to the third voter is slow, which the old leader
+/// cannot see. It comes back, and stays, although that replica has the highest priority.
+fn slow_leader_link() {
+    make_leader_of_all(1);
+    let lag = millis(dice::one_of([60, 150]));
+    for (from, to) in [(2, 3), (3, 2)] {
+        network::with(|wires| {
+            let link = wires.link(from, to);
+            link.lag = lag;
+            link.lags_until = NEVER;
+        });
+    }
+    make_leader_of_all(3);
+    scheduler::sleep(seconds(15));
+    for _ in 0..20 {
+        let time = time_of_write(2);
+        check!(time < lag, IN_TIME, "a write takes {time:?} at m2, while m{} leads", leader_of(0));
+        scheduler::sleep(seconds(3));
     }
 }
 

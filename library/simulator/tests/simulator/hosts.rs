@@ -128,6 +128,11 @@ fn a_failover_takes_one_term_even_if_a_vote_takes_longer_than_an_early_election(
 }
 
 #[test]
+fn a_successor_with_a_slow_link_to_a_voter_hands_back() {
+    survive(Situation::SlowLeaderLink, 2);
+}
+
+#[test]
 fn the_leadership_goes_to_the_highest_priority_unless_the_operator_has_chosen() {
     survive(Situation::Priority, 1);
 }
