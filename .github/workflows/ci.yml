@@ -22,8 +22,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
-      - run: cargo test -p little_raft -p little_raft_cluster -p little_raft_disk -p little_raft_sans_io -p jobs
-      - run: cargo check -p little_raft_node -p little_raft_node_simulator -p little_raft_simulator
+      - run: cargo test -p little_raft -p little_raft_cluster -p little_raft_disk -p little_raft_sans_io
+      - run: cargo check -p little_raft_methods -p little_raft_simulator
   packaging:
     runs-on: ubuntu-latest
     timeout-minutes: 60

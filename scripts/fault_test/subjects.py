@@ -102,10 +102,10 @@ class Subject:
     # Whether a compare-and-swap can also create and delete a key.
     swaps_missing_keys = False
     has_transactions = False
-    # Whether it has `wipe(node)`. A wiped node starts as usual, and `add` makes it a member again.
+    # Whether we may `wipe` a node. A wiped node starts as usual, and `add` makes it a member again.
     can_be_wiped = False
     # What a node logs when it has caught up from the leader's snapshot.
-    snapshot_message = "fetched the snapshot"
+    snapshot_message = "installed a snapshot"
     # This many writes of this size make the leader drop the entries that came before them.
     ballast_writes = None
     ballast_bytes = None
@@ -123,14 +123,17 @@ class Subject:
         return self.logs().count(self.snapshot_message)
 
     def elections(self):
-        """The term and the winner of each election. Every node logs those that it hears of."""
-        found = re.findall(r"node (\d+) is the leader for term (\d+)", self.logs())
+        """The term and the winner of each election."""
+        found = re.findall(r"replica [\d.]+\.(\d+):\d+ of \w+ is the leader for term (\d+)", self.logs())
         return {(int(term), int(node)) for node, term in found}
 
     def leader(self, members, random):
         """Our best guess, which may be out of date or None."""
         _, node = max(self.elections(), default=(0, None))
         return node
+
+    def wipe(self, node):
+        shutil.rmtree(self.data / str(node))
 
     def may_be_switched_off(self, node):
         """Whether a node that we have removed has done all that we expect of it."""
@@ -173,7 +176,6 @@ class Library(Subject):
     package = "flags"
     path = "/flags"
     can_be_wiped = True
-    snapshot_message = "installed a snapshot"
     ballast_writes = 80
     ballast_bytes = 8_000
 
@@ -182,9 +184,6 @@ class Library(Subject):
         founders = map(raft_address, FOUNDERS)
         arguments = [self.data / str(node), http_address(node), raft_address(node), *founders]
         return arguments, {"SNAPSHOT_BYTES": "20000"}
-
-    def wipe(self, node):
-        shutil.rmtree(self.data / str(node))
 
     def bootstrap(self):
         return True
@@ -226,28 +225,27 @@ class Library(Subject):
         return self.change_members("DELETE", node, via)
 
 
-class Node(Subject):
-    """`little_raft_node`, with a state in memory."""
+class Sqlite(Subject):
+    """`little_raft_sqlite`, with the commands of `little_raft_admin`."""
 
     package = "registers"
     path = "/registers"
+    can_be_wiped = True
     ballast_writes = 30
     ballast_bytes = 50_000
 
     def command(self, node, members):
-        peers = sorted({*members, node})
-        arguments = ["--id", str(node), "--data", self.data / str(node), "--max-log", "1"]
-        arguments += ["--nodes", ",".join(f"{peer}={raft_address(peer)}" for peer in peers)]
-        return arguments, {"HTTP": http_address(node), "PEERS": ",".join(map(raft_address, peers))}
+        founders = map(raft_address, FOUNDERS)
+        return ["run", self.data / str(node), http_address(node), raft_address(node), *founders], {}
 
     def bootstrap(self):
-        return self.administer("bootstrap", "--nodes", raft_address(FOUNDERS[0]))
+        return True
 
     def add(self, node, via):
-        return self.administer("add", f"{node}={raft_address(node)}", "--nodes", raft_address(via))
+        return self.administer("--data", self.data / str(via), "add-voter", raft_address(node))
 
     def remove(self, node, via):
-        return self.administer("remove", str(node), "--nodes", raft_address(via))
+        return self.administer("--data", self.data / str(via), "remove", raft_address(node))
 
 
 def encode(text):
@@ -266,14 +264,9 @@ class Kv(Subject):
     stale_query = "consistency=stale"
     swaps_missing_keys = True
     has_transactions = True
-    snapshot_message = "installed a snapshot"
     # kv keeps 32 MiB of its log for a member that is down, and compacts it every 24 MiB.
     ballast_writes = 90
     ballast_bytes = 1 << 20
-
-    def elections(self):
-        found = re.findall(r"replica [\d.]+\.(\d+):\d+ of kv is the leader for term (\d+)", self.logs())
-        return {(int(term), int(node)) for node, term in found}
 
     def command(self, node, members):
         nodes = [
@@ -367,4 +360,4 @@ class Kv(Subject):
         return results
 
 
-SUBJECTS = {"library": Library, "node": Node, "kv": Kv}
+SUBJECTS = {"library": Library, "sqlite": Sqlite, "kv": Kv}

@@ -1,4 +1,4 @@
-//! Checks that a write costs the node and kv no more instructions and allocations than it used to.
+//! Checks that a write costs kv no more instructions and allocations than it used to.
 //!
 //! Throughput varies too much between runs to show a regression of ten percent, but on an idle
 //! machine these counts are much steadier. We run the three real servers under callgrind several
@@ -7,7 +7,7 @@
 
 use crate::load::{Load, Result};
 use crate::process::{Process, under_callgrind};
-use crate::{System, etcd, node};
+use crate::{System, etcd};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,12 +22,6 @@ const TOLERANCE: f64 = 0.10;
 /// How long servers are idle before a measurement, so that all three have finished starting.
 const WARM_UP: Duration = Duration::from_secs(2);
 const RUN: Duration = Duration::from_secs(15);
-/// The time between two lone writes. If no write follows within a millisecond of a commit, the leader
-/// announces the commit in a round of heartbeats, which then replaces a regular one. At a fixed rate,
-/// neither depends on the speed of the machine. This is just below the interval between heartbeats.
-const PACE: Duration = Duration::from_millis(40);
-/// The period of the node's timers.
-const TICK: Duration = Duration::from_millis(20);
 /// The functions through which Rust's allocations enter the C library.
 const C_ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
@@ -94,27 +88,15 @@ impl Overhead {
     }
 }
 
-/// Measures the node and kv, or the one that `arguments` name, and fails if a budget is exceeded.
+/// Measures kv, and fails if a budget is exceeded.
 /// With `--update`, it stores what it measured as the new budgets instead.
 pub fn check(arguments: &[String]) -> Result<()> {
-    let has = |word: &str| arguments.iter().any(|argument| argument == word);
-    if !arguments.iter().all(|argument| ["--update", "node", "kv"].contains(&argument.as_str())) {
-        return Err("`budgets` only takes --update, node and kv".into());
+    if arguments.iter().any(|argument| argument != "--update") {
+        return Err("`budgets` only takes --update".into());
     }
-    let mut measured = BTreeMap::new();
-    if has("node") || !has("kv") {
-        let node = Overhead::measure(&node::PLAIN)?;
-        let lone_write = node.cost_per_write(|| node::write_slowly(PACE, RUN))?;
-        measured.insert("node, write at 1 × 1", lone_write);
-        measured.insert("node, write at 16 × 16", node.cost_under_load(16, 16)?);
-        measured.insert("node, idle tick", node.per_second.times(TICK.as_secs_f64()));
-    }
-    if has("kv") || !has("node") {
-        let kv = Overhead::measure(&etcd::KV)?;
-        measured.insert("kv, write at 1 × 1", kv.cost_under_load(1, 1)?);
-    }
+    let measured = [("kv, write at 1 × 1", Overhead::measure(&etcd::KV)?.cost_under_load(1, 1)?)];
     let mut budgets: BTreeMap<String, Cost> = serde_json::from_str(&fs::read_to_string(BUDGETS)?)?;
-    if has("--update") {
+    if !arguments.is_empty() {
         budgets.extend(measured.iter().map(|(name, cost)| (name.to_string(), *cost)));
         fs::write(BUDGETS, serde_json::to_string_pretty(&budgets)? + "\n")?;
     }

@@ -1,5 +1,5 @@
-//! Measures clusters of three processes on this machine, with their data on disk: the library, the node,
-//! kv, their peers, and a baseline without consensus.
+//! Measures clusters of three processes on this machine, with their data on disk: the library, kv,
+//! etcd, and a baseline without consensus.
 
 mod baseline;
 mod baseline_client;
@@ -9,10 +9,8 @@ mod control;
 mod control_plane;
 mod delay;
 mod etcd;
-mod hiqlite;
 mod library;
 mod load;
-mod node;
 mod process;
 mod report;
 
@@ -26,7 +24,7 @@ use std::time::Duration;
 
 const USAGE: &str = "\
 Usage: cargo run --release -p served -- [OPTION …] [SYSTEM …]
-       cargo run --release -p served -- budgets [--update] [node] [kv]
+       cargo run --release -p served -- budgets [--update]
 
 Each run measures every system once, in a new cluster. The tables show the medians of the runs.
 
@@ -37,11 +35,9 @@ Each run measures every system once, in a new cluster. The tables show the media
 --only LIST    Some of write,read,watch,failover,control-plane and, for the library,
                commands,single-calls,reads-beside-writes,groups,idle-groups,snapshot,
                large-state,disk-space,slow-disk,distant-quorum. Default: all
-SYSTEM         baseline, library, node, node-tls, hiqlite, hiqlite-embedded,
-               hiqlite-async, node-sqlite, hiqlite-sqlite, hiqlite-sqlite-embedded, kv or etcd.
-               Default: all. etcd must be on the PATH
+SYSTEM         baseline, library, kv or etcd. Default: all. etcd must be on the PATH
 
-`budgets` counts the instructions and allocations of a write, and fails if they exceed
+`budgets` counts the instructions and allocations of kv's write, and fails if they exceed
 write-budgets.json. It needs valgrind.
 ";
 
@@ -68,20 +64,7 @@ struct System {
     has_etcd_api: bool,
 }
 
-const SYSTEMS: [System; 12] = [
-    baseline::SYSTEM,
-    library::SYSTEM,
-    node::PLAIN,
-    node::TLS,
-    hiqlite::REMOTE,
-    hiqlite::EMBEDDED,
-    hiqlite::ASYNC,
-    node::SQLITE,
-    hiqlite::SQLITE,
-    hiqlite::SQLITE_EMBEDDED,
-    etcd::KV,
-    etcd::ETCD,
-];
+const SYSTEMS: [System; 4] = [baseline::SYSTEM, library::SYSTEM, etcd::KV, etcd::ETCD];
 
 struct Options {
     runs: usize,
@@ -96,8 +79,6 @@ struct Options {
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match arguments.first().map(String::as_str) {
-        Some("serve-node") => node::serve(&arguments[1..]),
-        Some("serve-sqlite") => node::serve_sqlite(&arguments[1..]),
         Some("serve-baseline") => baseline::serve(&arguments[1..]),
         Some("budgets") => budgets::check(&arguments[1..]),
         _ => match parse(&arguments) {

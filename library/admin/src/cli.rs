@@ -4,7 +4,7 @@ use crate::display::Report;
 use crate::offline;
 use crate::online::Client;
 use crate::protocol::Action;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use little_raft_cluster::{Recovery, Store, StoreResult};
 use serde_json::json;
 use std::ffi::OsString;
@@ -77,6 +77,11 @@ enum Command {
     },
     /// Verifies a backup or the directory of a stopped host, without changing it
     Inspect { path: PathBuf },
+}
+
+/// The commands and options that [`run`] understands. Add your own, so that one `--help` has them all.
+pub fn command() -> clap::Command {
+    Arguments::command()
 }
 
 /// Carries out an operator's command, and prints its result. `arguments` begins with the program's

@@ -14,6 +14,7 @@ mod online;
 mod protocol;
 mod server;
 
-pub use cli::{run, run_to};
+pub use cli::{command, run, run_to};
 pub use gauges::Gauges;
+pub use online::ask;
 pub use server::Admin;

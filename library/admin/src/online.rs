@@ -4,6 +4,7 @@ use crate::display::{Bar, Report, describe_health, headline, name_of};
 use crate::folder::Folder;
 use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
 use little_raft_cluster::{Health, Member, Phase, StoreResult, Task};
+use serde::Serialize;
 use serde_json::json;
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
@@ -21,6 +22,20 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Client<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) group: Option<&'a str>,
+}
+
+/// Sends a request of your own to the program that runs in a host's directory, and blocks until its
+/// [handler](crate::Admin::on_request) has answered.
+///
+/// # Errors
+/// If the program cannot be reached, or the handler fails.
+pub fn ask(dir: impl AsRef<Path>, request: &impl Serialize) -> StoreResult<String> {
+    let client = Client { dir: dir.as_ref(), group: None };
+    match client.request(&Request::Custom(serde_json::to_value(request)?))? {
+        Response::Answer(answer) => Ok(answer),
+        Response::Failed(error) => Err(error.into()),
+        other => Err(format!("the program has answered {other:?}").into()),
+    }
 }
 
 impl Client<'_> {
@@ -156,7 +171,9 @@ impl Client<'_> {
                 Response::Done => return Ok(()),
                 Response::Unfinished(reason) => reason,
                 Response::Failed(reason) => return Err(reason.into()),
-                Response::Health(_) => return Err("the program has misunderstood us".into()),
+                Response::Health(_) | Response::Answer(_) => {
+                    return Err("the program has misunderstood us".into());
+                }
             };
             let Some(health) = look() else { return Err(reason.into()) };
             let newcomer = member_at(&health, address).filter(|it| it.phase != Phase::Unreachable);

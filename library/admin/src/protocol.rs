@@ -19,7 +19,12 @@ pub(crate) type Healths = BTreeMap<String, Health>;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     Health,
-    Act { group: String, action: Action },
+    Act {
+        group: String,
+        action: Action,
+    },
+    /// A request that the program itself understands.
+    Custom(serde_json::Value),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -36,6 +41,8 @@ pub(crate) enum Action {
 pub(crate) enum Response {
     Health(Healths),
     Done,
+    /// The program's answer to a custom request.
+    Answer(String),
     /// The call has timed out with this error, and is safe to repeat.
     Unfinished(String),
     Failed(String),

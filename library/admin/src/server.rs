@@ -4,7 +4,9 @@ use crate::folder::{Folder, has_data};
 use crate::gauges::Gauges;
 use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
 use little_raft_cluster::{Config, Error, Founding, Handle, Health, Host, Phase, Store};
-use little_raft_cluster::{inspect, list_groups, restore_backup};
+use little_raft_cluster::{StoreResult, inspect, list_groups, restore_backup};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -41,8 +43,11 @@ struct Shared {
     restoring: Mutex<BTreeSet<String>>,
     /// Held during a backup, because two for the same file must not overlap.
     backup: Mutex<()>,
+    handler: Mutex<Option<Handler>>,
     is_closing: AtomicBool,
 }
+
+type Handler = Arc<dyn Fn(Value) -> StoreResult<String> + Send + Sync>;
 
 /// A [`Handle`] whose store we don't know.
 trait Replica: Send + Sync {
@@ -68,6 +73,7 @@ impl Admin {
             groups: Mutex::default(),
             restoring: Mutex::default(),
             backup: Mutex::default(),
+            handler: Mutex::default(),
             is_closing: AtomicBool::new(false),
         });
         let mut admin = Admin { host, shared: shared.clone(), listener: None, watcher: None };
@@ -80,6 +86,15 @@ impl Admin {
     /// The host that it was opened with.
     pub fn host(&self) -> &Host {
         &self.host
+    }
+
+    /// From now on, `handle` answers the requests that are sent with [`ask`](crate::ask). Each runs on
+    /// a thread of its own, and may take as long as it needs.
+    pub fn on_request<R: DeserializeOwned>(
+        &self, handle: impl Fn(R) -> StoreResult<String> + Send + Sync + 'static,
+    ) {
+        let handler = move |request| handle(serde_json::from_value(request)?);
+        *lock(&self.shared.handler) = Some(Arc::new(handler));
     }
 
     /// Like [`Host::start`], but the replica also takes commands and reports metrics. If the
@@ -183,11 +198,19 @@ impl Shared {
         let response = match receive(stream) {
             Ok(Request::Health) => Response::Health(self.healths()),
             Ok(Request::Act { group, action }) => self.act(&group, action),
+            Ok(Request::Custom(request)) => self.answer(request),
             Err(error) => Response::Failed(format!(
                 "the program cannot read this command ({error}): use the release that is running"
             )),
         };
         send(stream, &response)
+    }
+
+    fn answer(&self, request: Value) -> Response {
+        let Some(handler) = lock(&self.handler).clone() else {
+            return Response::Failed("the program is still starting, or lacks this command".into());
+        };
+        handler(request).map_or_else(|error| Response::Failed(error.to_string()), Response::Answer)
     }
 
     fn act(&self, group: &str, action: Action) -> Response {

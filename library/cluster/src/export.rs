@@ -2,9 +2,9 @@
 
 use crate::error::{StoreResult, to_io};
 use crate::state::State;
-use little_raft_codec::structure::{Between, hash_in_any_order};
-use little_raft_codec::values::state_digest;
-use little_raft_codec::{decode_exactly, digest_of_loaded_copy, encode, encode_and_drop};
+use little_raft_codec::structure::hash_in_any_order;
+use little_raft_codec::{decode_exactly, encode, encode_and_drop};
+use little_raft_codec::{digest_exactly, digest_in_any_order, digest_of_loaded_copy};
 use std::fmt;
 use std::io::{self, BufWriter, Read, Seek, Write};
 
@@ -125,7 +125,7 @@ impl<S: State> Value for S {
 
     fn fingerprint(&self) -> io::Result<u64> {
         encode(self).map_err(io::Error::other)?;
-        state_digest(self, Between::RoundTrip).map_err(io::Error::other)
+        digest_in_any_order(self).map_err(io::Error::other)
     }
 
     fn digest(self: Box<S>) -> Option<u64> {
@@ -133,7 +133,7 @@ impl<S: State> Value for S {
     }
 
     fn ordered_digest(&self) -> Option<u64> {
-        state_digest(self, Between::SameProgram).ok()
+        digest_exactly(self).ok()
     }
 }
 

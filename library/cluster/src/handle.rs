@@ -336,6 +336,13 @@ impl<S: Store> Handle<S> {
         self.shared.health()
     }
 
+    /// Logs a problem of your own, and shows it among the [warnings](Health::warnings) for ten seconds.
+    /// Call this for as long as the problem lasts, because the same text is only logged once in that
+    /// time. It follows the name of the replica, as in "has a clock that is off".
+    pub fn warn(&self, text: &str) {
+        self.shared.replica.logger.warn(text);
+    }
+
     /// From now on, calls `observe` with the duration of each write to the log, including its
     /// fsync. It runs on the replica's thread, so it must be quick, like recording a histogram.
     pub fn observe_log_writes(&self, observe: impl FnMut(Duration) + Send + 'static) {

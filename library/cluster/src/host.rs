@@ -164,8 +164,8 @@ impl Host {
         self.network.own_address().as_str()
     }
 
-    /// The absolute path of the data directory. We never touch a folder `admin` in it, which is for
-    /// an operator's tools.
+    /// The absolute path of the data directory. We never touch the folders `admin` and `state` in
+    /// it, which are for an operator's tools and for your stores.
     pub fn dir(&self) -> &Path {
         &self.directory.path
     }

@@ -1,18 +1,16 @@
 #![doc = include_str!("../README.md")]
 
-// `structure` hashes a value, `values` writes and reads it, and `nesting` protects the stack. The
-// node is built directly on these three, which may change in any release. `named` uses `inventory`
-// to make sure that a reader with other types knows all names, and reads through `lenient`.
+// `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make sure
+// that a reader with other types knows all names, and reads through `lenient`.
 
 mod byte_list;
 mod inventory;
 mod lenient;
 mod named;
-#[doc(hidden)]
-pub mod nesting;
+// The library hashes a few things of its own with this. It may change in any release.
 #[doc(hidden)]
 pub mod structure;
-#[doc(hidden)]
-pub mod values;
+mod values;
 
-pub use named::{Error, decode, decode_exactly, digest_of_loaded_copy, encode, encode_and_drop};
+pub use named::{Error, decode, decode_exactly, encode, encode_and_drop};
+pub use named::{digest, digest_exactly, digest_in_any_order, digest_of_loaded_copy};

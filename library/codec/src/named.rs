@@ -15,10 +15,9 @@
 
 use crate::inventory::{Count, Inventory, Kind, PlaceID, ROOT, inventory_of};
 use crate::lenient::Lenient;
-use crate::nesting::check_depth;
 use crate::structure::{Between, structure_of};
 use crate::values::{ATTEMPTS, Format, MAX_DEPTH, message};
-use crate::values::{unpack, write_message_pack, write_value};
+use crate::values::{check_depth, read_ron, write_message_pack, write_value};
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -142,6 +141,31 @@ pub fn encode_and_drop<V: Serialize + DeserializeOwned>(
     }
     file.seek(SeekFrom::End(0))?;
     file.write_all(&Footer::new(structure.digest, &inventory, &inventory).append_to(Vec::new()))
+}
+
+/// Hashes a value in the same way in all releases of a program. The names of types, the order of
+/// fields and of maps, and fields that are empty, 0 or `None` make no difference.
+///
+/// # Errors
+/// If the value cannot be serialized, or is nested too deeply.
+pub fn digest(value: &impl Serialize) -> Result<u64, Error> {
+    Ok(structure_of(value, Between::Versions, MAX_DEPTH)?.digest)
+}
+
+/// Like [`digest`], but for values of the same release. Only the order of maps makes no difference.
+///
+/// # Errors
+/// As for [`digest`].
+pub fn digest_exactly(value: &impl Serialize) -> Result<u64, Error> {
+    Ok(structure_of(value, Between::SameProgram, MAX_DEPTH)?.digest)
+}
+
+/// Like [`digest_exactly`], but also ignores the order of lists, because a `HashSet` looks like one.
+///
+/// # Errors
+/// As for [`digest`].
+pub fn digest_in_any_order(value: &impl Serialize) -> Result<u64, Error> {
+    Ok(digest_of(value)?)
 }
 
 /// Hashes a value so that replicas can compare theirs. It ignores all order, and whatever a value
@@ -295,16 +319,17 @@ fn shape_of(value: &impl Serialize) -> Result<u64, String> {
 }
 
 fn read<V: DeserializeOwned>(written: &[u8]) -> Result<V, String> {
-    match written.strip_prefix(&[Format::MessagePack as u8]) {
-        Some(bytes) => {
+    match written.split_first() {
+        Some((&format, bytes)) if format == Format::MessagePack as u8 => {
             // Each level of an enum takes two bytes or more, so a short value needs no check.
             if bytes.len() > 4 * MAX_DEPTH {
-                check_depth(bytes, MAX_DEPTH).map_err(message)?;
+                check_depth(bytes)?;
             }
             read_message_pack(rmp_serde::Deserializer::from_read_ref(bytes))
         }
         // RON's parser has a limit of its own.
-        None => unpack(written),
+        Some((&format, text)) if format == Format::Ron as u8 => read_ron(text),
+        _ => Err("it has an unknown format".into()),
     }
 }
 

@@ -10,17 +10,13 @@
 //! equal `HashSet`s count as different. We accept that false alarm because it is loud, whereas
 //! ignoring the order of every sequence would silently hide real divergence.
 //!
-//! The same walk also collects the fields of all structs, and notices anything that MessagePack
+//! The same walk also notices anything that MessagePack
 //! would change.
 
 use crate::byte_list::{is_byte, sum_of_bytes};
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
-use std::cell::RefCell;
 use std::sync::LazyLock;
-
-/// The name of a struct or a variant, and the name of one of its fields.
-pub type Field = (&'static str, &'static str);
 
 /// The seed for the digest of a map. Each kind of value has a different, arbitrary seed, so that an
 /// empty list differs from an empty map, for example. The other seeds are the literals from 3 to 14
@@ -72,40 +68,24 @@ pub enum Between {
 pub fn structure_of<V: Serialize + ?Sized>(
     value: &V, between: Between, depth: usize,
 ) -> Result<Structure, String> {
-    let hasher = Hasher { between, depth, entries: usize::MAX, fields: None };
+    let hasher = Hasher { between, depth };
     value.serialize(hasher).map_err(|error| error.to_string())
-}
-
-/// Like [`structure_of`] with [`Between::RoundTrip`], but also returns the fields of all structs.
-/// For most lists and maps, this only looks at the first `entries` entries.
-pub fn structure_with_fields<V: Serialize + ?Sized>(
-    value: &V, depth: usize, entries: usize,
-) -> Result<(Structure, Vec<Field>), String> {
-    let fields = RefCell::default();
-    let hasher = Hasher { between: Between::RoundTrip, depth, entries, fields: Some(&fields) };
-    let structure = value.serialize(hasher).map_err(|error| error.to_string())?;
-    Ok((structure, fields.into_inner()))
 }
 
 /// A serde `Serializer` that computes a [`Structure`] instead of bytes.
 #[derive(Clone, Copy)]
-struct Hasher<'a> {
+struct Hasher {
     between: Between,
     /// How many more levels we may descend.
     depth: usize,
-    /// How many entries of each list and map we look at.
-    entries: usize,
-    fields: Option<&'a RefCell<Vec<Field>>>,
 }
 
 /// Accumulates the hash of a compound value.
-struct Parts<'a> {
-    hasher: Hasher<'a>,
+struct Parts {
+    hasher: Hasher,
     structure: Structure,
     /// In a map, the digest of the key whose value comes next.
     key: u64,
-    /// The name of the struct or the variant.
-    name: &'static str,
     /// Whether to ignore empty entries.
     skips_blanks: bool,
 }
@@ -146,8 +126,8 @@ impl Structure {
     }
 }
 
-impl<'a> Hasher<'a> {
-    fn inside(self) -> Result<Hasher<'a>, Error> {
+impl Hasher {
+    fn inside(self) -> Result<Hasher, Error> {
         let depth = self.depth.checked_sub(1);
         let depth = depth.ok_or_else(|| ser::Error::custom("it is nested too deeply"))?;
         Ok(Hasher { depth, ..self })
@@ -169,23 +149,22 @@ impl<'a> Hasher<'a> {
     }
 
     /// Starts an enum variant, which never counts as empty even if all its fields are.
-    fn variant(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
+    fn variant(self, kind: u64, name: &'static str) -> Result<Parts, Error> {
         let parts = self.parts(kind, name)?;
         Ok(Parts { structure: parts.structure.blank_if(false), ..parts })
     }
 
-    fn parts(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
+    fn parts(self, kind: u64, name: &'static str) -> Result<Parts, Error> {
         Ok(Parts {
             hasher: self.inside()?,
             structure: self.of_type(name, Structure::new(kind).blank_if(true)),
             key: 0,
-            name,
             skips_blanks: self.between == Between::Versions,
         })
     }
 }
 
-impl Parts<'_> {
+impl Parts {
     fn hash<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<Structure, Error> {
         let structure = value.serialize(self.hasher)?;
         self.structure.has_nested_none |= structure.has_nested_none;
@@ -201,17 +180,6 @@ impl Parts<'_> {
 
     #[inline(always)]
     fn field<V: Serialize + ?Sized>(&mut self, name: &'static str, value: &V) -> Result<(), Error> {
-        if let Some(fields) = self.hasher.fields {
-            let field = (self.name, name);
-            let mut fields = fields.borrow_mut();
-            // The names are constants, so we can compare their addresses, which is faster.
-            let is_same = |known: &Field| {
-                known.0.as_ptr() == field.0.as_ptr() && known.1.as_ptr() == field.1.as_ptr()
-            };
-            if !fields.iter().any(is_same) {
-                fields.push(field);
-            }
-        }
         let name = mix_bytes(name.as_bytes());
         if self.hasher.between == Between::Versions {
             let part = self.hash(value)?;
@@ -243,16 +211,16 @@ macro_rules! numbers {
     )*};
 }
 
-impl<'a> ser::Serializer for Hasher<'a> {
+impl ser::Serializer for Hasher {
     type Ok = Structure;
     type Error = Error;
-    type SerializeSeq = Parts<'a>;
-    type SerializeTuple = Parts<'a>;
-    type SerializeTupleStruct = Parts<'a>;
-    type SerializeTupleVariant = Parts<'a>;
-    type SerializeMap = Parts<'a>;
-    type SerializeStruct = Parts<'a>;
-    type SerializeStructVariant = Parts<'a>;
+    type SerializeSeq = Parts;
+    type SerializeTuple = Parts;
+    type SerializeTupleStruct = Parts;
+    type SerializeTupleVariant = Parts;
+    type SerializeMap = Parts;
+    type SerializeStruct = Parts;
+    type SerializeStructVariant = Parts;
 
     numbers!(
         serialize_bool: bool,
@@ -337,25 +305,25 @@ impl<'a> ser::Serializer for Hasher<'a> {
         Ok(Structure { digest, is_blank: false, is_none: false, ..inner })
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts, Error> {
         self.parts(9, "")
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Error> {
+    fn serialize_tuple(self, _: usize) -> Result<Parts, Error> {
         self.parts(10, "")
     }
 
-    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts, Error> {
         self.parts(10, name)
     }
 
     fn serialize_tuple_variant(
         self, _: &'static str, _: u32, variant: &'static str, _: usize,
-    ) -> Result<Parts<'a>, Error> {
+    ) -> Result<Parts, Error> {
         self.variant(mix(mix_bytes(variant.as_bytes()), 11), "")
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Parts<'a>, Error> {
+    fn serialize_map(self, length: Option<usize>) -> Result<Parts, Error> {
         let mut parts = self.parts(MAP, "")?;
         // A struct with `#[serde(flatten)]` arrives as a map without a length. In a real map, a key
         // counts even if its value is 0.
@@ -365,13 +333,12 @@ impl<'a> ser::Serializer for Hasher<'a> {
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Result<Structure, Error> {
         let mut parts = self.serialize_seq(None)?;
-        if is_byte::<I::Item>() && self.between == Between::RoundTrip && self.entries == usize::MAX
-        {
+        if is_byte::<I::Item>() && self.between == Between::RoundTrip {
             let sum = sum_of_bytes(list.into_iter(), &BYTE_HASHES);
             // Only `Between::Versions` cares whether it is blank.
             return Ok(Structure::new(parts.structure.digest.wrapping_add(sum)));
         }
-        for entry in list.into_iter().take(self.entries) {
+        for entry in list {
             parts.serialize_element(&entry)?;
         }
         Ok(parts.structure)
@@ -383,25 +350,25 @@ impl<'a> ser::Serializer for Hasher<'a> {
         let map = map.into_iter();
         let (length, _) = map.size_hint();
         let mut parts = self.serialize_map(Some(length))?;
-        for (key, value) in map.take(self.entries) {
+        for (key, value) in map {
             parts.serialize_entry(&key, &value)?;
         }
         Ok(parts.structure)
     }
 
-    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts, Error> {
         // Another version may use `#[serde(flatten)]`, which turns this struct into a map.
         self.parts(if self.between == Between::Versions { MAP } else { 13 }, name)
     }
 
     fn serialize_struct_variant(
         self, _: &'static str, _: u32, variant: &'static str, _: usize,
-    ) -> Result<Parts<'a>, Error> {
+    ) -> Result<Parts, Error> {
         self.variant(mix(mix_bytes(variant.as_bytes()), 14), variant)
     }
 }
 
-impl SerializeSeq for Parts<'_> {
+impl SerializeSeq for Parts {
     type Ok = Structure;
     type Error = Error;
 
@@ -420,7 +387,7 @@ impl SerializeSeq for Parts<'_> {
     }
 }
 
-impl SerializeMap for Parts<'_> {
+impl SerializeMap for Parts {
     type Ok = Structure;
     type Error = Error;
 
@@ -443,7 +410,7 @@ impl SerializeMap for Parts<'_> {
 /// Implements the traits for compound values whose parts have a fixed order.
 macro_rules! ordered {
     ($($trait:ident: $function:ident),*) => {$(
-        impl ser::$trait for Parts<'_> {
+        impl ser::$trait for Parts {
             type Ok = Structure;
             type Error = Error;
 
@@ -461,7 +428,7 @@ macro_rules! ordered {
 /// Implements the traits for compound values with named fields.
 macro_rules! named {
     ($($trait:ident),*) => {$(
-        impl ser::$trait for Parts<'_> {
+        impl ser::$trait for Parts {
             type Ok = Structure;
             type Error = Error;
 

@@ -18,7 +18,7 @@
 //! | start, panic | a replica starts from what it has persisted, and no code panics |
 //!
 //! This package is for programs that implement the traits of `little_raft`. To test a struct with
-//! `#[replicated]` methods, use `little_raft_node_simulator` instead. [`hosts`] is how we test
+//! `#[replicated]` methods, use `check` in `little_raft_methods`. [`hosts`] is how we test
 //! `little_raft_cluster`, files and connections included.
 //!
 //! # Your own state machine and storage

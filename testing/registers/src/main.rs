@@ -1,4 +1,4 @@
-//! The program with which `scripts/faults` tests the node: a map of registers behind HTTP.
+//! The program with which `scripts/faults` tests SQLite: a table of registers behind HTTP.
 //!
 //! | request | response |
 //! | --- | --- |
@@ -6,68 +6,51 @@
 //! | `PUT /registers/KEY` | 200 |
 //! | `PUT /registers/KEY?if=OLD` | 200, or 409 with the value that it found instead |
 //!
-//! A call that had no effect gets a 503, and one whose outcome is unknown gets a 504. Besides the
-//! node's usual options, we need the address to serve HTTP on, in the variable `HTTP`, and the
-//! addresses of some nodes, in `PEERS`.
+//! A call that had no effect gets a 503, and one whose outcome is unknown gets a 504. The arguments are
+//! `run DIR HTTP_ADDRESS RAFT_ADDRESS FOUNDER...`, or those of an operator's command.
 
-#![allow(unreachable_pub)] // Only public methods can be called over the network.
+#![allow(unreachable_pub)] // Only public methods are replicated.
 
 use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::routing::get;
-use little_raft_node::cli::{serve_while, shutdown_signal};
-use little_raft_node::{CallError, Connect, Consistency, replicated};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::error::Error;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use little_raft_admin::Admin;
+use little_raft_methods::{CallError, Config, Consistency, Host, Machine, Replicated, replicated};
+use little_raft_sqlite::{Database, Result};
+use serde::Deserialize;
+use std::process::ExitCode;
 use std::time::Duration;
-use std::{env, io};
+use std::{env, io, path, thread};
 use tokio::net::TcpListener;
 
 /// Long enough for a call to be retried across an election, and short enough for the test's
 /// patient clients to see how it ends.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+/// The test is short, so a node has to compact its log early if another is to need a snapshot.
+const LOG_BYTES: usize = 100_000;
+
 struct Registers {
-    values: BTreeMap<String, String>,
+    db: Database,
 }
 
-#[replicated]
+#[replicated(sqlite = ["CREATE TABLE old (key PRIMARY KEY, value)", "ALTER TABLE old RENAME TO registers"])]
 impl Registers {
-    pub fn read(&self, key: String) -> Option<String> {
-        self.values.get(&key).cloned()
+    pub fn read(&self, key: &str) -> Result<Option<String>> {
+        self.db.query_optional("SELECT value FROM registers WHERE key = ?", [key], |row| row.get(0))
     }
 
-    pub fn write(&mut self, key: String, value: String) {
-        self.values.insert(key, value);
-    }
-
-    /// Fails with the current value if that is not `old`.
-    pub fn swap(&mut self, key: String, old: String, new: String) -> Result<(), Option<String>> {
-        let current = self.values.get(&key);
-        if current != Some(&old) {
-            return Err(current.cloned());
+    /// Writes `new` unless the register lacks the `expected` value. In that case, returns what it has.
+    pub fn swap(
+        &mut self, key: &str, expected: Option<String>, new: &str,
+    ) -> Result<Result<(), Option<String>>> {
+        let current = self.read(key)?;
+        if expected.is_some() && current != expected {
+            return Ok(Err(current));
         }
-        self.values.insert(key, new);
-        Ok(())
-    }
-}
-
-/// A program can call its own node, or connect to the cluster over TCP. Both kinds of client retry
-/// calls, and must not apply one twice, so we take turns with them.
-struct Clients {
-    local: RegistersClient,
-    remote: RegistersClient,
-    is_remote_next: AtomicBool,
-}
-
-impl Clients {
-    fn next(&self) -> &RegistersClient {
-        if self.is_remote_next.fetch_not(Ordering::Relaxed) { &self.remote } else { &self.local }
+        self.db.execute("REPLACE INTO registers VALUES (?, ?)", [key, new])?;
+        Ok(Ok(()))
     }
 }
 
@@ -81,63 +64,60 @@ struct Options {
 
 type Response = (StatusCode, String);
 
-async fn read(
-    State(clients): State<Arc<Clients>>, Path(key): Path<String>, Query(options): Query<Options>,
-) -> Response {
-    let call = if options.stale {
-        clients.local.with_consistency(Consistency::Stale).read(key)
-    } else {
-        clients.next().read(key)
-    };
-    match call.await {
-        Ok(Some(value)) => (StatusCode::OK, value),
-        Ok(None) => (StatusCode::NOT_FOUND, String::new()),
-        Err(error) => failure(&error),
-    }
+type Client = State<RegistersClient>;
+
+async fn read(State(client): Client, Path(key): Path<String>, options: Query<Options>) -> Response {
+    let consistency = if options.stale { Consistency::Stale } else { Consistency::Linearizable };
+    respond(client.with_consistency(consistency).read(&key).await, |found| match found {
+        Some(value) => (StatusCode::OK, value),
+        None => (StatusCode::NOT_FOUND, String::new()),
+    })
 }
 
 async fn write(
-    State(clients): State<Arc<Clients>>, Path(key): Path<String>, Query(options): Query<Options>,
-    value: String,
+    State(client): Client, Path(key): Path<String>, Query(options): Query<Options>, value: String,
 ) -> Response {
-    let result = match options.expected {
-        Some(expected) => clients.next().swap(key, expected, value).await,
-        None => clients.next().write(key, value).await.map(Ok),
-    };
-    match result {
-        Ok(Ok(())) => (StatusCode::OK, String::new()),
-        Ok(Err(found)) => (StatusCode::CONFLICT, found.unwrap_or_default()),
-        Err(error) => failure(&error),
-    }
-}
-
-fn failure(error: &CallError) -> Response {
-    let status = match error {
-        CallError::NotDone(_) => StatusCode::SERVICE_UNAVAILABLE,
-        CallError::Unknown => StatusCode::GATEWAY_TIMEOUT,
-        _ => StatusCode::INTERNAL_SERVER_ERROR,
-    };
-    (status, error.to_string())
-}
-
-async fn serve(clients: Clients, address: &str) -> io::Result<()> {
-    let router = Router::new().route("/registers/{key}", get(read).put(write));
-    let listener = TcpListener::bind(address).await?;
-    tokio::select! {
-        result = axum::serve(listener, router.with_state(Arc::new(clients))) => result,
-        () = shutdown_signal() => Ok(()),
-    }
-}
-
-fn main() -> Result<(), Box<dyn Error>> {
-    let arguments: Vec<String> = env::args().skip(1).collect();
-    serve_while::<Registers>(&arguments, |node| {
-        let clients = Clients {
-            local: node.client().with_timeout(TIMEOUT),
-            remote: RegistersClient::connect(env::var("PEERS")?.split(',')).with_timeout(TIMEOUT),
-            is_remote_next: AtomicBool::new(false),
-        };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(runtime.block_on(serve(clients, &env::var("HTTP")?))?)
+    respond(client.swap(&key, options.expected, &value).await, |swapped| match swapped {
+        Ok(()) => (StatusCode::OK, String::new()),
+        Err(found) => (StatusCode::CONFLICT, found.unwrap_or_default()),
     })
+}
+
+fn respond<R>(result: Result<Result<R>, CallError>, on_success: fn(R) -> Response) -> Response {
+    match result {
+        Ok(Ok(value)) => on_success(value),
+        Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        Err(error) if error.is_definite() => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        Err(error @ CallError::Replica(_)) => (StatusCode::GATEWAY_TIMEOUT, error.to_string()),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+    }
+}
+
+fn open(dir: &path::Path) -> io::Result<Machine<Registers>> {
+    Machine::open(dir.join("state"))
+}
+
+fn run(dir: &str, http: &str, address: &str, founders: &[&str]) -> io::Result<ExitCode> {
+    let admin = Admin::open(Host::open(dir, "registers", address)?)?;
+    let mut config = Config::new(founders).founding();
+    config.call_timeout = TIMEOUT;
+    config.snapshot_bytes = LOG_BYTES;
+    config.catch_up_bytes = LOG_BYTES;
+    let start = |config, machine| admin.start("registers", config, machine);
+    let replica = Replicated::start_with(config, open(dir.as_ref())?, start)?;
+    let routes = Router::new().route("/registers/{key}", get(read).put(write));
+    let routes = routes.with_state(replica.client());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = runtime.block_on(TcpListener::bind(http))?;
+    thread::spawn(move || runtime.block_on(axum::serve(listener, routes).into_future()));
+    replica.wait_until_stopped().map(|()| ExitCode::SUCCESS)
+}
+
+fn main() -> io::Result<ExitCode> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("info"));
+    let arguments: Vec<String> = env::args().collect();
+    match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
+        [_, "run", dir, http, address, ref founders @ ..] => run(dir, http, address, founders),
+        _ => Ok(little_raft_admin::run(&arguments, |dir| Ok(open(dir)?))),
+    }
 }

@@ -16,8 +16,6 @@ fn the_readme_shows_what_is_in_the_files() {
         ("counter/src/main.rs", "README.md"),
         ("counter/src/main.rs", "little_raft/src/lib.rs"),
         ("counter/examples/durable.rs", "README.md"),
-        ("node/queue/src/main.rs", "node/README.md"),
-        ("node/queue/src/main.rs", "node/src/lib.rs"),
     ];
     for (example, page) in copies {
         let program = read(&format!("examples/{example}"));
@@ -92,15 +90,10 @@ fn links_lead_somewhere() {
 
 #[test]
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
-    check_guarantees("docs/guarantees.md", &["library", "examples/box_office"]);
-    let sources = ["node/tests", "node/logic/src", "node/simulator", "testing/simulate_nodes"];
-    check_guarantees("node/docs/guarantees.md", &sources);
-}
-
-fn check_guarantees(page: &str, sources: &[&str]) {
+    let sources = ["library", "methods", "examples/box_office"];
     let sources = sources.iter().flat_map(|dir| files(&root().join(dir), ".rs"));
     let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
-    let page = read(page);
+    let page = read("docs/guarantees.md");
     let tables = page.split("\n\n").filter(|table| table.contains("| Checked by |"));
     let rows: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
     assert!(rows.len() > 20);
@@ -116,20 +109,8 @@ fn check_guarantees(page: &str, sources: &[&str]) {
 }
 
 #[test]
-fn the_page_about_the_command_line_has_each_option() {
-    let source = read("node/src/cli/commands.rs");
-    let page = read("node/docs/command-line.md");
-    let variables = source.split("env = \"RAFT_").skip(1);
-    let variables = variables.filter_map(|rest| rest.split('"').next());
-    let options: Vec<_> = variables.map(|name| name.to_lowercase().replace('_', "-")).collect();
-    let rows = page.split("\n| `--").skip(1);
-    let documented: Vec<_> = rows.filter_map(|row| row.split('`').next()).collect();
-    assert_eq!(documented, options);
-}
-
-#[test]
 fn the_deployment_files_neither_delete_volumes_nor_create_clusters() {
-    for dir in ["kv/packaging", "node/docs/deploy"] {
+    for dir in ["kv/packaging", "examples/bookings/deploy"] {
         for file in fs::read_dir(root().join(dir)).unwrap().map(|entry| entry.unwrap().path()) {
             let text = fs::read_to_string(&file).unwrap().to_lowercase();
             for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
@@ -143,19 +124,9 @@ fn the_deployment_files_neither_delete_volumes_nor_create_clusters() {
 #[test]
 fn the_index_of_the_examples_has_them_all() {
     let index = read("examples/README.md");
-    for dir in ["", "node/"] {
-        for entry in fs::read_dir(root().join("examples").join(dir)).unwrap().map(Result::unwrap) {
-            let name = entry.file_name().into_string().unwrap();
-            let is_listed = index.contains(&format!("]({dir}{name}/"));
-            assert!(is_listed || name == "README.md", "add `{name}` to examples/README.md");
-        }
+    for entry in fs::read_dir(root().join("examples")).unwrap().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        let is_listed = index.contains(&format!("]({name}/"));
+        assert!(is_listed || name == "README.md", "add `{name}` to examples/README.md");
     }
-}
-
-#[test]
-fn the_glue_of_the_example_jobs_has_no_more_lines_than_its_readme_says() {
-    let glue = read("examples/jobs/src/main.rs");
-    let code =
-        glue.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("//"));
-    assert!(code.count() <= 40);
 }

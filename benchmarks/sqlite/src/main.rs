@@ -1,0 +1,74 @@
+//! Three nodes in one process, with TCP and their data on disk. A thread at the leader keeps a number
+//! of inserts in flight, each of 256 bytes, into a table with one index.
+
+use little_raft_methods::{Call, Config, Host, Replicated, StoreResult, replicated};
+use little_raft_sqlite::{Database, Result};
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+const ADDRESSES: [&str; 3] = ["127.0.0.1:7311", "127.0.0.1:7312", "127.0.0.1:7313"];
+const DURATION: Duration = Duration::from_secs(4);
+/// The inserts cycle through this many places in the index.
+const ACCOUNTS: u64 = 1000;
+
+const MIGRATIONS: &[&str] = &["
+    CREATE TABLE events (id INTEGER PRIMARY KEY, account INTEGER NOT NULL, value BLOB NOT NULL);
+    CREATE INDEX by_account ON events (account)"];
+
+struct Events {
+    db: Database,
+}
+
+#[replicated(sqlite = MIGRATIONS)]
+impl Events {
+    pub fn insert(&mut self, account: u64, value: &[u8]) -> Result<usize> {
+        self.db.execute("INSERT INTO events (account, value) VALUES (?, ?)", (account, value))
+    }
+}
+
+fn main() -> StoreResult<()> {
+    // Not the temporary directory, which is often in memory.
+    let dir = tempfile::tempdir_in(".")?;
+    let mut config = Config::new(ADDRESSES).founding();
+    // As with `cli::main`.
+    config.snapshot_bytes = 16 << 20;
+    let mut nodes = Vec::new();
+    for (index, address) in ADDRESSES.iter().enumerate() {
+        let host = Host::open(dir.path().join(index.to_string()), "events", address)?;
+        nodes.push(Replicated::<Events>::start(&host, "main", config.clone())?);
+    }
+    nodes[0].handle().transfer_leadership(ADDRESSES[0]).wait()?;
+    let events = nodes[0].client();
+    events.insert(0, &[]).wait()??;
+    println!("| in flight | inserts/s | CPU time per insert, µs |\n| ---: | ---: | ---: |");
+    for in_flight in [1, 16, 256] {
+        measure(in_flight, |number| events.insert(number % ACCOUNTS, &[b'7'; 256]))?;
+    }
+    Ok(())
+}
+
+fn measure(in_flight: usize, insert: impl Fn(u64) -> Call<Result<usize>>) -> StoreResult<()> {
+    let cpu_before = cpu_micros()?;
+    let began = Instant::now();
+    let mut calls = VecDeque::new();
+    let mut count = 0;
+    loop {
+        while calls.len() < in_flight && began.elapsed() < DURATION {
+            calls.push_back(insert(count));
+            count += 1;
+        }
+        let Some(call) = calls.pop_front() else { break };
+        call.wait()??;
+    }
+    let rate = count as f64 / began.elapsed().as_secs_f64();
+    let cpu = (cpu_micros()? - cpu_before) as f64 / count as f64;
+    println!("| {in_flight} | {rate:.0} | {cpu:.0} |");
+    Ok(())
+}
+
+fn cpu_micros() -> StoreResult<i64> {
+    let usage = getrusage(UsageWho::RUSAGE_SELF)?;
+    Ok((usage.user_time() + usage.system_time()).num_microseconds())
+}

@@ -1,0 +1,73 @@
+# The replicas are not ready until you have run `bookings bootstrap`, once. See ../README.md.
+apiVersion: v1
+kind: Service
+metadata: { name: bookings }
+spec:
+  clusterIP: None
+  # No node is ready before the nodes have found each other.
+  publishNotReadyAddresses: true
+  selector: { app: bookings }
+  ports: [{ name: raft, port: 7000 }]
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: { name: bookings }
+spec:
+  serviceName: bookings
+  replicas: 3
+  # For the same reason.
+  podManagementPolicy: Parallel
+  # Kubernetes keeps the volumes when you scale down or delete this, unless a
+  # `persistentVolumeClaimRetentionPolicy` says otherwise. Do not add one: with `Delete`, scaling to
+  # zero would delete all data.
+  selector: { matchLabels: { app: bookings } }
+  template:
+    metadata: { labels: { app: bookings } }
+    spec:
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: { matchLabels: { app: bookings } }
+      containers:
+        - name: bookings
+          image: bookings
+          command: [bookings, run]
+          env:
+            - { name: HTTP, value: "0.0.0.0:8000" }
+            - { name: RAFT_CLUSTER, value: bookings }
+            - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: RAFT_ADDRESS, value: "$(POD).bookings:7000" }
+            - { name: RAFT_SEEDS, value: "bookings-0.bookings:7000,bookings-1.bookings:7000,bookings-2.bookings:7000" }
+            - { name: RAFT_LISTEN, value: "0.0.0.0:7000" }
+            - { name: RAFT_DATA, value: /data/node }
+            - { name: RAFT_AUTO_JOIN, value: "true" }
+          ports: [{ name: raft, containerPort: 7000 }, { name: http, containerPort: 8000 }]
+          volumeMounts: [{ name: data, mountPath: /data }]
+          # A node may need a while to open its log.
+          startupProbe:
+            exec: { command: [bookings, health, --live] }
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 300
+          readinessProbe:
+            exec: { command: [bookings, health] }
+            periodSeconds: 2
+            timeoutSeconds: 5
+          livenessProbe:
+            exec: { command: [bookings, health, --live] }
+            timeoutSeconds: 5
+            # A node counts as stuck during a migration, so allow for your longest.
+            failureThreshold: 30
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: 10Gi } }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: { name: bookings }
+spec:
+  maxUnavailable: 1
+  selector: { matchLabels: { app: bookings } }

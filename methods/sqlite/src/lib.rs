@@ -1,0 +1,104 @@
+// The README defines these links as paths in the repository, which would be dead on docs.rs. In
+// Markdown, the first definition of a link wins.
+//! [methods]: little_raft_methods
+//! [upgrading]: little_raft_methods#upgrades
+//!
+#![doc = include_str!("../README.md")]
+
+// From the top: `store` is what the node calls, and `database` is what the user's methods call.
+// Both run their SQL in a `sandbox`, which applies the `rules` and has our `functions`. A `migration`
+// ends with the `acceptance` of its schema. All unsafe code is in `native`.
+mod acceptance;
+mod database;
+mod error;
+mod extensions;
+mod functions;
+mod lexer;
+mod migration;
+mod native;
+mod redo;
+mod rules;
+mod sandbox;
+mod schema;
+mod scrub;
+mod store;
+mod wal;
+
+pub use database::Database;
+pub use error::{Error, ErrorKind, Result};
+pub use extensions::{Extend, Extensions};
+pub use migration::{Migration, RustStep};
+pub use native::NativeExtension;
+pub use rusqlite::{self, Row, named_params, params};
+
+/// For the code that `#[replicated(sqlite = …)]` writes.
+#[doc(hidden)]
+pub mod macros {
+    pub use crate::database::{Outcome, Savepoint};
+    pub use crate::store::{
+        adopt, checkpoint, checksums, digest, engine, export, import, migrate, open, open_with,
+        records, roll_back, unpack, view,
+    };
+    pub use little_raft_methods::{Durable, Exporter, Records, StoreResult};
+}
+
+/// Implements `Durable` for a struct whose only field is `db`. Any other field would be neither
+/// replicated nor rolled back, so it is a compile error.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! durable {
+    ($state:ty, $migrations:expr, $extend:expr) => {
+        const _: () = {
+            use ::std::{io::Read, path::Path, vec::Vec};
+            use $crate::macros::{self as store, Durable, Exporter, Records, StoreResult};
+
+            assert!(!$migrations.is_empty(), "list at least one migration");
+
+            impl Durable for $state {
+                fn open(dir: &Path) -> StoreResult<Self> {
+                    Ok(Self { db: store::open_with(dir, &$migrations, $extend)? })
+                }
+
+                fn records(&self) -> StoreResult<Records> {
+                    store::records(&self.db)
+                }
+
+                fn checkpoint(&mut self, changed: &Records, gone: &[Vec<u8>]) -> StoreResult<()> {
+                    store::checkpoint(&mut self.db, changed, gone)
+                }
+
+                fn export(&self) -> StoreResult<Exporter> {
+                    store::export(&self.db)
+                }
+
+                fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+                    store::import(&mut self.db, from)
+                }
+
+                fn roll_back(&mut self) -> StoreResult<()> {
+                    store::roll_back(&mut self.db)
+                }
+
+                fn view(&self) -> StoreResult<Self> {
+                    Ok(Self { db: store::view(&self.db)? })
+                }
+
+                fn digest(&self) -> Option<u64> {
+                    store::digest(&self.db)
+                }
+
+                fn engine() -> Option<&'static str> {
+                    Some(store::engine())
+                }
+
+                fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
+                    store::unpack(export, file)
+                }
+
+                fn adopt(&mut self, file: &Path) -> StoreResult<u32> {
+                    store::adopt(&mut self.db, file)
+                }
+            }
+        };
+    };
+}

@@ -1,0 +1,190 @@
+//! What we need from SQLite's C interface, and rusqlite does not wrap: the clock, the time zone, the
+//! count of deferred violations, and the entry points and hidden errors of extensions.
+//!
+//! With its own clock replaced, SQLite's date functions run unchanged and at full speed. They also
+//! know when they are called for an index, and refuse `'now'` there, which no wrapper could do.
+
+#![allow(unsafe_code)]
+
+use crate::error::is_of_machine;
+use rusqlite::auto_extension::RawAutoExtension;
+use rusqlite::{Connection, OpenFlags, ffi};
+use std::cell::Cell;
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::path::Path;
+use std::ptr::{null, null_mut};
+use std::sync::Once;
+
+/// The name of a copy of SQLite's default VFS that has our clock.
+const VFS: &CStr = c"little_raft";
+/// The beginning of 1970, in milliseconds since the beginning of the Julian period.
+const UNIX_EPOCH: i64 = 210_866_760_000_000;
+
+// SQLite does not tell our callbacks which connection is asking. But a statement runs on the thread
+// that steps it, so we go by the thread.
+thread_local! {
+    /// The cluster time in microseconds since 1970, while this thread is running the user's SQL.
+    static CLOCK: Cell<Option<u64>> = const { Cell::new(None) };
+    static HAS_REFUSED_TIME_ZONE: Cell<bool> = const { Cell::new(false) };
+    static LOGGED_FAILURE: Cell<Option<rusqlite::Error>> = const { Cell::new(None) };
+}
+
+/// Sets the time that SQL sees on this thread, and returns the previous one. While there is one,
+/// `'localtime'` and `'utc'` fail.
+pub(crate) fn replace_clock(time: Option<u64>) -> Option<u64> {
+    CLOCK.replace(time)
+}
+
+/// Whether SQL on this thread has asked for the time zone since the previous call.
+pub(crate) fn take_time_zone_refusal() -> bool {
+    HAS_REFUSED_TIME_ZONE.take()
+}
+
+/// Opens a connection that uses our clock.
+pub(crate) fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(install);
+    Connection::open_with_flags_and_vfs(path, flags, VFS)
+}
+
+/// If this fails, there is no such VFS, and `open` says so.
+fn install() {
+    type LocalTime = unsafe extern "C" fn(*const c_void, *mut c_void) -> c_int;
+    /// The mode of `SQLITE_TESTCTRL_LOCALTIME_FAULT` in which SQLite calls a replacement.
+    const REPLACE: c_int = 2;
+    // SAFETY: The default VFS lives as long as the process, and so do our copy and its name. Its
+    // methods only use the fields that we have copied. The test control takes an int and a function
+    // of this type, in all versions of SQLite that `Cargo.toml` allows.
+    unsafe {
+        let Some(default) = ffi::sqlite3_vfs_find(null()).as_ref() else { return };
+        let vfs = ffi::sqlite3_vfs {
+            zName: VFS.as_ptr(),
+            pNext: null_mut(),
+            xCurrentTimeInt64: Some(current_time),
+            ..*default
+        };
+        ffi::sqlite3_vfs_register(Box::into_raw(Box::new(vfs)), 0);
+        ffi::sqlite3_test_control(
+            ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT,
+            REPLACE,
+            local_time as LocalTime,
+        );
+    }
+}
+
+unsafe extern "C" fn current_time(_vfs: *mut ffi::sqlite3_vfs, time: *mut i64) -> c_int {
+    // A read only gets a recent time if we tell the node that it has asked for one.
+    little_raft_methods::now();
+    let millis = CLOCK.get().unwrap_or_default() / 1000;
+    // SAFETY: SQLite passes a valid pointer.
+    unsafe { time.write(UNIX_EPOCH + millis.cast_signed()) };
+    ffi::SQLITE_OK
+}
+
+/// Stands in for the C library's `localtime`, and returns 0 on success. SQLite has only one of these
+/// for the whole process, so the application's other databases must get the real thing.
+unsafe extern "C" fn local_time(time: *const c_void, fields: *mut c_void) -> c_int {
+    if CLOCK.get().is_some() {
+        HAS_REFUSED_TIME_ZONE.set(true);
+        return 1;
+    }
+    // SAFETY: SQLite passes valid pointers to a `time_t` and a `struct tm`.
+    unsafe {
+        #[cfg(unix)]
+        return c_int::from(libc::localtime_r(time.cast(), fields.cast()).is_null());
+        #[cfg(windows)]
+        return libc::localtime_s(fields.cast(), time.cast());
+    }
+}
+
+/// Runs a statement. If it fails because of this machine, the error says so.
+///
+/// An extension runs statements of its own, and may report their failure as a plain `SQLITE_ERROR`. The
+/// client would then be told that its write has failed, while the other nodes apply it. But SQLite also
+/// passes each failure to its error log, which we listen to once an extension is loaded.
+pub(crate) fn unmask<R>(run: impl FnOnce() -> rusqlite::Result<R>) -> rusqlite::Result<R> {
+    LOGGED_FAILURE.take();
+    run().map_err(|error| match LOGGED_FAILURE.take() {
+        Some(failure) if !is_of_machine(&error) => failure,
+        _ => error,
+    })
+}
+
+fn listen_to_error_log() {
+    type Log = extern "C" fn(*mut c_void, c_int, *const c_char);
+    extern "C" fn log(_argument: *mut c_void, code: c_int, _message: *const c_char) {
+        if code != ffi::SQLITE_OK && CLOCK.get().is_some() {
+            let error = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
+            if is_of_machine(&error) {
+                LOGGED_FAILURE.set(Some(error));
+            }
+        }
+    }
+    // SAFETY: This option takes a function of this type and its argument, and may be set at any time.
+    unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_LOG, log as Log, null_mut::<c_void>()) };
+}
+
+/// Whether a `COMMIT` would fail now, because of a deferred foreign key.
+pub(crate) fn has_deferred_violations(connection: &Connection) -> bool {
+    let mut current = 0;
+    let mut highest = 0;
+    // SAFETY: The connection is open, and no other thread can use it while we borrow it.
+    unsafe {
+        ffi::sqlite3_db_status(
+            connection.handle(),
+            ffi::SQLITE_DBSTATUS_DEFERRED_FKS,
+            &mut current,
+            &mut highest,
+            0,
+        );
+    }
+    current != 0
+}
+
+/// An extension that is written in C and linked into the program, for
+/// [`Extensions::load`](crate::Extensions::load).
+#[derive(Clone, Copy, Debug)]
+pub struct NativeExtension {
+    entry_point: RawAutoExtension,
+}
+
+impl NativeExtension {
+    /// [sqlite-vec](https://github.com/asg017/sqlite-vec), for searching vectors. This needs the
+    /// feature `sqlite-vec`.
+    #[cfg(feature = "sqlite-vec")]
+    pub fn sqlite_vec() -> NativeExtension {
+        // SAFETY: That crate compiles it with `SQLITE_CORE`, but declares it without its parameters.
+        unsafe {
+            NativeExtension::new(std::mem::transmute::<unsafe extern "C" fn(), RawAutoExtension>(
+                sqlite_vec::sqlite3_vec_init,
+            ))
+        }
+    }
+
+    /// Any other extension.
+    ///
+    /// # Safety
+    /// `entry_point` must be that of an extension which was compiled with `SQLITE_CORE`. We pass it no
+    /// table of SQLite's functions, so it has to call them directly.
+    pub unsafe fn new(entry_point: RawAutoExtension) -> NativeExtension {
+        NativeExtension { entry_point }
+    }
+
+    pub(crate) fn load(self, connection: &Connection) -> rusqlite::Result<()> {
+        static LISTEN: Once = Once::new();
+        LISTEN.call_once(listen_to_error_log);
+        let mut message = null_mut();
+        // SAFETY: Whoever called `new` vouches for the function. It leaves `message` null, or points it
+        // to a string from SQLite's allocator, which is ours to free.
+        unsafe {
+            let code = (self.entry_point)(connection.handle(), &mut message, null());
+            let text = (!message.is_null())
+                .then(|| CStr::from_ptr(message).to_string_lossy().into_owned());
+            ffi::sqlite3_free(message.cast());
+            match code {
+                ffi::SQLITE_OK => Ok(()),
+                _ => Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), text)),
+            }
+        }
+    }
+}

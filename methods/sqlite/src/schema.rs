@@ -1,0 +1,192 @@
+//! Questions about the schema and the rows as a whole.
+
+use crate::error::Error;
+use crate::lexer;
+use crate::rules::OWN_PREFIX;
+use little_raft_methods::StoreResult;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OptionalExtension};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+pub(crate) const GREATEST_ROWID: &str = "the rowid 9223372036854775807 is not allowed, because \
+    SQLite would then choose the rowids of later rows at random";
+
+/// A row of `sqlite_schema`.
+#[derive(Debug, Hash)]
+pub(crate) struct Object {
+    pub(crate) kind: String,
+    pub(crate) name: String,
+    /// The table or view to which an index or a trigger belongs. Otherwise the same as `name`.
+    pub(crate) table: String,
+    pub(crate) sql: String,
+}
+
+/// The user's tables, indexes, views and triggers.
+pub(crate) fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
+    let query = "SELECT type, name, tbl_name, sql FROM sqlite_schema
+        WHERE sql NOT NULL AND instr(name, ?) != 1 ORDER BY name";
+    let object = |row: &rusqlite::Row<'_>| {
+        Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
+    };
+    connection.prepare(query)?.query_map([OWN_PREFIX], object)?.collect()
+}
+
+/// A table that stores rows, unlike a view or a virtual table.
+struct Table {
+    quoted_name: String,
+    has_rowid: bool,
+}
+
+fn tables(connection: &Connection) -> rusqlite::Result<Vec<Table>> {
+    let query = r#"SELECT format('"%w"', name), NOT wr FROM pragma_table_list
+        WHERE schema = 'main' AND type IN ('table', 'shadow')
+            AND name != 'sqlite_schema' AND instr(name, ?) != 1
+        ORDER BY name"#;
+    let table =
+        |row: &rusqlite::Row<'_>| Ok(Table { quoted_name: row.get(0)?, has_rowid: row.get(1)? });
+    connection.prepare(query)?.query_map([OWN_PREFIX], table)?.collect()
+}
+
+/// The quoted names of the indexes that depend on an expression: in a key, in a virtual column, or in
+/// the condition of a partial index.
+pub(crate) fn computed_indexes(connection: &Connection) -> rusqlite::Result<Vec<String>> {
+    // A `cid` of -2 stands for an expression, and `hidden` is 2 for a virtual column.
+    let query = r#"SELECT format('"%w"', indexes.name)
+        FROM sqlite_schema AS tables, pragma_index_list(tables.name) AS indexes
+        WHERE tables.type = 'table' AND (indexes.partial OR EXISTS (
+            SELECT 1 FROM pragma_index_xinfo(indexes.name) AS keys
+            WHERE keys.cid = -2
+                OR keys.cid IN (SELECT cid FROM pragma_table_xinfo(tables.name) WHERE hidden = 2)))
+        ORDER BY indexes.name"#;
+    connection.prepare(query)?.query_map([], |row| row.get(0))?.collect()
+}
+
+/// One of `table`, `view`, `virtual` and `shadow`, or `None` if there is no such table.
+pub(crate) fn table_type(connection: &Connection, name: &str) -> rusqlite::Result<Option<String>> {
+    connection
+        .query_row("SELECT type FROM pragma_table_list(?)", [name], |row| row.get(0))
+        .optional()
+}
+
+/// The module of each virtual table, such as `fts5`, by the name of the table.
+pub(crate) fn virtual_tables(
+    connection: &Connection,
+) -> rusqlite::Result<BTreeMap<String, String>> {
+    // SQLite normalizes the first words of a definition.
+    let tables = objects(connection)?.into_iter().filter(|it| it.sql.starts_with("CREATE VIRTUAL"));
+    Ok(tables.filter_map(|it| Some((it.name, lexer::word_after(&it.sql, &["using"])?))).collect())
+}
+
+/// Describes the first row that violates a foreign key.
+pub(crate) fn first_orphan(connection: &Connection) -> rusqlite::Result<Option<String>> {
+    let describe = |row: &rusqlite::Row<'_>| {
+        let table: String = row.get("table")?;
+        let parent: String = row.get("parent")?;
+        Ok(format!("the table {table} has a row whose foreign key refers to no row of {parent}"))
+    };
+    connection.query_row("PRAGMA foreign_key_check", [], describe).optional()
+}
+
+/// Whether a module of virtual tables does not come with SQLite.
+pub(crate) fn is_of_extension(module: &str) -> bool {
+    !["fts3", "fts3tokenize", "fts4", "fts4aux", "fts5", "fts5vocab", "rtree", "rtree_i32"]
+        .contains(&module)
+}
+
+/// Fails if a table has a `STORED` generated column.
+///
+/// Every `UPDATE` computes such a column again, but only updates its indexes if one of its inputs was
+/// set. If the result differs from the stored one, as it may with another version of SQLite, the
+/// index is then corrupt on every node. `REINDEX` cannot prevent that, because it keeps the old values.
+pub(crate) fn check_stored_columns(connection: &Connection) -> StoreResult<()> {
+    // `hidden` is 3 for a stored column.
+    let query = "SELECT format('%s.%s', tables.name, columns.name)
+        FROM sqlite_schema AS tables, pragma_table_xinfo(tables.name) AS columns
+        WHERE tables.type = 'table' AND columns.hidden = 3";
+    match connection.query_row(query, [], |row| row.get::<_, String>(0)).optional()? {
+        Some(column) => Err(Box::new(Error::refused(format!(
+            "the generated column {column} is STORED, so its values could go out of date when SQLite \
+             is upgraded. Make it VIRTUAL, and add an index if you search by it"
+        )))),
+        None => Ok(()),
+    }
+}
+
+/// A table, a view or a trigger that is not in the database file, as in `TABLE temp."name"`. SQLite's
+/// own tables cannot be dropped, and are empty once the others are gone.
+pub(crate) fn first_temporary_object(connection: &Connection) -> rusqlite::Result<Option<String>> {
+    let query = r#"SELECT format('%s temp."%w"', upper(type), name) FROM sqlite_temp_schema
+        WHERE type != 'index' AND instr(name, 'sqlite_') != 1
+        ORDER BY sql NOT GLOB 'CREATE VIRTUAL*', name"#;
+    connection.query_row(query, [], |row| row.get(0)).optional()
+}
+
+/// Fails if there is a `dbstat` table, which describes the pages of one node's file.
+pub(crate) fn check_virtual_tables(connection: &Connection) -> StoreResult<()> {
+    for (name, module) in virtual_tables(connection)? {
+        if module == "dbstat" {
+            return Err(format!(
+                "the table {name} uses dbstat, which differs between nodes: drop it"
+            )
+            .into());
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a table has the greatest rowid.
+pub(crate) fn check_rowids(connection: &Connection) -> StoreResult<()> {
+    for Table { quoted_name, has_rowid } in tables(connection)? {
+        let query = format!("SELECT 1 FROM {quoted_name} WHERE _rowid_ = {}", i64::MAX);
+        if has_rowid && connection.prepare(&query)?.exists([])? {
+            return Err(format!("in the table {quoted_name}, {GREATEST_ROWID}").into());
+        }
+    }
+    Ok(())
+}
+
+/// The first table, column, index, view or trigger of `expected` that `actual` lacks, in words.
+pub(crate) fn first_missing(
+    expected: &Connection, actual: &Connection,
+) -> rusqlite::Result<Option<String>> {
+    let parts = |connection: &Connection| -> rusqlite::Result<BTreeSet<String>> {
+        let query = "WITH objects AS (
+                SELECT type, lower(name) AS name FROM sqlite_schema
+                WHERE instr(name, 'sqlite_') != 1 AND instr(name, ?) != 1)
+            SELECT format('the %s %s', type, name) FROM objects
+            UNION ALL
+            SELECT format('the column %s.%s', objects.name, lower(columns.name))
+            FROM objects, pragma_table_xinfo(objects.name) AS columns WHERE objects.type = 'table'";
+        connection.prepare(query)?.query_map([OWN_PREFIX], |row| row.get(0))?.collect()
+    };
+    Ok(parts(expected)?.difference(&parts(actual)?).last().cloned())
+}
+
+/// A hash of the schema and of all rows with their rowids. Equal databases need not have equal
+/// files, because the layout of the pages depends on when each one committed.
+pub(crate) fn digest(connection: &Connection) -> rusqlite::Result<DefaultHasher> {
+    let mut hasher = DefaultHasher::new();
+    objects(connection)?.hash(&mut hasher);
+    for Table { quoted_name, has_rowid } in tables(connection)? {
+        quoted_name.hash(&mut hasher);
+        let rowid = if has_rowid { "_rowid_," } else { "" };
+        let query = format!("SELECT {rowid} * FROM {quoted_name} NOT INDEXED");
+        let mut statement = connection.prepare(&query)?;
+        let columns = statement.column_count();
+        let mut rows = statement.query([])?;
+        while let Some(row) = rows.next()? {
+            for column in 0..columns {
+                let value = row.get_ref(column)?;
+                std::mem::discriminant(&value).hash(&mut hasher);
+                match value {
+                    ValueRef::Null => {}
+                    ValueRef::Integer(integer) => hasher.write_i64(integer),
+                    ValueRef::Real(real) => hasher.write_u64(real.to_bits()),
+                    ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.hash(&mut hasher),
+                }
+            }
+        }
+    }
+    Ok(hasher)
+}

@@ -1,0 +1,100 @@
+//! Keeps SQLite's write-ahead log safe on a disk whose fsyncs sometimes fail.
+//!
+//! When Linux cannot write a page back, it reports that to one fsync and then treats the page as
+//! clean. Reads still see the new content, even in a restarted process, but it will never reach the
+//! disk unless somebody writes it again. SQLite does not expect that, so we step in twice: before it
+//! recovers its log, and whenever it moves pages from the log into the database. (SQLite calls the
+//! latter a checkpoint. We call it a *backfill*, because to the node, a checkpoint is a commit.)
+
+use crate::sandbox::Sandbox;
+use little_raft_methods::StoreResult;
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::path::Path;
+
+/// We backfill once the log has this many pages, as SQLite would.
+const MAX_PAGES: i64 = 1000;
+
+/// Writes the log again as it is, in case its end exists only in the page cache. SQLite would append
+/// to it anyway, and after a reboot, it would discard every commit from the gap onwards.
+pub(crate) fn rewrite(path: &Path) -> io::Result<()> {
+    let Some(mut file) = open_if_present(path)? else { return Ok(()) };
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        let length = file.read(&mut buffer)?;
+        if length == 0 {
+            return file.sync_data();
+        }
+        file.seek_relative(-(length as i64))?;
+        file.write_all(&buffer[..length])?;
+    }
+}
+
+/// Makes SQLite rebuild the index of its log, so that the next backfill starts from the beginning.
+///
+/// The index records which pages were backfilled, including any that the disk has lost. SQLite
+/// normally discards it after a restart, but not if another program has kept the database open.
+pub(crate) fn invalidate_index(path: &Path) -> io::Result<()> {
+    /// The two copies of the header. See <https://sqlite.org/walformat.html>, section 2.1.
+    const HEADER_BYTES: usize = 96;
+    let Some(mut file) = open_if_present(path)? else { return Ok(()) };
+    file.write_all(&[0; HEADER_BYTES])
+}
+
+fn open_if_present(path: &Path) -> io::Result<Option<File>> {
+    match File::options().read(true).write(true).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
+/// How many pages the log has up to its last commit, or -1 if SQLite cannot tell.
+fn committed_pages(connection: &Connection) -> rusqlite::Result<i64> {
+    connection.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1))
+}
+
+/// Cuts off whatever follows the last commit in the log at `path`. No transaction may be open.
+///
+/// A migration that was rolled back may have filled the disk. SQLite would only give that space back
+/// after a backfill, which needs space itself.
+pub(crate) fn trim(connection: &Connection, path: &Path) -> StoreResult<()> {
+    // See <https://sqlite.org/fileformat2.html>, section 4.1.
+    const LOG_HEADER_BYTES: u64 = 32;
+    const FRAME_HEADER_BYTES: u64 = 24;
+    let Ok(pages) = u64::try_from(committed_pages(connection)?) else { return Ok(()) };
+    let page_size: u64 = connection.query_row("PRAGMA page_size", [], |row| row.get(0))?;
+    let length = LOG_HEADER_BYTES + pages * (FRAME_HEADER_BYTES + page_size);
+    if let Some(file) = open_if_present(path)?
+        && file.metadata()?.len() > length
+    {
+        file.set_len(length)?;
+    }
+    Ok(())
+}
+
+/// Backfills if the log has grown long enough, or if that would make the database file shrink by a
+/// tenth. No transaction may be open.
+///
+/// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have to
+/// stop the node.
+pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
+    let Some(file) = &sandbox.file else { return Ok(()) };
+    let connection = &sandbox.connection;
+    let query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
+    let needed_bytes: u64 = connection.query_row(query, [], |row| row.get(0))?;
+    let would_shrink = needed_bytes < file.metadata()?.len() / 10 * 9;
+    if committed_pages(connection)? < MAX_PAGES && !would_shrink {
+        return Ok(());
+    }
+    // If one of the next steps fails, the log has the only good copy of some pages, so SQLite must not
+    // delete it when we close the connection.
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+    connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()))?;
+    // If a reader keeps SQLite from finishing, it skips its own fsync. It still counts the pages that
+    // it has moved as done, and reads them from the database from now on.
+    file.sync_data()?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
+    Ok(())
+}

@@ -1,0 +1,17 @@
+//! All tests of this package, in one binary so that SQLite and the library are linked only once.
+
+// Only public methods are replicated.
+#![allow(unreachable_pub)]
+
+mod calls;
+mod cluster;
+mod extensions;
+mod files;
+mod formats;
+#[path = "../../../../examples/ledger/src/ledger.rs"]
+mod ledger;
+mod migrations;
+mod replicas;
+#[path = "../../../tests/methods/support.rs"]
+mod support;
+mod traps;

@@ -1,0 +1,84 @@
+//! What a machine shares with the other threads of its node. They can look at it while the machine is
+//! busy, so none of these locks is ever held for long.
+
+use crate::clock::Clock;
+use crate::header::Header;
+use crate::migration::Verdict;
+use crate::views::Views;
+use event_listener::Event;
+use little_raft_cluster::Error;
+use parking_lot::Mutex;
+use std::sync::OnceLock;
+
+pub(crate) struct Board {
+    /// It is random, and tells this machine from all others, including those before a restart.
+    pub(crate) incarnation: u64,
+    pub(crate) summary: Mutex<Summary>,
+    /// The verdict of our latest trial, with the header's number of steps during it.
+    pub(crate) verdict: Mutex<Option<(u64, Verdict)>>,
+    pub(crate) clock: Mutex<Clock>,
+    pub(crate) views: Mutex<Views>,
+    /// Why the state must no longer be used. A read can find that out too, but only the keeper can
+    /// stop the replica for it.
+    pub(crate) failure: OnceLock<String>,
+    /// Why the replica has stopped, once it has.
+    pub(crate) stop: OnceLock<Error>,
+    /// It fires after each log entry, and at each tick of the keeper. The latter lets a call notice
+    /// that its time is up, without an async runtime.
+    pub(crate) news: Event,
+}
+
+/// The machine as of its latest entry.
+#[derive(Clone)]
+pub(crate) struct Summary {
+    pub(crate) header: Header,
+    /// When the next timer is due, in microseconds since 1970.
+    pub(crate) next_timer: Option<u64>,
+    pub(crate) has_room_for_keys: bool,
+    /// It grows whenever the user's state may have changed.
+    pub(crate) changes: u64,
+}
+
+impl Board {
+    pub(crate) fn new(header: Header) -> Board {
+        let summary = Summary { header, next_timer: None, has_room_for_keys: true, changes: 0 };
+        Board {
+            incarnation: rand::random(),
+            summary: Mutex::new(summary),
+            verdict: Mutex::default(),
+            clock: Mutex::default(),
+            views: Mutex::default(),
+            failure: OnceLock::new(),
+            stop: OnceLock::new(),
+            news: Event::new(),
+        }
+    }
+
+    pub(crate) fn header(&self) -> Header {
+        self.summary.lock().header.clone()
+    }
+
+    /// The verdict of our trial, if that is the one in `header`.
+    pub(crate) fn verdict_for(&self, header: &Header) -> Option<Verdict> {
+        let (steps, verdict) = self.verdict.lock().clone()?;
+        (steps == header.steps).then_some(verdict)
+    }
+
+    pub(crate) fn announce(&self) {
+        self.news.notify(usize::MAX);
+    }
+
+    /// Resolves with the first `Some` that `look` returns. It is asked again after each piece of news.
+    pub(crate) async fn wait_for<R>(&self, look: impl Fn() -> Option<R>) -> Result<R, Error> {
+        loop {
+            let news = self.news.listen();
+            if let Some(reason) = self.stop.get() {
+                return Err(reason.clone());
+            }
+            if let Some(found) = look() {
+                return Ok(found);
+            }
+            news.await;
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Carries out writes and reads. Each is a future that needs no runtime.
+
+use crate::board::Board;
+use crate::command::{Action, Command, Outcome};
+use crate::context::as_query;
+use crate::error::CallError;
+use crate::header::Header;
+use crate::keeper::TICK;
+use crate::machine::{Machine, failed_in};
+use crate::service::Service;
+use crate::views;
+use little_raft_cluster::{Error, Handle, Index, Pending};
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// A linearizable read accepts a time that is this old, so reads cause at most ten writes a second.
+const MAX_TIME_LAG_MICROS: u64 = 100_000;
+/// A blocking query may be waiting for a time, so it runs this often even if nothing changes.
+const RERUN_INTERVAL: Duration = Duration::from_secs(1);
+/// A deeply nested query needs more than a thread's usual 2 MB. Unused pages cost nothing.
+const VIEW_STACK_BYTES: usize = 16 << 20;
+
+/// A call that is in progress. Either [`wait`](Self::wait) for its result, or `.await` it on any
+/// runtime. A write that you drop may still take effect.
+#[must_use = "you have to wait for a call to be sure that it happens"]
+pub struct Call<R> {
+    future: Pin<Box<dyn Future<Output = Result<R, CallError>> + Send>>,
+}
+
+/// How fresh the state of a read must be.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Consistency {
+    /// It has every write that has returned anywhere before the read began. This needs a quorum.
+    #[default]
+    Linearizable,
+    /// It has the log up to this [index](Handle::index).
+    AtLeast(Index),
+    /// It is whatever this node has, which is never older than what that has shown before.
+    Stale,
+}
+
+/// A running replica, as its calls see it.
+pub(crate) struct Node<S: Service> {
+    pub(crate) handle: Arc<Handle<Machine<S>>>,
+    pub(crate) board: Arc<Board>,
+    pub(crate) call_timeout: Duration,
+}
+
+/// A read of the user's.
+pub(crate) struct Query<S, R> {
+    /// `None` for a closure, which we cannot hold back until it is enabled.
+    pub(crate) method: Option<&'static str>,
+    pub(crate) run: Box<dyn Fn(&S) -> Poll<Result<R, CallError>> + Send + Sync>,
+}
+
+/// How one run of a query has ended.
+enum Run<R> {
+    Over(Result<R, CallError>),
+    /// It is a blocking query, and waits for something.
+    Pending,
+    StateIsNew,
+    TimeIsOld,
+    Yielded,
+}
+
+impl<R> Call<R> {
+    pub(crate) fn new(future: impl Future<Output = Result<R, CallError>> + Send + 'static) -> Self {
+        Call { future: Box::pin(future) }
+    }
+
+    /// Blocks this thread until the call is done.
+    ///
+    /// # Errors
+    /// If the call has failed. [`CallError::is_definite`] says whether it is safe to repeat.
+    pub fn wait(self) -> Result<R, CallError> {
+        pollster::block_on(self)
+    }
+}
+
+impl<R> Future for Call<R> {
+    type Output = Result<R, CallError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.future.as_mut().poll(context)
+    }
+}
+
+impl<R> fmt::Debug for Call<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Call").finish_non_exhaustive()
+    }
+}
+
+impl<S: Service> Node<S> {
+    /// Submits a command at once, and again for as long as it comes too early. Each attempt but the
+    /// last has been applied without any effect, so the command still takes effect at most once.
+    pub(crate) fn write<F: Fn() -> Command + Send + 'static>(
+        self: &Arc<Self>, command: F,
+    ) -> impl Future<Output = Result<Outcome, CallError>> + use<S, F> {
+        let node = self.clone();
+        let began = Instant::now();
+        let mut attempt = node.handle.submit(command());
+        async move {
+            loop {
+                match attempt.await? {
+                    Outcome::TooEarly => {}
+                    // The stamp before it has made some keys expire.
+                    Outcome::NoRoomForKey if node.board.summary.lock().has_room_for_keys => {}
+                    outcome => return Ok(outcome),
+                }
+                node.wait_until_running(began).await?;
+                attempt = node.handle.submit(command());
+            }
+        }
+    }
+
+    /// Waits for a moment, and then until the state is neither new nor frozen.
+    async fn wait_until_running(&self, call_began: Instant) -> Result<(), CallError> {
+        let began = Instant::now();
+        let look = || {
+            let header = self.board.header();
+            let reason = match &header.migration_error {
+                Some(error) if header.enabled.is_none() && header.version < S::VERSION => error,
+                _ if call_began.elapsed() < self.call_timeout => {
+                    return (header.running().is_some() && began.elapsed() >= TICK)
+                        .then_some(Ok(()));
+                }
+                _ if header.trial.is_some() => "a migration is running: try again later",
+                _ if header.enabled.is_none() => "the new group's nodes run different releases",
+                _ => return Some(Err(Error::Timeout.into())),
+            };
+            Some(Err(CallError::NotDone(reason.into())))
+        };
+        self.board.wait_for(look).await?
+    }
+
+    pub(crate) fn read<R: Send + 'static>(
+        self: &Arc<Self>, consistency: Consistency, query: Query<S, R>,
+    ) -> Call<R> {
+        let permission = (consistency == Consistency::Linearizable).then(|| self.handle.catch_up());
+        Call::new(self.clone().run_read(consistency, permission, Arc::new(query)))
+    }
+
+    async fn run_read<R: Send + 'static>(
+        self: Arc<Self>, consistency: Consistency, permission: Option<Pending<()>>,
+        query: Arc<Query<S, R>>,
+    ) -> Result<R, CallError> {
+        let began = Instant::now();
+        if let Some(permission) = permission {
+            permission.await?;
+        }
+        let index = if let Consistency::AtLeast(index) = consistency { index } else { 0 };
+        let mut min_time = self.min_time(consistency);
+        let mut is_blocking = false;
+        loop {
+            let changes = self.board.summary.lock().changes;
+            let run = match self.run_once(&query, index, min_time).await {
+                // A blocking query outlasts an import or a long migration.
+                Err(Error::Timeout | Error::NotCurrent) if is_blocking => Run::Pending,
+                run => run?,
+            };
+            match run {
+                Run::Over(result) => return result,
+                Run::StateIsNew => self.wait_until_running(began).await?,
+                Run::TimeIsOld => match self.write(|| Command::new(&Action::Tick)).await {
+                    Ok(_) => min_time = 0,
+                    Err(error) if error.is_definite() => return Err(error),
+                    Err(_) => return Err(Error::Timeout.into()),
+                },
+                Run::Yielded => {
+                    return Err(CallError::NotDone("the query took more than a minute".into()));
+                }
+                Run::Pending => {
+                    is_blocking = true;
+                    let ran_at = Instant::now();
+                    let has_changed = || self.board.summary.lock().changes != changes;
+                    let is_due = || has_changed() || ran_at.elapsed() >= RERUN_INTERVAL;
+                    self.board.wait_for(|| is_due().then_some(())).await?;
+                    min_time = self.min_time(consistency);
+                }
+            }
+        }
+    }
+
+    /// The oldest cluster time that a read may see.
+    fn min_time(&self, consistency: Consistency) -> u64 {
+        if consistency != Consistency::Linearizable {
+            return 0;
+        }
+        let stamp = self.board.clock.lock().stamp(Instant::now());
+        stamp.map_or(u64::MAX, |stamp| stamp.time.saturating_sub(MAX_TIME_LAG_MICROS))
+    }
+
+    /// Runs a query on the state and, if it yields, on a view.
+    async fn run_once<R: Send + 'static>(
+        &self, query: &Arc<Query<S, R>>, index: Index, min_time: u64,
+    ) -> Result<Run<R>, Error> {
+        let on_state = |machine: &Machine<S>| {
+            machine
+                .show(|state, header| query.run_on(state, header, &self.board, min_time, || true))
+        };
+        let run = self.handle.read_at(index, on_state).await?;
+        if !matches!(run, Run::Yielded) {
+            return Ok(run);
+        }
+        let has_room = || self.board.views.lock().try_begin(Instant::now()).then_some(());
+        self.board.wait_for(has_room).await?;
+        let slot = ViewSlot { board: self.board.clone() };
+        let (sender, receiver) = oneshot::async_channel();
+        let (handle, query) = (self.handle.clone(), query.clone());
+        // Once we drop this, nobody waits for the result any more.
+        let interest = Arc::new(());
+        let watched = Arc::downgrade(&interest);
+        let on_view = move || {
+            // Taking a view needs a checkpoint, which is too slow for an async caller's thread.
+            let view = handle.read_stale(Machine::view);
+            drop(handle);
+            let (board, began) = (slot.board.clone(), Instant::now());
+            let must_yield = move || {
+                let is_wanted = watched.strong_count() > 0 && board.stop.get().is_none();
+                !is_wanted || began.elapsed() > views::MAX_AGE
+            };
+            let run = view.map(|view| match view {
+                Ok((state, header)) => {
+                    query.run_on(&state, &header, &slot.board, min_time, must_yield)
+                }
+                Err(error) => Run::no_view(&error),
+            });
+            let _ = sender.send(run);
+        };
+        let thread = thread::Builder::new().name("slow query".into()).stack_size(VIEW_STACK_BYTES);
+        if let Err(error) = thread.spawn(on_view) {
+            return Ok(Run::no_view(&error));
+        }
+        let run = receiver.await.unwrap_or(Ok(Run::Over(Err(CallError::Panicked))));
+        drop(interest);
+        self.board.stop.get().map_or(run, |reason| Err(reason.clone()))
+    }
+}
+
+impl<S, R> Query<S, R> {
+    fn run_on(
+        &self, state: &S, header: &Header, board: &Board, min_time: u64,
+        must_yield: impl Fn() -> bool + 'static,
+    ) -> Run<R> {
+        let stopped = Run::Over(Err(Error::Stopped.into()));
+        if board.failure.get().is_some() {
+            return stopped;
+        }
+        let Some(program) = &header.enabled else { return Run::StateIsNew };
+        if let Some(method) = self.method.filter(|method| !program.queries.contains(*method)) {
+            return Run::Over(Err(CallError::not_enabled(method)));
+        }
+        let (result, signs) = as_query(must_yield, || header.context().run(|| (self.run)(state)));
+        match result {
+            Err(failure) => {
+                let _ = board
+                    .failure
+                    .set(failed_in(self.method.unwrap_or("read"), failure).to_string());
+                stopped
+            }
+            _ if signs.has_asked_for_time && header.time < min_time => Run::TimeIsOld,
+            _ if signs.has_yielded => Run::Yielded,
+            Ok(Ok(Poll::Ready(result))) => Run::Over(result),
+            Ok(Ok(Poll::Pending)) => Run::Pending,
+            Ok(Err(_)) => Run::Over(Err(CallError::Panicked)),
+        }
+    }
+}
+
+impl<R> Run<R> {
+    fn no_view(reason: &dyn fmt::Display) -> Run<R> {
+        Run::Over(Err(CallError::NotDone(format!("a slow query cannot get a view: {reason}"))))
+    }
+}
+
+/// One of the places for a view, which is free again once this is dropped.
+struct ViewSlot {
+    board: Arc<Board>,
+}
+
+impl Drop for ViewSlot {
+    fn drop(&mut self) {
+        self.board.views.lock().end();
+        self.board.announce();
+    }
+}

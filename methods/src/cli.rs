@@ -1,0 +1,336 @@
+//! A ready-made command line. `run` starts a node, and the other commands are an operator's: those
+//! of [`little_raft_admin`], and a few for versions, time and backups. Try it with `--help`.
+//!
+//! ```no_run
+//! # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+//! # struct Queue;
+//! # #[little_raft_methods::replicated]
+//! # impl Queue {}
+//! fn main() -> std::process::ExitCode {
+//!     little_raft_methods::cli::main::<Queue>(std::env::args(), |queue| {
+//!         // Serve your own API here, with `queue.client()`.
+//!         Ok(queue.wait_until_stopped()?)
+//!     })
+//! }
+//! ```
+
+use crate::call::Consistency;
+use crate::header::Header;
+use crate::machine::Machine;
+use crate::offline::{pack, try_migration, unpack};
+use crate::replicated::{Replicated, state_dir};
+use crate::service::Service;
+use crate::state::Kind;
+use clap::{Args, FromArgMatches, Subcommand};
+use little_raft_admin::Admin;
+use little_raft_cluster::{Config, Consent, Host, StoreResult, Transport};
+use little_raft_cluster::{restore_backup, verify_backup};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf, absolute};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+/// The name of the only group.
+const GROUP: &str = "main";
+/// Each compaction costs a durable state a checkpoint. With the library's default of 1 MiB, a busy
+/// node would make dozens a second.
+const DURABLE_SNAPSHOT_BYTES: usize = 16 << 20;
+/// How often a new node looks whether it has become a member. The value is arbitrary.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Runs a node
+    Run(Options),
+    #[command(flatten)]
+    Online(Request),
+    /// Runs this release's migrations on a backup, without changing it
+    TryMigration { backup: PathBuf },
+    /// Makes a backup from a file in the store's own format, such as a SQLite database
+    Pack { file: PathBuf, backup: PathBuf },
+    /// Writes the data of a backup to a file in the store's own format
+    Unpack { backup: PathBuf, file: PathBuf },
+}
+
+/// The commands that the running node carries out.
+#[derive(Debug, Subcommand, Serialize, Deserialize)]
+enum Request {
+    /// Creates the cluster. Run it once, at one of the seeds, while all of those are waiting
+    Bootstrap {
+        /// Starts with the data of this backup. Keep the old nodes off
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
+    },
+    /// Shows the cluster version, and fails unless it is that of the running release
+    Version,
+    /// Tries a migration again that has failed, and waits for the outcome
+    Migrate,
+    /// Sets the cluster time back to that of the clocks
+    ResetTime,
+}
+
+#[derive(Debug, Args)]
+struct Options {
+    /// The host:port at which the other nodes reach this one
+    #[arg(long, env = "RAFT_ADDRESS")]
+    address: String,
+    /// The addresses of the first nodes, separated by commas [default: only this one]
+    #[arg(long, env = "RAFT_SEEDS", value_delimiter = ',', value_name = "ADDRESSES")]
+    seeds: Vec<String>,
+    /// Listens here instead, for example at 0.0.0.0:7000
+    #[arg(long, env = "RAFT_LISTEN", value_name = "ADDRESS")]
+    listen: Option<String>,
+    /// Nodes only talk to each other if they have the same name here
+    #[arg(long, env = "RAFT_CLUSTER", default_value = "default", value_name = "NAME")]
+    cluster: String,
+    /// Creates the cluster without `bootstrap`, as soon as all seeds run with this and have no data
+    #[arg(long, env = "RAFT_BOOTSTRAP")]
+    bootstrap: bool,
+    /// Becomes a voter without `add-voter`, even in the place of a member that has lost its disk
+    #[arg(long, env = "RAFT_AUTO_JOIN")]
+    auto_join: bool,
+    /// Uses mutual TLS, with these three PEM files
+    #[cfg(feature = "tls")]
+    #[arg(long, env = "RAFT_TLS", value_delimiter = ',', value_name = "CA,CERTIFICATE,KEY")]
+    tls: Vec<PathBuf>,
+}
+
+/// Carries out a command, and prints its result. `arguments` begins with the program's name, as
+/// [`std::env::args`] does. Return the exit code from `main`.
+///
+/// For `run`, we call `serve` on a thread of its own, once the node is a member of the cluster. The
+/// node stops when `serve` returns, and this function returns when the node stops. Install a logger
+/// first, and handle signals in `serve` if you want to finish your requests.
+pub fn main<S: Service>(
+    arguments: impl IntoIterator<Item = impl Into<OsString>>,
+    serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
+) -> ExitCode {
+    let mut arguments = Vec::from_iter(arguments.into_iter().map(Into::into));
+    let parser = Command::augment_subcommands(little_raft_admin::command());
+    let parser = parser.about("Runs a node, or gives a command to one").long_about(None);
+    let matches = match parser.mut_arg("group", |it| it.hide(true)).try_get_matches_from(&arguments)
+    {
+        Ok(matches) => matches,
+        Err(error) => {
+            let _ = error.print();
+            return if error.use_stderr() { 2.into() } else { ExitCode::SUCCESS };
+        }
+    };
+    let Ok(command) = Command::from_arg_matches(&matches) else {
+        if !matches.contains_id("group") {
+            arguments.insert(1, format!("--group={GROUP}").into());
+        }
+        return little_raft_admin::run(arguments, |dir| Ok(open::<S>(dir)?));
+    };
+    let dir = matches.get_one::<PathBuf>("data").map(PathBuf::as_path);
+    let result = match matches.get_flag("json") {
+        true => Err("this command has no JSON output".into()),
+        false => carry_out(command, dir, serve),
+    };
+    match result {
+        Ok(text) => println!("{text}"),
+        Err(error) => {
+            eprintln!("error: {error}");
+            return ExitCode::FAILURE;
+        }
+    }
+    ExitCode::SUCCESS
+}
+
+fn carry_out<S: Service>(
+    command: Command, dir: Option<&Path>,
+    serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
+) -> StoreResult<String> {
+    let dir = dir.ok_or("name the node's directory with --data");
+    match command {
+        Command::Run(options) => run(dir?, &options, serve).map(|()| "the node has stopped".into()),
+        Command::Online(mut request) => {
+            if let Request::Bootstrap { from: Some(backup) } = &mut request {
+                *backup = absolute(&backup)?;
+            }
+            little_raft_admin::ask(dir?, &request)
+        }
+        Command::TryMigration { backup } => {
+            let trial = try_migration::<S>(backup)?;
+            let (from, to) = (trial.from_version, S::VERSION);
+            Ok(format!("migrating from version {from} to {to} takes {:.1?}", trial.duration))
+        }
+        Command::Pack { file, backup } => {
+            pack::<S>(file, &backup).map(|()| format!("wrote {}", backup.display()))
+        }
+        Command::Unpack { backup, file } => {
+            unpack::<S>(backup, &file).map(|()| format!("wrote {}", file.display()))
+        }
+    }
+}
+
+fn open<S: Service>(host_dir: &Path) -> std::io::Result<Machine<S>> {
+    Machine::open(state_dir(host_dir, GROUP))
+}
+
+fn run<S: Service>(
+    dir: &Path, options: &Options,
+    serve: impl FnOnce(Replicated<S>) -> StoreResult<()> + Send + 'static,
+) -> StoreResult<()> {
+    let host = Host::open_with(dir, &options.cluster, &options.address, options.transport()?)?;
+    let config = options.config::<S>(host.address());
+    let server = Arc::new(Server { admin: Admin::open(host)?, config, replica: Mutex::new(None) });
+    *server.replica.lock() = Some(server.start(server.config.clone(), None)?);
+    let weak = Arc::downgrade(&server);
+    server.admin.on_request(move |request| {
+        weak.upgrade().ok_or("the node is stopping")?.carry_out(request)
+    });
+    let replica = server.wait_until_member()?;
+    let served = Arc::new(Mutex::new(Ok(())));
+    let serve_and_stop = {
+        let (replica, served) = (replica.clone(), served.clone());
+        move || {
+            let result = catch_unwind(AssertUnwindSafe(|| serve(replica.clone())));
+            *served.lock() = result.unwrap_or_else(|_| Err("the program has panicked".into()));
+            replica.stop()
+        }
+    };
+    thread::Builder::new().name("serve".into()).spawn(serve_and_stop)?;
+    replica.wait_until_stopped()?;
+    std::mem::replace(&mut *served.lock(), Ok(()))
+}
+
+impl Options {
+    fn transport(&self) -> StoreResult<Transport> {
+        let transport = self.listen.as_ref().map_or_else(Transport::tcp, Transport::tcp_at);
+        #[cfg(feature = "tls")]
+        match &self.tls[..] {
+            [] => {}
+            [ca, certificate, key] => {
+                return Ok(transport.with_tls(little_raft_cluster::Tls::open(
+                    ca,
+                    certificate,
+                    key,
+                )?));
+            }
+            _ => return Err("--tls needs three files: CA,CERTIFICATE,KEY".into()),
+        }
+        Ok(transport)
+    }
+
+    fn config<S: Service>(&self, own_address: &str) -> Config {
+        let mut config = if self.seeds.is_empty() {
+            Config::new([own_address])
+        } else {
+            Config::new(&self.seeds)
+        };
+        config.consent = Consent::ToAny;
+        if S::Kind::IS_DURABLE {
+            config.snapshot_bytes = DURABLE_SNAPSHOT_BYTES;
+        }
+        if self.bootstrap {
+            config = config.founding();
+        }
+        if self.auto_join {
+            config = config.replacing();
+        }
+        config
+    }
+}
+
+struct Server<S: Service> {
+    admin: Admin,
+    config: Config,
+    /// Until it is a member, `bootstrap` may replace it. It is `None` if that has failed.
+    replica: Mutex<Option<Replicated<S>>>,
+}
+
+impl<S: Service> Server<S> {
+    fn start(&self, config: Config, backup: Option<&Path>) -> StoreResult<Replicated<S>> {
+        let mut machine = open(self.admin.host().dir())?;
+        if let Some(backup) = backup {
+            restore_backup(backup, &mut machine)?;
+        }
+        let start = |config, machine| self.admin.start(GROUP, config, machine);
+        Ok(Replicated::start_with(config, machine, start)?)
+    }
+
+    fn replica(&self) -> StoreResult<Replicated<S>> {
+        Ok(self.replica.lock().clone().ok_or("the replica could not be started again")?)
+    }
+
+    fn wait_until_member(&self) -> StoreResult<Replicated<S>> {
+        loop {
+            let slot = self.replica.lock();
+            let replica = slot.as_ref().ok_or("the replica could not be started again")?;
+            if replica.handle().group_id().is_some() {
+                return Ok(replica.clone());
+            }
+            if replica.board().stop.get().is_some() {
+                replica.wait_until_stopped()?;
+            }
+            drop(slot);
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn carry_out(&self, request: Request) -> StoreResult<String> {
+        match request {
+            Request::Bootstrap { from } => {
+                self.offer_to_found(from.as_deref())?;
+                let serves = self.replica()?.read(Consistency::Linearizable, |_| ()).wait();
+                serves.map_err(|error| {
+                    format!("{error}. The node keeps trying, so watch it with `status`")
+                })?;
+                Ok("the cluster is running".into())
+            }
+            Request::Version => {
+                let replica = self.replica()?;
+                replica.handle().catch_up().wait()?;
+                let text = format!("the cluster version is {}", replica.version());
+                match replica.migration_error() {
+                    _ if replica.version() == S::VERSION => Ok(text),
+                    Some(error) => Err(format!("{text}, because {error}").into()),
+                    None => {
+                        Err(format!("{text}, until all nodes have version {}", S::VERSION).into())
+                    }
+                }
+            }
+            Request::Migrate => {
+                self.replica()?.migrate().wait()?;
+                Ok(format!("the cluster version is {}", S::VERSION))
+            }
+            Request::ResetTime => {
+                self.replica()?.reset_time().wait()?;
+                Ok("the cluster time is that of the clocks".into())
+            }
+        }
+    }
+
+    /// Starts the replica again as a founder. The other seeds consent to that.
+    fn offer_to_found(&self, backup: Option<&Path>) -> StoreResult<()> {
+        backup.map(verify_backup).transpose()?;
+        let mut slot = self.replica.lock();
+        let waiting = slot.as_ref().ok_or("the replica could not be started again")?;
+        if waiting.handle().group_id().is_some() {
+            return Err("this node is a member of a cluster already".into());
+        }
+        if backup.is_none() && waiting.board().header() != Header::new(1) {
+            let advice = "repeat that with --from, or empty its directory";
+            return Err(format!("this node has data, such as that of a restore: {advice}").into());
+        }
+        // Another request may still be using it, so dropping it would not be enough.
+        waiting.stop()?;
+        *slot = None;
+        let config = self.config.clone();
+        let config = if backup.is_some() { config.restoring() } else { config.founding() };
+        match self.start(config, backup) {
+            Ok(replica) => *slot = Some(replica),
+            Err(error) => {
+                *slot = Some(self.start(self.config.clone(), None)?);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}

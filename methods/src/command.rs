@@ -1,0 +1,92 @@
+//! What we put into the log, and what a caller gets back for it.
+
+use crate::error::CallError;
+use crate::header::Program;
+use crate::keys::Key;
+use crate::service::Reply;
+use little_raft_cluster::{Bytes, CodecError, Encode};
+use serde::{Deserialize, Serialize};
+
+/// An encoded [`Action`].
+#[derive(Clone, Debug)]
+pub struct Command(Bytes);
+
+/// A later release may only add variants, at the end. An earlier one becomes outdated at those.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Action<'a> {
+    /// The leader puts this in front of each entry. It is `None` if that does not know the time.
+    Stamp(Option<Stamp>),
+    Call {
+        method: &'a str,
+        #[serde(with = "serde_bytes")]
+        arguments: &'a [u8],
+        key: Option<Key<'a>>,
+    },
+    /// Only serves to get a stamp into the log.
+    Tick,
+    /// Sets the cluster time back, unless that has happened since its author looked.
+    ResetTime(Stamp),
+    /// A step of an upgrade. `after` is the header's number of steps that its author has seen.
+    Upgrade { after: u64, step: Step },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stamp {
+    /// In microseconds since 1970.
+    pub(crate) time: u64,
+    /// As in the header. A stamp from before a reset must not bring the old time back.
+    pub(crate) era: u64,
+}
+
+/// `upgrade.rs` explains these.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Step {
+    Prepare {
+        runner: u64,
+    },
+    Enable(Program),
+    Fail(String),
+    /// Ends a trial, or forgets a failure, so that the leader begins again.
+    Reset,
+}
+
+/// What has become of a command.
+pub enum Outcome {
+    /// It was not a call, and has been applied.
+    Applied,
+    Returned(Box<dyn Reply>),
+    /// The encoded result of an earlier call with the same key.
+    Remembered(Bytes),
+    Failed(CallError),
+    /// It has done nothing, because the state is new or frozen, or because the time is unknown.
+    TooEarly,
+    /// It has done nothing, because its key is new, and its caller had no room for new ones.
+    NoRoomForKey,
+}
+
+impl Command {
+    pub(crate) fn new(action: &Action<'_>) -> Command {
+        Command(encode(action).into())
+    }
+
+    pub(crate) fn action(&self) -> postcard::Result<Action<'_>> {
+        let Command(bytes) = self;
+        postcard::from_bytes(bytes)
+    }
+}
+
+impl Encode for Command {
+    fn encode(self) -> Result<Bytes, CodecError> {
+        let Command(bytes) = self;
+        Ok(bytes)
+    }
+
+    fn decode(bytes: &Bytes, _: &[&str]) -> Result<Command, CodecError> {
+        Ok(Command(bytes.clone()))
+    }
+}
+
+/// Encodes a type of our own.
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("our types only use what postcard supports")
+}

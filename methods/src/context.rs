@@ -1,0 +1,252 @@
+//! How replicated methods talk to the node that is running them.
+//!
+//! A method can ask for the time, the term and the cluster version, which are the same on every
+//! node. It can also tell the node that the machine has failed, or that a query is slow. All of
+//! this goes through thread-locals, so that methods keep their ordinary signatures.
+
+use little_raft_cluster::Term;
+use std::cell::{Cell, RefCell};
+use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, Location, catch_unwind, resume_unwind};
+use std::rc::Rc;
+use std::thread::{self, LocalKey};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+thread_local! {
+    static NOW: Cell<Option<SystemTime>> = const { Cell::new(None) };
+    static HAS_ASKED_FOR_TIME: Cell<bool> = const { Cell::new(false) };
+    static VERSION: Cell<u32> = const { Cell::new(u32::MAX) };
+    static MIGRATION_TARGET: Cell<Option<u32>> = const { Cell::new(None) };
+    static TERM: Cell<usize> = const { Cell::new(0) };
+    static FAILURE: Cell<Option<String>> = const { Cell::new(None) };
+    static MUST_YIELD: RefCell<Option<Rc<dyn Fn() -> bool>>> = const { RefCell::new(None) };
+    static HAS_YIELDED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// What a method sees when it calls [`now`], [`term`] and [`version`].
+#[derive(Clone, Copy)]
+pub(crate) struct Context {
+    /// In microseconds since 1970.
+    pub(crate) time: u64,
+    pub(crate) term: Term,
+    pub(crate) version: u32,
+}
+
+/// The error that a method has given to [`OrStop::or_stop`].
+pub(crate) struct MachineFailure(pub(crate) String);
+
+impl Context {
+    /// Runs code of the user's. The inner error is its panic.
+    pub(crate) fn run<R>(
+        self, method: impl FnOnce() -> R,
+    ) -> Result<thread::Result<R>, MachineFailure> {
+        // The user may have called a method on a plain value before.
+        take_failure();
+        let method = || catch_unwind(AssertUnwindSafe(method));
+        let result =
+            at(system_time(self.time), || at_term(self.term, || at_version(self.version, method)));
+        take_failure().map_or(Ok(result), |error| Err(MachineFailure(error)))
+    }
+}
+
+/// Converts a time to microseconds since 1970. It rounds up and saturates, so that no timer fires
+/// early.
+pub(crate) fn microseconds(time: SystemTime) -> u64 {
+    let nanoseconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    nanoseconds.div_ceil(1000).try_into().unwrap_or(u64::MAX)
+}
+
+pub(crate) fn system_time(microseconds: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_micros(microseconds)
+}
+
+/// The cluster time. In a write, it is the same on every node, so use this instead of
+/// `SystemTime::now`.
+///
+/// - From one write to the next, it never goes backwards, even when the leader changes, unless an
+///   operator resets it.
+/// - A read sees the time of the latest log entry. If a linearizable read asks for the time, and
+///   that entry is more than 100 ms old, we append an empty one and run the read again.
+/// - It is the time that a quorum of the nodes' clocks has reached, so one wrong clock out of three
+///   has no effect. A node that is down counts as a clock that is behind.
+/// - If the clocks of a quorum were ahead and get corrected, the time continues from where it was,
+///   and runs 1% slower than the clocks until they catch up. If they were behind, it jumps ahead.
+///
+/// Outside a node, this returns the machine's clock, or the time that a test has set with [`at`].
+pub fn now() -> SystemTime {
+    HAS_ASKED_FOR_TIME.set(true);
+    peek_at_time()
+}
+
+/// Like [`now`], but for code that may turn out not to need the time. If it does, it must call `now`
+/// too, or a read could get an old time.
+pub fn peek_at_time() -> SystemTime {
+    NOW.get().unwrap_or_else(SystemTime::now)
+}
+
+/// Runs a function with [`now`] set to `time`, so that tests of your methods don't have to wait.
+///
+/// ```
+/// use little_raft_methods::testing::at;
+/// use little_raft_methods::now;
+/// use std::time::{Duration, UNIX_EPOCH};
+///
+/// let noon = UNIX_EPOCH + Duration::from_secs(43_200);
+/// assert_eq!(at(noon, now), noon);
+/// ```
+pub fn at<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
+    with(&NOW, Some(time), run)
+}
+
+/// The cluster version. Check it wherever a method behaves differently than it did in an earlier
+/// version of your program:
+///
+/// ```
+/// # use little_raft_methods::{replicated, version};
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Seats;
+/// #[replicated(version = 2)]
+/// impl Seats {
+///     pub fn minutes_to_pay(&self) -> u32 {
+///         if version() >= 2 { 15 } else { 10 }
+///     }
+/// }
+/// ```
+///
+/// The cluster switches to version 2 once every node's program supports it, and all nodes switch at
+/// the same log index. That way no node diverges, even when it replays its log.
+///
+/// Outside a node, this returns a number higher than any version, or the version that a test has
+/// set with [`at_version`].
+pub fn version() -> u32 {
+    VERSION.get()
+}
+
+/// Runs a function with [`version`] set to the given one, so that you can test the older behaviour.
+pub fn at_version<R>(version: u32, run: impl FnOnce() -> R) -> R {
+    with(&VERSION, version, run)
+}
+
+/// While a node is migrating, the version at which it will stop. That is the same on every node,
+/// and no method ever sees the versions on the way there.
+pub fn migration_target() -> Option<u32> {
+    MIGRATION_TARGET.get()
+}
+
+pub(crate) fn migrating_to<R>(target: u32, run: impl FnOnce() -> R) -> R {
+    with(&MIGRATION_TARGET, Some(target), run)
+}
+
+/// The term of the log entry that this method is being called for. In a read, it is the term of the
+/// latest entry. It never decreases, even in a restore, so you can use it as a
+/// [fencing token](crate#work-at-the-leader).
+///
+/// Outside a node, this returns 0, or the term that a test has set with [`at_term`].
+pub fn term() -> usize {
+    TERM.get()
+}
+
+/// Runs a function with [`term`] set to the given one, for tests.
+pub fn at_term<R>(term: usize, run: impl FnOnce() -> R) -> R {
+    with(&TERM, term, run)
+}
+
+/// Handles errors that only concern this machine, such as a full disk under a database.
+///
+/// You must not panic on such an error, because a panic counts as the call's result, and has to
+/// happen on every node. `or_stop` stops the node instead, and records no result. The others
+/// carry on, and this node runs the call again after a restart.
+///
+/// Never use it for an error that the arguments or the data can cause, such as a duplicate key or a
+/// value that is too large. Every node would stop at that call, and would stop again after each
+/// restart.
+///
+/// ```
+/// use little_raft_methods::OrStop;
+///
+/// # let written: std::io::Result<usize> = Ok(3);
+/// let bytes = written.or_stop();
+/// ```
+pub trait OrStop<T> {
+    /// Returns the value. On an error, this ends the method by unwinding, as a panic would.
+    fn or_stop(self) -> T;
+}
+
+impl<T, E: Display> OrStop<T> for Result<T, E> {
+    #[track_caller]
+    fn or_stop(self) -> T {
+        let error = match self {
+            Ok(value) => return value,
+            Err(error) => format!("{error} (at {})", Location::caller()),
+        };
+        // Record the failure separately, so that the node finds out even if the method catches the
+        // unwind.
+        FAILURE.set(Some(error.clone()));
+        resume_unwind(Box::new(error))
+    }
+}
+
+/// Takes the error of any [`OrStop`] that has failed on this thread since the last call.
+pub(crate) fn take_failure() -> Option<String> {
+    FAILURE.take()
+}
+
+/// Tells the node that this query is slow, and asks whether it should stop. If this returns `true`,
+/// return as soon as you can. The node will discard your result.
+///
+/// A query first runs on the state itself, where it holds up the writes, and this always returns
+/// `true`. We then restart it on a *view* of the state, in a thread of its own. There, this returns
+/// `false` until the query has run for a minute, its call is dropped or the node stops. In any other
+/// code, such as a `&mut self` method, it always returns `false`.
+///
+/// This never unwinds, so you can call it from a C library's callback.
+pub fn should_yield() -> bool {
+    let must_yield = MUST_YIELD.with_borrow(|ask| ask.as_ref().is_some_and(|ask| ask()));
+    if must_yield {
+        HAS_YIELDED.set(true);
+    }
+    must_yield
+}
+
+/// Ends this query by unwinding if it [should yield](should_yield). Call it at the top of a slow
+/// query, and again now and then if the query could go on for a long time.
+pub fn yield_to_writes() {
+    if should_yield() {
+        resume_unwind(Box::new("the query has yielded"));
+    }
+}
+
+/// What a query has told us while it ran.
+pub(crate) struct Signs {
+    pub(crate) has_yielded: bool,
+    pub(crate) has_asked_for_time: bool,
+}
+
+/// Runs a query, with `must_yield` behind [`should_yield`]. `run` must not unwind.
+pub(crate) fn as_query<R>(
+    must_yield: impl Fn() -> bool + 'static, run: impl FnOnce() -> R,
+) -> (R, Signs) {
+    MUST_YIELD.set(Some(Rc::new(must_yield)));
+    HAS_ASKED_FOR_TIME.set(false);
+    let result = run();
+    MUST_YIELD.set(None);
+    let has_yielded = HAS_YIELDED.take();
+    (result, Signs { has_yielded, has_asked_for_time: HAS_ASKED_FOR_TIME.get() })
+}
+
+/// Sets a thread-local while a function runs, and restores the old value even after a panic.
+fn with<T: Copy + 'static, R>(
+    variable: &'static LocalKey<Cell<T>>, value: T, run: impl FnOnce() -> R,
+) -> R {
+    struct Before<T: Copy + 'static> {
+        variable: &'static LocalKey<Cell<T>>,
+        value: T,
+    }
+    impl<T: Copy> Drop for Before<T> {
+        fn drop(&mut self) {
+            self.variable.set(self.value);
+        }
+    }
+    let _before = Before { variable, value: variable.replace(value) };
+    run()
+}

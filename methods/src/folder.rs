@@ -1,0 +1,162 @@
+//! The directory of a durable state.
+//!
+//! An import must replace all data, and a crash must not leave half of it. So each import fills a new
+//! *generation*, which is a directory with the next number. A marker beside it says that it is not
+//! complete yet:
+//!
+//! ```text
+//! lock   1/   2/   2.incomplete
+//! ```
+
+use little_raft_cluster::StoreResult;
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf, absolute};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const MARKER: &str = "incomplete";
+/// A replica that was just stopped may need a moment to let go of its state.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
+
+pub(crate) struct Folder {
+    path: PathBuf,
+    /// The number of the current generation, or 0 if there is none yet.
+    current: u64,
+    _lock: File,
+}
+
+impl Folder {
+    /// Opens the current generation with `open`, and deletes all others.
+    pub(crate) fn open<S>(
+        path: &Path, open: impl FnOnce(&Path) -> StoreResult<S>,
+    ) -> StoreResult<(Folder, S)> {
+        let path = absolute(path)?;
+        create_dir(&path)?;
+        let mut folder = Folder { _lock: lock(&path)?, path, current: 0 };
+        // A process may have been killed between deleting a marker and making that durable.
+        sync(&folder.path)?;
+        let mut numbers = Vec::new();
+        for entry in fs::read_dir(&folder.path)? {
+            numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
+        }
+        for number in &numbers {
+            if !folder.marker(*number).try_exists()? {
+                folder.current = folder.current.max(*number);
+            }
+        }
+        for number in numbers.into_iter().filter(|number| *number != folder.current) {
+            fs::remove_dir_all(folder.generation(number))?;
+        }
+        let state = match folder.current {
+            0 => folder.fill_next(open)?,
+            current => open(&folder.generation(current))?,
+        };
+        Ok((folder, state))
+    }
+
+    /// Lets `fill` make a durable state in an empty directory, which then replaces `state`. If `fill`
+    /// fails, nothing has changed.
+    pub(crate) fn replace<S>(
+        &mut self, state: &mut S, fill: impl FnOnce(&Path) -> StoreResult<S>,
+    ) -> StoreResult<()> {
+        let old = self.generation(self.current);
+        *state = self.fill_next(fill)?;
+        Ok(fs::remove_dir_all(old)?)
+    }
+
+    fn fill_next<S>(&mut self, fill: impl FnOnce(&Path) -> StoreResult<S>) -> StoreResult<S> {
+        let next = self.current + 1;
+        let dir = self.generation(next);
+        File::create(self.marker(next))?;
+        sync(&self.path)?;
+        create_dir(&dir)?;
+        // If even the removal fails, the next start tries again.
+        let state = fill(&dir).inspect_err(|_| drop(fs::remove_dir_all(&dir)))?;
+        sync(&dir)?;
+        fs::remove_file(self.marker(next))?;
+        sync(&self.path)?;
+        self.current = next;
+        Ok(state)
+    }
+
+    fn generation(&self, number: u64) -> PathBuf {
+        self.path.join(number.to_string())
+    }
+
+    fn marker(&self, number: u64) -> PathBuf {
+        self.generation(number).with_extension(MARKER)
+    }
+}
+
+/// Creates a directory and its parents, so that only the owner can enter them, and makes their names
+/// durable.
+fn create_dir(dir: &Path) -> io::Result<()> {
+    let Some(parent) = dir.parent() else { return Ok(()) };
+    if !parent.try_exists()? {
+        create_dir(parent)?;
+    }
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(dir)?;
+    sync(parent)
+}
+
+/// Makes the names in a directory durable. Only Unix needs that, or allows it.
+pub(crate) fn sync(dir: &Path) -> io::Result<()> {
+    if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
+}
+
+fn lock(dir: &Path) -> io::Result<File> {
+    let file = File::create(dir.join("lock"))?;
+    let began = Instant::now();
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::Error(error)) => return Err(error),
+            Err(TryLockError::WouldBlock) if began.elapsed() < LOCK_TIMEOUT => {
+                sleep(LOCK_RETRY_DELAY);
+            }
+            Err(TryLockError::WouldBlock) => {
+                let text = "it is in use: stop its replica, and drop that one's clients and calls";
+                return Err(io::Error::new(ErrorKind::ResourceBusy, text));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    fn write(text: &'static str) -> impl Fn(&Path) -> StoreResult<String> {
+        move |dir| Ok(fs::write(dir.join("data"), text).map(|()| text.into())?)
+    }
+
+    fn read(dir: &Path) -> StoreResult<String> {
+        Ok(fs::read_to_string(dir.join("data"))?)
+    }
+
+    #[test]
+    fn an_import_that_fails_or_is_interrupted_leaves_the_old_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut folder, mut state) = Folder::open(dir.path(), write("old")).unwrap();
+        let fail = |dir: &Path| write("failed")(dir).and(Err("the disk is full".into()));
+        assert!(folder.replace(&mut state, fail).is_err());
+        // After a panic, nothing is cleaned up, just as after a crash.
+        let crash = |dir: &Path| panic!("{:?}", write("half")(dir));
+        assert!(catch_unwind(AssertUnwindSafe(|| folder.replace(&mut state, crash))).is_err());
+        drop(folder);
+
+        let (mut folder, mut state) = Folder::open(dir.path(), read).unwrap();
+        assert_eq!(state, "old");
+        folder.replace(&mut state, write("new")).unwrap();
+        drop(folder);
+        let (_, state) = Folder::open(dir.path(), read).unwrap();
+        assert_eq!(state, "new");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "the lock and one generation");
+    }
+}

@@ -1,0 +1,132 @@
+//! The part of the replicated state that is ours rather than the user's, apart from the idempotency
+//! keys.
+
+use crate::context::Context;
+use crate::service::Service;
+use little_raft_cluster::{StoreResult, Term, outdated};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// It is cheap to clone. All times are in microseconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Header {
+    /// The cluster time.
+    pub(crate) time: u64,
+    /// How often an operator has set that time back.
+    pub(crate) era: u64,
+    /// The term of the latest stamp, unless its leader did not know the time.
+    pub(crate) stamped_in: Option<Term>,
+    /// What `term()` returns, which is Raft's term plus `term_base`.
+    pub(crate) term: Term,
+    /// A restored group begins at term 1 again, but fencing tokens must not.
+    pub(crate) term_base: Term,
+    /// For a durable state, a hash of all that its methods have ever got and returned.
+    pub(crate) digest: u64,
+    /// The cluster version, which says what the data means.
+    pub(crate) version: u32,
+    /// The program that all members last had in common. In a new or restored group it is `None`, and
+    /// nobody may see the data, because that may still need a migration.
+    pub(crate) enabled: Option<Arc<Program>>,
+    /// How many steps of an upgrade have been applied. Each step names the number that its author
+    /// has seen, so one that comes late or twice does nothing.
+    pub(crate) steps: u64,
+    /// While this is set, the state is *frozen*: no calls or timers run.
+    pub(crate) trial: Option<Trial>,
+    /// Why the latest migration has failed. There is no other until an operator asks for it.
+    pub(crate) migration_error: Option<String>,
+}
+
+/// What a release of the user's program can do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Program {
+    pub(crate) version: u32,
+    /// It covers all migrations up to `version`, if they are data.
+    pub(crate) checksum: Option<u32>,
+    pub(crate) commands: BTreeSet<String>,
+    pub(crate) queries: BTreeSet<String>,
+}
+
+/// A migration that is waiting for the verdict of its trial.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Trial {
+    /// The incarnation of the machine that runs it.
+    pub(crate) runner: u64,
+    /// What the migration sees, both in the trial and in the real run.
+    pub(crate) time: u64,
+    pub(crate) term: Term,
+}
+
+impl Header {
+    pub(crate) fn new(version: u32) -> Header {
+        Header {
+            time: 0,
+            era: 0,
+            stamped_in: None,
+            term: 0,
+            term_base: 0,
+            digest: 0,
+            version,
+            enabled: None,
+            steps: 0,
+            trial: None,
+            migration_error: None,
+        }
+    }
+
+    /// The header of a group that is founded from a backup with this one. Its nodes may run another
+    /// release, so its first leader decides again which methods can be called.
+    pub(crate) fn restored(&self, checksum_of_backup: u32) -> Header {
+        Header {
+            time: self.time,
+            term: self.term,
+            term_base: self.term,
+            // Founders compare their digests, and have to notice if their backups differ.
+            digest: checksum_of_backup.into(),
+            ..Header::new(self.version)
+        }
+    }
+
+    pub(crate) fn context(&self) -> Context {
+        Context { time: self.time, term: self.term, version: self.version }
+    }
+
+    /// The program whose methods and timers may run at the moment.
+    pub(crate) fn running(&self) -> Option<&Program> {
+        self.enabled.as_deref().filter(|_| self.trial.is_none())
+    }
+
+    /// Fails if `S` does not know the data's version, or has another idea of it.
+    pub(crate) fn check_usable<S: Service>(&self) -> StoreResult<()> {
+        check_version::<S>(self.version, self.enabled.as_ref().and_then(|it| it.checksum))
+    }
+}
+
+impl Program {
+    pub(crate) fn of<S: Service>() -> Program {
+        Program {
+            version: S::VERSION,
+            checksum: S::migration_checksums().pop(),
+            commands: S::COMMANDS.iter().map(ToString::to_string).collect(),
+            queries: S::QUERIES.iter().map(ToString::to_string).collect(),
+        }
+    }
+}
+
+/// Fails unless `S` has this version, with migrations that have this checksum.
+pub(crate) fn check_version<S: Service>(version: u32, checksum: Option<u32>) -> StoreResult<()> {
+    if version > S::VERSION {
+        let own = S::VERSION;
+        return Err(outdated(format!(
+            "the cluster version is {version}, but this release only has version {own}"
+        )));
+    }
+    let own = S::migration_checksums().get(version.saturating_sub(1) as usize).copied();
+    if checksum.is_some() && checksum != own {
+        return Err(outdated(format!(
+            "this release's migrations up to version {version} differ from those that the cluster \
+             has run. Put a change into a new migration"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,237 @@
+//! The thread that each node has beside its replica. It exchanges notes with the other nodes, keeps
+//! the clock, and submits what the cluster does by itself: ticks for timers, and the steps of an
+//! upgrade. It never waits for the machine, so it carries on during a long migration.
+
+use crate::board::Board;
+use crate::clock::TOLERANCE;
+use crate::command::{Action, Command, Outcome, Stamp, encode};
+use crate::context::microseconds;
+use crate::header::{Header, Program};
+use crate::machine::Machine;
+use crate::service::Service;
+use crate::state::Kind;
+use crate::upgrade::{Member, Situation};
+use little_raft_cluster::{Error, Handle, Pending, ReplicaID, Status};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
+
+/// A timer fires up to this much late, and a call notices this late that its time is up.
+pub(crate) const TICK: Duration = Duration::from_millis(50);
+/// A clock that is set shows within this time.
+const NOTE_INTERVAL: Duration = Duration::from_millis(250);
+/// A member whose latest note is older than this counts as down. A busy one must not.
+const MAX_NOTE_AGE: Duration = Duration::from_secs(5);
+/// A lead of this much takes more than an hour and a half to go away by itself.
+const LARGE_LEAD: Duration = Duration::from_secs(60);
+
+/// A later release may only add fields, at the end.
+#[derive(Serialize, Deserialize)]
+struct Note {
+    incarnation: u64,
+    /// In microseconds since 1970. In a note that we have received, we add its age.
+    wall_clock: u64,
+    /// A digest of the node's [`Program`].
+    program: u64,
+    engine: Option<String>,
+}
+
+pub(crate) struct Keeper<S: Service> {
+    handle: Arc<Handle<Machine<S>>>,
+    board: Arc<Board>,
+    wall_clock: fn() -> SystemTime,
+    program: Program,
+    own: Note,
+    published_at: Option<Instant>,
+    /// When we first knew of each member. It cannot have sent us a note much earlier.
+    known_since: BTreeMap<ReplicaID, Instant>,
+    tick: Option<Pending<Outcome>>,
+    step: Option<Pending<Outcome>>,
+}
+
+impl<S: Service> Keeper<S> {
+    pub(crate) fn new(
+        handle: Arc<Handle<Machine<S>>>, board: Arc<Board>, wall_clock: fn() -> SystemTime,
+    ) -> Keeper<S> {
+        let program = Program::of::<S>();
+        let own = Note {
+            incarnation: board.incarnation,
+            wall_clock: 0,
+            program: little_raft_codec::digest(&program).expect("a program is only names"),
+            engine: S::Kind::engine().map(String::from),
+        };
+        let for_stamps = board.clone();
+        handle.stamp_entries(move || {
+            let clock = for_stamps.clock.lock();
+            Command::new(&Action::Stamp(clock.stamp(Instant::now())))
+        });
+        Keeper {
+            handle,
+            board,
+            wall_clock,
+            program,
+            own,
+            published_at: None,
+            known_since: BTreeMap::new(),
+            tick: None,
+            step: None,
+        }
+    }
+
+    /// Runs until the replica has stopped. Unpark the thread to have it notice that at once.
+    pub(crate) fn run(mut self) {
+        let mut subscription = self.handle.subscribe();
+        let mut has_state = false;
+        let reason = loop {
+            match poll_once(&mut subscription.changed()) {
+                Poll::Ready(Ok(update)) => has_state = update.applied > 0,
+                Poll::Ready(Err(reason)) => break reason,
+                Poll::Pending => {}
+            }
+            if let Some(failure) = self.board.failure.get() {
+                log::error!("{} stops: {failure}", self.handle.address());
+                let _ = self.handle.stop();
+                break Error::Stopped;
+            }
+            self.do_what_is_due(has_state, Instant::now());
+            self.board.announce();
+            thread::park_timeout(TICK);
+        };
+        let _ = self.board.stop.set(reason);
+        self.board.announce();
+    }
+
+    fn do_what_is_due(&mut self, has_state: bool, now: Instant) {
+        let is_note_due = self.published_at.is_none_or(|at| now - at >= NOTE_INTERVAL);
+        if is_note_due {
+            self.published_at = Some(now);
+            self.own.wall_clock = microseconds((self.wall_clock)());
+            // It is far too small to be refused.
+            let _ = self.handle.publish_note(encode(&self.own));
+        }
+        let Some(status) = self.handle.status() else { return };
+        let notes = self.recent_notes();
+        let header = self.board.header();
+        let clock_of = |id| notes.get(&id).map(|note| note.wall_clock);
+        let quorum = status.membership.reached_by_quorum(clock_of);
+        if let Some(quorum) = quorum {
+            let state = Stamp { time: header.time, era: header.era };
+            self.board.clock.lock().observe(quorum, state, now);
+        }
+        let members = self.members(&status, &notes, now);
+        if !has_state {
+            return;
+        }
+        let is_leader = status.leader == Some(self.handle.id());
+        if is_leader && self.is_timer_due(now) {
+            submit_unless_pending(&self.handle, &mut self.tick, &Action::Tick);
+        }
+        let situation = Situation {
+            header: &header,
+            program: &self.program,
+            has_migration: S::MIGRATE.is_some(),
+            incarnation: self.board.incarnation,
+            is_leader,
+            verdict: self.board.verdict_for(&header),
+            members,
+        };
+        if let Some(step) = situation.next_step() {
+            let action = Action::Upgrade { after: header.steps, step };
+            submit_unless_pending(&self.handle, &mut self.step, &action);
+        }
+        if is_note_due {
+            self.warn(&header, &notes, quorum);
+        }
+    }
+
+    fn recent_notes(&self) -> BTreeMap<ReplicaID, Note> {
+        let recent = self.handle.notes().into_iter().filter(|(_, it)| it.age <= MAX_NOTE_AGE);
+        let decoded = recent.filter_map(|(id, it)| {
+            let mut note: Note = postcard::from_bytes(&it.bytes).ok()?;
+            note.wall_clock = note.wall_clock.saturating_add(it.age.as_micros() as u64);
+            Some((id, note))
+        });
+        decoded.collect()
+    }
+
+    fn members(
+        &mut self, status: &Status, notes: &BTreeMap<ReplicaID, Note>, now: Instant,
+    ) -> Vec<Member> {
+        let ids = status.membership.members();
+        // While we are cut off, the silence of the others means nothing.
+        self.known_since.retain(|id, _| ids.contains(id) && status.leader.is_some());
+        let mut members = Vec::new();
+        for id in ids {
+            let known_since = *self.known_since.entry(id).or_insert(now);
+            members.push(match notes.get(&id) {
+                Some(Note { incarnation, program, .. }) => {
+                    let has_our_program = *program == self.own.program;
+                    Member::Heard { incarnation: *incarnation, has_our_program }
+                }
+                None if now - known_since < MAX_NOTE_AGE => Member::Awaited,
+                None => Member::Silent,
+            });
+        }
+        members
+    }
+
+    fn is_timer_due(&self, now: Instant) -> bool {
+        let due = self.board.summary.lock().next_timer;
+        let stamp = self.board.clock.lock().stamp(now);
+        due.zip(stamp).is_some_and(|(due, stamp)| due <= stamp.time)
+    }
+
+    /// The library logs each text once in a while, so these must not have figures that keep changing.
+    fn warn(&self, header: &Header, notes: &BTreeMap<ReplicaID, Note>, quorum: Option<u64>) {
+        let version = header.version;
+        if let Some(error) = &header.migration_error
+            && version < S::VERSION
+        {
+            self.handle.warn(&format!(
+                "stays at version {version}, because {error}. Repair the data or the program, and \
+                 then run `migrate`"
+            ));
+        }
+        if self.board.clock.lock().lead() > LARGE_LEAD {
+            self.handle.warn(
+                "has a cluster time that is more than a minute ahead of the clocks: if those are \
+                 right, run `reset-time`",
+            );
+        }
+        let is_waiting = header.enabled.as_deref() != Some(&self.program);
+        for (id, address) in self.handle.members() {
+            let Some(note) = notes.get(&id) else { continue };
+            if is_waiting && note.program != self.own.program {
+                self.handle.warn(&format!(
+                    "is at version {version}, and cannot use all of its release until {address} \
+                     has the same methods and migrations"
+                ));
+            }
+            if let Some((own, other)) = self.own.engine.as_ref().zip(note.engine.as_ref())
+                && own != other
+            {
+                self.handle.warn(&format!("runs {own}, but {address} runs {other}"));
+            }
+            if quorum.is_some_and(|quorum| quorum.abs_diff(note.wall_clock) > 5 * TOLERANCE) {
+                self.handle.warn(&format!("finds the clock of {address} more than 5 s off"));
+            }
+        }
+    }
+}
+
+/// We don't need the outcome. If the action is still due after it, we submit it again.
+fn submit_unless_pending<S: Service>(
+    handle: &Handle<Machine<S>>, latest: &mut Option<Pending<Outcome>>, action: &Action<'_>,
+) {
+    if latest.as_mut().is_none_or(|latest| poll_once(latest).is_ready()) {
+        *latest = Some(handle.submit(Command::new(action)));
+    }
+}
+
+fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
+    Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}

@@ -1,0 +1,74 @@
+// The README defines these links as paths in the repository, which would be dead on docs.rs. In
+// Markdown, the first definition of a link wins.
+//! [cluster]: little_raft_cluster
+//! [sqlite]: https://docs.rs/little_raft_sqlite
+//! [types]: little_raft_cluster::State#changing-your-types
+//!
+#![doc = include_str!("../README.md")]
+
+// This package only uses the documented API of the library. Read the modules in this order:
+//
+// 1. `context`, `state`, `service` and `error` are what a user's methods see and provide.
+// 2. `header`, `keys`, `records` and `command` are what we add to the state and to the log.
+// 3. `timers`, `migration`, `clock`, `upgrade` and `views` make decisions, and do no I/O.
+// 4. `machine` is the `Store`. It keeps its files in a `folder`, and reports to a `board`.
+// 5. `keeper` is the thread that publishes notes, and submits what the cluster does by itself.
+// 6. `replicated` starts all that, and `call` carries out the user's calls.
+// 7. `offline`, `cli` and `check` are tools.
+
+// For the code that `#[replicated]` generates in our own tests.
+#[cfg(test)]
+extern crate self as little_raft_methods;
+
+mod board;
+mod call;
+mod clock;
+mod command;
+mod context;
+mod error;
+mod folder;
+mod header;
+mod keeper;
+mod keys;
+mod machine;
+mod migration;
+mod records;
+mod replicated;
+mod service;
+mod state;
+mod timers;
+mod upgrade;
+mod views;
+
+#[cfg(feature = "check")]
+pub mod check;
+#[cfg(all(feature = "cli", unix))]
+pub mod cli;
+pub mod offline;
+
+pub use call::{Call, Consistency};
+pub use context::{OrStop, now, should_yield, term, version, yield_to_writes};
+pub use error::CallError;
+pub use little_raft_cluster::{Config, Error, Host, StoreResult};
+pub use little_raft_methods_macros::replicated;
+pub use machine::Machine;
+pub use replicated::Replicated;
+pub use service::Service;
+pub use state::{Durable, Exporter, Records};
+
+/// Lets you test your methods on a plain value, by setting what they would get from the cluster.
+pub mod testing {
+    pub use crate::context::{at, at_term, at_version};
+    pub use crate::timers::run_timers;
+}
+
+/// For the code that `#[replicated]` generates, and for `little_raft_sqlite`.
+#[doc(hidden)]
+pub mod macros {
+    pub use crate::context::{migration_target, peek_at_time};
+    pub use crate::replicated::Caller;
+    pub use crate::service::{Methods, Migrate, NoResult, Reply, decode};
+    pub use crate::state::{InMemory, OnDisk};
+    pub use crate::timers::timer;
+    pub use serde_bytes::ByteBuf;
+}

@@ -1,0 +1,496 @@
+//! The [`Store`] that runs the user's methods.
+//!
+//! All that it does with a command must have the same outcome on every node, so it takes even the
+//! time from the log. A call has to get through these steps:
+//!
+//! 1. The state must not be new or frozen, and the leader must have known the time. Otherwise the
+//!    caller tries again.
+//! 2. If the call has an idempotency key, that must be new. Otherwise we return the first result.
+//! 3. Its method must be enabled, which means that every member has had it.
+//!
+//! A panic counts as a result, because it happens on every node. An error that only concerns this
+//! node, such as a full disk or a release that is too old, must not become a result, so we give it to
+//! the library instead.
+
+use crate::board::{Board, Summary};
+use crate::command::{Action, Command, Outcome, Stamp, Step};
+use crate::context::{Context, MachineFailure, microseconds};
+use crate::error::CallError;
+use crate::folder::Folder;
+use crate::header::{Header, Program, Trial, check_version};
+use crate::keys::{Ending, Key};
+use crate::migration::{migrate, migrate_on_trial};
+use crate::records::{Own, position_record};
+use crate::service::{NoResult, Reply, Service, no_arguments};
+use crate::state::Kind;
+use crate::timers::{call_due, stays_due};
+use little_raft_cluster::{Export, Position, Store, StoreError, StoreResult, Term, outdated};
+use parking_lot::Mutex;
+use std::fmt;
+use std::io::{self, Read};
+use std::mem::replace;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+/// How long a change may wait for a checkpoint while entries keep coming. That is about as much as a
+/// restart has to apply again.
+const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
+const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
+
+/// A `#[replicated]` state as a [`Store`] of the library.
+///
+/// You only need this type for [`Replicated::start_with`](crate::Replicated::start_with), and for the
+/// library's functions that work on a store, such as `restore_backup` and `recover_store`. On a plain
+/// `Host` or in a `TestCluster` it serves no calls, because nobody tells it the time there.
+pub struct Machine<S: Service> {
+    /// A store must be `Sync`, but a connection to a database often is not.
+    inner: Mutex<Inner<S>>,
+    pub(crate) board: Arc<Board>,
+    pub(crate) wall_clock: fn() -> SystemTime,
+}
+
+struct Inner<S> {
+    state: S,
+    /// `None` for a state in memory. It must be dropped after `state`.
+    folder: Option<Folder>,
+    own: Own,
+    position: Option<Position>,
+    /// Since when there have been entries that no checkpoint has.
+    unsaved_since: Option<Instant>,
+    /// As in the [`Summary`].
+    next_timer: Option<u64>,
+    changes: u64,
+    max_key_bytes: usize,
+    has_warned_of_timer: bool,
+}
+
+impl<S: Service> Machine<S> {
+    /// Opens a [durable](crate::Durable) state in a directory that it has to itself, and creates that
+    /// if necessary. For a state in memory, this returns a new one, and ignores `dir`.
+    ///
+    /// # Errors
+    /// If the directory is in use, the store cannot be opened, or a later release has written it.
+    pub fn open(dir: impl AsRef<Path>) -> io::Result<Machine<S>> {
+        let dir = dir.as_ref();
+        let inner = Inner::open(dir).map_err(|error| {
+            io::Error::other(format!("cannot open the state in {}: {error}", dir.display()))
+        })?;
+        let board = Arc::new(Board::new(inner.own.header.clone()));
+        inner.publish(&board);
+        Ok(Machine { inner: Mutex::new(inner), board, wall_clock: SystemTime::now })
+    }
+
+    /// While idempotency keys and their results take about this much memory, calls with new keys fail
+    /// with [`CallError::NotDone`]. No key is ever forgotten early. Default: 64 MiB.
+    #[must_use]
+    pub fn with_max_key_bytes(mut self, bytes: usize) -> Machine<S> {
+        self.inner.get_mut().max_key_bytes = bytes;
+        self
+    }
+
+    /// Replaces this node's wall clock, so that you can test what happens when it is wrong.
+    #[must_use]
+    pub fn with_clock(self, wall_clock: fn() -> SystemTime) -> Machine<S> {
+        Machine { wall_clock, ..self }
+    }
+
+    /// Lets a read see the state. It must not be used once [`Board::failure`] is set.
+    pub(crate) fn show<R>(&self, look: impl FnOnce(&S, &Header) -> R) -> R {
+        let inner = self.inner.lock();
+        look(&inner.state, &inner.own.header)
+    }
+
+    /// Takes a view for a slow query.
+    pub(crate) fn view(&self) -> StoreResult<(S, Header)> {
+        let mut inner = self.inner.lock();
+        self.save_for_reader(&mut inner)?;
+        Ok((S::Kind::view(&inner.state)?, inner.own.header.clone()))
+    }
+
+    /// Fills a new state from a file in the store's own format.
+    pub(crate) fn adopt(&mut self, file: &Path) -> StoreResult<()> {
+        let inner = self.inner.get_mut();
+        inner.own.header = Header::new(S::Kind::adopt(&mut inner.state, file)?);
+        Ok(())
+    }
+
+    /// Migrates to the program's version without a trial, and returns the previous one.
+    pub(crate) fn migrate(&mut self) -> StoreResult<u32> {
+        let inner = self.inner.get_mut();
+        let before = inner.own.header.version;
+        inner.migrate_to(S::VERSION)?;
+        Ok(before)
+    }
+
+    /// A view and an export only see what a checkpoint has. The library does not stop for an error of
+    /// either, but a state whose checkpoint has failed is of no more use.
+    fn save_for_reader(&self, inner: &mut Inner<S>) -> StoreResult<()> {
+        check_not_failed(&self.board)?;
+        inner.checkpoint().inspect_err(|error| drop(self.board.failure.set(error.to_string())))
+    }
+}
+
+fn check_not_failed(board: &Board) -> StoreResult<()> {
+    board.failure.get().map_or(Ok(()), |failure| Err(failure.clone().into()))
+}
+
+impl<S: Service> Store for Machine<S> {
+    type Command = Command;
+    type Outcome = Outcome;
+
+    fn apply(&mut self, command: Command, term: Term) -> StoreResult<Outcome> {
+        check_not_failed(&self.board)?;
+        let action = command.action().map_err(outdated)?;
+        self.inner.get_mut().apply(action, term)
+    }
+
+    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+        check_not_failed(&self.board)?;
+        let inner = self.inner.get_mut();
+        inner.position = S::Kind::IS_DURABLE.then_some(position);
+        let unsaved_since = *inner.unsaved_since.get_or_insert_with(Instant::now);
+        if sync || unsaved_since.elapsed() >= CHECKPOINT_DELAY {
+            inner.checkpoint()?;
+        }
+        inner.publish(&self.board);
+        // A trial needs a checkpoint to return to, so it cannot run in the middle of an entry.
+        inner.run_trial_if_due(&self.board)
+    }
+
+    fn committed(&self) -> StoreResult<Option<Position>> {
+        Ok(self.inner.lock().position)
+    }
+
+    fn export(&self) -> StoreResult<Export> {
+        let mut inner = self.inner.lock();
+        self.save_for_reader(&mut inner)?;
+        let own = inner.own.clone();
+        let write_state = S::Kind::export(&inner.state)?;
+        Ok(Export::new(move |to| {
+            own.write(to)?;
+            write_state(to)
+        }))
+    }
+
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        self.inner.get_mut().import(from)
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        let mut from = Checksummed { from, hasher: crc32fast::Hasher::new() };
+        let inner = self.inner.get_mut();
+        inner.import(&mut from)?;
+        inner.own.header = inner.own.header.restored(from.hasher.finalize());
+        Ok(())
+    }
+
+    /// A durable state is too large to be hashed, so there we rely on the header's running digest.
+    fn digest(&self) -> StoreResult<Option<u64>> {
+        let inner = self.inner.lock();
+        let header = &inner.own.header;
+        let parts = (header.version, header.digest, S::Kind::digest(&inner.state));
+        Ok(Some(little_raft_codec::digest(&parts)?))
+    }
+}
+
+impl<S: Service> Inner<S> {
+    fn open(dir: &Path) -> StoreResult<Inner<S>> {
+        let (folder, state) = if S::Kind::IS_DURABLE {
+            Folder::open(dir, S::Kind::open).map(|(folder, state)| (Some(folder), state))?
+        } else {
+            (None, S::Kind::open(dir)?)
+        };
+        let (own, position) = Own::from_records(&S::Kind::records(&state)?)?;
+        own.header.check_usable::<S>()?;
+        let mut inner = Inner {
+            state,
+            folder,
+            own,
+            position,
+            unsaved_since: None,
+            next_timer: None,
+            changes: 0,
+            max_key_bytes: DEFAULT_MAX_KEY_BYTES,
+            has_warned_of_timer: false,
+        };
+        inner.on_loaded()?;
+        Ok(inner)
+    }
+
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        let own = Own::read(from)?;
+        own.header.check_usable::<S>()?;
+        let mut load = |dir: &Path| S::Kind::load(dir, from, S::UNCHECKED_FIELDS);
+        match &mut self.folder {
+            None => self.state = load(Path::new(""))?,
+            Some(folder) => folder.replace(&mut self.state, |dir| {
+                let mut state = load(dir)?;
+                let mut records = own.to_records();
+                records.extend(self.position.map(position_record));
+                S::Kind::checkpoint(&mut state, &records, &[])?;
+                Ok(state)
+            })?,
+        }
+        self.own = own;
+        self.on_loaded()
+    }
+
+    fn on_loaded(&mut self) -> StoreResult<()> {
+        if S::Kind::IS_DURABLE {
+            self.own.keys.track_changes();
+        }
+        self.changes += 1;
+        self.find_due_timer().map(drop)
+    }
+
+    fn publish(&self, board: &Board) {
+        *board.summary.lock() = Summary {
+            header: self.own.header.clone(),
+            next_timer: self.next_timer,
+            has_room_for_keys: self.own.keys.bytes() < self.max_key_bytes,
+            changes: self.changes,
+        };
+        board.announce();
+    }
+
+    fn checkpoint(&mut self) -> StoreResult<()> {
+        if self.unsaved_since.take().is_none() || !S::Kind::IS_DURABLE {
+            return Ok(());
+        }
+        let (changed, removed) = self.own.take_changes(self.position);
+        S::Kind::checkpoint(&mut self.state, &changed, &removed)
+    }
+
+    fn apply(&mut self, action: Action<'_>, term: Term) -> StoreResult<Outcome> {
+        let header = &mut self.own.header;
+        header.term = header.term_base.saturating_add(term);
+        if let Action::Stamp(stamp) = action {
+            let stamp = stamp.filter(|stamp| stamp.era == header.era);
+            header.stamped_in = stamp.map(|_| term);
+            header.time = header.time.max(stamp.map_or(0, |stamp| stamp.time));
+            self.own.keys.forget_expired(header.time);
+        }
+        // A leader that has only just started may not stamp its entries yet.
+        let knows_time = header.stamped_in == Some(term);
+        let outcome = match action {
+            _ if !knows_time => return Ok(Outcome::TooEarly),
+            Action::Stamp(_) | Action::Tick => Outcome::Applied,
+            Action::Call { method, arguments, key } => self.call_once(method, arguments, key)?,
+            Action::ResetTime(to) => self.reset_time(to),
+            Action::Upgrade { after, step } => self.upgrade(after, step)?,
+        };
+        // The command may have made a timer due, and the next one must not overtake that.
+        self.call_timers()?;
+        Ok(outcome)
+    }
+
+    fn call_once(
+        &mut self, method: &str, arguments: &[u8], key: Option<Key<'_>>,
+    ) -> StoreResult<Outcome> {
+        let Some(program) = self.own.header.running() else { return Ok(Outcome::TooEarly) };
+        if let Some(outcome) = key.and_then(|key| self.deduplicate(method, &key)) {
+            return Ok(outcome);
+        }
+        if !program.commands.contains(method) {
+            return Ok(Outcome::Failed(CallError::not_enabled(method)));
+        }
+        let reply = self.call(method, arguments)?;
+        if let Some(key) = key {
+            let ending = match reply.as_deref().map(Reply::encode) {
+                Some(Ok(result)) => Ending::Returned(result.into()),
+                Some(Err(error)) => Ending::Unreadable(error.to_string()),
+                None => Ending::Panicked,
+            };
+            self.own.keys.remember(method, &key, ending, self.own.header.time);
+        }
+        Ok(reply.map_or(Outcome::Failed(CallError::Panicked), Outcome::Returned))
+    }
+
+    /// Returns `None` if a call with this key should run.
+    fn deduplicate(&self, method: &str, key: &Key<'_>) -> Option<Outcome> {
+        let Some(first) = self.own.keys.get(method, key) else {
+            return key.must_be_known.then_some(Outcome::NoRoomForKey);
+        };
+        if first.arguments != key.arguments {
+            return Some(Outcome::Failed(CallError::Invalid(format!(
+                "`{method}` has already been called with the key {:?}, but with other arguments: \
+                 use a new key for each new call, and the same arguments when you retry one",
+                key.text
+            ))));
+        }
+        Some(match first.ending.clone() {
+            Ending::Returned(result) => Outcome::Remembered(result),
+            Ending::Unreadable(reason) => Outcome::Failed(CallError::Unreadable(reason)),
+            Ending::Panicked => Outcome::Failed(CallError::Panicked),
+        })
+    }
+
+    /// Runs a method. Returns `None` if it has panicked.
+    fn call(&mut self, method: &str, arguments: &[u8]) -> StoreResult<Option<Box<dyn Reply>>> {
+        let called = self.own.header.context().run(|| self.state.apply(method, arguments));
+        let reply = match called.map_err(|failure| failed_in(method, failure))? {
+            Ok(Ok(reply)) => Some(reply),
+            Ok(Err(NoResult::Arguments(reason))) => {
+                return Err(outdated(format!("the arguments of `{method}`: {reason}")));
+            }
+            Ok(Err(NoResult::Method | NoResult::NotYet)) => {
+                return Err(outdated(format!("this release has no method `{method}`")));
+            }
+            Err(_) => {
+                log::error!("`{method}` has panicked, and the other nodes get the same panic");
+                None
+            }
+        };
+        if S::Kind::IS_DURABLE {
+            // The arguments count too. If they were damaged in our memory, a method may well store
+            // them, and still return the same as on the other nodes.
+            let header = &mut self.own.header;
+            let result = reply.as_deref().map(Reply::digest);
+            let parts = (header.digest, crc32fast::hash(arguments), result);
+            header.digest = little_raft_codec::digest(&parts)?;
+        }
+        self.changes += 1;
+        Ok(reply)
+    }
+
+    /// Updates `next_timer`, and returns the method of that timer if it is due.
+    fn find_due_timer(&mut self) -> StoreResult<Option<&'static str>> {
+        self.next_timer = None;
+        let header = &self.own.header;
+        let Some(program) = header.running() else { return Ok(None) };
+        let is_enabled = |method: &str| program.commands.contains(method);
+        let asked = header.context().run(|| self.state.next_timer(&is_enabled));
+        // A panic happens on all nodes alike, so we can treat it as having no timer.
+        let next = asked.map_err(|failure| failed_in("call_at", failure))?.unwrap_or_default();
+        let Some((time, method)) = next else { return Ok(None) };
+        self.next_timer = Some(microseconds(time));
+        Ok((microseconds(time) <= header.time).then_some(method))
+    }
+
+    fn call_timers(&mut self) -> StoreResult<()> {
+        let call = |inner: &mut Self, method| inner.call(method, no_arguments()).map(drop);
+        let stuck = call_due(self, Self::find_due_timer, call)?;
+        let has_warned = replace(&mut self.has_warned_of_timer, stuck.is_some());
+        if let Some(method) = stuck
+            && !has_warned
+        {
+            log::warn!("{}", stays_due(method));
+        }
+        Ok(())
+    }
+
+    fn reset_time(&mut self, to: Stamp) -> Outcome {
+        let header = &mut self.own.header;
+        if to.era == header.era && to.time < header.time {
+            let step = replace(&mut header.time, to.time) - to.time;
+            header.era += 1;
+            self.own.keys.set_time_back(step);
+            log::warn!("the cluster time was set back by {} s", step / 1_000_000);
+        }
+        Outcome::Applied
+    }
+
+    fn upgrade(&mut self, after: u64, step: Step) -> StoreResult<Outcome> {
+        let header = &mut self.own.header;
+        if after != header.steps {
+            return Ok(Outcome::Applied);
+        }
+        header.steps += 1;
+        match step {
+            Step::Prepare { runner } => {
+                header.trial = Some(Trial { runner, time: header.time, term: header.term });
+            }
+            Step::Enable(program) => self.enable(program)?,
+            Step::Fail(error) => {
+                header.trial = None;
+                header.migration_error = Some(error);
+            }
+            Step::Reset => {
+                header.trial = None;
+                header.migration_error = None;
+            }
+        }
+        self.changes += 1;
+        Ok(Outcome::Applied)
+    }
+
+    fn enable(&mut self, program: Program) -> StoreResult<()> {
+        check_version::<S>(program.version, program.checksum)?;
+        if program.version > self.own.header.version {
+            self.migrate_to(program.version).map_err(|error| {
+                format!(
+                    "{error}. It has succeeded on another node, so either this machine is faulty, \
+                     or the migration is not deterministic. Nothing is lost: remove the cause, and \
+                     restart this node"
+                )
+            })?;
+            log::info!("the cluster version is {} from now on", program.version);
+        }
+        self.own.header.enabled = Some(Arc::new(program));
+        Ok(())
+    }
+
+    /// After an error, the state may be half migrated, and must be dropped.
+    fn migrate_to(&mut self, version: u32) -> StoreResult<()> {
+        let versions = self.own.header.version + 1..=version;
+        self.run_migration(|state| Ok(migrate(state, versions)?))?;
+        let header = &mut self.own.header;
+        header.version = version;
+        header.trial = None;
+        header.migration_error = None;
+        Ok(())
+    }
+
+    fn run_trial_if_due(&mut self, board: &Board) -> StoreResult<()> {
+        let header = &self.own.header;
+        let is_ours = header.trial.as_ref().is_some_and(|trial| trial.runner == board.incarnation);
+        if !is_ours || board.verdict_for(header).is_some() {
+            return Ok(());
+        }
+        log::info!("trying the migration to version {}, while all writes wait", S::VERSION);
+        let versions = header.version + 1..=S::VERSION;
+        self.checkpoint()?;
+        let verdict = self.run_migration(|state| migrate_on_trial(state, versions))?;
+        *board.verdict.lock() = Some((self.own.header.steps, verdict));
+        Ok(())
+    }
+
+    fn run_migration<R>(&mut self, run: impl FnOnce(&mut S) -> StoreResult<R>) -> StoreResult<R> {
+        let header = &self.own.header;
+        let context = match header.trial {
+            Some(Trial { time, term, .. }) => Context { time, term, version: header.version },
+            None => header.context(),
+        };
+        let ran = context.run(|| run(&mut self.state));
+        ran.map_err(|failure| failed_in("migrate", failure))?
+            .map_err(|_| "the store has panicked")?
+    }
+}
+
+pub(crate) fn failed_in(method: &str, MachineFailure(error): MachineFailure) -> StoreError {
+    format!(
+        "this machine has failed in `{method}`: {error}. Nothing is lost: remove the cause, and \
+         restart this node"
+    )
+    .into()
+}
+
+struct Checksummed<'a> {
+    from: &'a mut dyn Read,
+    hasher: crc32fast::Hasher,
+}
+
+impl Read for Checksummed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.from.read(buffer)?;
+        self.hasher.update(&buffer[..length]);
+        Ok(length)
+    }
+}
+
+impl<S: Service> fmt::Debug for Machine<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Machine").field("header", &self.board.header()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,342 @@
+//! What a program holds of its node.
+
+use crate::call::{Call, Consistency, Node, Query};
+use crate::clock::TOLERANCE;
+use crate::command::{Action, Command, Outcome, Step};
+use crate::error::CallError;
+use crate::keeper::Keeper;
+use crate::keys::Key;
+use crate::machine::Machine;
+use crate::service::{NoResult, Reply, Service};
+use little_raft_cluster::{Config, Error, Handle, Host, Term, has_data};
+use little_raft_codec::{decode, digest, encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::any::Any;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::task::Poll;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+/// A key is kept in memory, and often comes from a stranger. This is plenty for any ID.
+const MAX_KEY_BYTES: usize = 256;
+
+/// A running replica of a `#[replicated]` state. See the front page for an example.
+///
+/// Clones and clients refer to the same replica, which stops once they are all dropped.
+pub struct Replicated<S: Service> {
+    running: Arc<Running<S>>,
+}
+
+struct Running<S: Service> {
+    node: Arc<Node<S>>,
+    keeper: Option<JoinHandle<()>>,
+}
+
+/// Where a host with this directory keeps a group's durable state.
+pub(crate) fn state_dir(host_dir: &Path, group: &str) -> PathBuf {
+    host_dir.join("state").join(group)
+}
+
+impl<S: Service> Replicated<S> {
+    /// Starts this process's replica of a group, like [`Host::start`]. A [durable](crate::Durable)
+    /// state lives in `state/GROUP` in the host's directory, which [`Host::erase`] leaves for you to
+    /// delete.
+    ///
+    /// # Errors
+    /// As for [`Host::start`] and [`Machine::open`].
+    pub fn start(host: &Host, group: &str, config: Config) -> io::Result<Replicated<S>> {
+        // This refuses a malformed name before we make a path of it.
+        has_data(host.dir(), group)?;
+        let machine = Machine::open(state_dir(host.dir(), group))?;
+        Replicated::start_with(config, machine, |config, machine| {
+            host.start(group, config, machine)
+        })
+    }
+
+    /// Like [`start`](Self::start), but with a machine that you have opened, and perhaps restored.
+    /// `start` must pass its arguments on to [`Host::start`], or to `Admin::start` of the package
+    /// `little_raft_admin`.
+    ///
+    /// # Errors
+    /// Those of `start`, or if no thread can be started.
+    pub fn start_with<H: Into<Arc<Handle<Machine<S>>>>>(
+        config: Config, machine: Machine<S>,
+        start: impl FnOnce(Config, Machine<S>) -> io::Result<H>,
+    ) -> io::Result<Replicated<S>> {
+        let board = machine.board.clone();
+        let wall_clock = machine.wall_clock;
+        let call_timeout = config.call_timeout;
+        let handle = start(config, machine)?.into();
+        let keeper = Keeper::new(handle.clone(), board.clone(), wall_clock);
+        let keeper = thread::Builder::new().name("keeper".into()).spawn(|| keeper.run())?;
+        let node = Arc::new(Node { handle, board, call_timeout });
+        Ok(Replicated { running: Arc::new(Running { node, keeper: Some(keeper) }) })
+    }
+
+    fn node(&self) -> &Arc<Node<S>> {
+        &self.running.node
+    }
+
+    #[cfg(all(feature = "cli", unix))]
+    pub(crate) fn board(&self) -> &crate::board::Board {
+        &self.node().board
+    }
+
+    /// Returns the type that `#[replicated]` has generated, which has your methods.
+    pub fn client(&self) -> S::Client
+    where
+        S::Client: From<Caller<S>>,
+    {
+        Caller { replica: self.clone(), key: None, consistency: Consistency::default() }.into()
+    }
+
+    /// The library's handle, for members, backups and health. Leave its notes and its stamps to us.
+    pub fn handle(&self) -> &Handle<Machine<S>> {
+        &self.node().handle
+    }
+
+    /// Reads the state with a closure, which may run more than once. Unlike a new method, a closure
+    /// does not wait for an upgrade, so it may have to ask for the [`version`](crate::version).
+    pub fn read<R: Send + 'static>(
+        &self, consistency: Consistency, read: impl Fn(&S) -> R + Send + Sync + 'static,
+    ) -> Call<R> {
+        self.read_when(consistency, move |state| Some(read(state)))
+    }
+
+    /// Like [`read`](Self::read), but runs `find` again after each change, and once a second, until it
+    /// returns `Some`. Only the first run has a timeout.
+    pub fn read_when<R: Send + 'static>(
+        &self, consistency: Consistency, find: impl Fn(&S) -> Option<R> + Send + Sync + 'static,
+    ) -> Call<R> {
+        let run =
+            move |state: &S| find(state).map_or(Poll::Pending, |found| Poll::Ready(Ok(found)));
+        self.node().read(consistency, Query { method: None, run: Box::new(run) })
+    }
+
+    /// If this node believes that it leads, the [`term`](crate::term) that its writes would see.
+    pub fn leading_term(&self) -> Option<Term> {
+        self.node().leading_term()
+    }
+
+    /// Resolves with the [`leading_term`](Self::leading_term) as soon as there is one. It only fails
+    /// if the replica stops.
+    pub fn elected(&self) -> Call<Term> {
+        let node = self.node().clone();
+        Call::new(async move { Ok(node.board.wait_for(|| node.leading_term()).await?) })
+    }
+
+    /// The cluster version, as far as this node has applied the log.
+    pub fn version(&self) -> u32 {
+        self.node().board.header().version
+    }
+
+    /// Why the latest migration has failed, if it has. That is among the [warnings](Handle::health)
+    /// too.
+    pub fn migration_error(&self) -> Option<String> {
+        self.node().board.header().migration_error
+    }
+
+    /// Lets the cluster try a migration again that has failed, and resolves once it has this release's
+    /// version. There is no timeout, because that needs all members, and may take long.
+    ///
+    /// # Errors
+    /// [`CallError::Invalid`] if the migration fails again.
+    pub fn migrate(&self) -> Call<()> {
+        let node = self.node().clone();
+        Call::new(async move {
+            node.handle.catch_up().await?;
+            let before = node.board.header();
+            if before.migration_error.is_some() {
+                let reset = Action::Upgrade { after: before.steps, step: Step::Reset };
+                if let Outcome::TooEarly = node.handle.submit(Command::new(&reset)).await? {
+                    return Err(CallError::NotDone("the leader is new: try again".into()));
+                }
+            }
+            let look = || {
+                let header = node.board.header();
+                let is_done = header.version == S::VERSION && header.enabled.is_some();
+                let failure = header.migration_error.map(|error| Err(CallError::Invalid(error)));
+                is_done.then_some(Ok(())).or(failure)
+            };
+            node.board.wait_for(look).await?
+        })
+    }
+
+    /// **Sets the cluster time back** to that of the clocks, if it is more than a second ahead of them.
+    /// Use this after a quorum of the clocks has been far ahead. Idempotency keys keep their remaining
+    /// lifetime, but the times that your state has stored stay in the future.
+    pub fn reset_time(&self) -> Call<()> {
+        let node = self.node().clone();
+        Call::new(async move {
+            // This has the leader's time, and shows whether the clocks are known.
+            node.write(|| Command::new(&Action::Tick)).await?;
+            let to = node.board.clock.lock().without_lead(Instant::now()).ok_or(Error::Timeout)?;
+            if node.board.header().time.saturating_sub(to.time) > TOLERANCE {
+                node.write(move || Command::new(&Action::ResetTime(to))).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Stops the replica, and blocks until it has let go of its network and its log.
+    ///
+    /// # Errors
+    /// The same as for [`wait_until_stopped`](Self::wait_until_stopped).
+    pub fn stop(&self) -> io::Result<()> {
+        let _ = self.handle().stop();
+        self.wait_until_stopped()
+    }
+
+    /// Blocks for as long as the replica runs.
+    ///
+    /// # Errors
+    /// As for [`Handle::wait_until_stopped`], or if a read has called
+    /// [`or_stop`](crate::OrStop::or_stop).
+    pub fn wait_until_stopped(&self) -> io::Result<()> {
+        self.handle().wait_until_stopped()?;
+        self.node().board.failure.get().map_or(Ok(()), |failure| Err(io::Error::other(&**failure)))
+    }
+}
+
+impl<S: Service> Node<S> {
+    fn leading_term(&self) -> Option<Term> {
+        let status = self.handle.status().filter(|it| it.leader == Some(self.handle.id()))?;
+        let header = self.board.header();
+        // Until the state is loaded, we don't know its base.
+        header.enabled.is_some().then(|| header.term_base.saturating_add(status.term))
+    }
+}
+
+impl<S: Service> Clone for Replicated<S> {
+    fn clone(&self) -> Self {
+        Replicated { running: self.running.clone() }
+    }
+}
+
+impl<S: Service> Drop for Running<S> {
+    fn drop(&mut self) {
+        // If the replica has failed, that has been logged already.
+        let _ = self.node.handle.stop();
+        if let Some(keeper) = self.keeper.take() {
+            keeper.thread().unpark();
+            let _ = keeper.join();
+        }
+    }
+}
+
+impl<S: Service> fmt::Debug for Replicated<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replicated").field("handle", self.handle()).finish()
+    }
+}
+
+/// What is inside a generated client.
+pub struct Caller<S: Service> {
+    replica: Replicated<S>,
+    /// An idempotency key, and how long it is kept.
+    key: Option<(Arc<str>, Duration)>,
+    consistency: Consistency,
+}
+
+// The generated client documents these.
+#[allow(missing_docs)]
+impl<S: Service> Caller<S> {
+    pub fn with_key(&self, key: &str, lifetime: Duration) -> Caller<S> {
+        Caller { key: Some((key.into(), lifetime)), ..self.clone() }
+    }
+
+    pub fn with_consistency(&self, consistency: Consistency) -> Caller<S> {
+        Caller { consistency, ..self.clone() }
+    }
+
+    pub fn command<A, R>(&self, method: &'static str, arguments: &A) -> Call<R>
+    where
+        A: Serialize + DeserializeOwned,
+        R: Serialize + DeserializeOwned + Send + 'static,
+    {
+        let write = encode_arguments(method, arguments).and_then(|encoded| {
+            let digest = self.key.as_ref().and_then(|_| digest(arguments).ok());
+            self.write(method, encoded, digest.unwrap_or_default())
+        });
+        Call::new(async move {
+            match write?.await? {
+                Outcome::Returned(reply) => Ok(downcast(reply)),
+                Outcome::Remembered(result) => decode(&result, S::UNCHECKED_FIELDS)
+                    .map_err(|reason| CallError::Unreadable(reason.to_string())),
+                Outcome::Failed(error) => Err(error),
+                Outcome::NoRoomForKey => Err(CallError::NotDone(
+                    "there is no room for more idempotency keys: keep them for a shorter time, or \
+                     raise `max_key_bytes`"
+                        .into(),
+                )),
+                Outcome::Applied | Outcome::TooEarly => {
+                    unreachable!("this is a call's last attempt")
+                }
+            }
+        })
+    }
+
+    fn write(
+        &self, method: &'static str, arguments: Vec<u8>, digest: u64,
+    ) -> Result<impl Future<Output = Result<Outcome, CallError>> + use<S>, CallError> {
+        let key = self.key.clone();
+        if let Some((text, lifetime)) = &key
+            && (!(1..=MAX_KEY_BYTES).contains(&text.len()) || lifetime.is_zero())
+        {
+            let rule = format!("a key needs 1 to {MAX_KEY_BYTES} bytes, and a lifetime above 0");
+            return Err(CallError::Invalid(rule));
+        }
+        let node = self.replica.node();
+        let board = node.board.clone();
+        Ok(node.write(move || {
+            let key = key.as_ref().map(|(text, lifetime)| Key {
+                text,
+                lifetime: lifetime.as_micros().try_into().unwrap_or(u64::MAX),
+                arguments: digest,
+                must_be_known: !board.summary.lock().has_room_for_keys,
+            });
+            Command::new(&Action::Call { method, arguments: &arguments, key })
+        }))
+    }
+
+    pub fn query<A, R>(&self, method: &'static str, arguments: &A) -> Call<R>
+    where
+        A: Serialize + DeserializeOwned,
+        R: Send + 'static,
+    {
+        // A query may run several times, and each run consumes its arguments.
+        let arguments = match encode_arguments(method, arguments) {
+            Ok(arguments) => arguments,
+            Err(error) => return Call::new(async { Err(error) }),
+        };
+        let run = move |state: &S| match state.query(method, &arguments) {
+            Ok(reply) => Poll::Ready(Ok(downcast(reply))),
+            Err(NoResult::NotYet) => Poll::Pending,
+            Err(error) => Poll::Ready(Err(CallError::Invalid(format!("`{method}`: {error:?}")))),
+        };
+        let query = Query { method: Some(method), run: Box::new(run) };
+        self.replica.node().read(self.consistency, query)
+    }
+}
+
+impl<S: Service> Clone for Caller<S> {
+    fn clone(&self) -> Self {
+        Caller { replica: self.replica.clone(), key: self.key.clone(), ..*self }
+    }
+}
+
+fn encode_arguments<A: Serialize + DeserializeOwned>(
+    method: &str, arguments: &A,
+) -> Result<Vec<u8>, CallError> {
+    encode(arguments).map_err(|reason| {
+        CallError::Invalid(format!("the arguments of `{method}` cannot be stored: {reason}"))
+    })
+}
+
+fn downcast<R: 'static>(reply: Box<dyn Reply>) -> R {
+    let reply: Box<dyn Any> = reply;
+    *reply.downcast().expect("a client has the same signatures as its state")
+}

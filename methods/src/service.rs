@@ -1,0 +1,150 @@
+//! The trait through which a node calls the user's methods by name.
+
+use crate::state::Kind;
+use little_raft_cluster::{CodecError, StoreResult};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::any::Any;
+use std::sync::LazyLock;
+use std::time::SystemTime;
+
+/// A state with `#[replicated]` methods. Use this as a bound in code that works with any such
+/// state.
+///
+/// Only `#[replicated]` implements it. Apart from `Client`, its items may change in any release.
+pub trait Service: Sized + Send + 'static {
+    /// The type with the same methods that [`Replicated::client`](crate::Replicated::client)
+    /// returns.
+    type Client;
+
+    /// Whether the state is in memory or on disk.
+    #[doc(hidden)]
+    type Kind: Kind<Self>;
+
+    /// The names of the methods that change the state.
+    ///
+    /// If this version of your program adds a method, clients can call it as soon as every node in
+    /// the cluster runs a version that has it.
+    #[doc(hidden)]
+    const COMMANDS: &'static [&'static str];
+
+    /// The names of the methods that only read. A new one also has to wait for all nodes, because
+    /// it may depend on a migration.
+    #[doc(hidden)]
+    const QUERIES: &'static [&'static str];
+
+    /// The highest cluster version that the methods support.
+    #[doc(hidden)]
+    const VERSION: u32 = 1;
+
+    /// Migrates the data when the cluster raises its version.
+    #[doc(hidden)]
+    const MIGRATE: Option<Migrate<Self>> = None;
+
+    /// As for a `State`.
+    #[doc(hidden)]
+    const UNCHECKED_FIELDS: &'static [&'static str] = &[];
+
+    /// One checksum for each cluster version, starting with version 1, which covers the migrations
+    /// that lead to that version. The list is empty unless the migrations are data, such as SQL.
+    ///
+    /// Two builds may both have version 2, but disagree about what it is, because somebody
+    /// corrected the migration in between. With checksums, the cluster waits until all nodes have
+    /// the same one.
+    #[doc(hidden)]
+    fn migration_checksums() -> Vec<u32> {
+        Vec::new()
+    }
+
+    /// Calls a method that changes the state. After an error, the state is unchanged.
+    #[doc(hidden)]
+    fn apply(&mut self, method: &str, arguments: &[u8]) -> Result<Box<dyn Reply>, NoResult>;
+
+    /// Calls a method that only reads the state.
+    #[doc(hidden)]
+    fn query(&self, method: &str, arguments: &[u8]) -> Result<Box<dyn Reply>, NoResult>;
+
+    /// Returns when the next timer is due, and the name of the method that the cluster should call
+    /// then. That method must be one of [`COMMANDS`](Self::COMMANDS), and take no arguments. Every
+    /// node calls this for every log entry, so it should be fast.
+    ///
+    /// Skip the methods for which `is_enabled` is false, because some nodes don't have them yet.
+    #[doc(hidden)]
+    fn next_timer(&self, _is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
+        None
+    }
+
+    /// Lists all methods with their types. Tests need this to call them with random arguments.
+    #[doc(hidden)]
+    fn list_methods(methods: &mut impl Methods);
+}
+
+/// Migrates a state from `version - 1` to `version`, which is at least 2. It must be deterministic.
+/// If it fails or panics, the cluster stays at its old version, and whatever the function changed
+/// is undone.
+pub type Migrate<S> = fn(state: &mut S, version: u32) -> StoreResult<()>;
+
+/// What a method has returned. A caller gets the value itself, but we have to store it for an
+/// idempotency key, and to compare it with that of other nodes.
+pub trait Reply: Any + Send {
+    /// Encodes the value.
+    fn encode(&self) -> Result<Vec<u8>, CodecError>;
+
+    /// A hash that is the same in all releases of a program.
+    fn digest(&self) -> u64;
+}
+
+impl<R: Serialize + DeserializeOwned + Send + 'static> Reply for R {
+    fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        little_raft_codec::encode(self)
+    }
+
+    fn digest(&self) -> u64 {
+        little_raft_codec::digest(self).unwrap_or_default()
+    }
+}
+
+/// Receives the methods of a [`Service`], one by one. `Arguments` is the tuple of a method's
+/// arguments.
+pub trait Methods {
+    /// A method that changes the state.
+    fn command<Arguments, Returned>(&mut self, name: &'static str)
+    where
+        Arguments: Serialize + DeserializeOwned,
+        Returned: Serialize + DeserializeOwned;
+
+    /// A method that only reads the state.
+    fn query<Arguments, Returned>(&mut self, name: &'static str)
+    where
+        Arguments: Serialize + DeserializeOwned,
+        Returned: Serialize + DeserializeOwned;
+
+    /// A timer method, which the cluster calls by itself.
+    fn timer(&mut self, name: &'static str);
+}
+
+/// Why a method did not produce a result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoResult {
+    /// There is no method with this name.
+    Method,
+    /// The arguments don't match the method.
+    Arguments(CodecError),
+    /// The method is a blocking query that is waiting for the state to change. It will be called
+    /// again after each change.
+    NotYet,
+}
+
+/// Decodes the arguments of a method.
+pub fn decode<A: Serialize + DeserializeOwned>(
+    arguments: &[u8], unchecked: &[&str],
+) -> Result<A, NoResult> {
+    little_raft_codec::decode(arguments, unchecked).map_err(NoResult::Arguments)
+}
+
+/// The arguments of a timer.
+pub(crate) fn no_arguments() -> &'static [u8] {
+    static UNIT: LazyLock<Vec<u8>> =
+        LazyLock::new(|| little_raft_codec::encode(&()).expect("any format can hold `()`"));
+    &UNIT
+}

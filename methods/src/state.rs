@@ -1,0 +1,249 @@
+//! The two kinds of state: one that lives in memory, and one that stores its own data on disk.
+
+use little_raft_cluster::{StoreResult, outdated};
+use little_raft_codec::{decode, digest_exactly, digest_of_loaded_copy, encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::path::Path;
+
+/// The node's own records, which hold the idempotency keys and the position in the log. Treat the
+/// keys and values as opaque bytes.
+pub type Records = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A function that writes out a view of a [`Durable`] state. It runs on another thread.
+pub type Exporter = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
+
+/// A state that stores its own data in a directory, and so can be larger than memory. Mark its
+/// methods with `#[replicated(durable)]`. For SQLite, the package `little_raft_sqlite` implements
+/// this trait for you. `tests/methods/with_redb.rs` in the repository does it for redb.
+///
+/// The contract is that **only a checkpoint makes changes durable.** After a crash, or after the
+/// state has been dropped, [`open`](Self::open) must return it exactly as of the last checkpoint,
+/// because the node replays its log from there. With most stores, the way to do that is to keep one
+/// transaction open from each checkpoint to the next. After a failed fsync, a checkpoint may exist
+/// only in the page cache, so `open` must either discard it or write it again.
+///
+/// If `open`, `records`, `checkpoint` or `import` fails, this node stops and nothing is lost. To
+/// get the same effect in your own methods, use [`OrStop`](crate::OrStop), but only
+/// for errors that concern this machine.
+#[allow(clippy::missing_errors_doc)]
+pub trait Durable: Sized + Send + 'static {
+    /// Opens the state in a directory that it has to itself. If the directory is empty, create a
+    /// new state.
+    fn open(dir: &Path) -> StoreResult<Self>;
+
+    /// Returns all of the node's records, as of the last checkpoint.
+    fn records(&self) -> StoreResult<Records>;
+
+    /// Inserts or replaces the node's `changed` records and deletes the `removed` ones. Then it
+    /// makes that durable, in one atomic step together with everything that your methods have
+    /// changed. The node calls this once a second while there are writes, and other calls wait in
+    /// the meantime.
+    fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()>;
+
+    /// Takes a consistent view of the state for a peer or a backup. This is called right after a
+    /// checkpoint. The returned function streams the view, without the node's records, while the
+    /// state keeps changing.
+    fn export(&self) -> StoreResult<Exporter>;
+
+    /// Reads the output of [`export`](Self::export) into a new state. The node takes a checkpoint
+    /// afterwards.
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()>;
+
+    /// Discards all changes since the last checkpoint. You only need this if you have a migration,
+    /// because one node does a trial run of it first, and then has to undo that.
+    fn roll_back(&mut self) -> StoreResult<()> {
+        Err("the state does not implement `Durable::roll_back`".into())
+    }
+
+    /// Returns a frozen view of the current state. This is called right after a checkpoint, and you
+    /// only need it if your queries [yield](crate::should_yield). The node calls one
+    /// `&self` method on the view, on another thread, and then drops it. An error only fails that
+    /// query, and does not stop the node.
+    fn view(&self) -> StoreResult<Self> {
+        Err("the state does not implement `Durable::view`".into())
+    }
+
+    /// A hash that is the same for equal states, and almost always different otherwise. If there is
+    /// none, `check` compares exports, so equal states must export the same bytes. Only tests call
+    /// this, so it may be slow.
+    fn digest(&self) -> Option<u64> {
+        None
+    }
+
+    /// Names the software that executes the calls, such as `"SQLite 3.55.0"`, if another version of
+    /// it could return different results. Nodes with different engines warn about that in their
+    /// logs and their status. They keep working, because every upgrade has to pass through such a
+    /// mix.
+    fn engine() -> Option<&'static str> {
+        None
+    }
+
+    /// Turns the output of [`export`](Self::export) into a new `file` that the store's own tools
+    /// can open. This implements the `unpack` command.
+    fn unpack(_export: &mut dyn Read, _file: &Path) -> StoreResult<()> {
+        Err(NO_PLAIN_FILES.into())
+    }
+
+    /// Fills a new state with the data from a `file` that the store's own tools wrote, and returns
+    /// the cluster version that this data belongs to. This implements the `pack` command.
+    fn adopt(&mut self, _file: &Path) -> StoreResult<u32> {
+        Err(NO_PLAIN_FILES.into())
+    }
+}
+
+const NO_PLAIN_FILES: &str = "the state of this program has no file format other than its backups";
+
+/// What we need from either kind of state. See [`Durable`] for most of these. A state in memory has
+/// no directory.
+#[diagnostic::on_unimplemented(
+    message = "`{S}` cannot be stored",
+    note = "derive `Clone`, `Default`, `Serialize` and `Deserialize`, or implement `Durable` and \
+            write `#[replicated(durable)]`"
+)]
+pub trait Kind<S> {
+    const IS_DURABLE: bool;
+
+    fn open(dir: &Path) -> StoreResult<S>;
+
+    /// Makes a new state from an export.
+    fn load(dir: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S>;
+
+    fn export(state: &S) -> StoreResult<Exporter>;
+
+    fn view(state: &S) -> StoreResult<S>;
+
+    /// What `check` compares.
+    fn digest_for_tests(state: &S) -> Option<u64>;
+
+    /// What nodes compare, if the state is small enough to be hashed as a whole.
+    fn digest(_state: &S) -> Option<u64> {
+        None
+    }
+
+    /// The state as `check` shows it, if it can be shown.
+    #[cfg(feature = "check")]
+    fn describe(_state: &S) -> String {
+        String::new()
+    }
+
+    fn records(_state: &S) -> StoreResult<Records> {
+        Ok(Records::new())
+    }
+
+    fn checkpoint(_state: &mut S, _changed: &Records, _removed: &[Vec<u8>]) -> StoreResult<()> {
+        Ok(())
+    }
+
+    fn roll_back(_state: &mut S) -> StoreResult<()> {
+        Err("a state in memory has no checkpoints".into())
+    }
+
+    fn engine() -> Option<&'static str> {
+        None
+    }
+
+    fn unpack(_export: &mut dyn Read, _file: &Path) -> StoreResult<()> {
+        Err(NO_PLAIN_FILES.into())
+    }
+
+    fn adopt(_state: &mut S, _file: &Path) -> StoreResult<u32> {
+        Err(NO_PLAIN_FILES.into())
+    }
+}
+
+/// The kind of a plain value.
+#[derive(Debug)]
+pub struct InMemory;
+
+impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S> for InMemory {
+    const IS_DURABLE: bool = false;
+
+    fn open(_: &Path) -> StoreResult<S> {
+        Ok(S::default())
+    }
+
+    fn load(_: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S> {
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        decode(&bytes, unchecked).map_err(outdated)
+    }
+
+    fn export(state: &S) -> StoreResult<Exporter> {
+        let state = state.clone();
+        Ok(Box::new(move |to| Ok(to.write_all(&encode(&state)?)?)))
+    }
+
+    fn view(state: &S) -> StoreResult<S> {
+        Ok(state.clone())
+    }
+
+    fn digest_for_tests(state: &S) -> Option<u64> {
+        digest_exactly(state).ok()
+    }
+
+    fn digest(state: &S) -> Option<u64> {
+        digest_of_loaded_copy(state.clone()).ok()
+    }
+
+    #[cfg(feature = "check")]
+    fn describe(state: &S) -> String {
+        format!("{:?}", serde_fmt::to_debug(state))
+    }
+}
+
+/// The kind of a [`Durable`] state.
+#[derive(Debug)]
+pub struct OnDisk;
+
+impl<S: Durable> Kind<S> for OnDisk {
+    const IS_DURABLE: bool = true;
+
+    fn open(dir: &Path) -> StoreResult<S> {
+        S::open(dir)
+    }
+
+    fn load(dir: &Path, from: &mut dyn Read, _: &[&str]) -> StoreResult<S> {
+        let mut state = S::open(dir)?;
+        state.import(from)?;
+        Ok(state)
+    }
+
+    fn export(state: &S) -> StoreResult<Exporter> {
+        state.export()
+    }
+
+    fn view(state: &S) -> StoreResult<S> {
+        state.view()
+    }
+
+    fn digest_for_tests(state: &S) -> Option<u64> {
+        state.digest()
+    }
+
+    fn records(state: &S) -> StoreResult<Records> {
+        state.records()
+    }
+
+    fn checkpoint(state: &mut S, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()> {
+        state.checkpoint(changed, removed)
+    }
+
+    fn roll_back(state: &mut S) -> StoreResult<()> {
+        state.roll_back()
+    }
+
+    fn engine() -> Option<&'static str> {
+        S::engine()
+    }
+
+    fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
+        S::unpack(export, file)
+    }
+
+    fn adopt(state: &mut S, file: &Path) -> StoreResult<u32> {
+        state.adopt(file)
+    }
+}

@@ -1,0 +1,126 @@
+//! Idempotency keys.
+
+use crate::calls::Log;
+use crate::support::{Cluster, make_leader, wait_for};
+use little_raft_methods::{CallError, replicated};
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::thread;
+use std::time::Duration;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[test]
+fn each_call_is_done_once_while_leaders_crash() {
+    let cluster = Cluster::new(3);
+    let [mut victim, first, second] = cluster.start_all::<Log, 3>();
+    for round in 0..3 {
+        make_leader(&victim);
+        let call_at = |node: &little_raft_methods::Replicated<Log>, number: usize| {
+            node.client().with_key(&format!("{round} {number}"), HOUR).add("line")
+        };
+        let interrupted = Vec::from_iter((0..20).map(|number| call_at(&victim, number)));
+        victim.stop().unwrap();
+        for (number, call) in interrupted.into_iter().enumerate() {
+            let repeated = call_at(&first, number).wait().unwrap();
+            assert_eq!(call_at(&second, number).wait(), Ok(repeated));
+            assert_eq!(call.wait().unwrap_or(repeated), repeated);
+        }
+        drop(victim);
+        victim = cluster.start(0);
+    }
+    assert_eq!(victim.client().count().wait(), Ok(60));
+}
+
+#[test]
+fn keys_are_in_snapshots_and_backups() {
+    let cluster = Cluster::new(1);
+    let node = cluster.start::<Log>(0);
+    assert_eq!(node.client().with_key("key", HOUR).add("line").wait(), Ok(1));
+    node.handle().snapshot().wait().unwrap();
+    node.handle().write_backup(cluster.path("backup")).unwrap();
+    drop(node);
+    let (_restored, restored) = Cluster::restore::<Log>(&cluster.path("backup"));
+    for node in [cluster.start::<Log>(0), restored] {
+        assert_eq!(node.client().with_key("key", HOUR).add("line").wait(), Ok(1));
+    }
+}
+
+#[test]
+fn a_key_brings_the_first_result_until_its_time_is_over() {
+    let cluster = Cluster::new(1);
+    let log = cluster.start::<Log>(0).client();
+    let brief = log.with_key("key", Duration::from_millis(200));
+    assert_eq!(brief.add("line").wait(), Ok(1));
+    let next = wait_for("the key to expire", || brief.add("line").wait().ok().filter(|it| *it > 1));
+    assert_eq!(next, 2);
+}
+
+#[test]
+fn a_panic_uses_up_the_key_but_only_for_its_method() {
+    let cluster = Cluster::new(1);
+    let log = cluster.start::<Log>(0).client().with_key("key", HOUR);
+    for _ in 0..2 {
+        assert_eq!(log.add_and_panic("line").wait(), Err(CallError::Panicked));
+    }
+    assert_eq!(log.add("line").wait(), Ok(2));
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Orders {
+    count: u32,
+}
+
+#[replicated]
+impl Orders {
+    pub fn place(&mut self, _prices: HashMap<u8, u8>, _route: Vec<u32>) -> u32 {
+        self.count += 1;
+        self.count
+    }
+}
+
+#[test]
+fn a_key_with_other_arguments_is_refused_but_the_order_of_a_map_does_not_matter() {
+    let cluster = Cluster::new(1);
+    let orders = cluster.start::<Orders>(0).client().with_key("key", HOUR);
+    let prices = || (0..50).zip(0..).collect::<HashMap<u8, u8>>();
+    for _ in 0..2 {
+        assert_eq!(orders.place(prices(), vec![1, 2]).wait(), Ok(1));
+    }
+    assert!(matches!(orders.place(prices(), vec![2, 1]).wait(), Err(CallError::Invalid(_))));
+}
+
+#[test]
+fn keys_that_cannot_be_used_are_not_sent() {
+    let cluster = Cluster::new(1);
+    let log = cluster.start::<Log>(0).client();
+    for (key, lifetime) in [("", HOUR), (&"k".repeat(257), HOUR), ("key", Duration::ZERO)] {
+        let result = log.with_key(key, lifetime).add("line").wait();
+        assert!(matches!(result, Err(CallError::Invalid(_))), "{result:?}");
+    }
+    assert_eq!(log.with_key("key", Duration::MAX).add("line").wait(), Ok(1));
+}
+
+#[test]
+fn new_keys_are_refused_at_a_node_without_room_and_all_nodes_agree_on_that() {
+    let cluster = Cluster::new(2);
+    let small = cluster.start_with::<Log>(0, |machine| machine.with_max_key_bytes(1)).client();
+    let large = cluster.start::<Log>(1).client();
+    assert_eq!(small.with_key("first", HOUR).add("line").wait(), Ok(1));
+    let refused = small.with_key("second", HOUR).add("line").wait();
+    assert!(matches!(refused, Err(CallError::NotDone(_))), "{refused:?}");
+    assert_eq!(large.with_key("second", HOUR).add("line").wait(), Ok(2));
+    assert_eq!(small.with_key("second", HOUR).add("line").wait(), Ok(2));
+    assert_eq!(small.add("line").wait(), Ok(3));
+}
+
+#[test]
+fn there_is_room_again_when_a_key_has_expired_although_no_call_was_made() {
+    let cluster = Cluster::new(1);
+    let log = cluster.start_with::<Log>(0, |machine| machine.with_max_key_bytes(1)).client();
+    let lifetime = Duration::from_millis(20);
+    log.with_key("first", lifetime).add("line").wait().unwrap();
+    // This is the time itself that has to pass, with a margin for the clock's readings.
+    thread::sleep(10 * lifetime);
+    assert_eq!(log.with_key("second", HOUR).add("line").wait(), Ok(2));
+}

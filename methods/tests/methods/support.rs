@@ -1,0 +1,99 @@
+//! A cluster on the loopback interface. The tests of `little_raft_sqlite` use it too.
+
+#![allow(dead_code)] // No test binary needs all of it.
+
+use little_raft_cluster::{Transport, restore_backup};
+use little_raft_methods::{Config, Host, Machine, Replicated, Service};
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+use tempfile::TempDir;
+use test_support::free_address;
+
+/// A generous timeout, for very busy machines.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Its nodes are numbered from 0.
+pub struct Cluster {
+    pub dir: TempDir,
+    pub config: Config,
+}
+
+impl Cluster {
+    pub fn new(count: usize) -> Cluster {
+        let mut config = Config::new((0..count).map(|_| free_address())).founding();
+        config.call_timeout = PATIENCE;
+        config.comparison_interval = Some(Duration::from_millis(500));
+        // Both releases of a test are in the same executable.
+        config.release = Some("test".into());
+        Cluster { dir: TempDir::new().unwrap(), config }
+    }
+
+    pub fn path(&self, name: impl ToString) -> PathBuf {
+        self.dir.path().join(name.to_string())
+    }
+
+    pub fn start<S: Service>(&self, id: usize) -> Replicated<S> {
+        self.start_with(id, |machine| machine)
+    }
+
+    pub fn start_all<S: Service, const COUNT: usize>(&self) -> [Replicated<S>; COUNT] {
+        std::array::from_fn(|id| self.start(id))
+    }
+
+    pub fn start_with<S: Service>(
+        &self, id: usize, adjust: impl FnOnce(Machine<S>) -> Machine<S>,
+    ) -> Replicated<S> {
+        let host = Host::open(self.path(id), "test", &self.config.seeds[id]).unwrap();
+        let machine = adjust(Machine::open(host.dir().join("state/main")).unwrap());
+        let start = |config, machine| host.start("main", config, machine);
+        Replicated::start_with(self.config.clone(), machine, start).unwrap()
+    }
+
+    /// Returns a new cluster of one node, which has the data of a backup.
+    pub fn restore<S: Service>(backup: &Path) -> (Cluster, Replicated<S>) {
+        let mut cluster = Cluster::new(1);
+        cluster.config = cluster.config.restoring();
+        let node = cluster.start_with(0, |mut machine| {
+            restore_backup(backup, &mut machine).unwrap();
+            machine
+        });
+        (cluster, node)
+    }
+}
+
+/// Starts a lone node. Its address is a part of its data, and its clock stands still, or the
+/// idempotency keys in the fixtures would expire.
+pub fn start_for_fixtures<S: Service>(dir: &Path, backup: Option<&Path>) -> Replicated<S> {
+    let transport = Transport::tcp_at("127.0.0.1:0");
+    let host = Host::open_with(dir, "fixtures", "node:7000", transport).unwrap();
+    let mut machine = Machine::open(dir.join("state")).unwrap();
+    let mut config = Config::new(["node:7000"]).founding();
+    config.call_timeout = PATIENCE;
+    if let Some(backup) = backup {
+        restore_backup(backup, &mut machine).unwrap();
+        config = config.restoring();
+    }
+    let machine = machine.with_clock(|| UNIX_EPOCH + Duration::from_secs(1_800_000_000));
+    Replicated::start_with(config, machine, |config, it| host.start("main", config, it)).unwrap()
+}
+
+pub fn wait_for<R>(what: &str, mut look: impl FnMut() -> Option<R>) -> R {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match look() {
+            Some(result) => return result,
+            None => assert!(Instant::now() < deadline, "waited in vain for {what}"),
+        }
+        thread::sleep(Duration::from_millis(5));
+    }
+}
+
+pub fn make_leader<S: Service>(node: &Replicated<S>) {
+    let transfer = || node.handle().transfer_leadership(node.handle().address()).wait().ok();
+    wait_for("the transfer", transfer);
+}
+
+pub fn wait_for_warning<S: Service>(node: &Replicated<S>, text: &str) {
+    wait_for(text, || node.handle().health().warnings.into_iter().find(|it| it.contains(text)));
+}
