@@ -43,7 +43,8 @@ pub trait Cluster<T, D = Vec<u8>> {
     fn register_leader(&mut self, leader_id: Option<ReplicaID>);
 
     /// Reports this replica's status at the end of each iteration of its loop, which means at least
-    /// once every two heartbeat timeouts.
+    /// once every two heartbeat timeouts. A replica reports each term that it campaigns in before
+    /// it accepts a transition in that term.
     fn register_status(&mut self, _status: Status) {}
 
     /// Returns what the transport has learned about other replicas since the last call. Called

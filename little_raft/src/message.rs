@@ -203,10 +203,11 @@ pub enum RejectionReason {
 }
 
 /// The part that a replica currently plays in the cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub enum Role {
     /// Follows a leader, or is waiting to hear from one.
+    #[default]
     Follower,
     /// Has given up waiting for a leader. If the replica may be elected, it is collecting `votes`,
     /// or pre-votes if `pre_vote` is set (thesis §9.6).
@@ -244,7 +245,7 @@ pub struct Progress {
 }
 
 /// What a replica knows about itself and its cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Status {
     /// The current term.

@@ -241,14 +241,14 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Some(LogUpdate { term, voted_for, base: log.base, membership, first, entries, snapshot })
     }
 
-    /// Call this once the current term and vote are durable, along with the log up to `durable`.
+    /// Call this once the update is durable, before you pass in anything else.
     ///
     /// A replica only counts towards a quorum with what is on its disk. The others tell us that in
     /// their responses, and this is our own response: a candidate gets its own vote, and a leader
     /// its own acknowledgement. If the vote counted sooner, a lone voter could lead a term, crash,
     /// forget it, and lead the same term again.
-    pub fn persisted(&mut self, durable: Index) {
-        self.log.durable = durable;
+    pub fn persisted(&mut self) {
+        self.log.durable = self.log.last().index;
         // Like any vote, this is ignored unless we are collecting votes.
         self.dispatch(self.id, Body::Vote { pre_vote: false });
         self.advance_commit();

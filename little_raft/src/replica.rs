@@ -305,7 +305,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         for message in self.raft.after_persist.drain(..) {
             lock(&self.cluster)?.send_message(message.to_id, message);
         }
-        self.raft.persisted(self.raft.log.last().index);
+        self.raft.persisted();
         Ok(())
     }
 

@@ -94,7 +94,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Does the leader's work at the end of an iteration. It always sends new entries. When a
     /// heartbeat is due, it also does its periodic tasks: it checks that it still has a quorum, and
     /// takes the next step of a membership change, if one is under way.
-    pub fn lead(&mut self) {
+    pub(crate) fn lead(&mut self) {
         let Role::Leader { transferee, .. } = &mut self.role else { return };
         // Give up on a leadership transfer that takes too long.
         transferee.take_if(|_| self.now >= self.transfer_until);

@@ -132,26 +132,6 @@ impl Iterations {
 }
 
 #[test]
-fn the_own_vote_does_not_count_when_an_earlier_update_becomes_durable() {
-    let mut iterations = Iterations::candidate();
-    // A newer term has to be persisted, and the election timer runs out again.
-    iterations.now += Duration::from_secs(1);
-    iterations.receive(2, Body::NewerTerm);
-    assert!(iterations.raft.ready(iterations.now).update.is_some());
-    // During that write, the replica wins the pre-vote and votes for itself in term 3.
-    iterations.receive(2, Body::Vote { pre_vote: true });
-    assert_eq!(iterations.raft.term, 3);
-    let counts_itself = |raft: &Protocol<&str>| match &raft.role {
-        Role::Candidate { votes, .. } => votes.contains(&1),
-        role => panic!("it is no candidate, but {role:?}"),
-    };
-    iterations.raft.persisted();
-    assert!(!counts_itself(&iterations.raft));
-    iterations.end();
-    assert!(counts_itself(&iterations.raft));
-}
-
-#[test]
 fn a_read_from_before_the_election_waits_for_an_entry_of_the_new_term() {
     let mut iterations = Iterations::candidate();
     let read = iterations.raft.read_index();

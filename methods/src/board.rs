@@ -1,5 +1,5 @@
-//! What a machine shares with the other threads of its node. They can look at it while the machine is
-//! busy, so none of these locks is ever held for long.
+//! What a machine shares with the other threads of its node. They can look at it while the machine
+//! is busy, so none of these locks is ever held for long.
 
 use crate::clock::Clock;
 use crate::header::Header;
@@ -68,7 +68,8 @@ impl Board {
         self.news.notify(usize::MAX);
     }
 
-    /// Resolves with the first `Some` that `look` returns. It is asked again after each piece of news.
+    /// Resolves with the first `Some` that `look` returns. It is asked again after each piece of
+    /// news.
     pub(crate) async fn wait_for<R>(&self, look: impl Fn() -> Option<R>) -> Result<R, Error> {
         loop {
             let news = self.news.listen();

@@ -55,8 +55,10 @@ pub(crate) struct Node<S: Service> {
 pub(crate) struct Query<S, R> {
     /// `None` for a closure, which we cannot hold back until it is enabled.
     pub(crate) method: Option<&'static str>,
-    pub(crate) run: Box<dyn Fn(&S) -> Poll<Result<R, CallError>> + Send + Sync>,
+    pub(crate) run: Box<QueryFn<S, R>>,
 }
+
+type QueryFn<S, R> = dyn Fn(&S) -> Poll<Result<R, CallError>> + Send + Sync;
 
 /// How one run of a query has ended.
 enum Run<R> {
@@ -169,6 +171,7 @@ impl<S: Service> Node<S> {
                 Run::StateIsNew => self.wait_until_running(began).await?,
                 Run::TimeIsOld => match self.write(|| Command::new(&Action::Tick)).await {
                     Ok(_) => min_time = 0,
+                    Err(_) if is_blocking => self.wait_for_change(changes).await?,
                     Err(error) if error.is_definite() => return Err(error),
                     Err(_) => return Err(Error::Timeout.into()),
                 },
@@ -177,14 +180,19 @@ impl<S: Service> Node<S> {
                 }
                 Run::Pending => {
                     is_blocking = true;
-                    let ran_at = Instant::now();
-                    let has_changed = || self.board.summary.lock().changes != changes;
-                    let is_due = || has_changed() || ran_at.elapsed() >= RERUN_INTERVAL;
-                    self.board.wait_for(|| is_due().then_some(())).await?;
+                    self.wait_for_change(changes).await?;
                     min_time = self.min_time(consistency);
                 }
             }
         }
+    }
+
+    /// Waits until a blocking query should run again. It only fails if the replica stops.
+    async fn wait_for_change(&self, changes: u64) -> Result<(), Error> {
+        let ran_at = Instant::now();
+        let has_changed = || self.board.summary.lock().changes != changes;
+        let is_due = || has_changed() || ran_at.elapsed() >= RERUN_INTERVAL;
+        self.board.wait_for(|| is_due().then_some(())).await
     }
 
     /// The oldest cluster time that a read may see.

@@ -17,23 +17,25 @@
 use crate::call::Consistency;
 use crate::header::Header;
 use crate::machine::Machine;
-use crate::offline::{pack, try_migration, unpack};
+use crate::offline::{pack, scratch_beside, try_migration, try_migration_in, unpack};
 use crate::replicated::{Replicated, state_dir};
 use crate::service::Service;
 use crate::state::Kind;
 use clap::{Args, FromArgMatches, Subcommand};
 use little_raft_admin::Admin;
-use little_raft_cluster::{Config, Consent, Host, StoreResult, Transport};
-use little_raft_cluster::{restore_backup, verify_backup};
+use little_raft_cluster::{Config, Consent, Founding, Host, StoreResult, Transport};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
+use std::fs;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf, absolute};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
 
 /// The name of the only group.
 const GROUP: &str = "main";
@@ -42,6 +44,8 @@ const GROUP: &str = "main";
 const DURABLE_SNAPSHOT_BYTES: usize = 16 << 20;
 /// How often a new node looks whether it has become a member. The value is arbitrary.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A node that takes longer than this to become a member says what it needs.
+const HINT_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -125,7 +129,8 @@ pub fn main<S: Service>(
         if !matches.contains_id("group") {
             arguments.insert(1, format!("--group={GROUP}").into());
         }
-        return little_raft_admin::run(arguments, |dir| Ok(open::<S>(dir)?));
+        let mut scratch = None;
+        return little_raft_admin::run(arguments, |dir| open_copy::<S>(dir, &mut scratch));
     };
     let dir = matches.get_one::<PathBuf>("data").map(PathBuf::as_path);
     let result = match matches.get_flag("json") {
@@ -169,8 +174,31 @@ fn carry_out<S: Service>(
     }
 }
 
-fn open<S: Service>(host_dir: &Path) -> std::io::Result<Machine<S>> {
-    Machine::open(state_dir(host_dir, GROUP))
+/// Opens a copy of a node's state, which lasts as long as `scratch`. `recover` applies entries that
+/// may not be committed, so the node could not use its state again.
+fn open_copy<S: Service>(dir: &Path, scratch: &mut Option<TempDir>) -> StoreResult<Machine<S>> {
+    let original = state_dir(dir, GROUP);
+    if !original.try_exists()? {
+        return Ok(Machine::open(scratch.insert(TempDir::new()?))?);
+    }
+    let copy = scratch.insert(scratch_beside(&original)?).path();
+    copy_files(&original, copy)
+        .map_err(|error| format!("cannot make a copy of {}: {error}", original.display()))?;
+    Ok(Machine::open(copy)?)
+}
+
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let copy = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            fs::create_dir(&copy)?;
+            copy_files(&entry.path(), &copy)?;
+        } else {
+            fs::copy(entry.path(), copy)?;
+        }
+    }
+    Ok(())
 }
 
 fn run<S: Service>(
@@ -247,11 +275,11 @@ struct Server<S: Service> {
 
 impl<S: Service> Server<S> {
     fn start(&self, config: Config, backup: Option<&Path>) -> StoreResult<Replicated<S>> {
-        let mut machine = open(self.admin.host().dir())?;
-        if let Some(backup) = backup {
-            restore_backup(backup, &mut machine)?;
-        }
-        let start = |config, machine| self.admin.start(GROUP, config, machine);
+        let machine = Machine::open(state_dir(self.admin.host().dir(), GROUP))?;
+        let start = |config, machine| match backup {
+            Some(backup) => self.admin.restore(GROUP, config, machine, backup),
+            None => self.admin.start(GROUP, config, machine),
+        };
         Ok(Replicated::start_with(config, machine, start)?)
     }
 
@@ -260,7 +288,14 @@ impl<S: Service> Server<S> {
     }
 
     fn wait_until_member(&self) -> StoreResult<Replicated<S>> {
+        let mut hint_at = Some(Instant::now() + HINT_DELAY);
         loop {
+            let is_late = hint_at.take_if(|at| Instant::now() >= *at).is_some();
+            if is_late && self.config.founding == Founding::Never {
+                log::warn!(
+                    "not a member yet: a new cluster needs `bootstrap`, and a new node `add-voter`"
+                );
+            }
             let slot = self.replica.lock();
             let replica = slot.as_ref().ok_or("the replica could not be started again")?;
             if replica.handle().group_id().is_some() {
@@ -279,9 +314,11 @@ impl<S: Service> Server<S> {
             Request::Bootstrap { from } => {
                 self.offer_to_found(from.as_deref())?;
                 let serves = self.replica()?.read(Consistency::Linearizable, |_| ()).wait();
-                serves.map_err(|error| {
-                    format!("{error}. The node keeps trying, so watch it with `status`")
-                })?;
+                let how_long = match from {
+                    Some(_) => "even after a restart, unless you empty its directory",
+                    None => "until it is stopped",
+                };
+                serves.map_err(|error| format!("{error}. The node keeps trying, {how_long}"))?;
                 Ok("the cluster is running".into())
             }
             Request::Version => {
@@ -309,22 +346,25 @@ impl<S: Service> Server<S> {
 
     /// Starts the replica again as a founder. The other seeds consent to that.
     fn offer_to_found(&self, backup: Option<&Path>) -> StoreResult<()> {
-        backup.map(verify_backup).transpose()?;
         let mut slot = self.replica.lock();
         let waiting = slot.as_ref().ok_or("the replica could not be started again")?;
         if waiting.handle().group_id().is_some() {
             return Err("this node is a member of a cluster already".into());
         }
-        if backup.is_none() && waiting.board().header() != Header::new(1) {
+        if let Some(backup) = backup {
+            // This way, a backup that we cannot use leaves the node as it was.
+            let scratch = TempDir::new_in(self.admin.host().dir())?;
+            try_migration_in::<S>(scratch.path(), backup).map_err(|error| {
+                format!("this program cannot use the backup {}: {error}", backup.display())
+            })?;
+        } else if waiting.board().header() != Header::new(1) {
             let advice = "repeat that with --from, or empty its directory";
             return Err(format!("this node has data, such as that of a restore: {advice}").into());
         }
         // Another request may still be using it, so dropping it would not be enough.
         waiting.stop()?;
         *slot = None;
-        let config = self.config.clone();
-        let config = if backup.is_some() { config.restoring() } else { config.founding() };
-        match self.start(config, backup) {
+        match self.start(self.config.clone().founding(), backup) {
             Ok(replica) => *slot = Some(replica),
             Err(error) => {
                 *slot = Some(self.start(self.config.clone(), None)?);

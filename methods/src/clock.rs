@@ -1,8 +1,8 @@
 //! The cluster time, which `now()` returns, and by which timers fire and idempotency keys expire.
 //!
 //! A method must see the same time on every node, so the leader stamps each log entry with one. Its
-//! own wall clock won't do for that. The time must never go back, so one leader whose clock is a year
-//! ahead would leave its mark for good. We follow three rules:
+//! own wall clock won't do for that. The time must never go back, so one leader whose clock is a
+//! year ahead would leave its mark for good. We follow three rules:
 //!
 //! 1. **A quorum decides.** Each node publishes its wall clock in its note, and we take the latest
 //!    time that a quorum of the voters has reached. Without a quorum of notes, the time is unknown,
@@ -105,8 +105,8 @@ mod tests {
             Leader { clock: Clock::default(), state, quorum: NOON, now: Instant::now() }
         }
 
-        /// Returns how many milliseconds the time is ahead of the quorum afterwards. `speed` is that
-        /// of the leader's monotonic clock.
+        /// Returns how many milliseconds the time is ahead of the quorum afterwards. `speed` is
+        /// that of the leader's monotonic clock.
         fn run(&mut self, seconds: u64, speed: u32) -> u64 {
             let half_step = Duration::from_millis(50) * speed;
             for _ in 0..10 * seconds {

@@ -78,8 +78,8 @@ pub fn now() -> SystemTime {
     peek_at_time()
 }
 
-/// Like [`now`], but for code that may turn out not to need the time. If it does, it must call `now`
-/// too, or a read could get an old time.
+/// Like [`now`], but for code that may turn out not to need the time. If it does, it must call
+/// `now` too, or a read could get an old time.
 pub fn peek_at_time() -> SystemTime {
     NOW.get().unwrap_or_else(SystemTime::now)
 }
@@ -138,8 +138,9 @@ pub(crate) fn migrating_to<R>(target: u32, run: impl FnOnce() -> R) -> R {
 }
 
 /// The term of the log entry that this method is being called for. In a read, it is the term of the
-/// latest entry. It never decreases, even in a restore, so you can use it as a
-/// [fencing token](crate#work-at-the-leader).
+/// latest entry. It never decreases, so you can use it as a [fencing
+/// token](crate#work-at-the-leader). Terms are counted from the time at which the cluster was
+/// created or restored, in milliseconds, so they also grow in a restore if the clocks are right.
 ///
 /// Outside a node, this returns 0, or the term that a test has set with [`at_term`].
 pub fn term() -> usize {
@@ -196,8 +197,8 @@ pub(crate) fn take_failure() -> Option<String> {
 ///
 /// A query first runs on the state itself, where it holds up the writes, and this always returns
 /// `true`. We then restart it on a *view* of the state, in a thread of its own. There, this returns
-/// `false` until the query has run for a minute, its call is dropped or the node stops. In any other
-/// code, such as a `&mut self` method, it always returns `false`.
+/// `false` until the query has run for a minute, its call is dropped or the node stops. In any
+/// other code, such as a `&mut self` method, it always returns `false`.
 ///
 /// This never unwinds, so you can call it from a C library's callback.
 pub fn should_yield() -> bool {

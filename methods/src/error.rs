@@ -13,14 +13,18 @@ pub enum CallError {
     /// The method has not run, but a later call may succeed. The text says why.
     NotDone(String),
     /// The method has not run, and the same call would fail again. Its arguments are too large or
-    /// cannot be serialized, or its key is invalid or was used with other arguments. A migration that
-    /// fails ends like this too. The text says which.
+    /// cannot be serialized, or its key is invalid. A migration that fails ends like this too. The
+    /// text says which.
     Invalid(String),
+    /// An earlier call with this idempotency key has run, but its arguments were not the same. A
+    /// retry can end like this too, if it has built a `HashSet` anew, or a release has changed
+    /// their types.
+    KeyInUse,
     /// The method ran and panicked. Whatever it changed before the panic stays changed, unless the
     /// state rolls it back, as SQLite does.
     Panicked,
-    /// An earlier call with this idempotency key has run, but its result could not be stored, or has
-    /// another type in this release.
+    /// An earlier call with this idempotency key has run, but its result could not be stored, or
+    /// has another type in this release.
     Unreadable(String),
 }
 
@@ -30,7 +34,7 @@ impl CallError {
         match self {
             CallError::Replica(error) => error.is_definite(),
             CallError::NotDone(_) | CallError::Invalid(_) => true,
-            CallError::Panicked | CallError::Unreadable(_) => false,
+            CallError::KeyInUse | CallError::Panicked | CallError::Unreadable(_) => false,
         }
     }
 
@@ -58,6 +62,10 @@ impl fmt::Display for CallError {
             CallError::NotDone(reason) | CallError::Invalid(reason) => {
                 write!(f, "the call was not done: {reason}")
             }
+            CallError::KeyInUse => f.write_str(
+                "a call with this key was done earlier, with other arguments: if this is a new \
+                 call and not a retry, give it a new key",
+            ),
             CallError::Panicked => f.write_str("the method has panicked: see the node's log"),
             CallError::Unreadable(reason) => {
                 write!(f, "the call was done earlier, but its result cannot be read: {reason}")

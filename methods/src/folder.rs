@@ -1,8 +1,8 @@
 //! The directory of a durable state.
 //!
-//! An import must replace all data, and a crash must not leave half of it. So each import fills a new
-//! *generation*, which is a directory with the next number. A marker beside it says that it is not
-//! complete yet:
+//! An import must replace all data, and a crash must not leave half of it. So each import fills a
+//! new *generation*, which is a directory with the next number. A marker beside it says that it is
+//! not complete yet:
 //!
 //! ```text
 //! lock   1/   2/   2.incomplete
@@ -56,8 +56,8 @@ impl Folder {
         Ok((folder, state))
     }
 
-    /// Lets `fill` make a durable state in an empty directory, which then replaces `state`. If `fill`
-    /// fails, nothing has changed.
+    /// Lets `fill` make a durable state in an empty directory, which then replaces `state`. If
+    /// `fill` fails, nothing has changed.
     pub(crate) fn replace<S>(
         &mut self, state: &mut S, fill: impl FnOnce(&Path) -> StoreResult<S>,
     ) -> StoreResult<()> {
@@ -90,8 +90,8 @@ impl Folder {
     }
 }
 
-/// Creates a directory and its parents, so that only the owner can enter them, and makes their names
-/// durable.
+/// Creates a directory and its parents, so that only the owner can enter them, and makes their
+/// names durable.
 fn create_dir(dir: &Path) -> io::Result<()> {
     let Some(parent) = dir.parent() else { return Ok(()) };
     if !parent.try_exists()? {

@@ -19,14 +19,23 @@ pub(crate) struct Header {
     pub(crate) stamped_in: Option<Term>,
     /// What `term()` returns, which is Raft's term plus `term_base`.
     pub(crate) term: Term,
-    /// A restored group begins at term 1 again, but fencing tokens must not.
+    /// Each new or restored group begins at term 1, but its fencing tokens must exceed all that its
+    /// predecessors have used, even after their last backup. So its first `Enable` adds the time in
+    /// milliseconds, which grows faster than terms do.
     pub(crate) term_base: Term,
-    /// For a durable state, a hash of all that its methods have ever got and returned.
+    /// For a durable state, a hash of all that its methods have got and returned since the latest
+    /// `ResetDigest` or `Enable`.
     pub(crate) digest: u64,
+    /// The release that has computed all of `digest`. Another one may word an error differently, or
+    /// return a wider type, so if several have had a part in it, this is `None`, and the digest is
+    /// of no use until it is reset. This is the only field in which nodes can differ.
+    pub(crate) digested_by: Option<u64>,
     /// The cluster version, which says what the data means.
     pub(crate) version: u32,
-    /// The program that all members last had in common. In a new or restored group it is `None`, and
-    /// nobody may see the data, because that may still need a migration.
+    /// That of the [`Program`] that was last enabled, even if that was before a restore.
+    pub(crate) checksum: Option<u32>,
+    /// The program that all members last had in common. In a new or restored group it is `None`,
+    /// and nobody may see the data, because that may still need a migration.
     pub(crate) enabled: Option<Arc<Program>>,
     /// How many steps of an upgrade have been applied. Each step names the number that its author
     /// has seen, so one that comes late or twice does nothing.
@@ -66,7 +75,9 @@ impl Header {
             term: 0,
             term_base: 0,
             digest: 0,
+            digested_by: None,
             version,
+            checksum: None,
             enabled: None,
             steps: 0,
             trial: None,
@@ -80,11 +91,28 @@ impl Header {
         Header {
             time: self.time,
             term: self.term,
-            term_base: self.term,
+            // The terms are only ahead of the time if that has been set back.
+            term_base: self.term.saturating_sub(self.time_in_terms()),
             // Founders compare their digests, and have to notice if their backups differ.
             digest: checksum_of_backup.into(),
+            checksum: self.checksum,
             ..Header::new(self.version)
         }
+    }
+
+    /// The time in milliseconds. If a term only has 32 bits, we have to do without it.
+    pub(crate) fn time_in_terms(&self) -> Term {
+        Term::try_from(self.time / 1000).unwrap_or(0)
+    }
+
+    /// Whether this release could compare `digest` with that of other nodes. Founders always can.
+    pub(crate) fn has_digest_of(&self, release: u64) -> bool {
+        self.enabled.is_none() || self.digested_by == Some(release)
+    }
+
+    pub(crate) fn reset_digest(&mut self, release: u64) {
+        self.digest = 0;
+        self.digested_by = Some(release);
     }
 
     pub(crate) fn context(&self) -> Context {
@@ -98,7 +126,7 @@ impl Header {
 
     /// Fails if `S` does not know the data's version, or has another idea of it.
     pub(crate) fn check_usable<S: Service>(&self) -> StoreResult<()> {
-        check_version::<S>(self.version, self.enabled.as_ref().and_then(|it| it.checksum))
+        check_version::<S>(self.version, self.checksum)
     }
 }
 

@@ -44,6 +44,8 @@ pub(crate) struct Keeper<S: Service> {
     handle: Arc<Handle<Machine<S>>>,
     board: Arc<Board>,
     wall_clock: fn() -> SystemTime,
+    /// Only for a durable state, whose digest depends on it.
+    release: Option<u64>,
     program: Program,
     own: Note,
     published_at: Option<Instant>,
@@ -51,11 +53,13 @@ pub(crate) struct Keeper<S: Service> {
     known_since: BTreeMap<ReplicaID, Instant>,
     tick: Option<Pending<Outcome>>,
     step: Option<Pending<Outcome>>,
+    reset: Option<Pending<Outcome>>,
 }
 
 impl<S: Service> Keeper<S> {
     pub(crate) fn new(
         handle: Arc<Handle<Machine<S>>>, board: Arc<Board>, wall_clock: fn() -> SystemTime,
+        release: Option<u64>,
     ) -> Keeper<S> {
         let program = Program::of::<S>();
         let own = Note {
@@ -73,12 +77,14 @@ impl<S: Service> Keeper<S> {
             handle,
             board,
             wall_clock,
+            release,
             program,
             own,
             published_at: None,
             known_since: BTreeMap::new(),
             tick: None,
             step: None,
+            reset: None,
         }
     }
 
@@ -129,6 +135,9 @@ impl<S: Service> Keeper<S> {
         let is_leader = status.leader == Some(self.handle.id());
         if is_leader && self.is_timer_due(now) {
             submit_unless_pending(&self.handle, &mut self.tick, &Action::Tick);
+        }
+        if self.release.is_some_and(|release| !header.has_digest_of(release)) {
+            submit_unless_pending(&self.handle, &mut self.reset, &Action::ResetDigest);
         }
         let situation = Situation {
             header: &header,
@@ -185,15 +194,15 @@ impl<S: Service> Keeper<S> {
         due.zip(stamp).is_some_and(|(due, stamp)| due <= stamp.time)
     }
 
-    /// The library logs each text once in a while, so these must not have figures that keep changing.
+    /// The library logs each text once in a while, so these must not have figures that keep
+    /// changing.
     fn warn(&self, header: &Header, notes: &BTreeMap<ReplicaID, Note>, quorum: Option<u64>) {
         let version = header.version;
         if let Some(error) = &header.migration_error
             && version < S::VERSION
         {
             self.handle.warn(&format!(
-                "stays at version {version}, because {error}. Repair the data or the program, and \
-                 then run `migrate`"
+                "stays at version {version}, because {error}. Once the cause is gone, run `migrate`"
             ));
         }
         if self.board.clock.lock().lead() > LARGE_LEAD {
@@ -204,7 +213,17 @@ impl<S: Service> Keeper<S> {
         }
         let is_waiting = header.enabled.as_deref() != Some(&self.program);
         for (id, address) in self.handle.members() {
-            let Some(note) = notes.get(&id) else { continue };
+            let Some(note) = notes.get(&id) else {
+                let is_silent =
+                    self.known_since.get(&id).is_some_and(|it| it.elapsed() > MAX_NOTE_AGE);
+                if is_waiting && is_silent {
+                    self.handle.warn(&format!(
+                        "is at version {version}, and cannot use all of its release until \
+                         {address} is back or has been removed"
+                    ));
+                }
+                continue;
+            };
             if is_waiting && note.program != self.own.program {
                 self.handle.warn(&format!(
                     "is at version {version}, and cannot use all of its release until {address} \

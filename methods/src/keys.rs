@@ -1,8 +1,8 @@
 //! Idempotency keys.
 //!
-//! The library applies a command at most once. But a caller that gets no answer repeats its request,
-//! perhaps at another node, and that is a new command. So the caller can attach a key, and the
-//! replicated state remembers what the first call with that key returned until the key expires.
+//! The library applies a command at most once. But a caller that gets no answer repeats its
+//! request, perhaps at another node, and that is a new command. So the caller can attach a key, and
+//! the replicated state remembers what the first call with that key returned until the key expires.
 
 use little_raft_cluster::Bytes;
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,8 @@ pub(crate) struct Key<'a> {
     pub(crate) lifetime: u64,
     /// A digest of the call's arguments.
     pub(crate) arguments: u64,
-    /// Set if the caller's node has no room for new keys. The nodes cannot each decide that when they
-    /// apply the call, because two releases may store the same result in different sizes.
+    /// Set if the caller's node has no room for new keys. The nodes cannot each decide that when
+    /// they apply the call, because two releases may store the same result in different sizes.
     pub(crate) must_be_known: bool,
 }
 

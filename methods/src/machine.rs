@@ -9,8 +9,8 @@
 //! 3. Its method must be enabled, which means that every member has had it.
 //!
 //! A panic counts as a result, because it happens on every node. An error that only concerns this
-//! node, such as a full disk or a release that is too old, must not become a result, so we give it to
-//! the library instead.
+//! node, such as a full disk or a release that is too old, must not become a result, so we give it
+//! to the library instead.
 
 use crate::board::{Board, Summary};
 use crate::command::{Action, Command, Outcome, Stamp, Step};
@@ -33,16 +33,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-/// How long a change may wait for a checkpoint while entries keep coming. That is about as much as a
-/// restart has to apply again.
+/// How long a change may wait for a checkpoint while entries keep coming. That is about as much as
+/// a restart has to apply again.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
 
 /// A `#[replicated]` state as a [`Store`] of the library.
 ///
-/// You only need this type for [`Replicated::start_with`](crate::Replicated::start_with), and for the
-/// library's functions that work on a store, such as `restore_backup` and `recover_store`. On a plain
-/// `Host` or in a `TestCluster` it serves no calls, because nobody tells it the time there.
+/// You only need this type for [`Replicated::start_with`](crate::Replicated::start_with), and for
+/// the library's functions that work on a store, such as `restore_backup` and `recover_store`. On a
+/// plain `Host` or in a `TestCluster` it serves no calls, because nobody tells it the time there.
 pub struct Machine<S: Service> {
     /// A store must be `Sync`, but a connection to a database often is not.
     inner: Mutex<Inner<S>>,
@@ -56,18 +56,20 @@ struct Inner<S> {
     folder: Option<Folder>,
     own: Own,
     position: Option<Position>,
-    /// Since when there have been entries that no checkpoint has.
+    /// Since when there have been changes that no checkpoint has.
     unsaved_since: Option<Instant>,
     /// As in the [`Summary`].
     next_timer: Option<u64>,
     changes: u64,
     max_key_bytes: usize,
+    /// The library's hash of our release.
+    release: u64,
     has_warned_of_timer: bool,
 }
 
 impl<S: Service> Machine<S> {
-    /// Opens a [durable](crate::Durable) state in a directory that it has to itself, and creates that
-    /// if necessary. For a state in memory, this returns a new one, and ignores `dir`.
+    /// Opens a [durable](crate::Durable) state in a directory that it has to itself, and creates
+    /// that if necessary. For a state in memory, this returns a new one, and ignores `dir`.
     ///
     /// # Errors
     /// If the directory is in use, the store cannot be opened, or a later release has written it.
@@ -81,8 +83,8 @@ impl<S: Service> Machine<S> {
         Ok(Machine { inner: Mutex::new(inner), board, wall_clock: SystemTime::now })
     }
 
-    /// While idempotency keys and their results take about this much memory, calls with new keys fail
-    /// with [`CallError::NotDone`]. No key is ever forgotten early. Default: 64 MiB.
+    /// While idempotency keys and their results take about this much memory, calls with new keys
+    /// fail with [`CallError::NotDone`]. No key is ever forgotten early. Default: 64 MiB.
     #[must_use]
     pub fn with_max_key_bytes(mut self, bytes: usize) -> Machine<S> {
         self.inner.get_mut().max_key_bytes = bytes;
@@ -93,6 +95,10 @@ impl<S: Service> Machine<S> {
     #[must_use]
     pub fn with_clock(self, wall_clock: fn() -> SystemTime) -> Machine<S> {
         Machine { wall_clock, ..self }
+    }
+
+    pub(crate) fn set_release(&mut self, release: u64) {
+        self.inner.get_mut().release = release;
     }
 
     /// Lets a read see the state. It must not be used once [`Board::failure`] is set.
@@ -123,8 +129,8 @@ impl<S: Service> Machine<S> {
         Ok(before)
     }
 
-    /// A view and an export only see what a checkpoint has. The library does not stop for an error of
-    /// either, but a state whose checkpoint has failed is of no more use.
+    /// A view and an export only see what a checkpoint has. The library does not stop for an error
+    /// of either, but a state whose checkpoint has failed is of no more use.
     fn save_for_reader(&self, inner: &mut Inner<S>) -> StoreResult<()> {
         check_not_failed(&self.board)?;
         inner.checkpoint().inspect_err(|error| drop(self.board.failure.set(error.to_string())))
@@ -189,6 +195,9 @@ impl<S: Service> Store for Machine<S> {
     fn digest(&self) -> StoreResult<Option<u64>> {
         let inner = self.inner.lock();
         let header = &inner.own.header;
+        if S::Kind::IS_DURABLE && !header.has_digest_of(inner.release) {
+            return Ok(None);
+        }
         let parts = (header.version, header.digest, S::Kind::digest(&inner.state));
         Ok(Some(little_raft_codec::digest(&parts)?))
     }
@@ -208,10 +217,12 @@ impl<S: Service> Inner<S> {
             folder,
             own,
             position,
-            unsaved_since: None,
+            // `Durable::open` may have created tables, and `adopt` may fill them.
+            unsaved_since: Some(Instant::now()),
             next_timer: None,
             changes: 0,
             max_key_bytes: DEFAULT_MAX_KEY_BYTES,
+            release: 0,
             has_warned_of_timer: false,
         };
         inner.on_loaded()?;
@@ -264,7 +275,7 @@ impl<S: Service> Inner<S> {
 
     fn apply(&mut self, action: Action<'_>, term: Term) -> StoreResult<Outcome> {
         let header = &mut self.own.header;
-        header.term = header.term_base.saturating_add(term);
+        header.term = header.term.max(header.term_base.saturating_add(term));
         if let Action::Stamp(stamp) = action {
             let stamp = stamp.filter(|stamp| stamp.era == header.era);
             header.stamped_in = stamp.map(|_| term);
@@ -278,7 +289,11 @@ impl<S: Service> Inner<S> {
             Action::Stamp(_) | Action::Tick => Outcome::Applied,
             Action::Call { method, arguments, key } => self.call_once(method, arguments, key)?,
             Action::ResetTime(to) => self.reset_time(to),
-            Action::Upgrade { after, step } => self.upgrade(after, step)?,
+            Action::Upgrade { after, step } => self.upgrade(after, step, term)?,
+            Action::ResetDigest => {
+                header.reset_digest(self.release);
+                Outcome::Applied
+            }
         };
         // The command may have made a timer due, and the next one must not overtake that.
         self.call_timers()?;
@@ -313,11 +328,7 @@ impl<S: Service> Inner<S> {
             return key.must_be_known.then_some(Outcome::NoRoomForKey);
         };
         if first.arguments != key.arguments {
-            return Some(Outcome::Failed(CallError::Invalid(format!(
-                "`{method}` has already been called with the key {:?}, but with other arguments: \
-                 use a new key for each new call, and the same arguments when you retry one",
-                key.text
-            ))));
+            return Some(Outcome::Failed(CallError::KeyInUse));
         }
         Some(match first.ending.clone() {
             Ending::Returned(result) => Outcome::Remembered(result),
@@ -349,6 +360,7 @@ impl<S: Service> Inner<S> {
             let result = reply.as_deref().map(Reply::digest);
             let parts = (header.digest, crc32fast::hash(arguments), result);
             header.digest = little_raft_codec::digest(&parts)?;
+            header.digested_by.take_if(|release| *release != self.release);
         }
         self.changes += 1;
         Ok(reply)
@@ -391,7 +403,7 @@ impl<S: Service> Inner<S> {
         Outcome::Applied
     }
 
-    fn upgrade(&mut self, after: u64, step: Step) -> StoreResult<Outcome> {
+    fn upgrade(&mut self, after: u64, step: Step, term: Term) -> StoreResult<Outcome> {
         let header = &mut self.own.header;
         if after != header.steps {
             return Ok(Outcome::Applied);
@@ -401,7 +413,7 @@ impl<S: Service> Inner<S> {
             Step::Prepare { runner } => {
                 header.trial = Some(Trial { runner, time: header.time, term: header.term });
             }
-            Step::Enable(program) => self.enable(program)?,
+            Step::Enable(program) => self.enable(program, term)?,
             Step::Fail(error) => {
                 header.trial = None;
                 header.migration_error = Some(error);
@@ -415,7 +427,7 @@ impl<S: Service> Inner<S> {
         Ok(Outcome::Applied)
     }
 
-    fn enable(&mut self, program: Program) -> StoreResult<()> {
+    fn enable(&mut self, program: Program, term: Term) -> StoreResult<()> {
         check_version::<S>(program.version, program.checksum)?;
         if program.version > self.own.header.version {
             self.migrate_to(program.version).map_err(|error| {
@@ -427,7 +439,16 @@ impl<S: Service> Inner<S> {
             })?;
             log::info!("the cluster version is {} from now on", program.version);
         }
-        self.own.header.enabled = Some(Arc::new(program));
+        let header = &mut self.own.header;
+        if header.enabled.is_none() {
+            header.term_base = header.term_base.saturating_add(header.time_in_terms());
+            header.term = header.term.max(header.term_base.saturating_add(term));
+        }
+        if S::Kind::IS_DURABLE {
+            header.reset_digest(self.release);
+        }
+        header.checksum = program.checksum;
+        header.enabled = Some(Arc::new(program));
         Ok(())
     }
 

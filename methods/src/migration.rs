@@ -1,4 +1,5 @@
-//! Runs the user's migration, either for real or as a trial. `upgrade.rs` explains why we need both.
+//! Runs the user's migration, either for real or as a trial. `upgrade.rs` explains why we need
+//! both.
 
 use crate::context::{at_version, migrating_to, take_failure};
 use crate::service::Service;

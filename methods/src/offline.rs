@@ -12,9 +12,14 @@ use crate::state::Kind;
 use little_raft_cluster::{Export, Store, StoreResult, Term, restore_backup, write_backup};
 use std::fs;
 use std::io::Read;
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf, absolute};
+use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+
+/// As much as a migration gets in a node.
+const STACK_BYTES: usize = 16 << 20;
 
 /// What [`try_migration`] has found out.
 #[derive(Clone, Copy, Debug)]
@@ -31,11 +36,22 @@ pub struct MigrationTrial {
 /// # Errors
 /// If the backup cannot be read, or a migration fails.
 pub fn try_migration<S: Service>(backup: impl AsRef<Path>) -> StoreResult<MigrationTrial> {
-    let scratch = scratch_beside(backup.as_ref())?;
-    let mut machine = Machine::<S>::open(&scratch)?;
-    restore_backup(backup, &mut machine)?;
-    let began = Instant::now();
-    Ok(MigrationTrial { from_version: machine.migrate()?, duration: began.elapsed() })
+    try_migration_in::<S>(scratch_beside(backup.as_ref())?.path(), backup.as_ref())
+}
+
+pub(crate) fn try_migration_in<S: Service>(
+    scratch: &Path, backup: &Path,
+) -> StoreResult<MigrationTrial> {
+    let run = || {
+        let mut machine = Machine::<S>::open(scratch)?;
+        restore_backup(backup, &mut machine)?;
+        let began = Instant::now();
+        Ok(MigrationTrial { from_version: machine.migrate()?, duration: began.elapsed() })
+    };
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, run)?;
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
 }
 
 /// Writes the data in a backup to a new file that the store's own tools can open, such as a SQLite
@@ -64,8 +80,8 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> S
 /// Restore that to start a cluster with its data.
 ///
 /// # Errors
-/// If [`Durable::adopt`](crate::Durable::adopt) refuses the file, or if `backup` exists or cannot be
-/// written.
+/// If [`Durable::adopt`](crate::Durable::adopt) refuses the file, or if `backup` exists or cannot
+/// be written.
 pub fn pack<S: Service>(file: impl AsRef<Path>, backup: impl AsRef<Path>) -> StoreResult<()> {
     let (file, backup) = (file.as_ref(), backup.as_ref());
     refuse_to_overwrite(backup)?;
@@ -83,7 +99,7 @@ fn refuse_to_overwrite(path: &Path) -> StoreResult<()> {
     Ok(())
 }
 
-fn scratch_beside(file: &Path) -> StoreResult<TempDir> {
+pub(crate) fn scratch_beside(file: &Path) -> StoreResult<TempDir> {
     let file = absolute(file)?;
     let dir = file.parent().unwrap_or(&file);
     Ok(TempDir::new_in(dir).map_err(|error| format!("cannot write beside {file:?}: {error}"))?)

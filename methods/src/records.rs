@@ -19,8 +19,8 @@ const HEADER: u8 = b'h';
 const KEY: u8 = b'k';
 const POSITION: u8 = b'p';
 
-/// The header's record begins with this line, which gives the format version of all the records. Its
-/// key sorts first, so we check the version before we try to decode any of the others.
+/// The header's record begins with this line, which gives the format version of all the records.
+/// Its key sorts first, so we check the version before we try to decode any of the others.
 const FORMAT: &[u8] = b"little_raft_methods 1\n";
 
 /// All that we add to the user's state.
@@ -58,7 +58,8 @@ impl Own {
         keys.chain([self.header_record()]).collect()
     }
 
-    /// Takes the records that have changed since the last call, and the keys of those that are gone.
+    /// Takes the records that have changed since the last call, and the keys of those that are
+    /// gone.
     pub(crate) fn take_changes(&mut self, position: Option<Position>) -> (Records, Vec<Vec<u8>>) {
         let mut changed = Records::from([self.header_record()]);
         changed.extend(position.map(position_record));

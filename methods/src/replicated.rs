@@ -8,8 +8,9 @@ use crate::keeper::Keeper;
 use crate::keys::Key;
 use crate::machine::Machine;
 use crate::service::{NoResult, Reply, Service};
+use crate::state::Kind;
 use little_raft_cluster::{Config, Error, Handle, Host, Term, has_data};
-use little_raft_codec::{decode, digest, encode};
+use little_raft_codec::{decode, digest_exactly, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::any::Any;
@@ -42,8 +43,8 @@ pub(crate) fn state_dir(host_dir: &Path, group: &str) -> PathBuf {
 
 impl<S: Service> Replicated<S> {
     /// Starts this process's replica of a group, like [`Host::start`]. A [durable](crate::Durable)
-    /// state lives in `state/GROUP` in the host's directory, which [`Host::erase`] leaves for you to
-    /// delete.
+    /// state lives in `state/GROUP` in the host's directory, which [`Host::erase`] leaves for you
+    /// to delete.
     ///
     /// # Errors
     /// As for [`Host::start`] and [`Machine::open`].
@@ -63,14 +64,17 @@ impl<S: Service> Replicated<S> {
     /// # Errors
     /// Those of `start`, or if no thread can be started.
     pub fn start_with<H: Into<Arc<Handle<Machine<S>>>>>(
-        config: Config, machine: Machine<S>,
+        config: Config, mut machine: Machine<S>,
         start: impl FnOnce(Config, Machine<S>) -> io::Result<H>,
     ) -> io::Result<Replicated<S>> {
+        // A state in memory is hashed as a whole, so its digest has no history.
+        let release = S::Kind::IS_DURABLE.then(|| config.release_hash::<Machine<S>>());
+        machine.set_release(release.unwrap_or_default());
         let board = machine.board.clone();
         let wall_clock = machine.wall_clock;
         let call_timeout = config.call_timeout;
         let handle = start(config, machine)?.into();
-        let keeper = Keeper::new(handle.clone(), board.clone(), wall_clock);
+        let keeper = Keeper::new(handle.clone(), board.clone(), wall_clock, release);
         let keeper = thread::Builder::new().name("keeper".into()).spawn(|| keeper.run())?;
         let node = Arc::new(Node { handle, board, call_timeout });
         Ok(Replicated { running: Arc::new(Running { node, keeper: Some(keeper) }) })
@@ -106,8 +110,8 @@ impl<S: Service> Replicated<S> {
         self.read_when(consistency, move |state| Some(read(state)))
     }
 
-    /// Like [`read`](Self::read), but runs `find` again after each change, and once a second, until it
-    /// returns `Some`. Only the first run has a timeout.
+    /// Like [`read`](Self::read), but runs `find` again after each change, and once a second, until
+    /// it returns `Some`. Only the first run has a timeout.
     pub fn read_when<R: Send + 'static>(
         &self, consistency: Consistency, find: impl Fn(&S) -> Option<R> + Send + Sync + 'static,
     ) -> Call<R> {
@@ -121,8 +125,8 @@ impl<S: Service> Replicated<S> {
         self.node().leading_term()
     }
 
-    /// Resolves with the [`leading_term`](Self::leading_term) as soon as there is one. It only fails
-    /// if the replica stops.
+    /// Resolves with the [`leading_term`](Self::leading_term) as soon as there is one. It only
+    /// fails if the replica stops.
     pub fn elected(&self) -> Call<Term> {
         let node = self.node().clone();
         Call::new(async move { Ok(node.board.wait_for(|| node.leading_term()).await?) })
@@ -139,8 +143,8 @@ impl<S: Service> Replicated<S> {
         self.node().board.header().migration_error
     }
 
-    /// Lets the cluster try a migration again that has failed, and resolves once it has this release's
-    /// version. There is no timeout, because that needs all members, and may take long.
+    /// Lets the cluster try a migration again that has failed, and resolves once it has this
+    /// release's version. There is no timeout, because that needs all members, and may take long.
     ///
     /// # Errors
     /// [`CallError::Invalid`] if the migration fails again.
@@ -165,9 +169,9 @@ impl<S: Service> Replicated<S> {
         })
     }
 
-    /// **Sets the cluster time back** to that of the clocks, if it is more than a second ahead of them.
-    /// Use this after a quorum of the clocks has been far ahead. Idempotency keys keep their remaining
-    /// lifetime, but the times that your state has stored stay in the future.
+    /// **Sets the cluster time back** to that of the clocks, if it is more than a second ahead of
+    /// them. Use this after a quorum of the clocks has been far ahead. Idempotency keys keep their
+    /// remaining lifetime, but the times that your state has stored stay in the future.
     pub fn reset_time(&self) -> Call<()> {
         let node = self.node().clone();
         Call::new(async move {
@@ -258,7 +262,7 @@ impl<S: Service> Caller<S> {
         R: Serialize + DeserializeOwned + Send + 'static,
     {
         let write = encode_arguments(method, arguments).and_then(|encoded| {
-            let digest = self.key.as_ref().and_then(|_| digest(arguments).ok());
+            let digest = self.key.as_ref().and_then(|_| digest_exactly(arguments).ok());
             self.write(method, encoded, digest.unwrap_or_default())
         });
         Call::new(async move {

@@ -3,9 +3,9 @@
 //! Each node's note says which [`Program`] it runs. Once all members run the same one, the leader
 //! *enables* it through the log, which raises the cluster version and allows its new methods.
 //!
-//! If that needs a migration, we cannot simply log `Enable`. The migration may not fit the data, and
-//! then no release could get past that entry: the new one fails at it, and the old one lacks the
-//! version. So one node, the *runner*, tries it first:
+//! If that needs a migration, we cannot simply log `Enable`. The migration may not fit the data,
+//! and then no release could get past that entry: the new one fails at it, and the old one lacks
+//! the version. So one node, the *runner*, tries it first:
 //!
 //! ```text
 //!                                        ┌─► Enable: every node migrates
@@ -14,13 +14,13 @@
 //! ```
 //!
 //! From `Prepare` on, the state runs no calls or timers, so the migration at `Enable` gets the same
-//! data and the same time as the trial, and has the same outcome. Only `Enable` runs the user's code
-//! on other nodes, so the old release can replay a failed attempt. The price is that writes wait for
-//! the migration twice.
+//! data and the same time as the trial, and has the same outcome. Only `Enable` runs the user's
+//! code on other nodes, so the old release can replay a failed attempt. The price is that writes
+//! wait for the migration twice.
 //!
 //! The runner is the leader that has proposed `Prepare`. It can submit its verdict through any
-//! later leader, so a long trial survives elections. But if the runner is gone, the trial may be what
-//! killed it, and repeating it would kill one node after another. So that counts as a failure.
+//! later leader, so a long trial survives elections. But if the runner is gone, the trial may be
+//! what killed it, and repeating it would kill one node after another. So that counts as a failure.
 
 use crate::command::Step;
 use crate::header::{Header, Program};
@@ -78,8 +78,8 @@ impl Situation<'_> {
             && self.do_all_agree()
     }
 
-    /// A new group serves nothing until a program is enabled, so it does not wait for a founder that
-    /// has gone down.
+    /// A new group serves nothing until a program is enabled, so it does not wait for a founder
+    /// that has gone down.
     fn do_all_agree(&self) -> bool {
         self.members.iter().all(|member| match member {
             Member::Heard { has_our_program, .. } => *has_our_program,

@@ -1,8 +1,8 @@
 //! Limits the slow queries that run beside the writes.
 //!
 //! Most queries take microseconds, and run right on the state. A slow one would hold up every write
-//! there, so it can [yield](crate::should_yield). It then starts again on a *view* of the state, in a
-//! thread of its own. That does not weaken its consistency, because the view is taken between the
+//! there, so it can [yield](crate::should_yield). It then starts again on a *view* of the state, in
+//! a thread of its own. That does not weaken its consistency, because the view is taken between the
 //! request and the answer.
 
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Three nodes in one process, with TCP and their data on disk. A thread at the leader keeps a number
-//! of inserts in flight, each of 256 bytes, into a table with one index.
+//! Three nodes in one process, with TCP and their data on disk. A thread at the leader keeps a
+//! number of inserts in flight, each of 256 bytes, into a table with one index.
 
 use little_raft_methods::{Call, Config, Host, Replicated, StoreResult, replicated};
 use little_raft_sqlite::{Database, Result};

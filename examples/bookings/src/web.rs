@@ -71,8 +71,8 @@ async fn accept(mut listener: TcpListener, pages: Router, connections: &Graceful
     while let Ok(slot) = slots.clone().acquire_owned().await {
         // Unlike the listener's own method, this one retries after an error.
         let (stream, _) = Listener::accept(&mut listener).await;
-        // The page polls, so with keep-alive an open tab never gives up its slot. We only allow that
-        // for half of the slots, and keep the others moving.
+        // The page polls, so with keep-alive an open tab never gives up its slot. We only allow
+        // that for half of the slots, and keep the others moving.
         let may_stay = slots.available_permits() > MAX_CONNECTIONS / 2;
         let time_limit = if may_stay { Duration::MAX } else { REQUEST_TIMEOUT };
         http.keep_alive(may_stay);
@@ -186,7 +186,7 @@ impl IntoResponse for ApiError {
             ApiError::Failed(error @ (CallError::Replica(_) | CallError::NotDone(_))) => {
                 (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response()
             }
-            ApiError::Failed(error @ CallError::Invalid(_)) => {
+            ApiError::Failed(error @ (CallError::Invalid(_) | CallError::KeyInUse)) => {
                 (StatusCode::UNPROCESSABLE_ENTITY, error.to_string()).into_response()
             }
             ApiError::Failed(error) => {

@@ -290,9 +290,20 @@ fn a_cluster_waits_for_its_bootstrap_heals_a_lost_disk_and_is_restored() {
     assert!(servers.administer(0, &["try-migration", &backup]));
 
     (0..SERVERS).for_each(|index| servers.kill(index));
-    (0..SERVERS).for_each(|index| start_empty(&mut servers, index));
+    (0..2).for_each(|index| start_empty(&mut servers, index));
     assert!(!servers.administer(1, &["bootstrap", "--from", "missing"]));
-    assert!(servers.administer(1, &["bootstrap", "--from", &backup]));
+    // A seed is still missing, so the node has to remember this across a restart.
+    thread::scope(|scope| {
+        let command = scope.spawn(|| servers.administer(1, &["bootstrap", "--from", &backup]));
+        while !servers.directory.path().join("1/admin/main.backup").exists() {
+            assert!(!command.is_finished(), "the node has not kept the backup");
+            thread::sleep(Duration::from_millis(10));
+        }
+        servers.signal(1, "-KILL");
+    });
+    servers.kill(1);
+    servers.start(1, 2);
+    start_empty(&mut servers, 2);
     servers.repeat(2, &["version"]);
     let hold = format!("/events/{event}/1/1/hold");
     let (is_held, answer) = ask(&servers.http[2..], &hold, &json!({ "customer": "Ann" }));

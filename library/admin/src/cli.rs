@@ -79,7 +79,8 @@ enum Command {
     Inspect { path: PathBuf },
 }
 
-/// The commands and options that [`run`] understands. Add your own, so that one `--help` has them all.
+/// The commands and options that [`run`] understands. Add your own, so that one `--help` has them
+/// all.
 pub fn command() -> clap::Command {
     Arguments::command()
 }
@@ -88,7 +89,8 @@ pub fn command() -> clap::Command {
 /// name, as [`std::env::args`] does. Return the exit code from `main`.
 ///
 /// `open` is only called by `recover`. It gets a host's directory, and returns the store that goes
-/// with it. For a [`State`](little_raft_cluster::State), any value will do.
+/// with it. For a [`State`](little_raft_cluster::State), any value will do. `recover` changes
+/// that store, so return a copy if its replica should be able to run again.
 pub fn run<S: Store>(
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
     open: impl FnOnce(&Path) -> StoreResult<S>,

@@ -8,7 +8,7 @@
 //! Its permissions are our only access control.
 
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
@@ -48,6 +48,16 @@ impl Folder {
 
     pub(crate) fn backup(&self, group: &str) -> PathBuf {
         self.path.join(format!("{group}.backup"))
+    }
+
+    /// Durably stores the backup of a group, in the place of any earlier one.
+    pub(crate) fn stage_backup(&self, group: &str, mut backup: impl Read) -> io::Result<()> {
+        let partial = self.backup(group).with_extension("new");
+        let mut copy = File::create(&partial)?;
+        io::copy(&mut backup, &mut copy)?;
+        copy.sync_all()?;
+        fs::rename(partial, self.backup(group))?;
+        self.sync()
     }
 
     pub(crate) fn groups_with_backups(&self) -> io::Result<Vec<String>> {

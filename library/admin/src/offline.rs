@@ -18,15 +18,7 @@ pub(crate) fn restore(dir: &Path, group: &str, backup: &Path) -> StoreResult<Rep
     verify_backup(backup)?;
     let original = File::open(backup)?;
     bar.show("copying the backup".into(), Some((0, Some(original.metadata()?.len()))));
-    let stage = || {
-        let folder = Folder::create(dir)?;
-        let partial = folder.backup(group).with_extension("new");
-        let mut copy = File::create(&partial)?;
-        io::copy(&mut bar.inner.wrap_read(original), &mut copy)?;
-        copy.sync_all()?;
-        fs::rename(partial, folder.backup(group))?;
-        folder.sync()
-    };
+    let stage = || Folder::create(dir)?.stage_backup(group, bar.inner.wrap_read(original));
     stage().map_err(|error| format!("cannot copy the backup into {}: {error}", dir.display()))?;
     Ok(Report::done(format!("the next start in {} restores {group}", dir.display())))
 }

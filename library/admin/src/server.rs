@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
@@ -88,8 +88,8 @@ impl Admin {
         &self.host
     }
 
-    /// From now on, `handle` answers the requests that are sent with [`ask`](crate::ask). Each runs on
-    /// a thread of its own, and may take as long as it needs.
+    /// From now on, `handle` answers the requests that are sent with [`ask`](crate::ask). Each runs
+    /// on a thread of its own, and may take as long as it needs.
     pub fn on_request<R: DeserializeOwned>(
         &self, handle: impl Fn(R) -> StoreResult<String> + Send + Sync + 'static,
     ) {
@@ -126,6 +126,31 @@ impl Admin {
         } else if config.founding != Founding::Never {
             self.shared.check_not_forgotten(group)?;
         }
+        self.start_replica(group, config, store, is_restoring)
+    }
+
+    /// Does what the command `restore` and then [`start`](Self::start) would, for a running
+    /// program. We keep a copy of the backup until the group serves, so a restart does not cancel
+    /// this.
+    ///
+    /// # Errors
+    /// If the group has data here, or as for [`restore_backup`] and [`Host::start`]. Unless it is
+    /// the start that fails, we keep no copy.
+    pub fn restore<S: Store>(
+        &self, group: &str, config: Config, mut store: S, backup: &Path,
+    ) -> io::Result<Arc<Handle<S>>> {
+        if has_data(self.host.dir(), group)? {
+            let text = format!("{group} has data here, and a restore never replaces any");
+            return Err(io::Error::new(ErrorKind::AlreadyExists, text));
+        }
+        restore_backup(backup, &mut store)?;
+        self.shared.folder.stage_backup(group, fs::File::open(backup)?)?;
+        self.start_replica(group, config.restoring(), store, true)
+    }
+
+    fn start_replica<S: Store>(
+        &self, group: &str, config: Config, store: S, is_restoring: bool,
+    ) -> io::Result<Arc<Handle<S>>> {
         let replica = Arc::new(self.host.start(group, config, store)?);
         let weak = Arc::downgrade(&replica);
         lock(&self.shared.groups).insert(group.into(), weak);

@@ -336,9 +336,9 @@ impl<S: Store> Handle<S> {
         self.shared.health()
     }
 
-    /// Logs a problem of your own, and shows it among the [warnings](Health::warnings) for ten seconds.
-    /// Call this for as long as the problem lasts, because the same text is only logged once in that
-    /// time. It follows the name of the replica, as in "has a clock that is off".
+    /// Logs a problem of your own, and shows it among the [warnings](Health::warnings) for ten
+    /// seconds. Call this for as long as the problem lasts, because the same text is only logged
+    /// once in that time. It follows the name of the replica, as in "has a clock that is off".
     pub fn warn(&self, text: &str) {
         self.shared.replica.logger.warn(text);
     }

@@ -3,6 +3,7 @@
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::{Duration, Instant};
 
 /// A misconfigured peer causes the same warning several times a second. We repeat it no more often
@@ -46,6 +47,11 @@ impl Logger {
         let is_current = |problem: &Problem| problem.is_logged && now - problem.since < INTERVAL;
         let recent = self.recent.lock();
         recent.iter().filter(|(_, it)| is_current(it)).map(|(text, _)| text.clone()).collect()
+    }
+
+    /// Explains why we ignore something that is harmless.
+    pub(crate) fn ignore(&self, what_and_why: fmt::Arguments<'_>) {
+        log::debug!("{} ignores {what_and_why}", self.name);
     }
 
     pub(crate) fn warn(&self, text: &str) {

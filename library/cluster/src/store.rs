@@ -136,8 +136,8 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// A hash of the data, which must be the same for stores that have applied the same commands,
-    /// whether or not they have been imported on the way. With `None`, replicas are not
-    /// [compared](crate::Config::comparison_interval).
+    /// whether or not they have been imported on the way. While it is `None`, this replica is not
+    /// [compared](crate::Config::comparison_interval) with the others.
     ///
     /// Commands wait while this runs, so a large store should keep a running hash, such as the sum
     /// of the hashes of its rows. Founders compare this too. Without it, they only check that their

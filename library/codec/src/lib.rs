@@ -1,7 +1,7 @@
 #![doc = include_str!("../README.md")]
 
-// `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make sure
-// that a reader with other types knows all names, and reads through `lenient`.
+// `structure` hashes a value, and `values` writes and reads it. `named` uses `inventory` to make
+// sure that a reader with other types knows all names, and reads through `lenient`.
 
 mod byte_list;
 mod inventory;

@@ -160,7 +160,8 @@ pub fn digest_exactly(value: &impl Serialize) -> Result<u64, Error> {
     Ok(structure_of(value, Between::SameProgram, MAX_DEPTH)?.digest)
 }
 
-/// Like [`digest_exactly`], but also ignores the order of lists, because a `HashSet` looks like one.
+/// Like [`digest_exactly`], but also ignores the order of lists, because a `HashSet` looks like
+/// one.
 ///
 /// # Errors
 /// As for [`digest`].

@@ -15,8 +15,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 
-/// The maximum nesting depth of a value. Without a limit, a recursive type could overflow the stack.
-/// The value is arbitrary.
+/// The maximum nesting depth of a value. Without a limit, a recursive type could overflow the
+/// stack. The value is arbitrary.
 pub(crate) const MAX_DEPTH: usize = 128;
 
 /// The initial capacity of a buffer for a value. Most commands fit.
@@ -73,8 +73,8 @@ pub(crate) fn read_ron<V: DeserializeOwned>(text: &[u8]) -> Result<V, String> {
 
 /// Fails if this MessagePack is nested so deeply that decoding it could overflow the stack.
 ///
-/// The limit in `rmp_serde` does not count enums. So we decode the value without its type, which turns
-/// each enum into one or two maps, and allow twice as many levels.
+/// The limit in `rmp_serde` does not count enums. So we decode the value without its type, which
+/// turns each enum into one or two maps, and allow twice as many levels.
 pub(crate) fn check_depth(bytes: &[u8]) -> Result<(), String> {
     let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
     from.set_max_depth(2 * MAX_DEPTH);

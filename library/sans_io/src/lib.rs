@@ -10,8 +10,8 @@ pub use split::split_message;
 pub use updates::{append, append_to};
 
 use little_raft::raft::Raft;
-use little_raft::{Body, Entry, Hint, Index, LogId, LogUpdate, Membership, Message, ReadState};
-use little_raft::{RejectionReason, ReplicaID, Request, Role, Snapshot, Status};
+use little_raft::{Entry, Hint, Index, LogId, LogUpdate, Membership, Message, ReadState};
+use little_raft::{RejectionReason, ReplicaID, Request, Snapshot, Status};
 use std::collections::BTreeSet;
 use std::io;
 use std::mem::take;
@@ -57,9 +57,6 @@ pub struct Ready<T, D = Vec<u8>> {
 #[derive(Clone, Debug)]
 pub struct Protocol<T, D = Vec<u8>> {
     raft: Raft<T, D>,
-    /// While an update is being persisted, the last entry that it will make durable. `None`
-    /// otherwise.
-    persisting: Option<LogId>,
 }
 
 impl<T: Clone, D: Clone> Protocol<T, D> {
@@ -74,7 +71,7 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         election_timeout: RangeInclusive<Duration>, seed: u64,
     ) -> Self {
         let raft = Raft::new(id, voters, noop, heartbeat_timeout, election_timeout, seed);
-        Protocol { raft, persisting: None }
+        Protocol { raft }
     }
 
     /// Resumes from what [`Storage::load`](little_raft::Storage::load) returned. `applied` is the
@@ -89,17 +86,10 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
 
     /// Limits replication. A message is full once its entries hold `max_batch` transitions, and a
     /// peer gets no more entries while `max_inflight` of them are unacknowledged. Both default to
-    /// 4,096. `max_inflight` must be at least 1. A `max_batch` of 0 keeps all entries out of the
-    /// messages, which is only useful if you send them yourself.
+    /// 4,096, and must be at least 1.
     pub fn set_limits(&mut self, max_batch: usize, max_inflight: usize) {
         self.raft.max_batch = max_batch;
         self.raft.max_inflight = max_inflight;
-    }
-
-    /// Changes the range from which election timeouts are drawn, for example to allow for a slow
-    /// disk. It must not be empty.
-    pub fn set_election_timeout(&mut self, range: RangeInclusive<Duration>) {
-        self.raft.election_timeout = range;
     }
 
     /// Sets when this replica campaigns, unless it hears from a leader first.
@@ -109,35 +99,8 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
 
     /// Handles a message from another replica.
     pub fn step(&mut self, now: Duration, message: Message<T, D>) {
-        let is_heartbeat = match &message.body {
-            Body::Append { entries, .. } => entries.is_empty(),
-            body => matches!(body, Body::InstallSnapshot { .. }),
-        };
-        let waiting = self.raft.after_persist.len();
         self.advance_clock(now);
         self.raft.step(message);
-        if is_heartbeat && self.raft.after_persist.len() > waiting {
-            self.respond_before_fsync();
-        }
-    }
-
-    /// Lets the response to a heartbeat overtake the write in flight. Otherwise a follower with a
-    /// busy disk would fall silent, and its leader would step down for lack of a quorum.
-    ///
-    /// The response may then only acknowledge what is durable already. If that part of the log ends
-    /// with an entry of the current term, the entry came from this very leader, so both logs match
-    /// up to there (§5.3). If it does not, we cannot tell, and the response has to wait.
-    fn respond_before_fsync(&mut self) {
-        let raft = &mut self.raft;
-        let durable = LogId { term: raft.term, index: raft.log.durable };
-        if raft.log.contains(durable)
-            && let Some(response) = raft.after_persist.last_mut()
-            && let Body::AppendResponse { success: true, last, commit, .. } = &mut response.body
-        {
-            *last = durable;
-            *commit = durable.index.min(*commit);
-            raft.before_persist.extend(raft.after_persist.pop());
-        }
     }
 
     /// Handles a hint from the transport about another replica.
@@ -180,48 +143,26 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
 
     /// When [`ready`](Self::ready) must be called next, even if nothing arrives.
     pub fn deadline(&self) -> Duration {
-        let leads = matches!(self.raft.role, Role::Leader { .. });
-        // An election has to wait for the disk, because our own vote could not become durable.
-        if self.persisting.is_some() && !leads { Duration::MAX } else { self.raft.deadline() }
+        self.raft.deadline()
     }
 
     /// Ends an iteration. Fires any timers that are due, and returns what you have to send and
     /// persist.
     ///
-    /// If you persist in the background, keep calling this meanwhile, because heartbeats and a
-    /// leader's entries need not wait for the disk (thesis §10.2.1). You get no further update
-    /// until you have called [`persisted`](Self::persisted). If the disk hangs, stop calling it, so
-    /// that another replica can take over.
+    /// Pass in nothing until you have called [`persisted`](Self::persisted), just as a `Replica`
+    /// takes no input during an fsync.
     pub fn ready(&mut self, now: Duration) -> Ready<T, D> {
         self.advance_clock(now);
         let raft = &mut self.raft;
-        if self.persisting.is_some() {
-            raft.lead();
-            let before_persist = take(&mut raft.before_persist);
-            return Ready { before_persist, update: None, after_persist: Vec::new() };
-        }
         raft.tick();
         let update = raft.take_update();
-        if update.is_some() {
-            self.persisting = Some(raft.log.last());
-        }
         let before_persist = take(&mut raft.before_persist);
         Ready { before_persist, update, after_persist: take(&mut raft.after_persist) }
     }
 
-    /// Reports that [`Ready::update`] is durable.
+    /// Reports that [`Ready::update`] is durable, or that there was none.
     pub fn persisted(&mut self) {
-        let log = &self.raft.log;
-        // A new leader may have replaced those entries while they were being written.
-        let written = self.persisting.take().filter(|last| log.contains(*last));
-        let durable = written.map_or(log.durable, |last| last.index);
-        if self.raft.prev_hard_state == (self.raft.term, self.raft.voted_for) {
-            self.raft.persisted(durable);
-        } else {
-            // The term or the vote changed during the write. If we have just voted for ourselves,
-            // that vote is not durable yet, and must not count until the next update is.
-            self.raft.log.durable = durable;
-        }
+        self.raft.persisted();
     }
 
     /// Returns the snapshot if it is newer than your state machine. That happens when the leader
@@ -232,9 +173,6 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
 
     /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
     pub fn next_to_apply(&self) -> Option<&Entry<T>> {
-        // The others may commit an entry while we are still writing it. It has to wait for that,
-        // or a state machine that keeps its state on disk could be newer than the log after a
-        // crash.
         self.raft.next_to_apply()
     }
 

@@ -29,8 +29,6 @@ counters! {
     events
     /// Iterations of replicas.
     iterations
-    /// Times that a replica accepted messages, transitions or reads during an fsync.
-    inputs_while_persisting
     /// Messages sent.
     sent
     /// Messages lost, including those on a cut link.

@@ -60,9 +60,6 @@ pub struct Faults {
     pub initial_state: bool,
     /// The longest time that an fsync takes.
     pub fsync_time: Duration,
-    /// Whether replicas accept messages, transitions and reads during an fsync. A `Replica` never
-    /// does.
-    pub inputs_while_persisting: bool,
     /// The minimum delay of a message.
     pub least_delay: Duration,
     /// The mean delay on top of `least_delay`.
@@ -139,7 +136,6 @@ impl Faults {
             state_on_disk: false,
             initial_state: false,
             fsync_time: Duration::ZERO,
-            inputs_while_persisting: false,
             least_delay: Duration::from_millis(1),
             more_delay: Duration::from_millis(3),
             lost: 0,
@@ -237,7 +233,6 @@ impl Faults {
     }
 
     fn draw_disks(&mut self, random: &mut Random) {
-        self.inputs_while_persisting = random.random();
         if random.random() {
             self.fsync_time = milliseconds(random, 1..60);
         }

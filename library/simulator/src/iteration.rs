@@ -1,6 +1,5 @@
-//! One iteration of a loop around `Protocol`, with crashes at any point. Unlike `Replica`, it may
-//! take in messages, transitions and reads while it persists, and apply what was persisted before.
-//! The steps that both have in common are also used by the module `replica`.
+//! One iteration of a loop around `Protocol`, with crashes at any point. The steps that it has in
+//! common with `Replica` are also used by the module `replica`.
 
 use crate::clock::{Time, nanos};
 use crate::durable::{Durable, digest_of};
@@ -36,11 +35,6 @@ impl<S: Subject> Simulation<S> {
         &mut self, id: ReplicaID, mut replica: Running<S>,
     ) -> Result<(), Violation> {
         if replica.persisting.is_some() {
-            if self.faults.inputs_while_persisting {
-                self.take_inputs(id, &mut replica)?;
-                self.go_on_while_persisting(id, &mut replica)?;
-                self.wake_at(id, self.now + nanos(self.faults.heartbeat_timeout) / 4);
-            }
             self.nodes[id].replica = Some(replica);
             return Ok(());
         }
@@ -76,36 +70,13 @@ impl<S: Subject> Simulation<S> {
             time = self.draw_fsync_time(id);
         }
         let number = self.counters.iterations;
-        replica.persisting = Some(Persisting { number, began: self.now, update, messages, crash });
+        replica.persisting = Some(Persisting { number, update, messages, crash });
         if time == 0 {
             return self.end_fsync(id, replica);
         }
         self.nodes[id].replica = Some(replica);
         self.schedule(self.now.saturating_add(time), Event::FsyncEnds(id, number));
         Ok(())
-    }
-
-    /// Sends the messages that do not depend on the fsync, and applies the entries that new
-    /// responses committed.
-    fn go_on_while_persisting(
-        &mut self, id: ReplicaID, replica: &mut Running<S>,
-    ) -> Result<(), Violation> {
-        // A leader whose disk hangs must become silent, so that another one takes over.
-        let timeout = 4 * nanos(self.faults.election_timeout_range.1);
-        if replica
-            .persisting
-            .as_ref()
-            .is_some_and(|persisting| self.now - persisting.began < timeout)
-        {
-            let now = self.nodes[id].clock.read(self.now);
-            let messages = replica.raft().ready(now).before_persist;
-            self.observe(id, replica)?;
-            self.send_all(id, messages)?;
-        }
-        self.apply(id, replica, None)?;
-        self.answer_reads(id, replica)?;
-        self.take_snapshot(id, replica);
-        self.observe(id, replica)
     }
 
     fn draw_fsync_time(&mut self, id: ReplicaID) -> Time {
@@ -201,9 +172,6 @@ impl<S: Subject> Simulation<S> {
     }
 
     fn take_inputs(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
-        if replica.persisting.is_some() {
-            self.counters.inputs_while_persisting += 1;
-        }
         for message in take(&mut replica.messages) {
             note!(self, "{} -> {id}: {}", message.from_id, crate::trace::message(&message));
             let now = self.nodes[id].clock.read(self.now);

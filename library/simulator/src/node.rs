@@ -45,7 +45,6 @@ pub(crate) struct OpenReads {
 /// An fsync in progress, and what must be done after it.
 pub(crate) struct Persisting<S: Subject> {
     pub(crate) number: u64,
-    pub(crate) began: Time,
     pub(crate) update: Option<UpdateOf<S>>,
     pub(crate) messages: Vec<MessageOf<S>>,
     pub(crate) crash: Option<CrashPoint>,

@@ -30,7 +30,6 @@ const SIMPLIFICATIONS: &[fn(&mut Faults)] = &[
     |faults| faults.batch = 1,
     |faults| faults.applied_at_once = 1_000,
     |faults| faults.idleness = Duration::ZERO,
-    |faults| faults.inputs_while_persisting = false,
     |faults| faults.fsync_time = Duration::ZERO,
     |faults| faults.state_on_disk = false,
     |faults| faults.initial_state = false,

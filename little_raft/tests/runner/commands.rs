@@ -35,8 +35,7 @@
 //! cut n1-n2,n3 n2->n3          these links lose all messages, in both directions or in one
 //! heal                         all links work again
 //!
-//! slow-fsync n1, end-fsync n1  from now on an fsync takes until it is ended
-//! hang n1                      the same, and n1 sends nothing during the fsync
+//! slow-fsync n1, end-fsync n1  from now on an fsync takes until it is ended, and messages wait
 //! slow-apply n1, apply n1      from now on committed entries wait; they are applied
 //!
 //! status [n1]                  whether a replica leads, follows or asks for votes
@@ -140,10 +139,6 @@ impl Cluster {
             }
             "snapshot" => self.take_snapshot(id),
             "slow-fsync" => self.node(id).persists_slowly = true,
-            "hang" => {
-                self.node(id).persists_slowly = true;
-                self.node(id).hangs = true;
-            }
             "end-fsync" => {
                 self.end_fsync(id);
                 self.iterate(id);

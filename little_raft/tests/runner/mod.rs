@@ -39,10 +39,10 @@ struct Node {
     disk: Disk,
     /// If true, an fsync lasts until the script ends it.
     persists_slowly: bool,
-    /// If true, the replica sends nothing during an fsync.
-    hangs: bool,
     /// The fsync that is in progress.
     persisting: Option<Ready>,
+    /// The messages that have arrived during that fsync.
+    inbox: Vec<Message>,
     /// If true, committed entries wait until the script applies them.
     applies_slowly: bool,
     state: State,
@@ -147,6 +147,7 @@ impl Cluster {
         let node = self.node(id);
         node.raft = None;
         node.persisting = None;
+        node.inbox.clear();
         node.reads.clear();
         node.was_leader = false;
     }
@@ -162,26 +163,16 @@ impl Cluster {
     fn iterate(&mut self, id: ReplicaID) {
         let now = self.now(id);
         if self.node(id).persisting.is_some() {
-            if self.node(id).hangs {
-                return;
-            }
-            self.take_ready(id, now);
             return;
         }
-        let ready = self.take_ready(id, now);
+        let mut ready = self.raft(id).ready(now);
+        self.check(id, |invariants, raft| invariants.ready(raft, &ready));
+        self.send(id, take(&mut ready.before_persist));
         self.node(id).persisting = Some(ready);
         if !self.node(id).persists_slowly {
             self.end_fsync(id);
         }
         self.report(id);
-    }
-
-    /// Asks a replica what to do, and sends the messages that need not wait for an fsync.
-    fn take_ready(&mut self, id: ReplicaID, now: Duration) -> Ready {
-        let mut ready = self.raft(id).ready(now);
-        self.check(id, |invariants, raft| invariants.ready(raft, &ready));
-        self.send(id, take(&mut ready.before_persist));
-        ready
     }
 
     fn end_fsync(&mut self, id: ReplicaID) {
@@ -197,6 +188,9 @@ impl Cluster {
         self.send(id, ready.after_persist);
         self.update_state(id);
         self.check(id, Invariants::ends_iteration);
+        for message in take(&mut self.node(id).inbox) {
+            self.step(id, message);
+        }
     }
 
     fn send(&mut self, from: ReplicaID, messages: Vec<Message>) {
@@ -266,12 +260,19 @@ impl Cluster {
 
     fn receive(&mut self, id: ReplicaID, message: Message) {
         if self.nodes.get(&id).is_some_and(|node| node.raft.is_some()) {
-            let now = self.now(id);
-            self.raft(id).step(now, message);
-            self.check(id, Invariants::observe);
+            self.step(id, message);
             self.iterate(id);
             self.record("");
         }
+    }
+
+    fn step(&mut self, id: ReplicaID, message: Message) {
+        if self.node(id).persisting.is_some() {
+            return self.node(id).inbox.push(message);
+        }
+        let now = self.now(id);
+        self.raft(id).step(now, message);
+        self.check(id, Invariants::observe);
     }
 
     /// Delivers messages until there are none.

@@ -24,15 +24,15 @@ use syn::{
 /// are reads.
 ///
 /// Arguments and results must implement serde's `Serialize` and `Deserialize`. An argument can be a
-/// reference, such as `&str`, but cannot contain one, and neither can a result. Private methods and functions without `self` are
-/// left alone. A type can only have one such block, but its methods can call methods from ordinary
-/// `impl` blocks.
+/// reference, such as `&str`, but cannot contain one, and neither can a result. Private methods and
+/// functions without `self` are left alone. A type can only have one such block, but its methods
+/// can call methods from ordinary `impl` blocks.
 ///
 /// Use `#[replicated(version = 2)]` when a method behaves differently than in an earlier version of
-/// your program, and have that method check `little_raft_methods::version()`. The cluster version is
-/// raised once every node supports it. If the data has to change at that point too, write
-/// `#[replicated(version = 2, migrate = Self::migrate)]` and add a private method
-/// `fn migrate(&mut self, version: u32) -> StoreResult<()>`.
+/// your program, and have that method check `little_raft_methods::version()`. The cluster version
+/// is raised once every node supports it. If the data has to change at that point too, write
+/// `#[replicated(version = 2, migrate = Self::migrate)]` and add a private method `fn migrate(&mut
+/// self, version: u32) -> StoreResult<()>`.
 ///
 /// `unchecked_fields = ["users.nickname"]` lists the fields that you have removed on purpose, like
 /// `State::UNCHECKED_FIELDS`.
@@ -285,14 +285,15 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
         }
 
         impl #client {
-            /// Returns a client whose writes have this idempotency key. Of all calls of a method with
-            /// the same key, at any node, only the first runs. For `lifetime` after that, the others
-            /// get its result.
+            /// Returns a client whose writes have this idempotency key. Of all calls of a method
+            /// with the same key, at any node, only the first runs. For `lifetime` after that, the
+            /// others get its result.
             pub fn with_key(&self, key: &str, lifetime: ::std::time::Duration) -> Self {
                 #client(self.0.with_key(key, lifetime))
             }
 
-            /// Returns a client whose reads have this consistency. By default, they are linearizable.
+            /// Returns a client whose reads have this consistency. By default, they are
+            /// linearizable.
             pub fn with_consistency(&self, consistency: ::little_raft_methods::Consistency) -> Self {
                 #client(self.0.with_consistency(consistency))
             }

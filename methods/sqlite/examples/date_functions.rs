@@ -24,7 +24,8 @@ fn main() -> StoreResult<()> {
     let plain = Connection::open_in_memory()?;
     plain.execute_batch(EVENTS)?;
     for query in QUERIES {
-        // The two take turns, and the fastest run of each counts, because noise only ever adds time.
+        // The two take turns, and the fastest run of each counts, because noise only ever adds
+        // time.
         let mut ours = Duration::MAX;
         let mut theirs = Duration::MAX;
         for _ in 0..9 {

@@ -1,8 +1,8 @@
 //! Checks a schema that a migration or somebody else has written, before methods get to use it.
 //!
-//! SQLite stores a default, a trigger or a view without compiling it. A mistake in one only shows at
-//! the first write, when the migration has long succeeded, and it takes another release to repair it.
-//! So we compile every kind of statement for every table, under the rules for methods.
+//! SQLite stores a default, a trigger or a view without compiling it. A mistake in one only shows
+//! at the first write, when the migration has long succeeded, and it takes another release to
+//! repair it. So we compile every kind of statement for every table, under the rules for methods.
 
 use crate::lexer::{self, Group, Kind};
 use crate::rules::{Author, TIME_ZONE, Verdict, judge_function};
@@ -29,8 +29,8 @@ pub(crate) fn accept_schema(sandbox: &Sandbox) -> StoreResult<()> {
     schema::check_stored_columns(connection)
 }
 
-/// If `is_final`, fails unless methods can use the schema. Otherwise another migration follows before
-/// the next call, and may repair it, as happens in the history of many an application.
+/// If `is_final`, fails unless methods can use the schema. Otherwise another migration follows
+/// before the next call, and may repair it, as happens in the history of many an application.
 pub(crate) fn certify(sandbox: &Sandbox, is_final: bool) -> StoreResult<()> {
     if is_final {
         check_usable(sandbox)?;
@@ -111,7 +111,8 @@ fn compile(sandbox: &Sandbox, verb: &str, table: &str) -> StoreResult<()> {
 
 /// Finds what compiling does not. `kind` is that of the object which has the call.
 fn check_call(call: &Group, kind: &str) -> Result<(), &'static str> {
-    // The authorizer only sees a `CHECK` when it is created, which may have been in another program.
+    // The authorizer only sees a `CHECK` when it is created, which may have been in another
+    // program.
     if call.inside.iter().any(|name| name == "check")
         && let Verdict::Refuse(reason) = judge_function(Author::Method, &call.name)
     {

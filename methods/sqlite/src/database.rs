@@ -2,8 +2,8 @@
 //!
 //! The connection is inside one SQLite transaction from each checkpoint to the next, because only a
 //! checkpoint may make changes durable. A call that writes is a savepoint in that transaction.
-//! `#[replicated(sqlite = …)]` puts [`Database::begin_write`] and [`Database::end_write`] around the
-//! body of each such method, and [`Database::begin_read`] in front of the others.
+//! `#[replicated(sqlite = …)]` puts [`Database::begin_write`] and [`Database::end_write`] around
+//! the body of each such method, and [`Database::begin_read`] in front of the others.
 //!
 //! We do not hand out the connection itself, because we must see every statement and every error.
 //! A method that ignored an I/O error would go on with other results than the other nodes, and a
@@ -32,12 +32,12 @@ use std::{fmt, thread};
 /// once. See the [front page](crate) for an example.
 ///
 /// # Errors
-/// A statement that fails returns an [`Error`], which the method may handle and go on. Two kinds
-/// of errors in a write fail the whole call, whatever the method returns afterwards: those at which
+/// A statement that fails returns an [`Error`], which the method may handle and go on. Two kinds of
+/// errors in a write fail the whole call, whatever the method returns afterwards: those at which
 /// SQLite may end a transaction ([`ErrorKind::TooBig`], and a constraint with `ROLLBACK`), and
-/// [refusals](ErrorKind::Refused) of rows that were already written. In a read, `TooBig` may also fail
-/// all the statements that have not finished yet. If the machine fails, the statement does not return,
-/// and the node stops.
+/// [refusals](ErrorKind::Refused) of rows that were already written. In a read, `TooBig` may also
+/// fail all the statements that have not finished yet. If the machine fails, the statement does not
+/// return, and the node stops.
 pub struct Database {
     pub(crate) sandbox: Sandbox,
     /// This must come after `sandbox`, so that it is dropped when the connection is already closed.
@@ -137,8 +137,8 @@ impl Database {
                     Ok(value) => converted.push(value),
                     Err(error) => all = Err(Error::of_data(&error)),
                 }
-                // If a statement in `convert` has lost the transaction, the next row would come from
-                // the last checkpoint.
+                // If a statement in `convert` has lost the transaction, the next row would come
+                // from the last checkpoint.
                 if let Some(error) = self.fatal_error.borrow().clone() {
                     all = Err(error);
                 }
@@ -148,8 +148,8 @@ impl Database {
         all
     }
 
-    /// Runs a statement, and returns how many rows it changed. `read` takes the rows that it wants, and
-    /// fails only if SQLite does.
+    /// Runs a statement, and returns how many rows it changed. `read` takes the rows that it wants,
+    /// and fails only if SQLite does.
     fn run(
         &self, sql: &str, params: impl Params,
         read: impl FnOnce(&mut Rows<'_>) -> rusqlite::Result<()>,
@@ -181,16 +181,16 @@ impl Database {
         self.write(write, &mut statement, read)
     }
 
-    /// Runs a statement that SQLite reports as read-only. It may still make a virtual table write, which
-    /// would bypass the redo log, so in that case we fail the call.
+    /// Runs a statement that SQLite reports as read-only. It may still make a virtual table write,
+    /// which would bypass the redo log, so in that case we fail the call.
     fn read(&self, run: impl FnOnce() -> rusqlite::Result<()>) -> Result<()> {
         let changes = self.sandbox.connection.total_changes();
         let result = self.sandbox.run_as(self.author(), |_| native::unmask(run));
         if self.sandbox.connection.total_changes() == changes {
             return result.map_err(|error| self.sort(error));
         }
-        // `DiskFull` may only be a limit of a full-text index. The call fails on every node anyway, so we
-        // need not find out.
+        // `DiskFull` may only be a limit of a full-text index. The call fails on every node anyway,
+        // so we need not find out.
         if let Err(error) = result
             && is_of_machine(&error)
             && error.sqlite_error_code() != Some(ErrorCode::DiskFull)
@@ -240,8 +240,8 @@ impl Database {
         error
     }
 
-    /// If `error` looks like a full disk but is really one of SQLite's limits, returns an error that says
-    /// so. `repeat` must try the write that failed again.
+    /// If `error` looks like a full disk but is really one of SQLite's limits, returns an error
+    /// that says so. `repeat` must try the write that failed again.
     fn limit_error(
         &self, error: &rusqlite::Error, repeat: impl FnOnce() -> StoreResult<()>,
     ) -> Option<Error> {
@@ -272,7 +272,8 @@ impl Database {
         error
     }
 
-    /// Whether all nodes run the present statement, so that it must have the same result everywhere.
+    /// Whether all nodes run the present statement, so that it must have the same result
+    /// everywhere.
     fn is_replicated(&self) -> bool {
         self.depth > 0 || self.timer_check.try_borrow_mut().is_err()
     }
@@ -286,8 +287,9 @@ impl Database {
     }
 }
 
-/// Fails the call if the user's code panics while it converts the rows of a write. Those are written
-/// already, but are not in the redo log, so the call must not go on even if it catches the panic.
+/// Fails the call if the user's code panics while it converts the rows of a write. Those are
+/// written already, but are not in the redo log, so the call must not go on even if it catches the
+/// panic.
 struct FailOnPanic<'a> {
     database: &'a Database,
 }
@@ -359,7 +361,8 @@ impl Database {
     pub fn end_write<R: Outcome>(&mut self, savepoint: Savepoint, outcome: thread::Result<R>) -> R {
         self.depth -= 1;
         let is_success = outcome.as_ref().is_ok_and(R::is_success);
-        // SQLite would only check deferred keys at the next checkpoint, long after the call's answer.
+        // SQLite would only check deferred keys at the next checkpoint, long after the call's
+        // answer.
         if is_success
             && self.depth == 0
             && native::has_deferred_violations(&self.sandbox.connection)

@@ -1,4 +1,5 @@
-//! Tells errors of the data, which every node gets, from errors of the machine, which only one gets.
+//! Tells errors of the data, which every node gets, from errors of the machine, which only one
+//! gets.
 
 use rusqlite::{ErrorCode, ffi};
 use serde::{Deserialize, Serialize};
@@ -28,9 +29,9 @@ pub enum ErrorKind {
     /// Another constraint is violated: `NOT NULL`, `CHECK`, the type of a column in a `STRICT`
     /// table, or a trigger's `RAISE`.
     Constraint,
-    /// A value or a row is larger than SQLite allows, a table has run out of `AUTOINCREMENT` keys, or a
-    /// full-text index has too many segments. In a read, it can also mean that this node lacks the memory
-    /// or the temporary space for the query.
+    /// A value or a row is larger than SQLite allows, a table has run out of `AUTOINCREMENT` keys,
+    /// or a full-text index has too many segments. In a read, it can also mean that this node lacks
+    /// the memory or the temporary space for the query.
     TooBig,
     /// A value does not fit its type in Rust or in SQLite, such as a `u64` above `i64::MAX`.
     Conversion,

@@ -58,16 +58,17 @@ impl Extensions<'_> {
     }
 
     /// Adds an extension that is written in C. It must keep all of its data in the database. This
-    /// also takes over the process's `SQLITE_CONFIG_LOG`, to see the disk errors that an extension hides.
+    /// also takes over the process's `SQLITE_CONFIG_LOG`, to see the disk errors that an extension
+    /// hides.
     pub fn load(&mut self, extension: NativeExtension) -> rusqlite::Result<()> {
         extension.load(self.connection)
     }
 
     /// Adds a step that a migration can run with `PRAGMA little_raft_step = name`.
     ///
-    /// It may run more than once, so it must have no effect outside the database.
-    /// Nodes compare the text of their migrations, but cannot compare Rust code. So if you correct a
-    /// step, give it a new name.
+    /// It may run more than once, so it must have no effect outside the database. Nodes compare the
+    /// text of their migrations, but cannot compare Rust code. So if you correct a step, give it a
+    /// new name.
     pub fn step(&mut self, name: &str, step: RustStep) {
         self.steps.insert(name.to_ascii_lowercase(), step);
     }

@@ -1,7 +1,7 @@
 //! The SQL functions that we replace or add.
 //!
-//! Random numbers come from [`Inputs`], which are the same on every node. Of the math functions, which
-//! rusqlite's build leaves out, we add those whose results IEEE 754 fixes to the last bit.
+//! Random numbers come from [`Inputs`], which are the same on every node. Of the math functions,
+//! which rusqlite's build leaves out, we add those whose results IEEE 754 fixes to the last bit.
 
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{Value, ValueRef};

@@ -6,8 +6,8 @@
 #![doc = include_str!("../README.md")]
 
 // From the top: `store` is what the node calls, and `database` is what the user's methods call.
-// Both run their SQL in a `sandbox`, which applies the `rules` and has our `functions`. A `migration`
-// ends with the `acceptance` of its schema. All unsafe code is in `native`.
+// Both run their SQL in a `sandbox`, which applies the `rules` and has our `functions`. A
+// `migration` ends with the `acceptance` of its schema. All unsafe code is in `native`.
 mod acceptance;
 mod database;
 mod error;

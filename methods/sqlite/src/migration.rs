@@ -20,7 +20,8 @@ use std::hash::Hasher;
 use std::mem::take;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A part of a migration that is written in Rust. See [`Extensions::step`](crate::Extensions::step).
+/// A part of a migration that is written in Rust. See
+/// [`Extensions::step`](crate::Extensions::step).
 pub type RustStep = fn(&mut Migration<'_>) -> StoreResult<()>;
 
 /// The steps of a program, by their names in lower case.
@@ -80,8 +81,9 @@ pub(crate) fn run(sandbox: &Sandbox, sql: &str, steps: &RustSteps) -> StoreResul
     let inputs = sandbox.inputs();
     connection.execute_batch("SAVEPOINT little_raft_migration")?;
     let has_used_default = run_once(sandbox, sql, steps, false)?;
-    // Some tools run their files with foreign keys on, and others with them off. A wrong guess would
-    // delete rows, or give them to the wrong parent. So we try both, and the results have to agree.
+    // Some tools run their files with foreign keys on, and others with them off. A wrong guess
+    // would delete rows, or give them to the wrong parent. So we try both, and the results have to
+    // agree.
     if has_used_default {
         let without_cascades = schema::digest(connection)?.finish();
         connection
@@ -121,9 +123,9 @@ fn run_once(
     while let Some(object) = schema::first_temporary_object(&sandbox.connection)? {
         migration.execute(&format!("DROP {object}"), [])?;
     }
-    // A migration can change the meaning of an expression. For example, in an old schema `"done"` is a
-    // string until a column gets that name. A later write would then find the index corrupt, on every
-    // node.
+    // A migration can change the meaning of an expression. For example, in an old schema `"done"`
+    // is a string until a column gets that name. A later write would then find the index corrupt,
+    // on every node.
     for index in schema::computed_indexes(&sandbox.connection)? {
         let rebuilt = migration.execute(&format!("REINDEX main.{index}"), []);
         rebuilt.map_err(|error| format!("the index {index} cannot be rebuilt: {error}"))?;
@@ -195,7 +197,8 @@ impl Migration<'_> {
     /// Returns whether this is a pragma that we carry out ourselves.
     fn run_pragma(&mut self, name: &str, value: Option<&str>) -> StoreResult<bool> {
         match (name, value) {
-            // SQLite ignores this inside a transaction, so the author may never have seen it cascade.
+            // SQLite ignores this inside a transaction, so the author may never have seen it
+            // cascade.
             ("foreign_keys", Some(value)) if self.has_begun && boolean(value)? => {
                 self.foreign_keys = self.foreign_keys.filter(|is_on| *is_on);
             }
@@ -238,9 +241,9 @@ impl Migration<'_> {
         };
         let tokens = lexer::tokens(sql);
         let verb = tokens.first().map_or("", |token| &token.text);
-        // The usual way to change a table is to copy it and drop the original. With foreign keys on,
-        // the drop would cascade, and silently delete the rows that refer to the table. Some tools switch
-        // them on too early, so they are always off while the schema changes.
+        // The usual way to change a table is to copy it and drop the original. With foreign keys
+        // on, the drop would cascade, and silently delete the rows that refer to the table. Some
+        // tools switch them on too early, so they are always off while the schema changes.
         let changes_rows = matches!(verb, "insert" | "replace" | "update" | "delete" | "with");
         if changes_rows && self.foreign_keys.is_none() && !self.has_used_default {
             self.has_used_default = sandbox.could_cascade(sql).map_err(explain)?;

@@ -1,5 +1,5 @@
-//! What we need from SQLite's C interface, and rusqlite does not wrap: the clock, the time zone, the
-//! count of deferred violations, and the entry points and hidden errors of extensions.
+//! What we need from SQLite's C interface, and rusqlite does not wrap: the clock, the time zone,
+//! the count of deferred violations, and the entry points and hidden errors of extensions.
 //!
 //! With its own clock replaced, SQLite's date functions run unchanged and at full speed. They also
 //! know when they are called for an index, and refuse `'now'` there, which no wrapper could do.
@@ -81,8 +81,8 @@ unsafe extern "C" fn current_time(_vfs: *mut ffi::sqlite3_vfs, time: *mut i64) -
     ffi::SQLITE_OK
 }
 
-/// Stands in for the C library's `localtime`, and returns 0 on success. SQLite has only one of these
-/// for the whole process, so the application's other databases must get the real thing.
+/// Stands in for the C library's `localtime`, and returns 0 on success. SQLite has only one of
+/// these for the whole process, so the application's other databases must get the real thing.
 unsafe extern "C" fn local_time(time: *const c_void, fields: *mut c_void) -> c_int {
     if CLOCK.get().is_some() {
         HAS_REFUSED_TIME_ZONE.set(true);
@@ -99,9 +99,10 @@ unsafe extern "C" fn local_time(time: *const c_void, fields: *mut c_void) -> c_i
 
 /// Runs a statement. If it fails because of this machine, the error says so.
 ///
-/// An extension runs statements of its own, and may report their failure as a plain `SQLITE_ERROR`. The
-/// client would then be told that its write has failed, while the other nodes apply it. But SQLite also
-/// passes each failure to its error log, which we listen to once an extension is loaded.
+/// An extension runs statements of its own, and may report their failure as a plain `SQLITE_ERROR`.
+/// The client would then be told that its write has failed, while the other nodes apply it. But
+/// SQLite also passes each failure to its error log, which we listen to once an extension is
+/// loaded.
 pub(crate) fn unmask<R>(run: impl FnOnce() -> rusqlite::Result<R>) -> rusqlite::Result<R> {
     LOGGED_FAILURE.take();
     run().map_err(|error| match LOGGED_FAILURE.take() {
@@ -120,7 +121,8 @@ fn listen_to_error_log() {
             }
         }
     }
-    // SAFETY: This option takes a function of this type and its argument, and may be set at any time.
+    // SAFETY: This option takes a function of this type and its argument, and may be set at any
+    // time.
     unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_LOG, log as Log, null_mut::<c_void>()) };
 }
 
@@ -153,7 +155,8 @@ impl NativeExtension {
     /// feature `sqlite-vec`.
     #[cfg(feature = "sqlite-vec")]
     pub fn sqlite_vec() -> NativeExtension {
-        // SAFETY: That crate compiles it with `SQLITE_CORE`, but declares it without its parameters.
+        // SAFETY: That crate compiles it with `SQLITE_CORE`, but declares it without its
+        // parameters.
         unsafe {
             NativeExtension::new(std::mem::transmute::<unsafe extern "C" fn(), RawAutoExtension>(
                 sqlite_vec::sqlite3_vec_init,
@@ -164,8 +167,8 @@ impl NativeExtension {
     /// Any other extension.
     ///
     /// # Safety
-    /// `entry_point` must be that of an extension which was compiled with `SQLITE_CORE`. We pass it no
-    /// table of SQLite's functions, so it has to call them directly.
+    /// `entry_point` must be that of an extension which was compiled with `SQLITE_CORE`. We pass it
+    /// no table of SQLite's functions, so it has to call them directly.
     pub unsafe fn new(entry_point: RawAutoExtension) -> NativeExtension {
         NativeExtension { entry_point }
     }
@@ -174,8 +177,8 @@ impl NativeExtension {
         static LISTEN: Once = Once::new();
         LISTEN.call_once(listen_to_error_log);
         let mut message = null_mut();
-        // SAFETY: Whoever called `new` vouches for the function. It leaves `message` null, or points it
-        // to a string from SQLite's allocator, which is ours to free.
+        // SAFETY: Whoever called `new` vouches for the function. It leaves `message` null, or
+        // points it to a string from SQLite's allocator, which is ours to free.
         unsafe {
             let code = (self.entry_point)(connection.handle(), &mut message, null());
             let text = (!message.is_null())

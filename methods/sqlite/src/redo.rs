@@ -58,8 +58,9 @@ impl Step {
             Step::End { keeps_changes } => {
                 if *keeps_changes {
                     // A new savepoint makes full-text indexes write what they have buffered, which
-                    // `RELEASE` does not always do. Otherwise they would write it during the next call or
-                    // checkpoint, whichever comes first on this node. The `RELEASE` ends both savepoints.
+                    // `RELEASE` does not always do. Otherwise they would write it during the next
+                    // call or checkpoint, whichever comes first on this node. The `RELEASE` ends
+                    // both savepoints.
                     sandbox.execute_own("SAVEPOINT little_raft_flush", [])?;
                 } else {
                     sandbox.execute_own("ROLLBACK TO little_raft_call", [])?;
@@ -127,7 +128,8 @@ pub(crate) fn values_of(
 pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
     debug_assert!(sandbox.connection.is_autocommit());
     sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
-    // The rollback has undone migrations and settings in the file, but not in the connection's caches.
+    // The rollback has undone migrations and settings in the file, but not in the connection's
+    // caches.
     sandbox.reload_schema()?;
     steps.iter().try_for_each(|step| step.run(sandbox))
 }
@@ -137,8 +139,8 @@ pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
 ///
 /// SQLite has the same code and the same message for a table that has run out of `AUTOINCREMENT`
 /// keys, and for a full-text index with too many segments. Those happen on every node, so they must
-/// not stop them. To tell them from a full disk, we repeat everything with settings under which SQLite
-/// does not write to any file before a commit.
+/// not stop them. To tell them from a full disk, we repeat everything with settings under which
+/// SQLite does not write to any file before a commit.
 pub(crate) fn is_disk_full(
     sandbox: &Sandbox, steps: &[Step], write: impl FnOnce() -> StoreResult<()>,
 ) -> StoreResult<bool> {

@@ -33,7 +33,8 @@ struct Hooks {
     /// Why the authorizer refused the latest statement. SQLite only says "not authorized".
     refusal: Option<&'static str>,
     has_written_greatest_rowid: bool,
-    /// How many updates and deletes the authorizer has seen, including those in triggers and cascades.
+    /// How many updates and deletes the authorizer has seen, including those in triggers and
+    /// cascades.
     compiled_writes: u64,
     /// The tables in which full-text indexes keep their settings.
     settings_tables: BTreeSet<String>,
@@ -51,8 +52,9 @@ pub(crate) struct Sandbox {
     functions: Functions,
     /// Whether the schema has a virtual table of an extension.
     has_extension_tables: Cell<bool>,
-    /// The database file, if there is one, so that we can fsync it. Closing it would release SQLite's
-    /// POSIX locks too. So all our connections share it, and it must come after `connection`.
+    /// The database file, if there is one, so that we can fsync it. Closing it would release
+    /// SQLite's POSIX locks too. So all our connections share it, and it must come after
+    /// `connection`.
     pub(crate) file: Option<Arc<File>>,
 }
 
@@ -94,16 +96,17 @@ impl Sandbox {
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on).map(drop)
     }
 
-    /// Sets whether a name in double quotes is a string if there is no such column, as it is by default.
-    /// `WHERE "deleted_at" IS NOT NULL` would then match every row until a migration adds that column.
+    /// Sets whether a name in double quotes is a string if there is no such column, as it is by
+    /// default. `WHERE "deleted_at" IS NOT NULL` would then match every row until a migration adds
+    /// that column.
     pub(crate) fn allow_quoted_strings(&self, is_on: bool) -> rusqlite::Result<()> {
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, is_on)?;
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, is_on).map(drop)
     }
 
     /// Sets SQLite's count of deferred violations to 0, as a commit would. The count can become
-    /// negative. It would then hide the violation of a later call, but only on the nodes that have made
-    /// no checkpoint in between, or it would fail that checkpoint.
+    /// negative. It would then hide the violation of a later call, but only on the nodes that have
+    /// made no checkpoint in between, or it would fail that checkpoint.
     pub(crate) fn reset_deferred_keys(&self) -> rusqlite::Result<()> {
         // This pragma acts when it is compiled. Running it would also expire all cached statements.
         self.connection.prepare("PRAGMA defer_foreign_keys = OFF").map(drop)
@@ -167,7 +170,8 @@ impl Sandbox {
         Ok(())
     }
 
-    /// Whether foreign keys would add a cascade to this statement of a migration. This leaves them on.
+    /// Whether foreign keys would add a cascade to this statement of a migration. This leaves them
+    /// on.
     pub(crate) fn could_cascade(&self, sql: &str) -> rusqlite::Result<bool> {
         let count_writes = |has_keys| -> rusqlite::Result<u64> {
             self.enforce_foreign_keys(has_keys)?;
@@ -197,9 +201,9 @@ impl Sandbox {
 
     /// Runs a statement of a method that writes, and returns how many rows it changed.
     ///
-    /// SQLite expects a virtual table to undo its own work if it fails in the middle of a row. Not every
-    /// extension does, so we give the statement a savepoint. A violated constraint is left to its
-    /// conflict rule, because `OR FAIL` has to keep the earlier rows.
+    /// SQLite expects a virtual table to undo its own work if it fails in the middle of a row. Not
+    /// every extension does, so we give the statement a savepoint. A violated constraint is left to
+    /// its conflict rule, because `OR FAIL` has to keep the earlier rows.
     pub(crate) fn run_write(
         &self, author: Author, run: impl FnOnce() -> rusqlite::Result<()>,
     ) -> rusqlite::Result<u64> {
@@ -223,8 +227,9 @@ impl Sandbox {
     /// Makes this connection forget all that it knows about the schema and the statistics, so that
     /// it plans its statements exactly like that of a node which has just restarted.
     pub(crate) fn reload_schema(&self) -> rusqlite::Result<()> {
-        // If SQLite cannot read the statistics, it silently plans without them. So we first read them
-        // into its cache ourselves, which does report errors. `table_exists` would trust the old schema.
+        // If SQLite cannot read the statistics, it silently plans without them. So we first read
+        // them into its cache ourselves, which does report errors. `table_exists` would trust the
+        // old schema.
         let query = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_stat1'";
         if self.connection.prepare(query)?.exists([])? {
             self.connection.query_row("SELECT max(stat) FROM sqlite_stat1", [], |_| Ok(()))?;

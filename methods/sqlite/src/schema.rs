@@ -48,8 +48,8 @@ fn tables(connection: &Connection) -> rusqlite::Result<Vec<Table>> {
     connection.prepare(query)?.query_map([OWN_PREFIX], table)?.collect()
 }
 
-/// The quoted names of the indexes that depend on an expression: in a key, in a virtual column, or in
-/// the condition of a partial index.
+/// The quoted names of the indexes that depend on an expression: in a key, in a virtual column, or
+/// in the condition of a partial index.
 pub(crate) fn computed_indexes(connection: &Connection) -> rusqlite::Result<Vec<String>> {
     // A `cid` of -2 stands for an expression, and `hidden` is 2 for a virtual column.
     let query = r#"SELECT format('"%w"', indexes.name)
@@ -96,9 +96,10 @@ pub(crate) fn is_of_extension(module: &str) -> bool {
 
 /// Fails if a table has a `STORED` generated column.
 ///
-/// Every `UPDATE` computes such a column again, but only updates its indexes if one of its inputs was
-/// set. If the result differs from the stored one, as it may with another version of SQLite, the
-/// index is then corrupt on every node. `REINDEX` cannot prevent that, because it keeps the old values.
+/// Every `UPDATE` computes such a column again, but only updates its indexes if one of its inputs
+/// was set. If the result differs from the stored one, as it may with another version of SQLite,
+/// the index is then corrupt on every node. `REINDEX` cannot prevent that, because it keeps the old
+/// values.
 pub(crate) fn check_stored_columns(connection: &Connection) -> StoreResult<()> {
     // `hidden` is 3 for a stored column.
     let query = "SELECT format('%s.%s', tables.name, columns.name)
@@ -113,8 +114,8 @@ pub(crate) fn check_stored_columns(connection: &Connection) -> StoreResult<()> {
     }
 }
 
-/// A table, a view or a trigger that is not in the database file, as in `TABLE temp."name"`. SQLite's
-/// own tables cannot be dropped, and are empty once the others are gone.
+/// A table, a view or a trigger that is not in the database file, as in `TABLE temp."name"`.
+/// SQLite's own tables cannot be dropped, and are empty once the others are gone.
 pub(crate) fn first_temporary_object(connection: &Connection) -> rusqlite::Result<Option<String>> {
     let query = r#"SELECT format('%s temp."%w"', upper(type), name) FROM sqlite_temp_schema
         WHERE type != 'index' AND instr(name, 'sqlite_') != 1

@@ -1,10 +1,10 @@
 //! Removes the last traces of deleted rows from a copy of the database.
 //!
 //! With `auto_vacuum`, a committed database has no free pages, and with `secure_delete`, SQLite
-//! overwrites a row that it deletes. But when it moves a row to another page, it may leave a copy in
-//! the unused middle of the old one, and a page that it reuses for the end of a long value keeps the
-//! rest of its earlier content. We overwrite both. `VACUUM INTO` would do that too, but it cannot run
-//! in the transaction that keeps an export at its checkpoint.
+//! overwrites a row that it deletes. But when it moves a row to another page, it may leave a copy
+//! in the unused middle of the old one, and a page that it reuses for the end of a long value keeps
+//! the rest of its earlier content. We overwrite both. `VACUUM INTO` would do that too, but it
+//! cannot run in the transaction that keeps an export at its checkpoint.
 //!
 //! The layout of a page is in <https://sqlite.org/fileformat2.html>, sections 1.6 and 1.7.
 

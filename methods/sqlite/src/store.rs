@@ -1,5 +1,5 @@
-//! The database as a [`Durable`](little_raft_methods::Durable) state: its file, its checkpoints, its
-//! migrations, and its copies. The free functions here are what `durable!` forwards to.
+//! The database as a [`Durable`](little_raft_methods::Durable) state: its file, its checkpoints,
+//! its migrations, and its copies. The free functions here are what `durable!` forwards to.
 //!
 //! A copy is always made of pages, never of SQL text. A dump would create indexes and triggers in
 //! another order, which changes the order in which they fire, and it would lose the rowids.
@@ -52,8 +52,9 @@ const FORMAT: u32 = 1;
 
 /// `little_raft_scratch` only serves to reset the counters of the connection before each call.
 ///
-/// The records must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to compare its
-/// key, so one idempotency key with a large result would slow down the writing of all other records.
+/// The records must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to compare
+/// its key, so one idempotency key with a large result would slow down the writing of all other
+/// records.
 const CREATE_OWN_TABLES: &str = "
     CREATE TABLE little_raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     CREATE TABLE little_raft_migrations (version INTEGER PRIMARY KEY, sql TEXT NOT NULL);
@@ -239,8 +240,8 @@ impl Database {
     fn replace_file(&mut self, write: impl FnOnce(&Path) -> StoreResult<()>) -> StoreResult<()> {
         let dir = self.dir()?.clone();
         *self = Database::connect(Place::Memory, self.program)?;
-        // SQLite normally deletes its own log when we close the database, but silently keeps it after
-        // a disk error. It would then apply the old database's pages to the new one.
+        // SQLite normally deletes its own log when we close the database, but silently keeps it
+        // after a disk error. It would then apply the old database's pages to the new one.
         for suffix in ["", "-wal", "-shm", "-journal"] {
             match fs::remove_file(dir.join(format!("{FILE}{suffix}"))) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -291,8 +292,8 @@ fn pragma(connection: &Connection, name: &str) -> rusqlite::Result<i64> {
     connection.pragma_query_value(None, name, |row| row.get(0))
 }
 
-/// Copies a database in steps, and calls `between_steps` after all but the last. `from` must be in a
-/// transaction, or each write to it would restart the copy.
+/// Copies a database in steps, and calls `between_steps` after all but the last. `from` must be in
+/// a transaction, or each write to it would restart the copy.
 fn copy_pages(
     from: &Connection, to: &mut Connection, between_steps: impl Fn() -> io::Result<()>,
 ) -> StoreResult<()> {
@@ -410,17 +411,17 @@ pub fn export(database: &Database) -> StoreResult<Exporter> {
 /// Fails if a page is damaged, or if an index does not match its table. An export would carry that
 /// damage to followers and into backups, until a single call could stop a quorum.
 fn check_structure(connection: &Connection) -> StoreResult<()> {
-    /// `integrity_check` also complains about things that plain SQL can cause: values that violate a
-    /// constraint, and full-text indexes that were fed the wrong text. Those are the same on all nodes
-    /// and stop none of them, so they must not prevent a backup.
+    /// `integrity_check` also complains about things that plain SQL can cause: values that violate
+    /// a constraint, and full-text indexes that were fed the wrong text. Those are the same on all
+    /// nodes and stop none of them, so they must not prevent a backup.
     const TOLERATED: [&str; 5] =
         [" value in ", "CHECK constraint", "imprecise floating-point", "fts5: ", "inverted index"];
     // By default the check stops after 100 complaints, so tolerated ones could hide real damage.
     let mut check = connection.prepare(&format!("PRAGMA integrity_check({})", i32::MAX))?;
     for message in check.query_map([], |row| row.get(0))? {
         let message: String = match message {
-            // The check can end early on a sound database too, for example if a migration has added a
-            // generated column that cannot be computed for an old row.
+            // The check can end early on a sound database too, for example if a migration has added
+            // a generated column that cannot be computed for an old row.
             Err(error) if !is_of_machine(&error) => break,
             result => result?,
         };
@@ -559,11 +560,12 @@ pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
     Ok(version)
 }
 
-/// Copies a database from elsewhere, without what was deleted from it, into a file that shrinks. Unlike a
-/// plain `VACUUM`, this keeps the rowids.
+/// Copies a database from elsewhere, without what was deleted from it, into a file that shrinks.
+/// Unlike a plain `VACUUM`, this keeps the rowids.
 fn copy_compacted(source: &Sandbox, path: &Path) -> StoreResult<()> {
     source.allow_quoted_strings(true)?;
-    // If the source does not shrink at all, this only affects the copy. Otherwise it would be a write.
+    // If the source does not shrink at all, this only affects the copy. Otherwise it would be a
+    // write.
     if pragma(&source.connection, "auto_vacuum")? == 0 {
         source.connection.execute_batch(SHRINK)?;
     }

@@ -2,9 +2,10 @@
 //!
 //! When Linux cannot write a page back, it reports that to one fsync and then treats the page as
 //! clean. Reads still see the new content, even in a restarted process, but it will never reach the
-//! disk unless somebody writes it again. SQLite does not expect that, so we step in twice: before it
-//! recovers its log, and whenever it moves pages from the log into the database. (SQLite calls the
-//! latter a checkpoint. We call it a *backfill*, because to the node, a checkpoint is a commit.)
+//! disk unless somebody writes it again. SQLite does not expect that, so we step in twice: before
+//! it recovers its log, and whenever it moves pages from the log into the database. (SQLite calls
+//! the latter a checkpoint. We call it a *backfill*, because to the node, a checkpoint is a
+//! commit.)
 
 use crate::sandbox::Sandbox;
 use little_raft_methods::StoreResult;
@@ -17,8 +18,8 @@ use std::path::Path;
 /// We backfill once the log has this many pages, as SQLite would.
 const MAX_PAGES: i64 = 1000;
 
-/// Writes the log again as it is, in case its end exists only in the page cache. SQLite would append
-/// to it anyway, and after a reboot, it would discard every commit from the gap onwards.
+/// Writes the log again as it is, in case its end exists only in the page cache. SQLite would
+/// append to it anyway, and after a reboot, it would discard every commit from the gap onwards.
 pub(crate) fn rewrite(path: &Path) -> io::Result<()> {
     let Some(mut file) = open_if_present(path)? else { return Ok(()) };
     let mut buffer = vec![0; 64 << 10];
@@ -57,8 +58,8 @@ fn committed_pages(connection: &Connection) -> rusqlite::Result<i64> {
 
 /// Cuts off whatever follows the last commit in the log at `path`. No transaction may be open.
 ///
-/// A migration that was rolled back may have filled the disk. SQLite would only give that space back
-/// after a backfill, which needs space itself.
+/// A migration that was rolled back may have filled the disk. SQLite would only give that space
+/// back after a backfill, which needs space itself.
 pub(crate) fn trim(connection: &Connection, path: &Path) -> StoreResult<()> {
     // See <https://sqlite.org/fileformat2.html>, section 4.1.
     const LOG_HEADER_BYTES: u64 = 32;
@@ -77,8 +78,8 @@ pub(crate) fn trim(connection: &Connection, path: &Path) -> StoreResult<()> {
 /// Backfills if the log has grown long enough, or if that would make the database file shrink by a
 /// tenth. No transaction may be open.
 ///
-/// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have to
-/// stop the node.
+/// We cannot leave this to SQLite, because its automatic backfill ignores errors, whereas we have
+/// to stop the node.
 pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
     let Some(file) = &sandbox.file else { return Ok(()) };
     let connection = &sandbox.connection;
@@ -88,12 +89,12 @@ pub(crate) fn backfill_if_due(sandbox: &Sandbox) -> StoreResult<()> {
     if committed_pages(connection)? < MAX_PAGES && !would_shrink {
         return Ok(());
     }
-    // If one of the next steps fails, the log has the only good copy of some pages, so SQLite must not
-    // delete it when we close the connection.
+    // If one of the next steps fails, the log has the only good copy of some pages, so SQLite must
+    // not delete it when we close the connection.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
     connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()))?;
-    // If a reader keeps SQLite from finishing, it skips its own fsync. It still counts the pages that
-    // it has moved as done, and reads them from the database from now on.
+    // If a reader keeps SQLite from finishing, it skips its own fsync. It still counts the pages
+    // that it has moved as done, and reads them from the database from now on.
     file.sync_data()?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
     Ok(())

@@ -199,7 +199,7 @@ fn preparation_advice(method: &Method, methods: &AllMethods) -> String {
 #[allow(unreachable_pub)] // Only public methods are replicated.
 mod tests {
     use super::*;
-    use crate::Check;
+    use crate::check::Check;
     use little_raft_methods::replicated;
     use serde::{Deserialize, Serialize};
 

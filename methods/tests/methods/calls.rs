@@ -203,13 +203,14 @@ fn nothing_sees_the_state_after_the_machine_has_failed_in_a_read() {
 fn a_program_learns_when_its_node_leads_and_terms_do_not_go_back_in_a_restore() {
     let cluster = Cluster::new(2);
     let nodes = cluster.start_all::<Log, 2>();
+    nodes[0].client().count().wait().unwrap();
+    nodes[0].handle().write_backup(cluster.path("backup")).unwrap();
     let mut terms = Vec::new();
     for node in [&nodes[0], &nodes[1], &nodes[0]] {
         make_leader(node);
         terms.push(node.elected().wait().unwrap());
         assert!(node.client().term().wait().unwrap() >= *terms.last().unwrap());
     }
-    nodes[0].handle().write_backup(cluster.path("backup")).unwrap();
     let (_cluster, restored) = Cluster::restore::<Log>(&cluster.path("backup"));
     terms.push(restored.elected().wait().unwrap());
     assert_eq!(restored.client().term().wait().ok(), terms.last().copied());

@@ -77,6 +77,13 @@ impl Orders {
         self.count += 1;
         self.count
     }
+
+    pub fn limit(&mut self, _limit: Limit) {}
+}
+
+#[derive(Serialize, Deserialize)]
+struct Limit {
+    amount: Option<u32>,
 }
 
 #[test]
@@ -87,7 +94,9 @@ fn a_key_with_other_arguments_is_refused_but_the_order_of_a_map_does_not_matter(
     for _ in 0..2 {
         assert_eq!(orders.place(prices(), vec![1, 2]).wait(), Ok(1));
     }
-    assert!(matches!(orders.place(prices(), vec![2, 1]).wait(), Err(CallError::Invalid(_))));
+    assert_eq!(orders.place(prices(), vec![2, 1]).wait(), Err(CallError::KeyInUse));
+    assert_eq!(orders.limit(Limit { amount: None }).wait(), Ok(()));
+    assert_eq!(orders.limit(Limit { amount: Some(0) }).wait(), Err(CallError::KeyInUse));
 }
 
 #[test]

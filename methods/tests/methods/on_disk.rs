@@ -2,13 +2,15 @@
 
 use crate::support::{Cluster, wait_for, wait_for_warning};
 use crate::with_redb::Notes;
-use little_raft_cluster::{Recovery, recover_store, write_backup};
+use little_raft_cluster::Store;
 use little_raft_methods::check::check;
-use little_raft_methods::{Durable, Exporter, Machine, OrStop, Records, StoreResult, replicated};
+use little_raft_methods::{Durable, Exporter, OrStop, Records, StoreResult, cli, replicated};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
 use std::panic::catch_unwind;
 use std::path::Path;
+use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -36,12 +38,15 @@ fn a_state_in_redb_survives_restarts_a_lost_disk_and_a_recovery_with_its_keys() 
     nodes[0].client().get(3).wait().unwrap();
     drop(nodes);
 
-    let open = |dir: &Path| Ok(Machine::<Notes>::open(dir.join("state/main"))?);
-    let recovered = recover_store([cluster.path(0)], "main", Recovery::accepting_loss(), open);
-    write_backup(cluster.path("backup"), &recovered.unwrap().state).unwrap();
+    let path = |name| cluster.path(name).display().to_string();
+    let recover = ["notes", "recover", &path("backup"), &path("0"), "--accept-loss"];
+    assert_eq!(cli::main::<Notes>(recover, |_| Ok(())), ExitCode::SUCCESS);
     let (_cluster, restored) = Cluster::restore::<Notes>(&cluster.path("backup"));
     assert_eq!(restored.client().with_key("first", HOUR).add("first").wait(), Ok(1));
     assert_eq!(restored.client().add("fourth").wait(), Ok(4));
+    // The recovery has left the directory as it was.
+    let nodes = cluster.start_all::<Notes, 3>();
+    assert_eq!(nodes[0].client().get(3).wait(), Ok(Some("third".into())));
 }
 
 #[test]
@@ -63,6 +68,26 @@ fn a_node_whose_results_differ_from_those_of_a_quorum_stops() {
     nodes[0].client().is_first().wait().unwrap();
     let stopped = wait_for("a stop", || nodes.iter().find(|it| it.handle().status().is_none()));
     assert!(stopped.wait_until_stopped().unwrap_err().to_string().contains("differs"));
+}
+
+#[test]
+fn a_release_that_words_its_results_differently_has_not_diverged() {
+    let mut cluster = Cluster::new(3);
+    let old = cluster.start_all::<Terse, 3>();
+    old[0].client().greet().wait().unwrap();
+    cluster.config.release = Some("next".into());
+    let mut new = Vec::new();
+    for (id, node) in old.into_iter().enumerate() {
+        drop(node);
+        new.push(cluster.start::<Wordy>(id));
+        new[id].client().with_key(&id.to_string(), HOUR).greet().wait().unwrap();
+    }
+    let digests = || new.iter().map(|it| it.handle().read_stale(Store::digest).unwrap().unwrap());
+    wait_for("equal digests", || {
+        let digests = BTreeSet::from_iter(digests());
+        (digests.len() == 1 && !digests.contains(&None)).then_some(())
+    });
+    assert_eq!(new[0].client().greet().wait(), Ok("hello there".into()));
 }
 
 #[test]
@@ -148,6 +173,18 @@ variant!(Differs {
     pub fn is_first(&mut self) -> bool {
         static CALLS: AtomicU64 = AtomicU64::new(0);
         CALLS.fetch_add(1, SeqCst) == 0
+    }
+});
+
+variant!(Terse {
+    pub fn greet(&mut self) -> String {
+        "hello".into()
+    }
+});
+
+variant!(Wordy {
+    pub fn greet(&mut self) -> String {
+        "hello there".into()
     }
 });
 

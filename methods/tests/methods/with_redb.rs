@@ -55,10 +55,7 @@ impl Durable for Notes {
         let database = Database::builder().set_cache_size(32 << 20).create(dir.join("notes"))?;
         let transaction = database.begin_write()?;
         transaction.open_table(NOTES)?;
-        let mut notes = Notes { transaction: Some(transaction), database };
-        // An export needs the table.
-        notes.checkpoint(&Records::new(), &[])?;
-        Ok(notes)
+        Ok(Notes { transaction: Some(transaction), database })
     }
 
     fn records(&self) -> StoreResult<Records> {

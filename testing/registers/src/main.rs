@@ -6,8 +6,8 @@
 //! | `PUT /registers/KEY` | 200 |
 //! | `PUT /registers/KEY?if=OLD` | 200, or 409 with the value that it found instead |
 //!
-//! A call that had no effect gets a 503, and one whose outcome is unknown gets a 504. The arguments are
-//! `run DIR HTTP_ADDRESS RAFT_ADDRESS FOUNDER...`, or those of an operator's command.
+//! A call that had no effect gets a 503, and one whose outcome is unknown gets a 504. The arguments
+//! are `run DIR HTTP_ADDRESS RAFT_ADDRESS FOUNDER...`, or those of an operator's command.
 
 #![allow(unreachable_pub)] // Only public methods are replicated.
 
@@ -41,7 +41,8 @@ impl Registers {
         self.db.query_optional("SELECT value FROM registers WHERE key = ?", [key], |row| row.get(0))
     }
 
-    /// Writes `new` unless the register lacks the `expected` value. In that case, returns what it has.
+    /// Writes `new` unless the register lacks the `expected` value. In that case, returns what it
+    /// has.
     pub fn swap(
         &mut self, key: &str, expected: Option<String>, new: &str,
     ) -> Result<Result<(), Option<String>>> {

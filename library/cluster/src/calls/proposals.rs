@@ -33,8 +33,11 @@ impl Proposals {
     /// Accepts those of the commands that continue their stream.
     pub(crate) fn on_forward(&mut self, from: ReplicaID, forward: Forward, output: &mut Output) {
         let Forward { term, stream, attempt, position, commands } = forward;
-        if term != self.term || self.bytes >= MAX_PROPOSAL_BYTES.get() {
-            return;
+        if term != self.term {
+            return log::debug!("ignoring commands of replica {from}, which are for term {term}");
+        }
+        if self.bytes >= MAX_PROPOSAL_BYTES.get() {
+            return log::debug!("ignoring commands of replica {from}: too many are waiting");
         }
         let expected = self.streams.get(&stream).copied().unwrap_or(0);
         if position > expected {
@@ -91,8 +94,7 @@ impl Proposals {
 
     /// Call this when the oldest proposal is in the log.
     pub(crate) fn pop(&mut self) {
-        if let Some(transition) = self.queue.pop_front() {
-            self.bytes -= transition.size();
-        }
+        let transition = self.queue.pop_front().expect("the core only appends what we offer it");
+        self.bytes -= transition.size();
     }
 }

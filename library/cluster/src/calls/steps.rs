@@ -16,7 +16,7 @@ pub(crate) struct Steps {
     /// By the incarnation of the replica that asks.
     sessions: HashMap<u64, Session>,
     /// The changes that callers have asked for since the last status.
-    asked: Vec<Asked>,
+    asked: Vec<ChangeRequest>,
     /// What we want the core to do, until it has accepted or rejected that, and for which change.
     request: Option<(Option<ChangeID>, Request)>,
     /// What we have yet to propose.
@@ -25,7 +25,8 @@ pub(crate) struct Steps {
     is_chosen: bool,
 }
 
-pub(crate) struct Asked {
+/// A caller's request for a change, which it repeats until it gets the result.
+pub(crate) struct ChangeRequest {
     pub(crate) caller: ReplicaID,
     pub(crate) id: ChangeID,
     /// As in [`Envelope::Change`].
@@ -53,6 +54,7 @@ struct Record {
     stage: Stage,
 }
 
+/// How far a change has got.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Begun,
@@ -63,6 +65,7 @@ enum Stage {
     Finished(Result<(), ChangeError>),
 }
 
+/// What a change needs next.
 enum Step {
     Wait,
     Probe,
@@ -73,9 +76,9 @@ enum Step {
 }
 
 impl Steps {
-    /// Treat the question like a read: first let the core confirm that we still lead, and then call
+    /// Treat the request like a read: first let the core confirm that we still lead, and then call
     /// this. Otherwise we could answer from a membership that is out of date.
-    pub(crate) fn on_asked(&mut self, asked: Asked) {
+    pub(crate) fn on_change_request(&mut self, asked: ChangeRequest) {
         self.asked.push(asked);
     }
 
@@ -92,14 +95,15 @@ impl Steps {
     }
 
     fn take_step(
-        &mut self, asked: Asked, status: &Status, addresses: &Addresses, overview: &Overview,
-        output: &mut Output,
+        &mut self, asked: ChangeRequest, status: &Status, addresses: &Addresses,
+        overview: &Overview, output: &mut Output,
     ) {
-        let Asked { caller, id, oldest, change } = asked;
+        let ChangeRequest { caller, id, oldest, change } = asked;
         let session = self.sessions.entry(id.incarnation).or_default();
         session.oldest = session.oldest.max(oldest);
         session.records = session.records.split_off(&session.oldest);
         if id.number < session.oldest {
+            log::debug!("ignoring a late request of replica {caller} for a change that is over");
             return;
         }
         let new = Record { caller, first_commit: status.commit, probe: None, stage: Stage::Begun };

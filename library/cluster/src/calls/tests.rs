@@ -5,7 +5,7 @@ use super::changes::Changes;
 use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Output, QuestionID};
 use super::proposals::Proposals;
 use super::reads::Reads;
-use super::steps::{Asked, Steps};
+use super::steps::{ChangeRequest, Steps};
 use super::writes::Writes;
 use crate::address::Address;
 use crate::config::Config;
@@ -112,10 +112,11 @@ impl World {
 
     fn apply(&mut self, wakers: &mut Wakers) {
         for (term, transition) in &self.log[self.applied..self.commit] {
-            if let Transition::Command { stream, command } = transition {
-                self.writes.on_command(*stream, number(command), wakers);
-            }
-            self.writes.on_entry(*term);
+            let outcome = match transition {
+                Transition::Command { stream, command } => Some((*stream, number(command))),
+                _ => None,
+            };
+            self.writes.on_applied(*term, outcome, wakers);
         }
         self.applied = self.commit;
     }
@@ -142,7 +143,7 @@ impl World {
         if self.commit > self.applied {
             self.applied = self.commit;
             let (term, _) = self.log[self.commit - 1];
-            self.writes.on_snapshot(term, &mut Wakers::default());
+            self.writes.on_skipped(term, [], &mut Wakers::default());
         }
     }
 
@@ -311,7 +312,7 @@ fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
             raft.persisted();
         }
         let id = ChangeID { incarnation: 7, number };
-        steps.on_asked(Asked { caller: FOLLOWER, id, oldest, change });
+        steps.on_change_request(ChangeRequest { caller: FOLLOWER, id, oldest, change });
         steps.on_status(&raft.status(), &addresses, &Default::default(), &mut output);
         if let Some(request) = steps.request() {
             steps.on_request_result(raft.request(request), &mut output);

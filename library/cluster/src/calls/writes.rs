@@ -1,4 +1,4 @@
-//! Gets each command into the log exactly once, or says why it cannot tell.
+//! Gets each command into the log at most once, and tells its caller what became of it.
 //!
 //! A replica sends its commands to the leader in a stream. A stream belongs to one term, and
 //! numbers its commands. The leader of that term appends them in order, without gaps or repeats,
@@ -122,20 +122,13 @@ impl<O> Writes<O> {
         }
     }
 
-    /// Call this for each command that was applied, with the stream that it came from.
-    pub(crate) fn on_command(&mut self, id: StreamID, outcome: O, wakers: &mut Wakers) {
-        if let Some(stream) = &mut self.stream
-            && stream.id == id
-            && let Some(mut write) = stream.unsettled.pop()
-        {
-            stream.position += 1;
-            stream.idle_since = None;
-            write.resolve(Ok(outcome), wakers);
-        }
-    }
-
-    /// Call this for each entry that was applied, after its commands.
-    pub(crate) fn on_entry(&mut self, term: Term) {
+    /// Takes the stream and the outcome of each command that was applied since the previous call.
+    /// `term` is that of the last complete entry.
+    pub(crate) fn on_applied(
+        &mut self, term: Term, outcomes: impl IntoIterator<Item = (StreamID, O)>,
+        wakers: &mut Wakers,
+    ) {
+        self.on_outcomes(outcomes, wakers);
         self.applied_term = term;
         let Some(ended) = self.stream.take_if(|stream| stream.leadership.term < term) else {
             return;
@@ -147,11 +140,35 @@ impl<O> Writes<O> {
         }
     }
 
-    /// Call this when a snapshot that ends in `term` replaces the state.
-    pub(crate) fn on_snapshot(&mut self, term: Term, wakers: &mut Wakers) {
+    /// Like [`on_applied`](Self::on_applied), but we have not seen all commands up to there,
+    /// because a snapshot has taken their place, or the store has stopped applying them.
+    pub(crate) fn on_skipped(
+        &mut self, term: Term, outcomes: impl IntoIterator<Item = (StreamID, O)>,
+        wakers: &mut Wakers,
+    ) {
+        self.on_outcomes(outcomes, wakers);
         self.applied_term = term;
         if let Some(mut stream) = self.stream.take_if(|stream| stream.leadership.term <= term) {
             stream.unsettled.fail_all(&Error::OutcomeUnknown, wakers);
+        }
+    }
+
+    fn on_outcomes(
+        &mut self, outcomes: impl IntoIterator<Item = (StreamID, O)>, wakers: &mut Wakers,
+    ) {
+        for (id, outcome) in outcomes {
+            self.on_command(id, outcome, wakers);
+        }
+    }
+
+    fn on_command(&mut self, id: StreamID, outcome: O, wakers: &mut Wakers) {
+        if let Some(stream) = &mut self.stream
+            && stream.id == id
+            && let Some(mut write) = stream.unsettled.pop()
+        {
+            stream.position += 1;
+            stream.idle_since = None;
+            write.resolve(Ok(outcome), wakers);
         }
     }
 

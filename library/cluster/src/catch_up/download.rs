@@ -115,6 +115,7 @@ impl Downloads {
         &mut self, Chunk { fetch, bytes }: Chunk, now: Instant, output: &mut Output,
     ) -> io::Result<Arrival> {
         let Some(download) = self.current.as_mut().filter(|it| it.id == fetch.snapshot) else {
+            log::debug!("ignoring a chunk of a snapshot that we no longer need");
             return Ok(Arrival::Incomplete);
         };
         let received = download.received.size;

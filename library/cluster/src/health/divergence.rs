@@ -62,6 +62,8 @@ impl Digest {
 pub(crate) struct Divergence {
     /// `None` if we take no part.
     interval: Option<Duration>,
+    /// In how many rounds in a row the store had no digest. Each of them doubles the interval.
+    abstentions: u32,
     /// When we ask the leader for a round. `None` if we need none, so that an idle group stays
     /// idle.
     ask_at: Option<Instant>,
@@ -72,13 +74,14 @@ pub(crate) struct Divergence {
 
 impl Divergence {
     pub(crate) fn new(interval: Option<Duration>) -> Divergence {
-        Divergence { interval, ask_at: None, own: None, agreed: None }
+        Divergence { interval, abstentions: 0, ask_at: None, own: None, agreed: None }
     }
 
     /// Call this when the state has been changed or loaded.
     pub(crate) fn on_change(&mut self, now: Instant) {
         if self.ask_at.is_none() {
-            self.ask_at = self.interval.and_then(|interval| now.checked_add(interval));
+            let factor = 2u32.saturating_pow(self.abstentions);
+            self.ask_at = self.interval.and_then(|it| now.checked_add(it.saturating_mul(factor)));
         }
     }
 
@@ -87,9 +90,9 @@ impl Divergence {
         self.ask_at = None;
     }
 
-    /// Call this if the store has no digests.
+    /// Call this after a report if the store had no digest. It may have one after a change.
     pub(crate) fn abstain(&mut self) {
-        self.interval = None;
+        self.abstentions = self.abstentions.saturating_add(1);
         self.ask_at = None;
     }
 
@@ -104,7 +107,10 @@ impl Divergence {
 
     pub(crate) fn on_own_report(&mut self, Report { round, digest, .. }: Report, now: Instant) {
         match digest {
-            Some(digest) => self.own = Some((round, digest)),
+            Some(digest) => {
+                self.own = Some((round, digest));
+                self.abstentions = 0;
+            }
             None => self.on_change(now),
         }
     }

@@ -213,8 +213,8 @@ impl Placement {
         candidate.round_trip > self.far && situation.candidates.iter().any(is_much_nearer)
     }
 
-    /// Whether a candidate has reached all voters much sooner than we do. If it is slow to answer us
-    /// now, its own link may be the one that has gone bad since.
+    /// Whether a candidate has reached all voters much sooner than we do. If it is slow to answer
+    /// us now, its own link may be the one that has gone bad since.
     fn is_nearer(&self, candidate: &Candidate, own: &Vitals) -> bool {
         let reaches = self.reach_in(own).zip(self.reach_in(&candidate.vitals));
         !self.is_slower(&candidate.vitals, own)

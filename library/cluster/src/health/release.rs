@@ -9,20 +9,24 @@ use std::any::type_name;
 /// The checksum of our executable, once somebody has needed it.
 static PROGRAM: PerProcess<Mutex<Option<u64>>> = PerProcess::new();
 
-/// A hash of [`Config::release`], or else of the executable and the type of the store.
-pub(crate) fn release_of<S>(config: &Config) -> u64 {
-    if let Some(name) = &config.release {
-        return mix_bytes(name.as_bytes());
+impl Config {
+    /// Identifies the program that runs a store of type `S`. It is a hash of
+    /// [`release`](Self::release), or else of the executable and that type. Replicas only compare
+    /// their states if theirs are equal.
+    pub fn release_hash<S>(&self) -> u64 {
+        if let Some(name) = &self.release {
+            return mix_bytes(name.as_bytes());
+        }
+        let program = *PROGRAM.get().lock().get_or_insert_with(checksum);
+        mix(program, mix_bytes(type_name::<S>().as_bytes()))
     }
-    let program = *PROGRAM.get().lock().get_or_insert_with(checksum);
-    mix(program, mix_bytes(type_name::<S>().as_bytes()))
 }
 
 /// Call this at a start. An upgrade may replace the executable while we run, and only on Linux can
 /// we still read the old one then.
 pub(crate) fn pin_release<S>(config: &Config) {
     if !cfg!(target_os = "linux") && config.comparison_interval.is_some() {
-        release_of::<S>(config);
+        config.release_hash::<S>();
     }
 }
 

@@ -18,10 +18,9 @@ use crate::net::inbox::Received;
 use crate::net::messenger::Messenger;
 use crate::stack::with_large_stack;
 use crate::store::{Store, check_complete, position_of};
-use little_raft::raft::Raft;
+use little_raft::Status;
 use little_raft_system as system;
 use little_raft_system::thread;
-use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -212,9 +211,6 @@ impl<S: Store> Application<'_, S> {
         };
         shared.state.set_condition(Condition::Waiting(reason));
         shared.update_calls(|calls, wakers| calls.set_admission(admission, wakers));
-        // Only the core can make a `Status`. This is that of a replica that knows of no members.
-        let timeout = shared.config.heartbeat_timeout;
-        let idle = Raft::<()>::new(0, BTreeSet::new(), (), timeout, timeout..=timeout, 0);
-        shared.replica.status.publish(idle.status(), now);
+        shared.replica.status.publish(Status::default(), now);
     }
 }

@@ -129,8 +129,9 @@ impl<S: Store> Gate<S> {
         let mut admitted = Vec::new();
         let last = self.shared.log.lock().last();
         let unverified = self.bound.unverified_count();
+        let replica = self.shared.replica.clone();
+        let logger = &replica.logger;
         for Received { from, founding, bytes } in self.messenger.receive_packets() {
-            let logger = &self.shared.replica.logger;
             let (header, envelope) = match Envelope::from_packet(bytes.into()) {
                 Ok(content) => content,
                 Err(what) => {
@@ -152,7 +153,9 @@ impl<S: Store> Gate<S> {
                 envelope if sender == Sender::Peer => {
                     admitted.push(Incoming { from: header.from, vitals: header.vitals, envelope });
                 }
-                _ => {}
+                _ => {
+                    logger.ignore(format_args!("a packet from {from} that is for another replica"))
+                }
             }
         }
         if self.bound.unverified_count() > unverified {

@@ -17,7 +17,6 @@ use crate::entries::{StreamID, Transition, snapshot_at};
 use crate::error::{Error, to_io};
 use crate::export::{Encoder, Export};
 use crate::health::divergence::{Digest, Report, RoundID, Verdict};
-use crate::health::release::release_of;
 use crate::progress::Task;
 use crate::snapshot_data::{SnapshotData, export_to_memory};
 use crate::stack::STACK_BYTES;
@@ -43,7 +42,7 @@ pub(super) enum Event {
     Export(Taken, Arc<Membership>),
     Report(Report),
     Verdict(Verdict),
-    /// The store has no digests.
+    /// The store has no digest, at least for now.
     NoDigest,
 }
 
@@ -175,12 +174,13 @@ impl<S: Store> Machine<S> {
     pub(super) fn settle_calls(&mut self) {
         let Machine { shared, applied, outcomes, .. } = self;
         shared.update_calls(|calls, wakers| {
-            for (stream, outcome) in outcomes.drain(..) {
-                calls.writes.on_command(stream, outcome, wakers);
+            let condition = shared.state.condition();
+            if condition.is_applying() {
+                calls.writes.on_applied(applied.term, outcomes.drain(..), wakers);
+            } else {
+                calls.writes.on_skipped(applied.term, outcomes.drain(..), wakers);
             }
-            // If we have skipped commands of our own, this fails them with `OutcomeUnknown`, before
-            // `on_entry` could conclude that they are not in the log.
-            match shared.state.condition() {
+            match condition {
                 Condition::Broken => {
                     calls.set_admission(Admission::Nothing(Error::Stopped), wakers)
                 }
@@ -190,7 +190,6 @@ impl<S: Store> Machine<S> {
                 Condition::Current => calls.reads.on_applied(applied.index, wakers),
                 Condition::Waiting(_) | Condition::CatchingUp | Condition::Ended(_) => {}
             }
-            calls.writes.on_entry(applied.term);
         });
     }
 
@@ -201,7 +200,7 @@ impl<S: Store> Machine<S> {
         // about.
         self.round = None;
         let shared = self.shared.clone();
-        shared.update_calls(|calls, wakers| calls.writes.on_snapshot(last.term, wakers));
+        shared.update_calls(|calls, wakers| calls.writes.on_skipped(last.term, [], wakers));
         let condition = shared.state.condition();
         if matches!(condition, Condition::Broken | Condition::Ended(_)) {
             return;
@@ -308,10 +307,11 @@ impl<S: Store> Machine<S> {
         if !S::IS_VALUE {
             let result = self.shared.state.inspect(S::digest).map_err(to_io);
             let state = self.check(result, "compute its digest");
+            self.send(report(with_release(&self.shared, state.flatten())));
             if state == Some(None) {
                 self.send(Event::NoDigest);
             }
-            return self.send(report(with_release(&self.shared, state.flatten())));
+            return;
         }
         join(self.digest_thread.take());
         self.is_digesting.store(true, SeqCst);
@@ -418,7 +418,7 @@ fn failure<S: Store>(shared: &Shared<S>, error: io::Error) -> Taken {
 }
 
 fn with_release<S: Store>(shared: &Shared<S>, state: Option<u64>) -> Option<Digest> {
-    state.map(|state| Digest { release: release_of::<S>(&shared.config), state })
+    state.map(|state| Digest { release: shared.config.release_hash::<S>(), state })
 }
 
 /// Writes the state after the entry `last` to a file or, without `files`, to memory.

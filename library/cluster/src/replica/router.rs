@@ -5,8 +5,9 @@ use super::gate::{Gate, Incoming};
 use super::leader::Leader;
 use super::monitor::Monitor;
 use super::shared::Shared;
-use crate::calls::envelope::{Change, Envelope, Leadership, Output, QuestionID, RaftMessage};
-use crate::calls::steps::Asked;
+use crate::calls::envelope::{Change, Envelope, Forward, Leadership};
+use crate::calls::envelope::{Output, QuestionID, RaftMessage};
+use crate::calls::steps::ChangeRequest;
 use crate::catch_up::archive::Archive;
 use crate::catch_up::download::{Arrival, Downloads};
 use crate::disk::snapshots::SnapshotFiles;
@@ -33,9 +34,8 @@ pub(super) struct Router<S: Store> {
     /// The leader as of the core's latest status, if we hear from one.
     leadership: Option<Leadership>,
     has_known_a_leader: bool,
-    /// Set if the core's latest status says that we lead. If it has stepped down since, it turns
-    /// our proposals down. It cannot take them in a later term without a status in between, because
-    /// winning an election takes an fsync, and each fsync is followed by a status.
+    /// Set if the core's latest status says that we lead. The core only accepts proposals for
+    /// that very term, as `Cluster::register_status` promises.
     pub(super) leader: Option<Leader>,
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,
@@ -52,7 +52,7 @@ pub(super) struct Router<S: Store> {
 /// its reads, so we give it one read for each of these.
 enum Unconfirmed {
     Question { from: ReplicaID, question: QuestionID },
-    Change { term: Term, asked: Asked },
+    Change { term: Term, asked: ChangeRequest },
 }
 
 impl<S: Store> Router<S> {
@@ -263,16 +263,21 @@ impl<S: Store> Router<S> {
         if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term() == message.term) {
             leader.uploads.on_incoming(&message, system::now());
         }
+        let logger = &self.shared.replica.logger;
         match (&mut message.body, full_at) {
             // We turn it into a heartbeat that follows a committed entry. If we dropped it, the
             // leader would think that we are down, and if we rejected it, the leader would send it
             // again.
             (Body::Append { prev, entries, .. }, Some(committed)) => {
+                logger.ignore(format_args!("any new entries, because its store is behind"));
                 *prev = committed;
                 entries.clear();
                 Some(message)
             }
-            (Body::InstallSnapshot { .. }, Some(_)) => None,
+            (Body::InstallSnapshot { .. }, Some(_)) => {
+                logger.ignore(format_args!("a snapshot, because its store is behind"));
+                None
+            }
             (Body::InstallSnapshot { .. }, None) => {
                 let arrival = self.downloads.on_announcement(message, system::now(), output);
                 self.on_arrival(arrival)
@@ -338,14 +343,7 @@ impl<S: Store> Router<S> {
         match envelope {
             Envelope::Raft(_) | Envelope::Chunk(_) | Envelope::Ask(_) | Envelope::Answer { .. } => {
             }
-            Envelope::Forward(forward) => {
-                if let Some(leader) = &mut self.leader {
-                    leader.proposals.on_forward(from, forward, output);
-                    if from != self.shared.replica.id {
-                        leader.notices.on_forward(from);
-                    }
-                }
-            }
+            Envelope::Forward(forward) => self.on_forward(from, forward, output),
             Envelope::Gap(gap) => calls.lock().writes.on_gap(gap, output),
             Envelope::Question(question) => self.confirm(Unconfirmed::Question { from, question }),
             Envelope::ReadIndex { question, index } => {
@@ -355,7 +353,7 @@ impl<S: Store> Router<S> {
                 if let (Change::Add(newcomer), Some(_)) = (&change, &self.leader) {
                     self.gate.bound.learn_address(newcomer.id, &newcomer.address);
                 }
-                let asked = Asked { caller: from, id, oldest, change };
+                let asked = ChangeRequest { caller: from, id, oldest, change };
                 self.confirm(Unconfirmed::Change { term, asked });
             }
             Envelope::Changed { id, result } => {
@@ -396,13 +394,29 @@ impl<S: Store> Router<S> {
         }
     }
 
+    fn on_forward(&mut self, from: ReplicaID, forward: Forward, output: &mut Output) {
+        let replica = &self.shared.replica;
+        let Some(leader) = &mut self.leader else {
+            return replica.logger.ignore(format_args!("forwarded commands: it does not lead"));
+        };
+        leader.proposals.on_forward(from, forward, output);
+        if from != replica.id {
+            leader.notices.on_forward(from);
+        }
+    }
+
     pub(super) fn tally(&mut self) -> Option<&mut Tally> {
         self.leader.as_mut()?.tally.as_mut()
     }
 
     fn confirm(&mut self, unconfirmed: Unconfirmed) {
         let has_room = self.to_confirm.len() + self.confirming.len() < MAX_UNCONFIRMED.get();
-        if self.leader.is_some() && has_room {
+        let logger = &self.shared.replica.logger;
+        if self.leader.is_none() {
+            logger.ignore(format_args!("a read or a change: it does not lead"));
+        } else if !has_room {
+            logger.ignore(format_args!("a read or a change: too many wait for a quorum"));
+        } else {
             MAX_UNCONFIRMED.assert_room(|| self.to_confirm.len() + self.confirming.len());
             self.to_confirm.push_back(unconfirmed);
         }
@@ -418,7 +432,7 @@ impl<S: Store> Router<S> {
     /// The core has answered the oldest of those reads, and has given us the log up to
     /// `applied`.
     pub(super) fn end_confirmation(&mut self, answer: ReadState, applied: Index) {
-        let Some(oldest) = self.confirming.pop_front() else { return };
+        let oldest = self.confirming.pop_front().expect("the core answers each read once");
         if answer == ReadState::Abandoned {
             return;
         }
@@ -432,7 +446,7 @@ impl<S: Store> Router<S> {
                 if let Some(leader) = &mut self.leader
                     && leader.term() == term
                 {
-                    leader.steps.on_asked(asked);
+                    leader.steps.on_change_request(asked);
                 }
             }
         }

@@ -36,7 +36,6 @@ fn the_code_follows_the_specification() {
                 Step::Win => "elections",
                 Step::Restart { .. } => "crashes",
                 Step::EndChange => "membership changes",
-                Step::RespondEarly { .. } => "early responses",
                 _ => continue,
             };
             *counts.entry(kind).or_default() += 1;
@@ -44,6 +43,6 @@ fn the_code_follows_the_specification() {
     }
     println!("{counts:#?}");
     // A cluster that does nothing follows the specification too.
-    assert_eq!(counts.len(), 9);
+    assert_eq!(counts.len(), 8);
     assert!(counts.values().all(|count| *count as u64 >= seeds / 4));
 }

@@ -36,7 +36,7 @@ pub(crate) enum Input {
 enum Driver {
     /// Writes within an iteration.
     Replica(Box<Replica<Host, Push, Host, Values>>),
-    /// Writes in the background.
+    /// Takes several inputs in an iteration, and can crash during a write.
     Protocol(Box<EventLoop>),
 }
 

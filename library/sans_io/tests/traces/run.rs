@@ -148,13 +148,19 @@ impl<'a> Run<'a> {
     }
 
     fn wake(&mut self, id: ReplicaID, input: Input) -> Verdict {
+        // An input waits for the write in flight.
+        if self.processes[&id].is_writing() {
+            self.handle(id, Input::Fsync)?;
+        }
         self.handle(id, input)?;
         if self.random.random_bool(0.8) { self.work(id) } else { Ok(()) }
     }
 
     fn work(&mut self, id: ReplicaID) -> Verdict {
         let speed = if self.slow.contains(&id) { 0.15 } else { 0.9 };
-        self.handle(id, Input::Work)?;
+        if !self.processes[&id].is_writing() {
+            self.handle(id, Input::Work)?;
+        }
         while self.processes[&id].is_writing() && self.random.random_bool(speed) {
             self.handle(id, Input::Fsync)?;
             self.handle(id, Input::Work)?;

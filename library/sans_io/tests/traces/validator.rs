@@ -70,13 +70,10 @@ impl Validator {
         let id = core.id;
         let has_campaigned = core.term > self.state.node(id).term && core.voted_for == Some(id);
         self.try_step(id, Step::EnterTerm { term: core.term - usize::from(has_campaigned) });
-        let mut received = None;
         self.offered = None;
         match input {
             // The specification would allow some uses of a misdelivered message, but the code has none.
-            Input::Message(message) if message.to_id == id => {
-                received = self.receive(message, core)?
-            }
+            Input::Message(message) if message.to_id == id => self.receive(message, core)?,
             Input::Propose { value } => self.offered = Some(*value),
             Input::Read => self.step(id, Step::BeginRead)?,
             _ => {}
@@ -94,7 +91,7 @@ impl Validator {
         for message in
             core.before_persist.iter().chain(core.after_persist.iter().filter(is_snapshot))
         {
-            self.send(message, received.as_ref())?;
+            self.send(message)?;
         }
         if role(core) != self.state.node(id).role {
             self.step(id, Step::StepDown)?;
@@ -102,14 +99,14 @@ impl Validator {
         self.compare(core)
     }
 
-    fn receive(&mut self, message: &Message, core: &Core) -> Verdict<Option<model::Message>> {
-        let Some(message) = self.translate(message)? else { return Ok(None) };
+    fn receive(&mut self, message: &Message, core: &Core) -> Verdict {
+        let Some(message) = self.translate(message)? else { return Ok(()) };
         self.heard.entry(core.id).or_default().insert(message.clone());
         self.try_step(core.id, Step::Accept { append: message.clone() });
         if core.voted_for == Some(message.from) {
-            self.try_step(core.id, Step::Grant { request: message.clone() });
+            self.try_step(core.id, Step::Grant { request: message });
         }
-        Ok(Some(message))
+        Ok(())
     }
 
     /// Wins, commits and appends as far as the code has, or as far as the specification allows yet.
@@ -142,7 +139,7 @@ impl Validator {
     fn check_output(&mut self, output: &Output, core: &Core) -> Verdict {
         let id = core.id;
         match output {
-            Output::Send(message) => self.send(message, None),
+            Output::Send(message) => self.send(message),
             Output::BeginWrite => self.step(id, Step::BeginWrite),
             Output::EndWrite { stored } => {
                 self.step(id, Step::EndWrite)?;
@@ -170,23 +167,20 @@ impl Validator {
     }
 
     /// Checks that the specification has sent this message too, or can send it now.
-    fn send(&mut self, message: &Message, received: Option<&model::Message>) -> Verdict {
+    fn send(&mut self, message: &Message) -> Verdict {
         let Some(message) = self.translate(message)? else { return Ok(()) };
         if self.state.net.contains(&message) {
             return Ok(());
         }
         let id = message.from;
         let node = self.state.node(id);
-        match (&message.body, received) {
-            (model::Body::Append { prev, entries, commit, stamp }, _) => {
+        match &message.body {
+            model::Body::Append { prev, entries, commit, stamp } => {
                 let last = prev.index + entries.len();
                 self.step(
                     id,
                     Step::Replicate { prev: prev.index, last, commit: *commit, stamp: *stamp },
                 )?;
-            }
-            (model::Body::AppendResponse { last, .. }, Some(append)) => {
-                self.step(id, Step::RespondEarly { append: append.clone(), index: last.index })?;
             }
             // The code skips a write that would change nothing.
             _ if node.stored() == node.disk => {

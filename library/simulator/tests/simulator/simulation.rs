@@ -35,7 +35,7 @@ fn all_invariants_hold_with_real_replicas_and_everything_happens() {
         total.add(simulation.counters());
     }
     for (name, count) in total.all() {
-        let is_expected = !["undecided", "inputs_while_persisting"].contains(&name);
+        let is_expected = name != "undecided";
         assert_eq!(count > 0, is_expected, "{name} happened {count} times");
     }
 }
@@ -87,20 +87,6 @@ fn a_fsync_that_never_ends_stops_only_one_replica() {
         }
     }
     assert!(tested > 3, "only {tested} seeds have exactly one fsync that never ends");
-}
-
-#[test]
-fn slow_disks_do_not_cost_the_leadership() {
-    for seed in 0..20 {
-        let mut faults = Faults::none(3);
-        faults.fsync_time = Duration::from_millis(1_000);
-        faults.inputs_while_persisting = true;
-        faults.election_timeout_range = (Duration::from_millis(500), Duration::from_millis(3_000));
-        let counters = run(faults, seed);
-        // The first leader may be replaced at once, if another replica has also asked for votes.
-        assert!(counters.depositions <= 1, "seed {seed}: {}", counters.depositions);
-        assert!(counters.acknowledged > 300, "seed {seed}: {}", counters.acknowledged);
-    }
 }
 
 #[test]

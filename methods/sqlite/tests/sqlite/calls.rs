@@ -146,7 +146,8 @@ fn a_damaged_file_is_not_exported_and_stops_the_node_even_if_the_method_ignores_
 /// The environment variable that names the disk of a test in its own mount namespace.
 const DISK: &str = "LITTLE_RAFT_SMALL_DISK";
 
-/// Starts a test again in a mount namespace, with a disk of 1 MB at [`DISK`], after this shell script.
+/// Starts a test again in a mount namespace, with a disk of 1 MB at [`DISK`], after this shell
+/// script.
 fn rerun_on_small_disk(test: &str, script: &str) {
     let unshare = || {
         let mut command = Command::new("unshare");

@@ -209,7 +209,7 @@ Accept(i, m) ==
           THEN Respond([n EXCEPT !.log = log, !.commit = commit], Last(theirs))
           ELSE Respond(n, Last(n.log))
 
-\* `Protocol::respond_before_fsync`
+\* A follower that holds entries back answers with a position that is already durable.
 RespondEarly(i, m, k) ==
     /\ IsFromLeader(i, m) /\ k <= Len(node[i].log)
     /\ Rule("EarlyOnlyDurable", k <= Durable(i))
