@@ -23,7 +23,7 @@ use crate::service::Service;
 use crate::state::Kind;
 use clap::{Args, FromArgMatches, Subcommand};
 use little_raft_admin::Admin;
-use little_raft_cluster::{Config, Consent, Founding, Host, StoreResult, Transport};
+use little_raft_cluster::{Config, Consent, Host, StoreResult, Transport};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
@@ -34,7 +34,7 @@ use std::path::{Path, PathBuf, absolute};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 
 /// The name of the only group.
@@ -44,8 +44,6 @@ const GROUP: &str = "main";
 const DURABLE_SNAPSHOT_BYTES: usize = 16 << 20;
 /// How often a new node looks whether it has become a member. The value is arbitrary.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A node that takes longer than this to become a member says what it needs.
-const HINT_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -208,11 +206,14 @@ fn run<S: Service>(
     let host = Host::open_with(dir, &options.cluster, &options.address, options.transport()?)?;
     let config = options.config::<S>(host.address());
     let server = Arc::new(Server { admin: Admin::open(host)?, config, replica: Mutex::new(None) });
-    *server.replica.lock() = Some(server.start(server.config.clone(), None)?);
+    // A request that comes while the replica is starting waits for this lock.
+    let mut slot = server.replica.lock();
     let weak = Arc::downgrade(&server);
     server.admin.on_request(move |request| {
         weak.upgrade().ok_or("the node is stopping")?.carry_out(request)
     });
+    *slot = Some(server.start(server.config.clone(), None)?);
+    drop(slot);
     let replica = server.wait_until_member()?;
     let served = Arc::new(Mutex::new(Ok(())));
     let serve_and_stop = {
@@ -288,14 +289,7 @@ impl<S: Service> Server<S> {
     }
 
     fn wait_until_member(&self) -> StoreResult<Replicated<S>> {
-        let mut hint_at = Some(Instant::now() + HINT_DELAY);
         loop {
-            let is_late = hint_at.take_if(|at| Instant::now() >= *at).is_some();
-            if is_late && self.config.founding == Founding::Never {
-                log::warn!(
-                    "not a member yet: a new cluster needs `bootstrap`, and a new node `add-voter`"
-                );
-            }
             let slot = self.replica.lock();
             let replica = slot.as_ref().ok_or("the replica could not be started again")?;
             if replica.handle().group_id().is_some() {

@@ -60,8 +60,8 @@ enum Command {
     Restore { file: PathBuf },
     /// Writes a backup from the directories of stopped replicas
     ///
-    /// With those of a quorum, it has every write that was ever acknowledged. If the program has a
-    /// store of its own, this modifies the store of the most recent directory, so work on copies.
+    /// With those of a quorum, it has every write that was ever acknowledged. If the program
+    /// implements `Store` itself, this may modify the store of one directory, so work on copies.
     Recover {
         /// The backup to write
         file: PathBuf,

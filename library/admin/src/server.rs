@@ -121,7 +121,14 @@ impl Admin {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     inspect(self.host.dir(), group).ok().flatten().ok_or(error)?;
                 }
-                Err(error) => return Err(error),
+                Err(error) => {
+                    let text = format!(
+                        "cannot restore {}: {error}. Start the release that has written it, or \
+                         delete it",
+                        backup.display()
+                    );
+                    return Err(io::Error::new(error.kind(), text));
+                }
             }
         } else if config.founding != Founding::Never {
             self.shared.check_not_forgotten(group)?;
@@ -233,7 +240,9 @@ impl Shared {
 
     fn answer(&self, request: Value) -> Response {
         let Some(handler) = lock(&self.handler).clone() else {
-            return Response::Failed("the program is still starting, or lacks this command".into());
+            return Response::Failed(
+                "the program has no such command, or is still starting".into(),
+            );
         };
         handler(request).map_or_else(|error| Response::Failed(error.to_string()), Response::Answer)
     }

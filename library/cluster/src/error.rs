@@ -222,8 +222,8 @@ impl fmt::Display for Waiting {
                 addresses.join(", ")
             ),
             Waiting::NoGroup => f.write_str(
-                "none of its seeds has the group: if it is meant to be a founder, switch on \
-                 `Config::founding`, and put its own address among the seeds",
+                "none of its seeds has the group: to create that, one of the seeds needs your \
+                 program's `bootstrap` command, or else all of them need `Config::founding`",
             ),
             Waiting::OtherFounders { address, founders } => write!(
                 f,

@@ -329,8 +329,8 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
         return Err(Error::new(signature.ident.span(), message));
     }
     if let Some(attribute) = item.attrs.iter().find(|attribute| attribute.path().is_ident("cfg")) {
-        let message =
-            "all nodes need the same methods, so a replicated method cannot have a `#[cfg]`";
+        let message = "all nodes need the same methods, so a replicated method cannot have a \
+                       `#[cfg]`: put that on the whole `impl` block";
         return Err(Error::new(attribute.span(), message));
     }
     let inputs = signature.inputs.iter().skip(1).map(ToTokens::to_token_stream);
