@@ -98,7 +98,7 @@ fn many_elections() {
 #[test]
 fn two_replicas() {
     let budget = Budget { timeouts: 2, crashes: 1, proposals: 1, ..ONE_TIMEOUT };
-    visit_all(Bounds { servers: 2, ..cluster(Network::Lossy, budget) }, 9_004);
+    visit_all(Bounds { servers: 2, ..cluster(Network::Lossy, budget) }, 9_043);
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn transfer_of_the_leadership() {
     let budget = Budget { transfers: 1, ..ONE_TIMEOUT };
     visit_all(cluster(Network::Ordered, budget), 20_777);
     let budget = Budget { crashes: 1, ..budget };
-    visit_all(cluster(Network::Instant, budget), 40_859);
+    visit_all(cluster(Network::Instant, budget), 40_490);
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn with_endangered_read(model: ClusterModel) -> ClusterModel {
 #[test]
 fn reads_with_crashes_and_duplicates() {
     let budget = Budget { reads: 1, crashes: 1, duplicates: 1, ..ONE_TIMEOUT };
-    visit_all(Bounds { servers: 2, ..cluster(Network::Duplicating, budget) }, 3_601);
+    visit_all(Bounds { servers: 2, ..cluster(Network::Duplicating, budget) }, 3_663);
     visit_all(Bounds { servers: 2, ..real_replicas(Network::Duplicating, budget) }, 3_236);
 }
 

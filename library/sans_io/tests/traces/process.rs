@@ -61,7 +61,7 @@ impl Process {
         let max_inflight = *[2, 99].choose(random).unwrap();
         let snapshot_delta = *[1, 3, 99].choose(random).unwrap();
         let host = Arc::new(Mutex::new(host));
-        let driver = if random.random_bool(0.4) {
+        let driver = if random.random_bool(0.6) {
             let peers = voters.into_iter().collect();
             let mut replica =
                 Replica::new(id, peers, host.clone(), host.clone(), noop, HEARTBEAT, (min, max))
