@@ -1,5 +1,6 @@
 //! What we need from SQLite's C interface, and rusqlite does not wrap: the clock, the time zone,
-//! the count of deferred violations, and the entry points and hidden errors of extensions.
+//! the last rowid, the count of deferred violations, and the entry points and hidden errors of
+//! extensions.
 //!
 //! With its own clock replaced, SQLite's date functions run unchanged and at full speed. They also
 //! know when they are called for an index, and refuse `'now'` there, which no wrapper could do.
@@ -38,6 +39,11 @@ pub(crate) fn replace_clock(time: Option<u64>) -> Option<u64> {
 /// Whether SQL on this thread has asked for the time zone since the previous call.
 pub(crate) fn take_time_zone_refusal() -> bool {
     HAS_REFUSED_TIME_ZONE.take()
+}
+
+pub(crate) fn reset_last_insert_rowid(connection: &Connection) {
+    // SAFETY: The handle is valid for as long as the connection is.
+    unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), 0) }
 }
 
 /// Opens a connection that uses our clock.

@@ -188,11 +188,9 @@ impl Sandbox {
 
     /// `last_insert_rowid()` and `changes()` belong to the connection, so they would be 0 on a node
     /// that has just restarted, and something else on the others. SQLite has no call that resets
-    /// both, so we run statements that leave them at 0.
+    /// the latter, so we run a statement that leaves it at 0.
     pub(crate) fn reset_counters(&self) -> rusqlite::Result<()> {
-        if self.connection.last_insert_rowid() != 0 {
-            self.execute_own("REPLACE INTO little_raft_scratch (rowid) VALUES (0)", [])?;
-        }
+        native::reset_last_insert_rowid(&self.connection);
         if self.connection.changes() != 0 {
             self.execute_own("DELETE FROM little_raft_scratch WHERE false", [])?;
         }

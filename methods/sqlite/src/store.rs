@@ -50,7 +50,7 @@ const SETTINGS: &str = "
 /// The format version of our own tables, as [`CREATE_OWN_TABLES`] records it.
 const FORMAT: u32 = 1;
 
-/// `little_raft_scratch` only serves to reset the counters of the connection before each call.
+/// `little_raft_scratch` only serves to reset `changes()` before each call.
 ///
 /// The records must not be `WITHOUT ROWID`. In such a table, SQLite reads a whole row to compare
 /// its key, so one idempotency key with a large result would slow down the writing of all other

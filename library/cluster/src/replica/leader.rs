@@ -172,6 +172,9 @@ impl Leader {
         if self.proposals.is_empty() || self.is_holding(now) {
             return Vec::new();
         }
+        if self.pacer.lingers(self.proposals.len(), now) {
+            return Vec::new();
+        }
         let batch = self.proposals.next_batch(|| shared.stamp.lock().as_mut()?());
         let has_backlog = batch.len() < self.proposals.len();
         self.pacer.on_offered(now, has_backlog);

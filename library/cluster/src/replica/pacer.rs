@@ -7,8 +7,23 @@
 //!
 //! That only pays if the quorum is about as fast as our own disk. A distant one must not limit us
 //! to one entry per round trip, so we hold back for no longer than our own write took.
+//!
+//! Callers that get their results together tend to come back together, but the first of them wakes
+//! us at once. Its command would get an entry to itself, which costs every replica an fsync, and
+//! the others would have to wait for that. So if we have fewer proposals than last time, we linger
+//! for a moment.
 
-use std::time::Instant;
+use std::mem::take;
+use std::time::{Duration, Instant};
+
+/// Measured with 16 callers of SQLite.
+const LINGER: Duration = Duration::from_micros(150);
+/// After a quicker write, lingering would cost more than the entry that it saves.
+const MIN_WRITE_TIME: Duration = Duration::from_micros(200);
+/// We don't linger for this few proposals. One is the stamp, which only joins a batch later.
+const NEGLIGIBLE: usize = 2;
+/// With this many proposals, each one's share of the fsync is small anyway.
+const ENOUGH: usize = 100;
 
 #[derive(Default)]
 pub(super) struct Pacer {
@@ -17,12 +32,24 @@ pub(super) struct Pacer {
     /// When we offered the entry that the core is writing, if a hold should follow that write.
     write_began_at: Option<Instant>,
     hold_until: Option<Instant>,
+    /// The number of transitions in the latest entry, or 0 if we should not linger for as many.
+    expected: usize,
 }
 
 impl Pacer {
     /// If we must not propose now, returns when we may at the latest.
     pub(super) fn holds_until(&self, now: Instant) -> Option<Instant> {
         self.hold_until.filter(|until| now < *until)
+    }
+
+    /// Call this before you offer these proposals. If it returns true, a short hold has begun
+    /// instead. That happens at most once for each entry.
+    pub(super) fn lingers(&mut self, proposals: usize, now: Instant) -> bool {
+        let are_more_likely = proposals + NEGLIGIBLE < take(&mut self.expected).min(ENOUGH);
+        if are_more_likely {
+            self.hold_until = Some(now + LINGER);
+        }
+        are_more_likely
     }
 
     /// Call this when you offer the core a batch. If more proposals are waiting than fit into it,
@@ -34,6 +61,7 @@ impl Pacer {
     /// Call this for each transition that the core has taken.
     pub(super) fn on_appended(&mut self) {
         self.in_flight += 1;
+        self.expected += 1;
     }
 
     /// Call this when the core has turned proposals down, so that we don't offer them in a busy
@@ -54,11 +82,13 @@ impl Pacer {
 
     /// Call this at the end of each iteration, when its entry is durable.
     pub(super) fn on_persisted(&mut self, now: Instant) {
-        if let Some(write_began_at) = self.write_began_at.take()
-            && self.in_flight > 0
-        {
-            let write_time = now - write_began_at;
+        let Some(write_began_at) = self.write_began_at.take() else { return };
+        let write_time = now - write_began_at;
+        if self.in_flight > 0 {
             self.hold_until = Some(now + write_time);
+        }
+        if write_time < MIN_WRITE_TIME {
+            self.expected = 0;
         }
     }
 }
@@ -66,7 +96,6 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     const FSYNC: Duration = Duration::from_millis(50);
 
@@ -94,6 +123,32 @@ mod tests {
         let (pacer, now) = after_an_entry(false);
         assert_eq!(pacer.holds_until(now), Some(now + FSYNC));
         assert_eq!(pacer.holds_until(now + FSYNC), None);
+    }
+
+    fn after_sixteen_callers(write_time: Duration) -> (Pacer, Instant) {
+        let began = Instant::now();
+        let mut pacer = Pacer::default();
+        pacer.on_offered(began, false);
+        (0..16).for_each(|_| pacer.on_appended());
+        pacer.on_persisted(began + write_time);
+        (0..16).for_each(|_| pacer.on_applied());
+        (pacer, began + write_time)
+    }
+
+    #[test]
+    fn the_first_caller_to_come_back_waits_for_the_others_once() {
+        let (mut pacer, now) = after_sixteen_callers(FSYNC);
+        assert!(pacer.lingers(1, now));
+        assert_eq!(pacer.holds_until(now), Some(now + LINGER));
+        assert!(!pacer.lingers(1, now + LINGER));
+    }
+
+    #[test]
+    fn nobody_waits_if_all_are_back_or_if_writes_are_cheap() {
+        let (mut pacer, now) = after_sixteen_callers(FSYNC);
+        assert!(!pacer.lingers(15, now));
+        let (mut pacer, now) = after_sixteen_callers(MIN_WRITE_TIME / 2);
+        assert!(!pacer.lingers(1, now));
     }
 
     #[test]
