@@ -1,8 +1,7 @@
 //! What is where in a node's data directory. `docs/formats.md` describes the files.
 
-use std::fs::{DirBuilder, File};
+use little_raft_cluster::{create_dir, sync_dir};
 use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
@@ -59,16 +58,6 @@ impl Directory {
 /// The name of the file with a node's bootstrap token.
 pub const BOOTSTRAP_TOKEN: &str = "bootstrap-token";
 
-/// Creates a directory that only its owner can enter, along with any missing parents, durably.
-pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        return Ok(());
-    }
-    create_dir(parent_of(path))?;
-    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    sync_parent(path)
-}
-
 /// Replaces a file atomically and durably. Only its owner can read it.
 pub(crate) fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     create_dir(parent_of(path))?;
@@ -81,7 +70,7 @@ pub(crate) fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Makes it durable that `path` was created or renamed.
 pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(parent_of(path))?.sync_all()
+    sync_dir(parent_of(path))
 }
 
 pub(crate) fn parent_of(path: &Path) -> &Path {

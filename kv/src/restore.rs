@@ -2,9 +2,10 @@
 //! Everything here blocks, and nothing changes the node's own store.
 
 use crate::config::Config;
-use crate::directory::{Directory, create_dir};
+use crate::directory::Directory;
 use crate::snapshot;
 use crate::store::DurableStore;
+use little_raft_cluster::create_dir;
 use little_raft_cluster::restore_backup;
 use std::fs::File;
 use std::io::{self, ErrorKind};

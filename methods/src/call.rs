@@ -9,7 +9,7 @@ use crate::keeper::TICK;
 use crate::machine::{Machine, failed_in};
 use crate::service::Service;
 use crate::views;
-use little_raft_cluster::{Error, Handle, Index, Pending};
+use little_raft_cluster::{Error, Handle, Index, Pending, STACK_BYTES};
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,8 +21,6 @@ use std::time::{Duration, Instant};
 const MAX_TIME_LAG_MICROS: u64 = 100_000;
 /// A blocking query may be waiting for a time, so it runs this often even if nothing changes.
 const RERUN_INTERVAL: Duration = Duration::from_secs(1);
-/// A deeply nested query needs more than a thread's usual 2 MB. Unused pages cost nothing.
-const VIEW_STACK_BYTES: usize = 16 << 20;
 
 /// A call that is in progress. Either [`wait`](Self::wait) for its result, or `.await` it on any
 /// runtime. A write that you drop may still take effect.
@@ -60,7 +58,7 @@ pub(crate) struct Query<S, R> {
 
 type QueryFn<S, R> = dyn Fn(&S) -> Poll<Result<R, CallError>> + Send + Sync;
 
-/// How one run of a query has ended.
+/// The outcome of one run of a query.
 enum Run<R> {
     Over(Result<R, CallError>),
     /// It is a blocking query, and waits for something.
@@ -220,7 +218,8 @@ impl<S: Service> Node<S> {
         self.board.wait_for(has_room).await?;
         let slot = ViewSlot { board: self.board.clone() };
         let (sender, receiver) = oneshot::async_channel();
-        let (handle, query) = (self.handle.clone(), query.clone());
+        let handle = self.handle.clone();
+        let query = query.clone();
         // Once we drop this, nobody waits for the result any more.
         let interest = Arc::new(());
         let watched = Arc::downgrade(&interest);
@@ -228,7 +227,8 @@ impl<S: Service> Node<S> {
             // Taking a view needs a checkpoint, which is too slow for an async caller's thread.
             let view = handle.read_stale(Machine::view);
             drop(handle);
-            let (board, began) = (slot.board.clone(), Instant::now());
+            let board = slot.board.clone();
+            let began = Instant::now();
             let must_yield = move || {
                 let is_wanted = watched.strong_count() > 0 && board.stop.get().is_none();
                 !is_wanted || began.elapsed() > views::MAX_AGE
@@ -241,7 +241,7 @@ impl<S: Service> Node<S> {
             });
             let _ = sender.send(run);
         };
-        let thread = thread::Builder::new().name("slow query".into()).stack_size(VIEW_STACK_BYTES);
+        let thread = thread::Builder::new().name("slow query".into()).stack_size(STACK_BYTES);
         if let Err(error) = thread.spawn(on_view) {
             return Ok(Run::no_view(&error));
         }

@@ -160,7 +160,8 @@ fn carry_out<S: Service>(
         }
         Command::TryMigration { backup } => {
             let trial = try_migration::<S>(backup)?;
-            let (from, to) = (trial.from_version, S::VERSION);
+            let from = trial.from_version;
+            let to = S::VERSION;
             Ok(format!("migrating from version {from} to {to} takes {:.1?}", trial.duration))
         }
         Command::Pack { file, backup } => {
@@ -217,7 +218,8 @@ fn run<S: Service>(
     let replica = server.wait_until_member()?;
     let served = Arc::new(Mutex::new(Ok(())));
     let serve_and_stop = {
-        let (replica, served) = (replica.clone(), served.clone());
+        let replica = replica.clone();
+        let served = served.clone();
         move || {
             let result = catch_unwind(AssertUnwindSafe(|| serve(replica.clone())));
             *served.lock() = result.unwrap_or_else(|_| Err("the program has panicked".into()));
@@ -274,6 +276,10 @@ struct Server<S: Service> {
     replica: Mutex<Option<Replicated<S>>>,
 }
 
+fn in_slot<S: Service>(slot: &Option<Replicated<S>>) -> StoreResult<&Replicated<S>> {
+    Ok(slot.as_ref().ok_or("the replica could not be started again")?)
+}
+
 impl<S: Service> Server<S> {
     fn start(&self, config: Config, backup: Option<&Path>) -> StoreResult<Replicated<S>> {
         let machine = Machine::open(state_dir(self.admin.host().dir(), GROUP))?;
@@ -285,13 +291,13 @@ impl<S: Service> Server<S> {
     }
 
     fn replica(&self) -> StoreResult<Replicated<S>> {
-        Ok(self.replica.lock().clone().ok_or("the replica could not be started again")?)
+        in_slot(&self.replica.lock()).cloned()
     }
 
     fn wait_until_member(&self) -> StoreResult<Replicated<S>> {
         loop {
             let slot = self.replica.lock();
-            let replica = slot.as_ref().ok_or("the replica could not be started again")?;
+            let replica = in_slot(&slot)?;
             if replica.handle().group_id().is_some() {
                 return Ok(replica.clone());
             }
@@ -341,7 +347,7 @@ impl<S: Service> Server<S> {
     /// Starts the replica again as a founder. The other seeds consent to that.
     fn offer_to_found(&self, backup: Option<&Path>) -> StoreResult<()> {
         let mut slot = self.replica.lock();
-        let waiting = slot.as_ref().ok_or("the replica could not be started again")?;
+        let waiting = in_slot(&slot)?;
         if waiting.handle().group_id().is_some() {
             return Err("this node is a member of a cluster already".into());
         }

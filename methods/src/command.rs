@@ -28,7 +28,7 @@ pub(crate) enum Action<'a> {
     ResetTime(Stamp),
     /// A step of an upgrade. `after` is the header's number of steps that its author has seen.
     Upgrade { after: u64, step: Step },
-    /// Begins the header's digest anew, because some node has changed its release.
+    /// Starts the header's digest over, because some node has changed its release.
     ResetDigest,
 }
 

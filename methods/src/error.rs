@@ -17,8 +17,8 @@ pub enum CallError {
     /// text says which.
     Invalid(String),
     /// An earlier call with this idempotency key has run, but its arguments were not the same. A
-    /// retry can end like this too, if it has built a `HashSet` anew, or a release has changed
-    /// their types.
+    /// retry can fail like this too, if it has rebuilt a `HashSet` among them, or if a release has
+    /// changed their types.
     KeyInUse,
     /// The method ran and panicked. Whatever it changed before the panic stays changed, unless the
     /// state rolls it back, as SQLite does.

@@ -8,8 +8,8 @@
 //! lock   1/   2/   2.incomplete
 //! ```
 
-use little_raft_cluster::StoreResult;
-use std::fs::{self, DirBuilder, File, TryLockError};
+use little_raft_cluster::{StoreResult, create_dir, sync_dir};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf, absolute};
 use std::thread::sleep;
@@ -36,7 +36,7 @@ impl Folder {
         create_dir(&path)?;
         let mut folder = Folder { _lock: lock(&path)?, path, current: 0 };
         // A process may have been killed between deleting a marker and making that durable.
-        sync(&folder.path)?;
+        sync_dir(&folder.path)?;
         let mut numbers = Vec::new();
         for entry in fs::read_dir(&folder.path)? {
             numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
@@ -70,13 +70,13 @@ impl Folder {
         let next = self.current + 1;
         let dir = self.generation(next);
         File::create(self.marker(next))?;
-        sync(&self.path)?;
+        sync_dir(&self.path)?;
         create_dir(&dir)?;
         // If even the removal fails, the next start tries again.
         let state = fill(&dir).inspect_err(|_| drop(fs::remove_dir_all(&dir)))?;
-        sync(&dir)?;
+        sync_dir(&dir)?;
         fs::remove_file(self.marker(next))?;
-        sync(&self.path)?;
+        sync_dir(&self.path)?;
         self.current = next;
         Ok(state)
     }
@@ -88,25 +88,6 @@ impl Folder {
     fn marker(&self, number: u64) -> PathBuf {
         self.generation(number).with_extension(MARKER)
     }
-}
-
-/// Creates a directory and its parents, so that only the owner can enter them, and makes their
-/// names durable.
-fn create_dir(dir: &Path) -> io::Result<()> {
-    let Some(parent) = dir.parent() else { return Ok(()) };
-    if !parent.try_exists()? {
-        create_dir(parent)?;
-    }
-    let mut builder = DirBuilder::new();
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.recursive(true).create(dir)?;
-    sync(parent)
-}
-
-/// Makes the names in a directory durable. Only Unix needs that, or allows it.
-pub(crate) fn sync(dir: &Path) -> io::Result<()> {
-    if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
 }
 
 fn lock(dir: &Path) -> io::Result<File> {

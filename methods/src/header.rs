@@ -121,7 +121,7 @@ impl Header {
 
     /// The program whose methods and timers may run at the moment.
     pub(crate) fn running(&self) -> Option<&Program> {
-        self.enabled.as_deref().filter(|_| self.trial.is_none())
+        if self.trial.is_some() { None } else { self.enabled.as_deref() }
     }
 
     /// Fails if `S` does not know the data's version, or has another idea of it.

@@ -72,7 +72,7 @@ impl Keys {
         self.first_calls.get(&name(method, key))
     }
 
-    /// Remembers how the first call with a key has ended.
+    /// Remembers the outcome of the first call with a key.
     pub(crate) fn remember(&mut self, method: &str, key: &Key<'_>, ending: Ending, now: u64) {
         let expires_at = now.saturating_add(key.lifetime);
         self.insert(name(method, key), FirstCall { arguments: key.arguments, ending, expires_at });

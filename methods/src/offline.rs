@@ -4,12 +4,12 @@
 //! more likely to have room for a whole state than the system's.
 
 use crate::command::{Command, Outcome};
-use crate::folder::sync;
 use crate::machine::Machine;
 use crate::records::Own;
 use crate::service::Service;
 use crate::state::Kind;
-use little_raft_cluster::{Export, Store, StoreResult, Term, restore_backup, write_backup};
+use little_raft_cluster::{Export, STACK_BYTES, Store, StoreResult, Term};
+use little_raft_cluster::{restore_backup, sync_dir, write_backup};
 use std::fs;
 use std::io::Read;
 use std::panic::resume_unwind;
@@ -17,9 +17,6 @@ use std::path::{Path, PathBuf, absolute};
 use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-
-/// As much as a migration gets in a node.
-const STACK_BYTES: usize = 16 << 20;
 
 /// What [`try_migration`] has found out.
 #[derive(Clone, Copy, Debug)]
@@ -73,7 +70,7 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> S
     let mut unpacker = Unpacker { file: scratch.path().join("unpacked"), unpack: S::Kind::unpack };
     restore_backup(backup, &mut unpacker)?;
     fs::rename(unpacker.file, &file)?;
-    Ok(file.parent().map_or(Ok(()), sync)?)
+    Ok(file.parent().map_or(Ok(()), sync_dir)?)
 }
 
 /// Creates a backup from a file in the store's own format, such as an existing SQLite database.
@@ -83,7 +80,8 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> S
 /// If [`Durable::adopt`](crate::Durable::adopt) refuses the file, or if `backup` exists or cannot
 /// be written.
 pub fn pack<S: Service>(file: impl AsRef<Path>, backup: impl AsRef<Path>) -> StoreResult<()> {
-    let (file, backup) = (file.as_ref(), backup.as_ref());
+    let file = file.as_ref();
+    let backup = backup.as_ref();
     refuse_to_overwrite(backup)?;
     let scratch = scratch_beside(backup)?;
     let mut machine = Machine::<S>::open(&scratch)?;

@@ -155,9 +155,7 @@ impl<S: Service> Replicated<S> {
             let before = node.board.header();
             if before.migration_error.is_some() {
                 let reset = Action::Upgrade { after: before.steps, step: Step::Reset };
-                if let Outcome::TooEarly = node.handle.submit(Command::new(&reset)).await? {
-                    return Err(CallError::NotDone("the leader is new: try again".into()));
-                }
+                node.handle.submit(Command::new(&reset)).await?;
             }
             let look = || {
                 let header = node.board.header();

@@ -4,13 +4,13 @@
 use crate::api::maintenance::Format;
 use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, sha256};
 use crate::database::Failure;
-use crate::directory::create_dir;
 use crate::proto::etcdserverpb::{Empty, SnapshotResponse, StatusResponse};
 use crate::proto::kv::caller::Credential;
 use crate::proto::kv::operator_server::Operator;
 use crate::proto::kv::{BackupPiece, FoundersResponse};
 use crate::restore::stage_upload;
 use crate::store::Access;
+use little_raft_cluster::create_dir;
 use std::io;
 use std::sync::Arc;
 use tempfile::{NamedTempFile, TempDir};

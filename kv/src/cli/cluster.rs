@@ -14,7 +14,6 @@ use kv::proto::etcdserverpb::{
 };
 use kv::proto::kv::operator_client::OperatorClient;
 use serde_json::json;
-use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -387,7 +386,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     file.as_file().sync_all().map_err(failed)?;
     file.persist(&backup.file).map_err(|error| failed(error.error))?;
     // Without this, a power failure could undo the rename after we have reported success.
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    little_raft_cluster::sync_dir(dir).map_err(failed)?;
     progress.finish_and_clear();
     let bytes = progress.position();
     let report = json!({ "file": backup.file, "bytes": bytes });

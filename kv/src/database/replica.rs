@@ -4,11 +4,12 @@
 use crate::budget::Budget;
 use crate::clock::Clock;
 use crate::config::{Config, NodeConfig, dialable, is_any_port};
-use crate::directory::{Directory, GROUP, create_dir, remove_dir, sync_parent};
+use crate::directory::{Directory, GROUP, remove_dir, sync_parent};
 use crate::lock;
 use crate::metrics::Metrics;
 use crate::proto::kv::Call;
 use crate::store::{DurableStore, Store};
+use little_raft_cluster::create_dir;
 use little_raft_cluster::{self as raft, Consent, End, Error, Founding, Handle, Host, Joining};
 use little_raft_cluster::{Pending, Store as _, Tls, Traffic, Transport};
 use metrics::histogram;

@@ -16,7 +16,6 @@
 //! If a release forgets rule 2, an old node stops at the first command that it does not fully
 //! understand. It never acknowledges one, and catches up once it is upgraded.
 
-use crate::directory::create_dir;
 use crate::proto::kv::call::Content;
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{self, Batch, Call, Command};
@@ -25,6 +24,7 @@ use crate::store::history::History;
 use crate::store::index::Keys;
 use crate::store::{Error, Retention, Store, export, refuse};
 use bytes::Bytes;
+use little_raft_cluster::create_dir;
 use little_raft_cluster::{CodecError, Encode, Export, Position, StoreResult, Term};
 use prost::Message;
 use std::io::{self, Read, Write};

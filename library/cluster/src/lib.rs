@@ -76,10 +76,11 @@ pub use subscription::{PendingUpdate, Subscription, Update};
 pub use test_cluster::TestCluster;
 
 // For those who implement the core's two traits, along with the two networks above.
-pub use little_raft_disk::{ClusterID, DiskStorage, Identity};
+pub use little_raft_disk::{ClusterID, DiskStorage, Identity, create_dir, sync_dir};
 pub use little_raft_sans_io::split_message;
 pub use memory::MemoryStorage;
 pub use net::endpoint::{Control, Endpoint};
+pub use stack::STACK_BYTES;
 
 // Not part of the public API. Our tests need these to give a handle a storage that fails or hangs,
 // and the simulator needs them to read its log.

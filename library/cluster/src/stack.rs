@@ -6,7 +6,7 @@ use std::io;
 /// The stack size for threads that decode or apply the user's values, which may be nested 128
 /// levels deep. In an unoptimized build, each level of a large enum can take tens of kilobytes.
 /// Only the part of a stack that is actually used takes up memory.
-pub(crate) const STACK_BYTES: usize = 16 << 20;
+pub const STACK_BYTES: usize = 16 << 20;
 
 /// Runs a function on a new thread with such a stack, and waits for it.
 pub(crate) fn with_large_stack<R: Send>(run: impl FnOnce() -> R + Send) -> io::Result<R> {

@@ -24,16 +24,14 @@ mod segment;
 mod storage;
 mod wal;
 
+pub use files::{create_dir, sync_dir};
 pub use identity::read_identity;
 pub use little_raft_sans_io::{ClusterID, Identity};
 pub use storage::DiskStorage;
 
 // These are for the other packages of Little Raft, and may change in any release.
 #[doc(hidden)]
-pub use files::{
-    Lock, create_dir, explain, list_dir, lock_dir, open_patiently, rename_open, sync_dir,
-    write_atomically,
-};
+pub use files::{Lock, explain, list_dir, lock_dir, open_patiently, rename_open, write_atomically};
 #[doc(hidden)]
 pub use identity::{check_owner, create_empty};
 #[doc(hidden)]

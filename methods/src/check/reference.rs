@@ -344,8 +344,8 @@ pub(crate) fn different_states(
     if first.fingerprint() == second.fingerprint() {
         return None;
     }
-    let (what, other) = (first.describe(), second.describe());
-    Some(Failure { other, ..Failure::new(Defect::DifferentStates, at, what) })
+    let failure = Failure::new(Defect::DifferentStates, at, first.describe());
+    Some(Failure { other: second.describe(), ..failure })
 }
 
 /// Whether a snapshot loses a part of the state.

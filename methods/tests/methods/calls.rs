@@ -4,8 +4,9 @@ use crate::support::{Cluster, make_leader, wait_for};
 use little_raft_methods::{CallError, Consistency, Error, Host, OrStop, Replicated};
 use little_raft_methods::{replicated, should_yield, term, yield_to_writes};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
-use std::task::Poll;
+use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
@@ -137,7 +138,8 @@ fn a_caller_can_wait_for_a_change_while_leaders_change() {
     let nodes = cluster.start_all::<Log, 3>();
     make_leader(&nodes[0]);
     nodes[0].client().add("first").wait().unwrap();
-    let (second, never) = (nodes[1].client().line(1), nodes[1].client().line(9));
+    let second = nodes[1].client().line(1);
+    let never = nodes[1].client().line(9);
     let waiting = thread::spawn(|| (second.wait(), never.wait()));
     make_leader(&nodes[2]);
     nodes[0].client().add("second").wait().unwrap();
@@ -162,6 +164,24 @@ fn a_blocking_query_runs_again_after_a_change() {
     wait_for("the first run", || (RUNS.load(SeqCst) > 0).then_some(()));
     node.client().add("line").wait().unwrap();
     assert_eq!(waiting.join().unwrap(), Ok("line".into()));
+}
+
+#[test]
+fn a_blocking_query_that_nobody_waits_for_is_forgotten() {
+    let cluster = Cluster::new(1);
+    let node = cluster.start::<Log>(0);
+    let has_run = Arc::new(AtomicBool::new(false));
+    let captured = has_run.clone();
+    let mut never = Box::pin(node.read_when(Consistency::Stale, move |_| {
+        captured.store(true, SeqCst);
+        None::<()>
+    }));
+    wait_for("the first run", || {
+        assert!(never.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        has_run.load(SeqCst).then_some(())
+    });
+    drop(never);
+    assert_eq!(Arc::strong_count(&has_run), 1);
 }
 
 #[test]

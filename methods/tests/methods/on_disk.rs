@@ -4,10 +4,12 @@ use crate::support::{Cluster, wait_for, wait_for_warning};
 use crate::with_redb::Notes;
 use little_raft_cluster::Store;
 use little_raft_methods::check::check;
+use little_raft_methods::{Consistency, Machine, yield_to_writes};
 use little_raft_methods::{Durable, Exporter, OrStop, Records, StoreResult, cli, replicated};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::panic::catch_unwind;
 use std::path::Path;
 use std::process::ExitCode;
@@ -59,6 +61,22 @@ fn a_full_disk_under_the_store_stops_its_node_and_loses_nothing() {
     assert!(node.wait_until_stopped().unwrap_err().to_string().contains("the disk is full"));
     drop(node);
     assert_eq!(cluster.start::<Fillable>(0).client().get(2).wait(), Ok(Some("second".into())));
+}
+
+#[test]
+fn a_slow_query_that_gets_no_view_fails_and_stops_nothing() {
+    let cluster = Cluster::new(1);
+    let node = cluster.start::<Notes>(0);
+    let error = node.read(Consistency::Stale, |_| yield_to_writes()).wait().unwrap_err();
+    assert!(error.to_string().contains("cannot get a view"), "{error}");
+    assert_eq!(node.client().add("first").wait(), Ok(1));
+}
+
+#[test]
+fn only_the_owner_can_enter_the_folder_of_a_state() {
+    let dir = tempfile::tempdir().unwrap();
+    Machine::<Notes>::open(dir.path().join("state")).unwrap();
+    assert_eq!(fs::metadata(dir.path().join("state")).unwrap().mode() & 0o077, 0);
 }
 
 #[test]

@@ -64,6 +64,27 @@ fn one_wrong_clock_changes_nothing_even_at_the_leader() {
 }
 
 #[test]
+fn the_wrong_clock_of_a_node_that_is_down_does_not_count() {
+    static IS_WRONG: AtomicBool = AtomicBool::new(false);
+    let ahead = || SystemTime::now() + YEAR;
+    let later = || SystemTime::now() + if IS_WRONG.load(SeqCst) { YEAR } else { Duration::ZERO };
+    let cluster = Cluster::new(3);
+    let down = cluster.start_with::<Alarm>(0, |machine| machine.with_clock(ahead));
+    let second = cluster.start_with::<Alarm>(1, |machine| machine.with_clock(later));
+    let right = cluster.start::<Alarm>(2);
+    right.client().stamp().wait().unwrap();
+    let id = down.handle().id();
+    drop(down);
+    for node in [&second, &right] {
+        let is_recent = || node.handle().notes().get(&id).is_some_and(|it| it.age.as_secs() <= 5);
+        wait_for("its note to get old", || (!is_recent()).then_some(()));
+    }
+    IS_WRONG.store(true, SeqCst);
+    wait_for_warning(&right, &format!("the clock of {}", second.handle().address()));
+    assert!(is_about_now(right.client().stamp().wait().unwrap()));
+}
+
+#[test]
 fn a_time_that_was_ahead_goes_on_after_a_restart_until_the_operator_resets_it() {
     let cluster = Cluster::new(1);
     let ahead = || SystemTime::now() + YEAR;
@@ -77,6 +98,9 @@ fn a_time_that_was_ahead_goes_on_after_a_restart_until_the_operator_resets_it() 
     alarm.sleep_until(first + Duration::from_secs(1)).wait().unwrap();
     wait_for_warning(&node, "reset-time");
     node.reset_time().wait().unwrap();
+    let reset = alarm.stamp().wait().unwrap();
+    node.reset_time().wait().unwrap();
+    assert!(alarm.stamp().wait().unwrap() >= reset, "the clocks were right this time");
     for _ in 0..20 {
         assert!(is_about_now(alarm.stamp().wait().unwrap()));
     }
@@ -93,7 +117,8 @@ fn the_first_calls_after_an_outage_see_the_present_time_and_come_after_the_timer
     nodes[0].client().set(HOUR).wait().unwrap();
     drop(nodes);
     let nodes = cluster.start_all::<Alarm, 2>();
-    let (read, write) = (nodes[0].client().time(), nodes[1].client().set(HOUR));
+    let read = nodes[0].client().time();
+    let write = nodes[1].client().set(HOUR);
     assert!(is_about_now(read.wait().unwrap()));
     assert_eq!(write.wait(), Ok(1));
 }

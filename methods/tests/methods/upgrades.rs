@@ -116,7 +116,8 @@ fn cluster_with<const COUNT: usize>(names: &[&str]) -> Cluster {
 #[test]
 fn new_methods_wait_until_all_nodes_have_them_and_have_migrated() {
     let cluster = cluster_with::<2>(&["Ann"]);
-    let (new, old) = (cluster.start::<Users>(0), cluster.start::<old::Users>(1));
+    let new = cluster.start::<Users>(0);
+    let old = cluster.start::<old::Users>(1);
     make_leader(&new);
     assert!(matches!(new.client().clear().wait(), Err(CallError::NotDone(_))));
     assert!(matches!(new.client().names().wait(), Err(CallError::NotDone(_))));

@@ -130,3 +130,21 @@ impl Divergence {
         own_round == round && own.contradicts(agreed)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_without_a_digest_asks_for_rounds_less_and_less_often() {
+        let interval = Duration::from_secs(1);
+        let mut divergence = Divergence::new(Some(interval));
+        let now = Instant::now();
+        for factor in [1, 2, 4] {
+            divergence.on_change(now);
+            assert!(!divergence.take_request(now + interval * factor / 2));
+            assert!(divergence.take_request(now + interval * factor));
+            divergence.abstain();
+        }
+    }
+}

@@ -12,6 +12,9 @@
 //! node, such as a full disk or a release that is too old, must not become a result, so we give it
 //! to the library instead.
 
+#[cfg(test)]
+mod tests;
+
 use crate::board::{Board, Summary};
 use crate::command::{Action, Command, Outcome, Stamp, Step};
 use crate::context::{Context, MachineFailure, microseconds};
@@ -285,6 +288,10 @@ impl<S: Service> Inner<S> {
         // A leader that has only just started may not stamp its entries yet.
         let knows_time = header.stamped_in == Some(term);
         let outcome = match action {
+            // An operator is waiting for this one, and it needs no time.
+            Action::Upgrade { after, step: Step::Reset } => {
+                self.upgrade(after, Step::Reset, term)?
+            }
             _ if !knows_time => return Ok(Outcome::TooEarly),
             Action::Stamp(_) | Action::Tick => Outcome::Applied,
             Action::Call { method, arguments, key } => self.call_once(method, arguments, key)?,

@@ -1,0 +1,323 @@
+//! Feeds a machine the entries that a cluster would rarely produce.
+
+#![allow(unreachable_pub, dead_code)] // Nobody uses the generated clients.
+
+use super::*;
+use crate::{Durable, Exporter, OrStop, Records, now, replicated, testing, version};
+use little_raft_cluster::Error;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+
+const SECOND: u64 = 1_000_000;
+
+/// It notes all that happens to it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Diary {
+    lines: Vec<String>,
+    alarm: Option<SystemTime>,
+}
+
+#[replicated(version = 2, migrate = Self::migrate, unchecked_fields = ["owner"])]
+impl Diary {
+    pub fn write(&mut self, line: &str) {
+        self.lines.push(line.into());
+    }
+
+    pub fn set_alarm(&mut self, seconds: u64) {
+        self.alarm = Some(now() + Duration::from_secs(seconds));
+    }
+
+    fn alarm(&self) -> Option<SystemTime> {
+        self.alarm
+    }
+
+    #[call_at(alarm)]
+    fn ring(&mut self) {
+        self.alarm = None;
+        self.write("ring");
+    }
+
+    fn migrate(&mut self, _version: u32) -> StoreResult<()> {
+        if self.lines.contains(&"unfit".into()) {
+            return Err("a line is unfit".into());
+        }
+        self.write("migrate");
+        Ok(())
+    }
+}
+
+/// A durable state whose migration changes `mode`, and then fails in the way that it says.
+#[derive(Default)]
+struct Fragile {
+    mode: String,
+    saved_mode: String,
+}
+
+#[replicated(durable, version = 2, migrate = Self::migrate)]
+impl Fragile {
+    pub fn set_mode(&mut self, mode: &str) {
+        self.mode = mode.into();
+    }
+
+    fn migrate(&mut self, _version: u32) -> StoreResult<()> {
+        match &*replace(&mut self.mode, "migrated".into()) {
+            "panic" => panic!("on purpose"),
+            "full disk" => Err("the disk is full").or_stop(),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Durable for Fragile {
+    fn open(_: &Path) -> StoreResult<Fragile> {
+        Ok(Fragile::default())
+    }
+
+    fn records(&self) -> StoreResult<Records> {
+        Ok(Records::new())
+    }
+
+    fn checkpoint(&mut self, _: &Records, _: &[Vec<u8>]) -> StoreResult<()> {
+        self.saved_mode = self.mode.clone();
+        Ok(())
+    }
+
+    fn roll_back(&mut self) -> StoreResult<()> {
+        if self.saved_mode == "no way back" {
+            return Err("this state cannot roll back".into());
+        }
+        self.mode = self.saved_mode.clone();
+        Ok(())
+    }
+
+    fn export(&self) -> StoreResult<Exporter> {
+        Ok(Box::new(|_| Ok(())))
+    }
+
+    fn import(&mut self, _: &mut dyn Read) -> StoreResult<()> {
+        Ok(())
+    }
+}
+
+/// A machine whose cluster is at version 1, with a leader that knows the time.
+struct Log<S: Service> {
+    machine: Machine<S>,
+    term: Term,
+    _dir: TempDir,
+}
+
+impl<S: Service> Log<S> {
+    fn new() -> Log<S> {
+        let dir = TempDir::new().unwrap();
+        let mut log = Log { machine: Machine::open(dir.path()).unwrap(), term: 1, _dir: dir };
+        log.stamp(1000, 0);
+        log.step(Step::Enable(Program { version: 1, ..Program::of::<S>() })).unwrap();
+        log
+    }
+
+    fn header(&mut self) -> &Header {
+        &self.machine.inner.get_mut().own.header
+    }
+
+    fn state(&mut self) -> &S {
+        &self.machine.inner.get_mut().state
+    }
+
+    fn apply(&mut self, action: &Action<'_>) -> StoreResult<Outcome> {
+        self.machine.apply(Command::new(action), self.term)
+    }
+
+    fn stamp(&mut self, seconds: u64, era: u64) {
+        self.apply(&Action::Stamp(Some(Stamp { time: seconds * SECOND, era }))).unwrap();
+    }
+
+    fn call<A: Serialize + DeserializeOwned>(
+        &mut self, method: &str, argument: A,
+    ) -> StoreResult<Outcome> {
+        let arguments = little_raft_codec::encode(&(argument,)).unwrap();
+        self.apply(&Action::Call { method, arguments: &arguments, key: None })
+    }
+
+    fn step(&mut self, step: Step) -> StoreResult<Outcome> {
+        let after = self.header().steps;
+        self.apply(&Action::Upgrade { after, step })
+    }
+
+    /// Makes this machine the runner, and returns its verdict.
+    fn try_migration(&mut self) -> Result<(), String> {
+        let board = self.machine.board.clone();
+        self.step(Step::Prepare { runner: board.incarnation }).unwrap();
+        let inner = self.machine.inner.get_mut();
+        inner.unsaved_since = Some(Instant::now());
+        inner.run_trial_if_due(&board).unwrap();
+        board.verdict_for(self.header()).unwrap()
+    }
+
+    fn export(&self) -> Vec<u8> {
+        let inner = self.machine.inner.lock();
+        let mut bytes = Vec::new();
+        inner.own.write(&mut bytes).unwrap();
+        S::Kind::export(&inner.state).unwrap()(&mut bytes).unwrap();
+        bytes
+    }
+}
+
+fn is_outdated<T>(result: StoreResult<T>) -> bool {
+    result.is_err_and(|error| matches!(error.downcast_ref(), Some(Error::Outdated(_))))
+}
+
+#[test]
+fn arguments_that_this_release_cannot_read_make_it_outdated() {
+    let mut log = Log::<Diary>::new();
+    assert!(is_outdated(log.call("set_alarm", String::from("soon"))));
+    assert_eq!(log.state().alarm, None);
+}
+
+#[test]
+fn timers_and_calls_wait_for_the_migration_and_then_the_timers_come_first() {
+    let mut log = Log::<Diary>::new();
+    log.call("set_alarm", 5).unwrap();
+    assert_eq!(log.try_migration(), Ok(()));
+    log.stamp(1010, 0);
+    assert!(matches!(log.call("write", String::from("early")), Ok(Outcome::TooEarly)));
+    log.step(Step::Enable(Program::of::<Diary>())).unwrap();
+    log.call("write", String::from("late")).unwrap();
+    assert_eq!(log.state().lines, ["migrate", "ring", "late"]);
+}
+
+#[test]
+fn a_step_that_comes_late_does_nothing() {
+    let mut log = Log::<Diary>::new();
+    log.try_migration().unwrap();
+    let after = log.header().steps;
+    log.step(Step::Reset).unwrap();
+    log.apply(&Action::Upgrade { after, step: Step::Enable(Program::of::<Diary>()) }).unwrap();
+    assert_eq!(log.header().version, 1);
+}
+
+#[test]
+fn a_failure_can_be_reset_before_a_new_leader_knows_the_time() {
+    let mut log = Log::<Diary>::new();
+    log.step(Step::Fail("no".into())).unwrap();
+    log.term += 1;
+    assert!(matches!(log.apply(&Action::Tick), Ok(Outcome::TooEarly)));
+    log.step(Step::Reset).unwrap();
+    assert_eq!(log.header().migration_error, None);
+}
+
+#[test]
+fn a_migration_that_fails_here_after_a_good_trial_elsewhere_stops_this_node() {
+    let mut log = Log::<Diary>::new();
+    log.call("write", String::from("unfit")).unwrap();
+    let error = log.step(Step::Enable(Program::of::<Diary>())).err().unwrap();
+    assert!(error.to_string().contains("It has succeeded on another node"), "{error}");
+}
+
+#[test]
+fn a_trial_that_panics_fills_the_disk_or_cannot_be_undone_leaves_the_state_as_it_was() {
+    for (mode, reason) in
+        [("panic", "panicked"), ("full disk", "disk is full"), ("no way back", "cannot be tried")]
+    {
+        let mut log = Log::<Fragile>::new();
+        log.call("set_mode", String::from(mode)).unwrap();
+        let error = log.try_migration().unwrap_err();
+        assert!(error.contains(reason), "{error}");
+        assert_eq!(log.state().mode, mode);
+    }
+}
+
+#[test]
+fn a_release_with_other_migrations_can_neither_follow_the_cluster_nor_restore_its_backup() {
+    let mut log = Log::<Diary>::new();
+    let edited = Program { checksum: Some(7), ..Program::of::<Diary>() };
+    assert!(is_outdated(log.step(Step::Enable(edited))));
+
+    let header = &mut log.machine.inner.get_mut().own.header;
+    header.checksum = Some(7);
+    assert_eq!(header.restored(0).checksum, Some(7));
+    assert!(is_outdated(Log::<Diary>::new().machine.restore(&mut &log.export()[..])));
+}
+
+#[test]
+fn a_restore_forgets_a_failed_migration_but_not_the_terms_from_before_a_reset_of_the_time() {
+    let mut log = Log::<Diary>::new();
+    log.step(Step::Fail("no".into())).unwrap();
+    log.apply(&Action::ResetTime(Stamp { time: SECOND, era: 0 })).unwrap();
+    let mut restored = Log::<Diary>::new();
+    restored.machine.restore(&mut &log.export()[..]).unwrap();
+    assert_eq!(restored.header().migration_error, None);
+    restored.stamp(2, 0);
+    restored.step(Step::Enable(Program::of::<Diary>())).unwrap();
+    assert!(restored.header().term > log.header().term);
+}
+
+#[test]
+fn a_new_leader_whose_clock_is_behind_does_not_set_the_time_back() {
+    let mut log = Log::<Diary>::new();
+    log.term += 1;
+    log.stamp(10, 0);
+    assert_eq!(log.header().time, 1000 * SECOND);
+}
+
+#[test]
+fn a_leader_that_has_missed_a_reset_does_not_bring_the_old_time_back() {
+    let mut log = Log::<Diary>::new();
+    log.apply(&Action::ResetTime(Stamp { time: 10 * SECOND, era: 0 })).unwrap();
+    log.term += 1;
+    log.stamp(1001, 0);
+    assert!(matches!(log.call("set_alarm", 5), Ok(Outcome::TooEarly)));
+    log.stamp(11, 1);
+    assert_eq!(log.header().time, 11 * SECOND);
+}
+
+#[test]
+fn durable_states_that_got_other_arguments_differ_although_their_results_agree() {
+    let digests = ["a", "a", "b"].map(|mode| {
+        let mut log = Log::<Fragile>::new();
+        log.call("set_mode", String::from(mode)).unwrap();
+        log.machine.digest().unwrap().unwrap()
+    });
+    assert_eq!(digests[0], digests[1]);
+    assert_ne!(digests[0], digests[2]);
+}
+
+#[test]
+fn a_field_that_was_dropped_on_purpose_does_not_make_a_snapshot_unreadable() {
+    #[derive(Serialize, Deserialize)]
+    struct Earlier {
+        lines: Vec<String>,
+        owner: String,
+    }
+    let mut log = Log::<Diary>::new();
+    let mut export = Vec::new();
+    log.machine.inner.get_mut().own.write(&mut export).unwrap();
+    let earlier = Earlier { lines: vec!["kept".into()], owner: "ann".into() };
+    export.extend(little_raft_codec::encode(&earlier).unwrap());
+    log.machine.import(&mut &export[..]).unwrap();
+    assert_eq!(log.state().lines, ["kept"]);
+}
+
+#[test]
+fn no_edited_byte_of_an_export_causes_a_panic() {
+    let mut log = Log::<Diary>::new();
+    log.call("set_alarm", 5).unwrap();
+    let export = log.export();
+    let mut refused = 0;
+    for position in 0..export.len() {
+        for byte in [0, 0x7f, 0xff] {
+            let mut edited = export.clone();
+            edited[position] = byte;
+            refused += usize::from(log.machine.import(&mut &edited[..]).is_err());
+        }
+    }
+    assert!(refused > 0);
+}
+
+#[test]
+fn a_read_sees_the_context_of_the_cluster_and_a_plain_value_the_latest_version() {
+    let seen = Log::<Diary>::new().header().context().run(|| (version(), microseconds(now())));
+    assert!(matches!(seen, Ok(Ok((1, time))) if time == 1000 * SECOND));
+    assert!(version() > Diary::VERSION);
+    assert_eq!(testing::at_version(1, version), 1);
+}
