@@ -90,6 +90,29 @@ fn a_snapshot_that_ends_with_a_proposal_leaves_its_outcome_unknown() {
     assert_eq!(replica.user().states_of(7), [Queued, Abandoned(OutcomeUnknown)]);
 }
 
+/// `Cluster::register_status` promises this. Without it, a user who proposes on the strength of the
+/// latest status could not tell in which term a transition enters the log.
+#[test]
+fn a_leader_that_is_elected_again_reports_its_term_before_it_accepts_a_transition() {
+    let user = Arc::default();
+    let mut replica = new_replica(&user);
+    let alarm = AtomicBool::new(false);
+    replica.raft.election_at = Duration::ZERO;
+    while lock(&user).written != [NOOP] {
+        replica.iterate(false, || false, &alarm).unwrap();
+    }
+
+    // After a long pause, the only voter is deposed and elected again within one iteration.
+    replica.raft.now += DEADLINE;
+    lock(&user).inbox.push(Message::new(2, 1, 2, Body::NewerTerm));
+    lock(&user).pending.push(Write(7));
+    replica.iterate(true, || true, &alarm).unwrap();
+    let user = lock(&user);
+    assert!(user.leads());
+    assert_eq!(user.status.as_ref().map(|status| status.term), Some(3));
+    assert_eq!(user.states_of(7), [Abandoned(NotLeader)]);
+}
+
 #[test]
 fn a_snapshot_in_the_middle_of_an_entry_only_abandons_the_rest_of_it() {
     let user = Arc::default();

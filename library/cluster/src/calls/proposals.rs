@@ -8,6 +8,7 @@ use bytes::Bytes;
 use little_raft::{ReplicaID, Term};
 use little_raft_system::Limit;
 use std::collections::{HashMap, VecDeque};
+use std::mem::take;
 
 /// We ignore commands while this many bytes of them wait to be proposed, and ask for them again
 /// later. It takes the full windows of eight replicas to get there.
@@ -19,11 +20,19 @@ pub(crate) struct Proposals {
     bytes: usize,
     /// For each stream, the position of the next command that we accept.
     streams: HashMap<StreamID, u64>,
+    /// Whether the core has appended any proposals since its latest status.
+    has_appended: bool,
 }
 
 impl Proposals {
     pub(crate) fn new(term: Term) -> Proposals {
-        Proposals { term, queue: VecDeque::new(), bytes: 0, streams: HashMap::new() }
+        Proposals {
+            term,
+            queue: VecDeque::new(),
+            bytes: 0,
+            streams: HashMap::new(),
+            has_appended: false,
+        }
     }
 
     pub(crate) fn term(&self) -> Term {
@@ -70,7 +79,7 @@ impl Proposals {
     /// new `stamp` comes first.
     pub(crate) fn next_batch(&mut self, stamp: impl FnOnce() -> Option<Bytes>) -> Vec<Transition> {
         if let Some(Transition::Command { stream: StreamID::STAMPS, .. }) = self.queue.front() {
-            self.pop();
+            self.remove_oldest();
         }
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -94,6 +103,22 @@ impl Proposals {
 
     /// Call this when the oldest proposal is in the log.
     pub(crate) fn pop(&mut self) {
+        self.has_appended = true;
+        self.remove_oldest();
+    }
+
+    /// Call this with the term of each status.
+    ///
+    /// A replica that applies an entry of a later term concludes that its remaining commands are
+    /// lost, and sends them again. If the core had appended them in that later term, they would be
+    /// applied twice. It promises not to (see `Cluster::register_status`), and we check that here.
+    pub(crate) fn assert_appended_in_term(&mut self, term: Term) {
+        if take(&mut self.has_appended) {
+            assert_eq!(term, self.term, "the core appended the proposals of an earlier term");
+        }
+    }
+
+    fn remove_oldest(&mut self) {
         let transition = self.queue.pop_front().expect("the core only appends what we offer it");
         self.bytes -= transition.size();
     }

@@ -34,8 +34,8 @@ pub(super) struct Router<S: Store> {
     /// The leader as of the core's latest status, if we hear from one.
     leadership: Option<Leadership>,
     has_known_a_leader: bool,
-    /// Set if the core's latest status says that we lead. The core only accepts proposals for
-    /// that very term, as `Cluster::register_status` promises.
+    /// Set if the core's latest status says that we lead. The core may have stepped down since, but
+    /// it never appends our proposals in a later term, which `on_status` asserts.
     pub(super) leader: Option<Leader>,
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,
@@ -83,6 +83,9 @@ impl<S: Store> Router<S> {
     pub(super) fn on_status(&mut self, status: &Status, applied_term: Term, now: Instant) {
         let id = self.shared.replica.id;
         let term = status.term;
+        if let Some(leader) = &mut self.leader {
+            leader.proposals.assert_appended_in_term(term);
+        }
         self.gate.on_status(status, applied_term, now);
         let leader = if self.gate.has_ended() { None } else { status.leader };
         let leadership = leader.map(|leader| Leadership { leader, term });
@@ -264,7 +267,14 @@ impl<S: Store> Router<S> {
             leader.uploads.on_incoming(&message, system::now());
         }
         let logger = &self.shared.replica.logger;
+        let is_after_our_term = self.leader.as_ref().is_some_and(|it| it.term() < message.term);
         match (&mut message.body, full_at) {
+            // If the core had asked for this vote, its status would have ended our leadership. A
+            // quorum of such votes could elect it while we still hold this term's proposals.
+            (Body::Vote { pre_vote: false }, _) if is_after_our_term => {
+                logger.ignore(format_args!("a vote that it has not asked for"));
+                None
+            }
             // We turn it into a heartbeat that follows a committed entry. If we dropped it, the
             // leader would think that we are down, and if we rejected it, the leader would send it
             // again.
