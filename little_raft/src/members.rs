@@ -7,20 +7,20 @@
 //! old voters. A replica uses a membership as soon as it is in its log, without waiting for it to
 //! be committed.
 
-use crate::{Entry, Membership, Progress, RejectionReason as Reason, ReplicaID, Request, Role};
+use crate::{RejectionReason::*, Role::Leader, message::*, raft::Raft};
 use std::{collections::BTreeSet, sync::Arc};
 
-impl<T: Clone, D: Clone> crate::raft::Raft<T, D> {
+impl<T: Clone, D: Clone> Raft<T, D> {
     /// Starts a membership change or a leadership transfer.
     ///
     /// # Errors
     /// Returns the reason if the request is rejected, in which case nothing has changed.
-    pub fn request(&mut self, request: Request) -> Result<(), Reason> {
+    pub fn request(&mut self, request: Request) -> Result<(), RejectionReason> {
         let is_changing = self.status().is_changing;
         let current = &self.log.membership().voters;
-        let Role::Leader { transferee, .. } = &mut self.role else { return Err(Reason::NotLeader) };
+        let Leader { since, peers, transferee } = &mut self.role else { return Err(NotLeader) };
         match request {
-            _ if transferee.is_some() => return Err(Reason::TransferInProgress),
+            _ if transferee.is_some() => return Err(TransferInProgress),
             Request::TransferLeadership(to) if to != self.id && current.contains(&to) => {
                 *transferee = Some(to);
                 self.transfer_until = self.now.saturating_add(*self.election_timeout.end());
@@ -28,12 +28,19 @@ impl<T: Clone, D: Clone> crate::raft::Raft<T, D> {
                 // one.
                 self.heartbeat_at = self.now;
             }
-            Request::TransferLeadership(_) => return Err(Reason::InvalidTransferee),
-            _ if is_changing => return Err(Reason::ChangeInProgress),
+            Request::TransferLeadership(_) => return Err(InvalidTransferee),
+            _ if is_changing => return Err(ChangeInProgress),
             Request::ChangeMembers { voters, learners } => {
                 let next = Membership { voters, learners, outgoing: BTreeSet::new() };
-                if !next.reached_by_quorum(|id| self.is_caught_up(id)) {
-                    return Err(Reason::NoQuorum);
+                // A quorum of the new voters must be caught up and responding. A healthy follower
+                // of a busy leader can trail by as many entries as we send without waiting, so we
+                // allow for that. While the log is shorter than that, even a peer with an empty log
+                // would qualify, which is why we also require this term's first entry.
+                let needed = self.commit.saturating_sub(self.max_inflight).max(*since);
+                let recent = self.now.saturating_sub(*self.election_timeout.end());
+                let is_ready = |peer: &Progress| peer.matched >= needed && peer.acked_at >= recent;
+                if !next.reached_by_quorum(|id| peers.get(&id).map_or(id == self.id, is_ready)) {
+                    return Err(NoQuorum);
                 }
                 let joint = Membership { outgoing: current.clone(), ..next };
                 self.append_membership(joint, Arc::default());
@@ -45,19 +52,6 @@ impl<T: Clone, D: Clone> crate::raft::Raft<T, D> {
     /// Whether the entry that set the latest membership is committed.
     pub(crate) fn membership_is_committed(&self) -> bool {
         self.log.membership_index(self.log.last().index) <= self.commit
-    }
-
-    /// On the leader, whether a member is ready to take part in a quorum: it has an entry from this
-    /// term, is at most `max_inflight` entries behind the commit index, and has responded within
-    /// the last election timeout.
-    pub fn is_caught_up(&self, id: ReplicaID) -> bool {
-        let Role::Leader { since, peers, .. } = &self.role else { return false };
-        let Some(peer) = peers.get(&id) else { return id == self.id };
-        // A healthy follower of a busy leader can trail by as many entries as we send without
-        // waiting, so we allow for that. While the log is shorter than that, even a peer with an
-        // empty log would qualify, which is why we also require this term's first entry.
-        let needed = self.commit.saturating_sub(self.max_inflight).max(*since);
-        peer.matched >= needed && self.now - peer.acked_at <= *self.election_timeout.end()
     }
 
     /// Appends the second entry of a change once its joint membership is committed, even if an
@@ -89,7 +83,7 @@ impl<T: Clone, D: Clone> crate::raft::Raft<T, D> {
         // The latest membership may never be committed, so the ones before it still count.
         let memberships = self.log.memberships_from(self.commit);
         let members: BTreeSet<_> = memberships.flat_map(|one| one.members()).collect();
-        let Role::Leader { since, peers, .. } = &mut self.role else { return };
+        let Leader { since, peers, .. } = &mut self.role else { return };
         peers.retain(|id, _| members.contains(id));
         // `next` is only a guess. If it is wrong, the peer's rejection will correct it.
         let new = Progress { next: *since, active_at: self.now, ..Progress::default() };
