@@ -4,8 +4,8 @@
 //! This file holds the state of one replica, the entry point for messages, and the methods that
 //! hand out the results. The rules of Raft are in `election`, `replication` and `members`.
 //!
-//! **This module is not part of the public API,** and may change in any release. Only our other
-//! packages and the simulators use it.
+//! **This module is not part of the public API,** and may change in any release. Only tests,
+//! simulators and their wrapper `little_raft_sans_io::Protocol` use it.
 
 pub use crate::log::Log;
 use crate::{ReplicaID, Snapshot, message::*};

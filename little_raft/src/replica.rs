@@ -52,7 +52,7 @@ static TIMER: LazyLock<timer::Timer> = LazyLock::new(timer::Timer::new);
 /// # }
 /// ```
 pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
-    /// Not part of the public API. Only our other packages and the simulators use it.
+    /// Not part of the public API. Only tests and simulators use it.
     #[doc(hidden)]
     pub raft: Raft<T, D>,
     cluster: Arc<Mutex<C>>,
@@ -120,6 +120,13 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// Otherwise it never catches up, so do not choose a small number if the state is large.
     pub fn with_snapshots(mut self, snapshot_delta: usize) -> Self {
         self.snapshot_delta = if snapshot_delta == 0 { usize::MAX } else { snapshot_delta };
+        self
+    }
+
+    /// Sets the name with which this replica's log lines begin. The default, such as "replica 1",
+    /// is ambiguous if one process takes part in several clusters.
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        self.raft.name = name.into();
         self
     }
 

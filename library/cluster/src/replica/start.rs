@@ -175,7 +175,7 @@ fn run_core<S: Store>(
     // The core never locks both of its mutexes at once, so they can be the same.
     let driver = Arc::new(Mutex::new(driver));
     // The driver holds our folder, so it has to outlive the storage, which belongs to the core.
-    let mut core = Replica::new(
+    let core = Replica::new(
         shared.replica.id,
         Vec::new(),
         driver.clone(),
@@ -184,9 +184,9 @@ fn run_core<S: Store>(
         shared.config.heartbeat_timeout,
         shared.config.election_timeout_range,
     );
-    core.raft.name = shared.replica.logger.name().to_string();
+    let core = core.with_name(shared.replica.logger.name()).with_storage(storage);
     // The members always come from the log, even the founders.
-    let mut core = core.with_storage(storage).joining();
+    let mut core = core.joining();
     core.start(shared.replica.recv_msg.clone(), shared.recv_transition.clone())?;
     match simulator() {
         Some(simulator) => simulator.run_replica(&mut Simulated::new(core, shared)),
