@@ -86,7 +86,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// On the leader, returns the highest `value` that a quorum has reached, counting `own` for the
     /// leader itself.
     fn quorum<V: Ord + Copy + Default>(&self, own: V, value: impl Fn(&Progress) -> V) -> V {
-        let Role::Leader { peers, .. } = &self.role else { return V::default() };
+        let Role::Leader { peers, .. } = &self.role else { unreachable!() };
         // The only member that is missing from `peers` is the leader itself.
         self.log.membership().reached_by_quorum(|id| peers.get(&id).map_or(own, &value))
     }
@@ -130,7 +130,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Sends each peer the entries that it has not been sent yet. If `is_heartbeat` is set, every
     /// peer gets a message, even an empty one.
     fn send_appends(&mut self, is_heartbeat: bool) {
-        let Role::Leader { peers, .. } = &mut self.role else { return };
+        let Role::Leader { peers, .. } = &mut self.role else { unreachable!() };
         for (&to_id, peer) in peers {
             // If `prev` has been compacted, fall back to the base. A peer that doesn't have the
             // base will reject the message, and then we send it a snapshot.
@@ -151,7 +151,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Appends the leader's entries, provided that our log contains the entry just before them.
     pub(crate) fn on_append(&mut self, from: ReplicaID, body: Body<T, D>) {
-        let Body::Append { prev, entries, commit, sent_at } = body else { return };
+        let Body::Append { prev, entries, commit, sent_at } = body else { unreachable!() };
         self.follow(Some(from));
         // A compacted `prev` counts as a match: it was committed, so the leader has the same entry.
         if !self.log.contains_or_compacted(prev) {
@@ -187,7 +187,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// where the logs are known to agree. That is at least the peer's commit index, because a
     /// leader has every committed entry (§5.4).
     pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
-        let Body::AppendResponse { success, last, commit, sent_at } = body else { return };
+        let Body::AppendResponse { success, last, commit, sent_at } = body else { unreachable!() };
         let Role::Leader { peers, transferee, .. } = &mut self.role else { return };
         let Some(peer) = peers.get_mut(&from) else { return };
         peer.acked_at = peer.acked_at.max(sent_at);
