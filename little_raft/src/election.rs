@@ -13,14 +13,14 @@
 //! The transport may tell a follower that its leader is down. The follower then forgets the leader,
 //! and *suspects* it for the rest of the lease. That makes three states:
 //!
-//! | state      | leader | lease   | campaigns                 | gives its pre-vote to        |
-//! | ---------- | ------ | ------- | ------------------------- | ---------------------------- |
-//! | led        | known  | running | after an election timeout | nobody                       |
-//! | suspecting | none   | running | *early*, almost at once   | candidates that are early    |
-//! | lease over | either | over    | after an election timeout | candidates that have waited  |
+//! | state      | leader | lease   | campaigns                 |
+//! | ---------- | ------ | ------- | ------------------------- |
+//! | led        | known  | running | after an election timeout |
+//! | suspecting | none   | running | *early*, almost at once   |
+//! | lease over | either | over    | after an election timeout |
 //!
-//! So an early election needs a quorum that suspects the leader, and one wrong hint does no harm.
-//! Real votes follow the same table, except that an early request is always heard.
+//! Only a replica that suspects the leader grants an early pre-vote. So an early election needs a
+//! whole quorum that suspects it, and one wrong hint does no harm.
 
 use crate::{Body, Hint, LogId, Message, ReplicaID, Role, Term, raft::Raft};
 use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};
@@ -36,7 +36,13 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Whether this is a vote request that could depose a healthy leader (thesis §4.2.3). We ignore
-    /// such a request, and don't even adopt its term.
+    /// such a request, and don't even adopt its term. A leader counts as led.
+    ///
+    /// | request                          | led     | suspecting | lease over |
+    /// | -------------------------------- | ------- | ---------- | ---------- |
+    /// | pre-vote or vote after a timeout | ignored | ignored    | heard      |
+    /// | early pre-vote                   | ignored | heard      | ignored    |
+    /// | early vote                       | heard   | heard      | heard      |
     pub(crate) fn is_disruptive(&self, message: &Message<T, D>) -> bool {
         let Body::RequestVote { pre_vote, early, .. } = message.body else { return false };
         let has_lease = self.leader == Some(self.id) || self.now < self.lease_until;
