@@ -53,9 +53,13 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         is_unwelcome && message.term >= self.term
     }
 
-    /// Becomes a follower, and restarts the election timer. `leader` is the leader that we have
-    /// just heard from, or `None` if we are going to wait for one. `None` leaves the lease alone,
-    /// so if that is still running, we now suspect the leader.
+    /// Becomes a follower, and restarts the election timer, like etcd's `becomeFollower`. `leader`
+    /// is the leader that we have just heard from, or `None` if we are going to wait for one.
+    ///
+    /// `None` leaves the lease alone, and the lease decides how long we wait. If it is still
+    /// running, as after a hint that the leader is down, we now suspect the leader and campaign
+    /// early. A leader that steps down and a voter in a new term have no lease, so they wait for a
+    /// whole election timeout.
     pub(crate) fn follow(&mut self, leader: Option<ReplicaID>) {
         self.role = Role::Follower;
         self.leader = leader;
