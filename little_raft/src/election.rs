@@ -112,8 +112,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Begins one round of an election.
     fn request_votes(&mut self, pre_vote: bool, early: bool) {
         self.role = Role::Candidate { pre_vote, votes: BTreeSet::new() };
-        // Learners never ask for votes. A voter that is being removed still does until it knows
-        // that its removal is committed, because the cluster may need it to lead (thesis §4.2.2).
+        // Even a replica without a vote becomes a candidate, because that role tells the loop to
+        // stop waiting for the outcome of our proposals, and a removed leader may still have some.
+        // It never asks for votes, though. A voter that is being removed does until it knows that
+        // its removal is committed, because the cluster may need it to lead (thesis §4.2.2).
         if self.log.memberships_from(self.commit).any(|one| one.all_voters().contains(&self.id)) {
             for id in &self.log.membership().all_voters() - &BTreeSet::from([self.id]) {
                 self.send(id, Body::RequestVote { last: self.log.last(), pre_vote, early });
