@@ -9,7 +9,10 @@
 //!
 //! A peer is *paused*, and only gets heartbeats, while it waits for a snapshot, or while too many
 //! of the entries before `next` are unacknowledged. Its responses to the heartbeats end the pause.
-//! A new leader starts `matched` at 0, so if its log is long, every peer begins paused.
+//!
+//! That is why we need no separate state for probing. A new leader starts `matched` at 0, so if its
+//! log is long, every peer begins paused, and its first response shows where to go on. If the log
+//! is short, the leader sends at once, and a wrong guess only wastes one window of entries.
 //!
 //! Every response also echoes the time at which we sent the message. Once a quorum has responded to
 //! messages sent after some moment, we know that nobody had replaced us by that moment, which is
