@@ -142,7 +142,9 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
 
     /// Returns the initial state of a new cluster, if it should not start out empty. This is only
     /// called while the log is empty, and all replicas must return the same snapshot. The replica
-    /// hands it back through [`set_snapshot`](Self::set_snapshot).
+    /// hands it back through [`set_snapshot`](Self::set_snapshot). The name is kept from Little
+    /// Raft 0.2. For a snapshot of the current state, see
+    /// [`create_snapshot`](Self::create_snapshot).
     ///
     /// You can leave its term and index at 0. The replica always uses term 0, because no leader
     /// created this state. It raises the index to at least 1, because index 0 means an empty log,
