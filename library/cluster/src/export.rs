@@ -6,7 +6,7 @@ use little_raft_codec::structure::hash_in_any_order;
 use little_raft_codec::{decode_exactly, encode, encode_and_drop};
 use little_raft_codec::{digest_exactly, digest_in_any_order, digest_of_loaded_copy};
 use std::fmt;
-use std::io::{self, BufWriter, Read, Seek, Write};
+use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 
 /// Stores read and write a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
@@ -36,7 +36,7 @@ enum Content {
 /// How to write a [`State`]. Both also check that their output can be decoded again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Encoder {
-    /// Needs little memory, but fails for a few unusual types.
+    /// Needs little memory, but fails with [`ErrorKind::Unsupported`] for a few unusual types.
     Frugal,
     /// Handles those too.
     Thorough,
@@ -115,7 +115,9 @@ trait Value: Send {
 impl<S: State> Value for S {
     fn write(self: Box<S>, mut to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>> {
         if encoder == Encoder::Frugal {
-            return encode_and_drop(*self, &mut to).map(|()| None);
+            // If it is the medium that has failed, `Metered` reports that error instead of ours.
+            let unsupported = |error| io::Error::new(ErrorKind::Unsupported, error);
+            return encode_and_drop(*self, &mut to).map(|()| None).map_err(unsupported);
         }
         let encoded = encode(&*self).map_err(io::Error::other)?;
         drop(self);

@@ -15,7 +15,7 @@ use crate::export::Encoder;
 use crate::snapshot_data::SnapshotData;
 use crate::store::Store;
 use little_raft::{LogId, Snapshot};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
@@ -38,7 +38,7 @@ pub(super) struct Snapshotter<S: Store> {
     /// How many bytes of the log we have applied since we last began a snapshot.
     log_bytes: usize,
     is_durable: bool,
-    /// We switch to the thorough one at the first failure, and try again.
+    /// The frugal one, until it turns out that it cannot write this state.
     encoder: Encoder,
     is_taking: bool,
     is_exporting: bool,
@@ -163,8 +163,9 @@ impl<S: Store> Snapshotter<S> {
                 return Some(snapshot);
             }
             Taken::Done(_) | Taken::Skipped => {}
-            Taken::Failed(_) if S::IS_VALUE && self.encoder == Encoder::Frugal => {
+            Taken::Failed(error) if self.needs_thorough_encoder(&error) => {
                 self.encoder = Encoder::Thorough;
+                // This makes the next attempt due at once.
                 self.log_bytes = usize::MAX;
             }
             // The log is intact, so all we lose is the space that it takes.
@@ -176,6 +177,12 @@ impl<S: Store> Snapshotter<S> {
             }
         }
         None
+    }
+
+    /// Whether the frugal encoder has failed on the state itself. A full disk is no reason to use
+    /// more memory for all later snapshots.
+    fn needs_thorough_encoder(&self, error: &io::Error) -> bool {
+        S::IS_VALUE && self.encoder == Encoder::Frugal && error.kind() == ErrorKind::Unsupported
     }
 
     /// Whether an export is not to be expected, because the last two failed.
