@@ -92,6 +92,10 @@ impl Messenger {
     /// Once a peer has missed some entries, it has to reject all that follow. They would only fill
     /// its queue, and keep out the ones that it needs. So we send it heartbeats instead, until the
     /// core has seen a rejection and gone back to earlier entries.
+    ///
+    /// The core cannot do this itself, because only we know that a packet was dropped. It is safe,
+    /// because an `Append` without its entries is the heartbeat that the core could have sent in
+    /// its place. If we dropped the whole message, the peer would have nothing to reject.
     fn leave_out_entries_after_gap<T, D>(&mut self, message: &mut Message<T, D>) {
         let last = last_entry_in(message);
         let Body::Append { prev, entries, .. } = &mut message.body else { return };
@@ -100,9 +104,11 @@ impl Messenger {
             // Either there is no gap, or the core has gone back to fill it.
             self.missed.remove(&message.to_id);
         } else if let Some(last) = last {
+            let to = message.to_id;
+            self.replica.logger.ignore(format_args!("entries for {to}, which has missed others"));
             // The core counts these entries as sent, so its next message continues after `last`.
             entries.clear();
-            self.missed.insert(message.to_id, last);
+            self.missed.insert(to, last);
         }
     }
 }
