@@ -53,9 +53,11 @@ pub struct Endpoint {
     unchecked_fields: Vec<String>,
     /// A leader that sent us something that our types cannot hold, and its term.
     ///
-    /// If we went on answering its heartbeats, it would stay in office without ever committing
-    /// anything. So we ignore it for the rest of its term. If a quorum does that, it elects another
-    /// leader, which replaces those entries.
+    /// A `Handle` keeps bytes in its log, so it stores such an entry and only stops applying. Here
+    /// the log holds the user's own types, so we cannot even store it. If we went on answering the
+    /// leader's heartbeats, it would stay in office without ever committing anything. So we ignore
+    /// it for the rest of its term. If a quorum does that, it elects another leader, which replaces
+    /// those entries.
     unreadable_leader: Option<(Address, Term)>,
 }
 
@@ -122,8 +124,11 @@ impl Endpoint {
         match decode::<Message<T, D>>(message, &unchecked) {
             Ok(message) => {
                 let is_append = matches!(message.body, Body::Append { .. });
-                let is_ignored = is_append && self.unreadable_leader == Some((from, term));
-                (!is_ignored).then_some(message)
+                if is_append && self.unreadable_leader == Some((from, term)) {
+                    logger.ignore(format_args!("the leader of term {term}, which it cannot read"));
+                    return None;
+                }
+                Some(message)
             }
             Err(error) => {
                 let advice = "upgrade this replica's program";
