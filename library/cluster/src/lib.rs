@@ -11,7 +11,8 @@
 // 2. `pending` and `subscription` let a user wait. `progress`, `logger`, `clock` and `stack` are
 //    small tools.
 // 3. `entries` and `snapshot_data` are what we store in Raft's log and snapshots.
-// 4. `net` carries packets between replicas, over channels or TCP.
+// 4. `status_board` and `local` let other threads watch, wake and halt a replica. `net` carries
+//    packets between replicas, over channels or TCP.
 // 5. `members` decides who belongs to a group, and `calls` what happens to each call. Neither does
 //    any I/O. `catch_up` transfers snapshots, and `health` watches over replicas and leaders.
 // 6. `memory` and `disk` are the two storages.
@@ -32,6 +33,7 @@ mod export;
 mod handle;
 mod health;
 mod host;
+mod local;
 mod logger;
 mod members;
 mod memory;
@@ -42,6 +44,7 @@ mod replica;
 mod snapshot_data;
 mod stack;
 mod state;
+mod status_board;
 mod store;
 mod subscription;
 mod test_cluster;

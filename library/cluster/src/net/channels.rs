@@ -2,10 +2,10 @@
 
 use super::endpoint::Endpoint;
 use super::inbox::{News, Received};
-use super::local::LocalReplica;
 use super::messenger::{Attachment, Dropped, Messenger};
 use super::packet::Packet;
 use crate::address::Address;
+use crate::local::LocalReplica;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,10 +3,10 @@
 //! A packet is a [`Header`], followed by one of the core's messages, encoded by name.
 
 use super::inbox::{Notice, Received};
-use super::local::LocalReplica;
 use super::messenger::{Dropped, Messenger};
 use super::packet::Packet;
 use crate::address::Address;
+use crate::local::LocalReplica;
 use crossbeam_channel::Receiver;
 use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Status, Term};
 use little_raft_codec::{decode, encode};

@@ -12,11 +12,11 @@ const MAX_UNREAD_BYTES: Limit = Limit::new("unread bytes", 16 << 20, 1024);
 /// Packets and notices are always taken together. Otherwise the news `Down` could overtake the last
 /// packet from the dead replica, and that packet would then make it look alive again.
 #[derive(Default)]
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     pub(super) packets: Vec<Received>,
     pub(super) notices: Vec<Notice>,
     /// The founding of which a peer has last told us that it was dissolved.
-    pub(super) dissolved: Option<u64>,
+    pub(crate) dissolved: Option<u64>,
     bytes: usize,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Notice {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum News {
+pub(crate) enum News {
     Down,
     Reconnected,
     Streaming,
@@ -53,7 +53,7 @@ impl Notice {
 
 impl Inbox {
     /// Adds a packet unless the inbox is full. Returns whether it did.
-    pub(super) fn add_packet(&mut self, packet: Received) -> bool {
+    pub(crate) fn add_packet(&mut self, packet: Received) -> bool {
         if self.bytes >= MAX_UNREAD_BYTES.get() {
             return false;
         }
@@ -63,7 +63,7 @@ impl Inbox {
         true
     }
 
-    pub(super) fn add_notice(&mut self, about: &Address, news: News) {
+    pub(crate) fn add_notice(&mut self, about: &Address, news: News) {
         let notice = Notice { about: about.clone(), news };
         if !self.notices.contains(&notice) {
             self.notices.push(notice);

@@ -1,9 +1,9 @@
 //! Sends and receives packets for one replica, on that replica's thread.
 
 use super::inbox::{Notice, Received};
-use super::local::LocalReplica;
 use super::packet::{BATCH_BYTES, MAX_PACKET_BYTES, Packet};
 use crate::address::Address;
+use crate::local::LocalReplica;
 use little_raft::{Body, Entry, LogId, Message, ReplicaID};
 use little_raft_sans_io::split_message;
 use std::collections::BTreeMap;

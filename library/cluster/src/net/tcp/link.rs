@@ -5,7 +5,7 @@
 //! has a queue of its own, so a busy one cannot crowd out the others.
 
 use super::frame::{ConnectionID, ProcessID};
-use crate::net::local::LocalReplica;
+use crate::local::LocalReplica;
 use crate::net::packet::Packet;
 use little_raft_system::Limit;
 use little_raft_system::sync::{Condvar, Mutex, MutexGuard};

@@ -31,10 +31,10 @@ pub(crate) mod tls;
 pub(crate) mod transport;
 
 use super::endpoint::Endpoint;
-use super::local::LocalReplica;
 use super::messenger::{Attachment, Dropped, Messenger};
 use super::packet::Packet;
 use crate::address::Address;
+use crate::local::LocalReplica;
 use incoming::{Incoming, Listener};
 use link::{Group, Link};
 use little_raft::ReplicaID;

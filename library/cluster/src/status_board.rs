@@ -27,7 +27,7 @@ enum Stage {
 }
 
 impl StatusBoard {
-    pub(super) fn new() -> StatusBoard {
+    pub(crate) fn new() -> StatusBoard {
         let board = Board {
             stage: Stage::Loading,
             updated_at: system::now(),
@@ -44,7 +44,7 @@ impl StatusBoard {
         self.update(Stage::Running(status), now);
     }
 
-    pub(super) fn publish_stop(&self) {
+    pub(crate) fn publish_stop(&self) {
         self.update(Stage::Stopped, system::now());
     }
 

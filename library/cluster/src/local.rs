@@ -1,10 +1,10 @@
 //! A replica in this process, as the network and other threads see it.
 
-use super::inbox::{Inbox, News, Received};
-use super::status::StatusBoard;
 use crate::address::Address;
 use crate::logger::Logger;
+use crate::net::inbox::{Inbox, News, Received};
 use crate::progress::Meters;
+use crate::status_board::StatusBoard;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
@@ -26,7 +26,7 @@ pub(crate) struct LocalReplica {
 }
 
 impl LocalReplica {
-    pub(super) fn new(id: ReplicaID, address: Address, name: String) -> Arc<LocalReplica> {
+    pub(crate) fn new(id: ReplicaID, address: Address, name: String) -> Arc<LocalReplica> {
         let (notify_msg, recv_msg) = bounded(1);
         Arc::new(LocalReplica {
             id,
@@ -47,7 +47,7 @@ impl LocalReplica {
         let _ = self.notify_msg.try_send(());
     }
 
-    pub(super) fn deliver(&self, packet: Received) {
+    pub(crate) fn deliver(&self, packet: Received) {
         let is_added = self.inbox.lock().add_packet(packet);
         if is_added {
             self.wake();
@@ -56,17 +56,17 @@ impl LocalReplica {
         }
     }
 
-    pub(super) fn tell(&self, about: &Address, news: News) {
+    pub(crate) fn tell(&self, about: &Address, news: News) {
         self.inbox.lock().add_notice(about, news);
         self.wake();
     }
 
-    pub(super) fn tell_dissolved(&self, founding: u64) {
+    pub(crate) fn tell_dissolved(&self, founding: u64) {
         self.inbox.lock().dissolved = Some(founding);
         self.wake();
     }
 
-    pub(super) fn take_inbox(&self) -> Inbox {
+    pub(crate) fn take_inbox(&self) -> Inbox {
         take(&mut self.inbox.lock())
     }
 
