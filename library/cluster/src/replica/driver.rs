@@ -250,6 +250,7 @@ impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
         // We publish before we answer, so that our own callers see their change in the status.
         self.publish(status, now);
         self.router.flush(answers);
+        self.router.schedule_hints_and_request();
         self.begin_work(now);
         self.update_note(now, self.shared.config.heartbeat_timeout);
     }

@@ -15,6 +15,19 @@
 //!                 └── Pacer decides when to propose
 //! ```
 //!
+//! The core sleeps on two channels, and only asks for what belongs to a channel that was notified:
+//!
+//! | method                   | the core then asks for       | who calls it                       |
+//! | ------------------------ | ---------------------------- | ---------------------------------- |
+//! | `LocalReplica::wake`     | messages, hints and requests | the network, and background work   |
+//! | `Shared::wake_for_calls` | transitions and reads        | a `Handle`, and the clock          |
+//!
+//! Whoever leaves work for the core notifies it afterwards. That includes the core's own thread,
+//! which does so in the router's two `schedule_` methods, and when it has a snapshot to persist.
+//! Every iteration ends with a status, so `wake` is also the way to have that published. One
+//! notification too many only costs an iteration. A missing one may leave the work lying until the
+//! next message or call, because the core's timers alone don't make it ask.
+//!
 //! Begin with `state_lock`, `watch`, `shared` and `health`, which are all that other threads see.
 //! `home` and `admission` get a replica as far as being a member. Then read `snapshotter`,
 //! `machine`, `applier`, `monitor`, `pacer`, `leader`, `gate`, `router`, `driver`, and `start`,

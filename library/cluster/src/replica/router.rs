@@ -97,11 +97,7 @@ impl<S: Store> Router<S> {
                 self.leader = Some(Leader::new(&self.shared, status, archive, now));
             }
         }
-        let hints = self.monitor.adapt_timeouts(status, now);
-        if !hints.is_empty() {
-            self.hints.extend(hints);
-            self.shared.replica.wake();
-        }
+        self.hints.extend(self.monitor.adapt_timeouts(status, now));
         self.has_known_a_leader |= leader.is_some();
         let mut output = Output::default();
         self.downloads.on_status(term, status.commit, now, &mut output);
@@ -189,10 +185,6 @@ impl<S: Store> Router<S> {
             )),
         }
         leader.on_status(status, self.gate.bound.addresses(), now, &mut answers);
-        // The core asks for requests along with messages, so we wake it as for a message.
-        if leader.steps.request().is_some() {
-            self.shared.replica.wake();
-        }
         answers
     }
 
@@ -459,6 +451,14 @@ impl<S: Store> Router<S> {
                     leader.steps.on_change_request(asked);
                 }
             }
+        }
+    }
+
+    /// Makes sure that the core comes back for our hints and our request, if we have any.
+    pub(super) fn schedule_hints_and_request(&self) {
+        let request = self.leader.as_ref().and_then(|leader| leader.steps.request());
+        if !self.hints.is_empty() || request.is_some() {
+            self.shared.replica.wake();
         }
     }
 
