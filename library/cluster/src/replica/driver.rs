@@ -82,6 +82,11 @@ impl<S: Store> Driver<S> {
 
     /// Before the core starts, applies the log up to `committed`. It begins after `resumed` if the
     /// store has got that far by itself, and otherwise with the stored snapshot.
+    ///
+    /// The core would apply these entries too, but only once a leader has told it that they are
+    /// committed, because Raft does not persist the commit index. Without a quorum, our state would
+    /// stay older than what we showed before the restart. So we make the same calls as the core's
+    /// own loop, and it goes on from `get_applied_index`.
     pub(super) fn replay(
         &mut self, stored: &LogUpdate<Transition, SnapshotData>, resumed: Option<LogId>,
         committed: LogId,

@@ -194,7 +194,9 @@ fn run_core<S: Store>(
     }
 }
 
-/// The storage as the core gets it: we have loaded it already, and watch what it persists.
+/// The storage as the core gets it. We had to load it before the core starts, to check it against
+/// the store and to replay it, so `load` hands over that copy instead of reading the disk again.
+/// `persist` times each write, and mirrors it for followers that are catching up.
 struct Preloaded<S: Store> {
     storage: AnyStorage,
     stored: Option<Stored>,
