@@ -30,9 +30,9 @@ pub(crate) enum Envelope {
     /// The leader's answer if an earlier `Forward` was lost.
     Gap(Gap),
     /// Asks the leader how far a replica has to apply the log before it answers its reads.
-    Question(QuestionID),
-    /// The leader's answer to a `Question`.
-    ReadIndex { question: QuestionID, index: Index },
+    ReadRequest(ReadRequestID),
+    /// The leader's answer to a `ReadRequest`.
+    ReadIndex { request: ReadRequestID, index: Index },
     /// Asks the leader of `term` to take the next step of a change. It is repeated until answered.
     /// The sender has stopped asking for all changes whose numbers are below `oldest`.
     Change { id: ChangeID, oldest: u64, term: Term, change: Change },
@@ -80,7 +80,7 @@ pub(crate) struct Gap {
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct QuestionID {
+pub(crate) struct ReadRequestID {
     /// Random, so that a replica never takes an answer from before its restart for a new one.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,

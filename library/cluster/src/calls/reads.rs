@@ -1,13 +1,13 @@
 //! Linearizable reads at any replica (thesis §6.4).
 //!
 //! We ask the leader for a *read index*. It confirms with a quorum that it still leads, and answers
-//! with an index that covers every write that was done before our question. Once we have applied
+//! with an index that covers every write that was done before our request. Once we have applied
 //! the log that far, our own state is recent enough.
 //!
-//! One question serves all reads that began before we sent it, but no later ones. If an answer does
-//! not come, we simply ask a new question.
+//! One request serves all reads that began before we sent it, but no later ones. If an answer does
+//! not come, we simply send a new request.
 
-use super::envelope::{Envelope, Leadership, Output, QuestionID};
+use super::envelope::{Envelope, Leadership, Output, ReadRequestID};
 use crate::config::Config;
 use crate::error::Error;
 use crate::pending::{Pending, Promise, Wakers, promise};
@@ -25,7 +25,7 @@ pub(crate) struct Reads {
     /// The reads whose callers have brought an index along, by that index and a serial number.
     at_index: BTreeMap<(Index, u64), Read>,
     next_serial: u64,
-    next_question: QuestionID,
+    next_request: ReadRequestID,
     /// Whom we asked last, and when.
     asked: Option<(Leadership, Instant)>,
     /// The index up to which the local state is applied and may be read.
@@ -37,8 +37,8 @@ pub(crate) struct Reads {
 struct Read {
     promise: Promise<()>,
     deadline: Instant,
-    /// The number of the first question that we ask after this read began.
-    question: u64,
+    /// The number of the first request that we send after this read began.
+    request: u64,
     /// Its read index, once the leader has answered.
     index: Option<Index>,
 }
@@ -49,7 +49,7 @@ impl Reads {
             waiting: VecDeque::new(),
             at_index: BTreeMap::new(),
             next_serial: 0,
-            next_question: QuestionID { incarnation: system::random(), number: 0 },
+            next_request: ReadRequestID { incarnation: system::random(), number: 0 },
             asked: None,
             applied: 0,
             max_reads: config.max_pending_bytes.div_ceil(READ_BYTES),
@@ -63,8 +63,8 @@ impl Reads {
             return Err(Error::Busy);
         }
         let (promise, pending) = promise();
-        let question = self.next_question.number;
-        self.waiting.push_back(Read { promise, deadline, question, index: None });
+        let request = self.next_request.number;
+        self.waiting.push_back(Read { promise, deadline, request, index: None });
         Ok(pending)
     }
 
@@ -79,35 +79,35 @@ impl Reads {
         // Until we may be read at all, `applied` is 0.
         let index = index.max(1);
         self.next_serial += 1;
-        let read = Read { promise, deadline, question: 0, index: Some(index) };
+        let read = Read { promise, deadline, request: 0, index: Some(index) };
         self.at_index.insert((index, self.next_serial), read);
         self.release(wakers);
         Ok(pending)
     }
 
-    /// Asks the leader a question, if some read needs one.
+    /// Sends the leader a request, if some read needs one.
     pub(crate) fn send(&mut self, leadership: Leadership, now: Instant, output: &mut Output) {
-        // A question for the newest read also serves all the others.
+        // A request for the newest read also serves all the others.
         let Some(newest) = self.waiting.back() else { return };
         let is_recent = |(whom, at)| whom == leadership && now - at < self.retry_interval;
-        let has_asked = newest.question < self.next_question.number;
+        let has_asked = newest.request < self.next_request.number;
         let expects_answer = has_asked && self.asked.is_some_and(is_recent);
         if newest.index.is_none() && !expects_answer {
-            output.send(leadership.leader, Envelope::Question(self.next_question));
-            self.next_question.number += 1;
+            output.send(leadership.leader, Envelope::ReadRequest(self.next_request));
+            self.next_request.number += 1;
             self.asked = Some((leadership, now));
         }
     }
 
     pub(crate) fn on_read_index(
-        &mut self, question: QuestionID, index: Index, wakers: &mut Wakers,
+        &mut self, request: ReadRequestID, index: Index, wakers: &mut Wakers,
     ) {
-        if question.incarnation != self.next_question.incarnation {
+        if request.incarnation != self.next_request.incarnation {
             return;
         }
         let answered = self.waiting.partition_point(|read| read.index.is_some());
         let unanswered = self.waiting.range_mut(answered..);
-        for read in unanswered.take_while(|read| read.question <= question.number) {
+        for read in unanswered.take_while(|read| read.request <= request.number) {
             read.index = Some(index);
         }
         self.release(wakers);

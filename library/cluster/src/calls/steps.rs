@@ -16,7 +16,7 @@ pub(crate) struct Steps {
     /// By the incarnation of the replica that asks.
     sessions: HashMap<u64, Session>,
     /// The changes that callers have asked for since the last status.
-    asked: Vec<ChangeRequest>,
+    change_requests: Vec<ChangeRequest>,
     /// What we want the core to do, until it has accepted or rejected that, and for which change.
     request: Option<(Option<ChangeID>, Request)>,
     /// What we have yet to propose.
@@ -79,7 +79,7 @@ impl Steps {
     /// Treat the request like a read: first let the core confirm that we still lead, and then call
     /// this. Otherwise we could answer from a membership that is out of date.
     pub(crate) fn on_change_request(&mut self, asked: ChangeRequest) {
-        self.asked.push(asked);
+        self.change_requests.push(asked);
     }
 
     /// Takes the next step of the changes that were asked for. The core handles one request at a
@@ -87,7 +87,7 @@ impl Steps {
     pub(crate) fn on_status(
         &mut self, status: &Status, addresses: &Addresses, overview: &Overview, output: &mut Output,
     ) {
-        for asked in take(&mut self.asked) {
+        for asked in take(&mut self.change_requests) {
             if self.request.is_none() {
                 self.take_step(asked, status, addresses, overview, output);
             }

@@ -2,7 +2,7 @@
 //! reorders envelopes, and leaders that come and go. Each seed is one reproducible run.
 
 use super::changes::Changes;
-use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Output, QuestionID};
+use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Output, ReadRequestID};
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::steps::{ChangeRequest, Steps};
@@ -225,27 +225,27 @@ fn no_commands_are_added_to_a_backlog_that_is_longer_than_the_timeout() {
     assert_eq!(world.finish(), [Err(Error::OutcomeUnknown), Err(Error::Timeout)]);
 }
 
-fn ask(reads: &mut Reads, now: Instant) -> Option<QuestionID> {
+fn ask(reads: &mut Reads, now: Instant) -> Option<ReadRequestID> {
     let mut output = Output::default();
     reads.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
-    let Some((_, Envelope::Question(question))) = output.envelopes.pop() else { return None };
-    Some(question)
+    let Some((_, Envelope::ReadRequest(request))) = output.envelopes.pop() else { return None };
+    Some(request)
 }
 
 #[test]
-fn a_read_only_takes_the_answer_to_a_question_that_was_asked_after_it_began() {
+fn a_read_only_takes_the_answer_to_a_request_that_was_sent_after_it_began() {
     let now = Instant::now();
     let config = config();
     let mut before_restart = Reads::new(&config);
     let _abandoned = before_restart.begin(now + TIMEOUT);
-    let old_question = ask(&mut before_restart, now).unwrap();
+    let old_request = ask(&mut before_restart, now).unwrap();
 
     let mut reads = Reads::new(&config);
     let mut early = reads.begin(now + TIMEOUT).unwrap();
-    let question = ask(&mut reads, now).unwrap();
+    let request = ask(&mut reads, now).unwrap();
     let mut late = reads.begin(now + TIMEOUT).unwrap();
-    reads.on_read_index(old_question, 1, &mut Wakers::default());
-    reads.on_read_index(question, 7, &mut Wakers::default());
+    reads.on_read_index(old_request, 1, &mut Wakers::default());
+    reads.on_read_index(request, 7, &mut Wakers::default());
     reads.on_applied(6, &mut Wakers::default());
     assert_eq!(result_of(&mut early), None);
     reads.on_applied(7, &mut Wakers::default());
@@ -254,7 +254,7 @@ fn a_read_only_takes_the_answer_to_a_question_that_was_asked_after_it_began() {
 }
 
 #[test]
-fn a_question_is_asked_again_if_its_answer_does_not_come() {
+fn a_read_request_is_sent_again_if_its_answer_does_not_come() {
     let now = Instant::now();
     let config = config();
     let mut reads = Reads::new(&config);

@@ -6,7 +6,7 @@ use super::leader::Leader;
 use super::monitor::Monitor;
 use super::shared::Shared;
 use crate::calls::envelope::{Change, Envelope, Forward, Leadership};
-use crate::calls::envelope::{Output, QuestionID, RaftMessage};
+use crate::calls::envelope::{Output, RaftMessage, ReadRequestID};
 use crate::calls::steps::ChangeRequest;
 use crate::catch_up::archive::Archive;
 use crate::catch_up::download::{Arrival, Downloads};
@@ -24,7 +24,7 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Limits the memory of a leader that hears from no quorum. Beyond it, we drop questions and
+/// Limits the memory of a leader that hears from no quorum. Beyond it, we drop reads and
 /// changes, which their senders repeat. The value is arbitrary.
 const MAX_UNCONFIRMED: Limit = Limit::new("unconfirmed reads", 1 << 16, 4);
 
@@ -51,7 +51,7 @@ pub(super) struct Router<S: Store> {
 /// What we may only act on once a quorum has confirmed that we still lead. The core does that for
 /// its reads, so we give it one read for each of these.
 enum Unconfirmed {
-    Question { from: ReplicaID, question: QuestionID },
+    Read { from: ReplicaID, request: ReadRequestID },
     Change { term: Term, asked: ChangeRequest },
 }
 
@@ -347,9 +347,9 @@ impl<S: Store> Router<S> {
             }
             Envelope::Forward(forward) => self.on_forward(from, forward, output),
             Envelope::Gap(gap) => calls.lock().writes.on_gap(gap, output),
-            Envelope::Question(question) => self.confirm(Unconfirmed::Question { from, question }),
-            Envelope::ReadIndex { question, index } => {
-                calls.lock().reads.on_read_index(question, index, &mut output.wakers);
+            Envelope::ReadRequest(request) => self.confirm(Unconfirmed::Read { from, request }),
+            Envelope::ReadIndex { request, index } => {
+                calls.lock().reads.on_read_index(request, index, &mut output.wakers);
             }
             Envelope::Change { id, oldest, term, change } => {
                 if let (Change::Add(newcomer), Some(_)) = (&change, &self.leader) {
@@ -439,9 +439,9 @@ impl<S: Store> Router<S> {
             return;
         }
         match oldest {
-            Unconfirmed::Question { from, question } => {
+            Unconfirmed::Read { from, request } => {
                 let mut output = Output::default();
-                output.send(from, Envelope::ReadIndex { question, index: applied });
+                output.send(from, Envelope::ReadIndex { request, index: applied });
                 self.flush(output);
             }
             Unconfirmed::Change { term, asked } => {
