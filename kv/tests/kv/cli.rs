@@ -157,6 +157,53 @@ async fn idle_connections_do_not_crash_a_node() {
     cluster.check_alive();
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_node_raises_its_limit_of_open_files() {
+    let mut cluster = Processes::start(1, "").await;
+    cluster.kill(0);
+    cluster.spawn_after(0, "ulimit -n 400; ulimit -S -n 200");
+    cluster.wait_until_writable(0).await;
+    let id = cluster.children[0].as_ref().unwrap().id();
+    let limits = std::fs::read_to_string(format!("/proc/{id}/limits")).unwrap();
+    let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    assert_eq!(files.split_whitespace().next(), Some("400"));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_node_serves_stops_and_fails_although_nobody_reads_its_log() {
+    let mut cluster = Processes::start(1, "").await;
+    cluster.kill(0);
+    let pipe = cluster.dir.path().join("pipe").display().to_string();
+    let fill_pipe = format!(
+        "mkfifo {pipe}; exec 3<>{pipe}; dd if=/dev/zero of={pipe} oflag=nonblock; exec >&3 2>&3"
+    );
+    cluster.spawn_after(0, &fill_pipe);
+    cluster.wait_until_writable(0).await;
+    cluster.signal(0, "-TERM");
+    assert_eq!(cluster.wait(0), Some(0));
+
+    // The node logs a line before it finds this damage.
+    std::fs::write(cluster.dir.path().join("data/node1/raft/groups/kv/seat"), "damaged").unwrap();
+    cluster.spawn_after(0, &fill_pipe);
+    assert_eq!(cluster.wait(0), Some(1));
+}
+
+#[tokio::test]
+async fn a_signal_ends_a_node_that_hangs_while_it_loads_its_data() {
+    let mut cluster = Processes::start(1, "request_timeout_milliseconds: 1500\n").await;
+    cluster.kill(0);
+    let manifest = cluster.dir.path().join("data/node1/raft/manifest");
+    std::fs::remove_file(&manifest).unwrap();
+    assert!(Command::new("mkfifo").arg(&manifest).status().unwrap().success());
+    cluster.spawn(0);
+    // This returns when the node has opened the file. It then waits for bytes that never come.
+    let _writer = std::fs::File::options().write(true).open(&manifest).unwrap();
+    cluster.signal(0, "-TERM");
+    assert_eq!(cluster.wait(0), Some(1));
+}
+
 #[tokio::test]
 async fn closing_the_terminal_stops_a_node_gracefully() {
     /// Whether a process ignores SIGHUP, which is signal 1.

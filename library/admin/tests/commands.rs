@@ -227,6 +227,22 @@ fn a_backup_replaces_no_other_file() {
 }
 
 #[test]
+fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
+    let machines = Machines::new(1, 0);
+    let backup = machines.path("backup");
+    let program = machines.start(0);
+    program.replica.submit(42).wait().unwrap();
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                machines.run(0, &format!("backup {backup}"));
+                assert_eq!(little_raft_cluster::read_backup::<Sum>(&backup).unwrap().value, 42);
+            });
+        }
+    });
+}
+
+#[test]
 fn a_restore_that_would_be_ignored_is_refused() {
     let machines = Machines::new(2, 0);
     let backup = machines.path("backup");
@@ -250,6 +266,10 @@ fn a_restore_that_would_be_ignored_is_refused() {
     assert_eq!(first.replica.submit(1).wait(), Ok(43));
 }
 
+fn is_warning_of_a_death(replica: &Handle<Sum>) -> bool {
+    replica.health().warnings.iter().any(|it| it.contains("died in its previous run"))
+}
+
 #[test]
 fn a_fatal_command_is_named_and_left_out_but_not_those_before_it_in_its_entry() {
     let machines = Machines::new(1, 0);
@@ -269,6 +289,10 @@ fn a_fatal_command_is_named_and_left_out_but_not_those_before_it_in_its_entry() 
 
     machines.start(0).replica.wait_until_stopped().unwrap_err();
     assert_eq!(machines.json(0, &format!("inspect {dir}"))["main"]["fatal_command"]["number"], 2);
+    let program = machines.start(0);
+    program.replica.wait_until_stopped().unwrap_err();
+    assert!(is_warning_of_a_death(&program.replica));
+    drop(program);
     machines.run(0, &recover);
     assert_eq!(little_raft_cluster::read_backup::<Sum>(&backup).unwrap().value, 1);
 }
@@ -305,6 +329,10 @@ fn the_log_is_not_cut_at_a_command_that_once_succeeded() {
     let recover = format!("recover {} {}", machines.path("backup"), machines.dir(0));
     machines.fail(0, &format!("{recover} --before-fatal-command"));
     machines.run(0, &recover);
+
+    let replica = host.start("main", machines.config.clone(), Sum::default()).unwrap();
+    assert_eq!(replica.read(|sum| sum.value).wait(), Ok(6));
+    assert!(!is_warning_of_a_death(&replica));
 }
 
 #[test]

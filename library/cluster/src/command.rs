@@ -36,7 +36,7 @@ pub trait Encode: Sized {
 
 impl<C: Serialize + DeserializeOwned> Encode for C {
     fn encode(self) -> Result<Bytes, Error> {
-        little_raft_codec::encode(&self).map(Bytes::from)
+        little_raft_codec::encode_command(&self).map(Bytes::from)
     }
 
     fn decode(bytes: &Bytes, unchecked: &[&str]) -> Result<C, Error> {

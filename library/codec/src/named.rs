@@ -81,6 +81,22 @@ enum Fidelity {
 /// struct, tuple, enum, collection and `Some` counts as a level. Also if it has a `Some(None)`, which
 /// needs RON, along with something that RON cannot hold.
 pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Error> {
+    encode_with(value, Fidelity::Readable)
+}
+
+/// Like [`encode`], but only numbers and texts may come back changed. A state has to be stored
+/// somehow, whereas a command is better refused than applied as another one.
+///
+/// # Errors
+/// As for [`encode`], or if the value comes back as another variant of an `untagged` enum, for
+/// example.
+pub fn encode_command<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Error> {
+    encode_with(value, Fidelity::SameShape)
+}
+
+fn encode_with<V: Serialize + DeserializeOwned>(
+    value: &V, required: Fidelity,
+) -> Result<Vec<u8>, Error> {
     let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
     let inventory = inventory_of(value)?;
     let mut best: Option<(Fidelity, Vec<u8>, Inventory)> = None;
@@ -110,6 +126,9 @@ pub fn encode<V: Serialize + DeserializeOwned>(value: &V) -> Result<Vec<u8>, Err
     // Here it would be our formats that lose something, rather than the user's type.
     if original.has_nested_none && fidelity < Fidelity::SameShape {
         return Err(Error("no format keeps both its `Some(None)` and the rest of it".into()));
+    }
+    if fidelity < required {
+        return Err(Error("it would come back as another variant, or with other fields".into()));
     }
     Ok(Footer::new(original.digest, &inventory, &read_back).append_to(bytes))
 }

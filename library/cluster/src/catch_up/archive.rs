@@ -174,3 +174,29 @@ fn batch_length(entries: &[Entry<Transition>]) -> usize {
     }
     entries.len()
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// An archive with the entries 1 to 3.
+    pub(crate) fn archive() -> Archive {
+        let entry = Entry { term: 1, transitions: vec![Transition::Noop].into(), membership: None };
+        let mut archive = Archive::new(None);
+        let compacted = Entries { prev: LogId::default(), entries: vec![entry; 3] };
+        archive.append(&compacted, u64::MAX).unwrap();
+        archive
+    }
+
+    #[test]
+    fn a_damaged_archive_returns_no_entries_and_is_given_up() {
+        let mut archive = archive();
+        assert_eq!(archive.read_after(1).unwrap().entries.len(), 2);
+        // This changes the term of the first entry, which only the checksum can tell.
+        let file = &mut archive.segments[0].file;
+        file.seek(SeekFrom::Start(1)).unwrap();
+        file.write_all(&[2]).unwrap();
+        assert_eq!(archive.read_after(1).err().unwrap().kind(), ErrorKind::InvalidData);
+        assert_eq!(archive.start(), None);
+    }
+}

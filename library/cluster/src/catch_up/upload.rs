@@ -282,3 +282,63 @@ impl Follower {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catch_up::archive::tests::archive;
+    use crate::entries::snapshot_at;
+    use little_raft::{LogId, Message};
+
+    /// The last entry in the archive.
+    const BASE: LogId = LogId { term: 1, index: 3 };
+
+    /// Replica 2, whose log is empty, rejects the message that we sent at `sent_at`.
+    fn reject(uploads: &mut Uploads, sent_at: Duration, now: Instant) {
+        let last = LogId::default();
+        let body = Body::AppendResponse { success: false, last, commit: 0, sent_at };
+        uploads.on_incoming(&Message::new(2, 1, 1, body), now);
+        end_iteration(uploads, now);
+    }
+
+    fn end_iteration(uploads: &mut Uploads, now: Instant) {
+        let mut peer = Progress::default();
+        peer.snapshot_sent_at = Some(Duration::ZERO);
+        uploads.on_status(&[(2, peer)].into(), BASE.index, now);
+    }
+
+    #[test]
+    fn old_entries_are_sent_again_once_a_later_message_is_rejected() {
+        let mut uploads = Uploads::new(archive(), &Config::for_tests(2));
+        for (sent_at, batches) in [(0, 1), (0, 0), (1, 1)] {
+            reject(&mut uploads, Duration::from_secs(sent_at), Instant::now());
+            assert_eq!(uploads.old_entries(BASE.index).unwrap().len(), batches);
+        }
+    }
+
+    #[test]
+    fn a_follower_that_dies_is_forgotten_and_its_snapshot_is_dropped() {
+        let now = Instant::now();
+        let mut uploads = Uploads::new(Archive::new(None), &Config::for_tests(2));
+        reject(&mut uploads, Duration::ZERO, now);
+        assert!(uploads.needs_export());
+        let snapshot = snapshot_at(BASE, SnapshotData::in_memory(vec![1]));
+        uploads.on_export(Offer { snapshot, membership: Arc::default() }, now);
+        end_iteration(&mut uploads, now + MAX_SILENCE);
+        assert!(!uploads.has_followers() && uploads.offer.is_some());
+        end_iteration(&mut uploads, now + OFFER_LIFETIME);
+        assert!(uploads.offer.is_none());
+    }
+
+    #[test]
+    fn the_archive_is_dropped_once_no_member_needs_it() {
+        let mut uploads = Uploads::new(archive(), &Config::for_tests(2));
+        let compacted = Entries { prev: BASE, entries: Vec::new() };
+        let mut peer = Progress::default();
+        for (matched, start) in [(1, Some(0)), (BASE.index, None)] {
+            peer.matched = matched;
+            uploads.on_compacted(&compacted, &[(2, peer.clone())].into(), true).unwrap();
+            assert_eq!(uploads.archive.start(), start);
+        }
+    }
+}

@@ -104,3 +104,23 @@ impl Overseer {
         Member { id, address, is_voter, phase, stored, applied, progress }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+
+    #[test]
+    fn no_voter_can_be_spared_during_a_change() {
+        let now = Instant::now();
+        let mut overseer = Overseer::new(0, now);
+        let mut status = Status::default();
+        Arc::make_mut(&mut status.membership).voters = [1, 2, 3].into();
+        let serving = |_| Some(Vitals { phase: Phase::Serving, ..Vitals::default() });
+        for is_changing in [true, false] {
+            status.is_changing = is_changing;
+            overseer.update(&status, &Addresses::new(), serving, Duration::MAX, now);
+            assert_eq!(overseer.overview.can_spare_a_voter, !is_changing);
+        }
+    }
+}

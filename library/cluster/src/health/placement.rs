@@ -252,3 +252,27 @@ impl Drop for Placement {
         self.host.counts.lock().groups_led -= 1;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unwell_leader_hands_over_and_waits_twice_as_long_after_each_attempt() {
+        let elected_at = Instant::now();
+        let mut placement = Placement::new(HostLoad::default(), &Config::for_tests(2), elected_at);
+        let cool_down = placement.cool_down;
+        let other = Candidate { id: 2, vitals: Vitals::default(), round_trip: Duration::ZERO };
+        let situation = Situation {
+            own: Vitals::default(),
+            candidates: vec![other],
+            has_written: false,
+            is_unwell: true,
+            should_stay: true,
+        };
+        for cool_downs in 0..20 {
+            let expected = [1, 3, 7, 15].contains(&cool_downs).then_some((2, Reason::Unwell));
+            assert_eq!(placement.choose(&situation, elected_at + cool_down * cool_downs), expected);
+        }
+    }
+}

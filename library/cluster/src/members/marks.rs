@@ -176,4 +176,28 @@ mod tests {
         assert_eq!(witness.marks()[&2], mark(4, 60));
         assert_eq!(witness.unverified().count(), 0);
     }
+
+    #[test]
+    fn restarts_never_make_a_replica_look_like_a_copy() {
+        let mut lineage = Lineage::default();
+        let mark = Mark { incarnation: lineage.current(), index: 50 };
+        for _ in 0..MAX_EARLIER + 10 {
+            lineage.restart(50);
+            assert!(lineage.covers(mark, 50));
+        }
+    }
+
+    #[test]
+    fn hundreds_of_restarts_do_not_hide_a_copy() {
+        let mut original = Lineage::default();
+        let mut copy = original.clone();
+        let in_same_run = Mark { incarnation: original.current(), index: 50 };
+        original.restart(50);
+        let in_next_run = Mark { incarnation: original.current(), index: 50 };
+        for last in 10..500 {
+            copy.restart(last);
+            assert!(!copy.covers(in_same_run, last));
+            assert!(!copy.covers(in_next_run, last));
+        }
+    }
 }

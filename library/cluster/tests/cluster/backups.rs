@@ -120,3 +120,25 @@ fn a_payment_of_zero_does_not_end_snapshots_and_backups() {
     let restored = disks.host(2).start("main", disks.listing(&[2]).restoring(), ledger).unwrap();
     assert_eq!(restored.read(|ledger| ledger.bookings.len()).wait(), Ok(2));
 }
+
+#[cfg(unix)]
+#[test]
+fn only_the_owner_can_read_a_host_and_its_backups() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let disks = Disks::new(1, 0);
+    let replica = disks.start::<Sum>(1);
+    replica.submit(1).wait().unwrap();
+    replica.snapshot().wait().unwrap();
+    let backup = disks.dir(1).with_file_name("backup");
+    replica.write_backup(&backup).unwrap();
+    drop(replica);
+    let mut unvisited = vec![disks.dir(1), backup];
+    while let Some(path) = unvisited.pop() {
+        let mode = fs::metadata(&path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{}", path.display());
+        if path.is_dir() {
+            unvisited.extend(fs::read_dir(path).unwrap().map(|file| file.unwrap().path()));
+        }
+    }
+}

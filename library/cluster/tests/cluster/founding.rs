@@ -178,6 +178,26 @@ fn a_rollout_that_gives_every_founder_an_empty_volume_founds_no_second_group() {
     wait_for_reason(&pods[2], Waiting::NoOffer { addresses: disks.addresses_of(&[1, 2]) });
 }
 
+#[test]
+fn wiped_founders_rejoin_the_members_that_joined_after_them() {
+    let mut disks = Disks::new(2, 3);
+    disks.config = disks.config.replacing();
+    disks.config.heartbeat_timeout *= 3;
+    let [one, two, three, four, five] = [1, 2, 3, 4, 5].map(|id| disks.boot(id));
+    wait_for_voters(&[&one, &two, &three, &four, &five]);
+    write(&five, 0..5);
+    drop((one, two));
+    disks.wipe(1);
+    disks.wipe(2);
+
+    // However busy the machine is, this gives the others enough time to reach the founders.
+    disks.config.election_timeout_range = (DEADLINE, DEADLINE);
+    let [one, two] = [1, 2].map(|id| disks.boot(id));
+    wait_for_voters(&[&one, &two, &three, &four, &five]);
+    assert_has(&one, 0..5);
+    assert_has(&two, 0..5);
+}
+
 /// A single founder grows to three voters, takes 20 writes, and is stopped along with its peers.
 fn grown_cluster() -> Disks {
     let disks = Disks::new(1, 2);

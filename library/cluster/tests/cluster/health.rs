@@ -208,6 +208,34 @@ fn start_too_many_groups() {
 
 #[test]
 #[cfg(target_os = "linux")]
+fn a_replica_waits_for_file_descriptors_and_runs_in_a_gigabyte_of_address_space() {
+    run_alone(&["sh"], "ulimit -n 200 && ulimit -v 1048576", "run_out_of_file_descriptors");
+}
+
+#[test]
+#[ignore = "runs in a process of its own"]
+fn run_out_of_file_descriptors() {
+    let disks = Disks::new(1, 0).impatient();
+    let [replica] = disks.found();
+    let mut clients = Vec::new();
+    // The replica may close a file just after we have taken the last descriptor.
+    wait_until("a snapshot that has to wait", || {
+        write(&replica, 0..5);
+        while let Ok(client) = fs::File::open("/dev/null") {
+            clients.push(client);
+        }
+        let result = replica.snapshot().wait();
+        assert!(matches!(result, Ok(()) | Err(Error::OutcomeUnknown)), "{result:?}");
+        result.is_err()
+    });
+    drop(clients);
+    write(&replica, 5..10);
+    insist(|| replica.snapshot().wait());
+    replica.stop().unwrap();
+}
+
+#[test]
+#[cfg(target_os = "linux")]
 fn exports_and_backups_leave_the_log_its_space() {
     let launcher = ["unshare", "--map-root-user", "--mount", "sh"];
     let can_mount = Command::new("unshare").args(&launcher[1..3]).arg("true").status();

@@ -109,6 +109,45 @@ fn a_copy_is_exposed_even_if_its_log_has_since_grown_longer_than_the_original() 
 }
 
 #[test]
+fn a_replica_keeps_the_committed_writes_that_a_copy_and_a_laggard_have_lost() {
+    let mut disks = without_snapshots(Disks::new(3, 0).impatient());
+    disks.config.heartbeat_timeout *= 3;
+    let [one, two, three] = disks.found();
+    write(&one, 0..5);
+    assert_has(&two, 0..5);
+    drop((three, two));
+    let old = Image::of(&disks.dir(2));
+    let two = disks.boot(2);
+    assert_has(&two, 0..5);
+    // This makes replica 1 ask whether 2 has restarted.
+    add(&one, &two);
+    write(&one, 5..10);
+    let term = one.status().unwrap().term;
+    drop((one, two));
+
+    // Neither of these knows better, so they commit other entries at the same indices.
+    old.write_to(&disks.dir(2));
+    let [two, three] = [2, 3].map(|id| disks.boot(id));
+    for number in 100..110 {
+        write(&three, number..number + 1);
+    }
+    while three.status().unwrap().term <= term {
+        make_leader(&two);
+        make_leader(&three);
+    }
+    write(&three, 110..111);
+
+    let one = disks.boot(1);
+    wait_for_end(&two, End::RolledBack);
+    wait_until_eq(|| one.status().unwrap().leader, Some(three.id()));
+    assert!(three.submit(200).wait().is_err());
+    assert_eq!(one.read_stale(Numbers::clone), Ok(numbers(0..10)));
+    drop(one);
+    let recovered = recover::<Numbers>([disks.dir(1)], "main", Recovery::accepting_loss());
+    assert_eq!(recovered.unwrap().state, numbers(0..10));
+}
+
+#[test]
 fn a_rollback_is_undone_by_putting_the_current_directory_back() {
     let disks = Disks::new(2, 0);
     let [one, two] = disks.found();

@@ -1,8 +1,9 @@
 //! How replicas on hosts join a group, and how they leave it.
 
 use crate::operator::*;
+use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Waiting};
+use little_raft_cluster::{End, Error, Host, Waiting};
 
 #[test]
 fn a_stateful_set_has_the_same_settings_at_every_start() {
@@ -146,6 +147,32 @@ fn a_replica_that_was_removed_while_it_was_off_finds_out_after_the_others_have_r
     insist(|| one.remove_member(disks.address(3)).wait());
     drop((one, two));
     stays_removed_until_it_is_erased(&disks, [1, 2, 3].map(|id| disks.boot(id)));
+}
+
+#[test]
+fn a_removed_replica_does_not_join_again_from_another_address() {
+    let disks = Disks::new(2, 1);
+    let [one, two] = disks.found();
+    insist(|| one.remove_member(two.address()).wait());
+    wait_for_end(&two, End::Removed);
+    let host = Host::open(disks.dir(2), CLUSTER, disks.address(3)).unwrap();
+    wait_for_end(&run(&host, "main", &disks.config.clone().replacing()), End::Removed);
+    wait_for_voters(&[&one]);
+}
+
+#[test]
+fn a_joiner_that_is_removed_while_it_loads_its_snapshot_stays_out() {
+    let mut group = Group::new(1, 1, true);
+    group.disks.config = group.disks.config.clone().joining();
+    let [first] = group.found();
+    let import = &group.machine(2).import;
+    let gate = import.gate.lock();
+    let second = group.start(2);
+    wait_until("the import", || import.calls() > 0);
+    insist(|| first.remove_member(second.address()).wait());
+    drop(gate);
+    wait_until_eq(|| second.read_stale(Rows::len), Err(Error::Ended(End::Removed)));
+    assert_eq!(first.members().len(), 1);
 }
 
 #[test]

@@ -105,6 +105,50 @@ fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
 }
 
 #[test]
+fn a_removal_that_times_out_in_the_log_is_unknown_and_still_happens() {
+    let mut config = Config::for_tests(1);
+    config.call_timeout = Duration::from_secs(2);
+    config.comparison_interval = None;
+    config.snapshot_bytes = usize::MAX;
+    let network = ChannelNetwork::default();
+    let start = |id, storage| {
+        Handle::start(config.clone(), network.endpoint(id), storage, Sum::default()).unwrap()
+    };
+    let storage = Stalling::default();
+    let one = start(1, storage.clone());
+    let _two = start(2, Stalling::default());
+    insist(|| one.add_learner("2").wait());
+    let gate = storage.close();
+    assert_eq!(one.remove_member("2").wait(), Err(Error::OutcomeUnknown));
+    drop(gate);
+    wait_until_eq(|| one.members().len(), 1);
+}
+
+#[test]
+fn a_leader_that_is_cut_off_does_not_report_a_change_as_done() {
+    let mut config = calm(3);
+    config.call_timeout = Duration::from_secs(1);
+    let cluster = TestCluster::start(config, Sum::default());
+    let leader = cluster.replica(1);
+    make_leader(leader);
+    insist(|| leader.submit(1).wait());
+    cluster.partition([1]);
+    // It has these members already, but cannot know whether a successor has changed them.
+    assert!(leader.change_members(&["1", "2", "3"], &[]).wait().is_err());
+}
+
+#[test]
+fn a_group_outlives_one_replacement_after_another() {
+    let mut cluster = TestCluster::start(calm(1), Sum { value: 5 });
+    for id in 2..=6 {
+        cluster.add_member(id).unwrap();
+        cluster.remove_member(id - 1).unwrap();
+    }
+    cluster.restart_all();
+    assert_eq!(cluster.submit(1), Ok(6));
+}
+
+#[test]
 fn adding_a_voter_again_does_not_wait_for_it_to_catch_up() {
     let cluster = TestCluster::start(calm(3), Sum::default());
     make_leader(cluster.replica(1));

@@ -39,6 +39,8 @@ pub(crate) struct Method {
     pub(crate) gate: Mutex<()>,
     /// The next call fails halfway.
     pub(crate) fails: AtomicBool,
+    /// The next call panics halfway.
+    pub(crate) panics: AtomicBool,
 }
 
 impl Method {
@@ -49,6 +51,7 @@ impl Method {
     fn pass(&self) -> StoreResult<()> {
         self.calls.fetch_add(1, SeqCst);
         drop(self.gate.lock());
+        assert!(!self.panics.swap(false, SeqCst), "the store has a bug");
         if self.fails.swap(false, SeqCst) { Err("the disk is on fire".into()) } else { Ok(()) }
     }
 }

@@ -99,6 +99,40 @@ fn a_failed_export_only_keeps_the_log() {
 }
 
 #[test]
+fn an_export_that_panics_only_fails_its_snapshot_or_backup() {
+    let mut group = Group::new(1, 0, false);
+    group.disks.config.snapshot_bytes = usize::MAX;
+    let [replica] = group.found();
+    replica.submit("row".into()).wait().unwrap();
+    group.machine(1).export.panics.store(true, SeqCst);
+    assert_eq!(replica.snapshot().wait(), Err(Error::SnapshotFailed));
+
+    let backup = group.disks.dir(1).with_file_name("backup");
+    group.machine(1).export.panics.store(true, SeqCst);
+    thread::scope(|scope| scope.spawn(|| replica.write_backup(&backup)).join().unwrap_err());
+    assert!(!backup.exists());
+    write_and_compact(&replica);
+    replica.write_backup(&backup).unwrap();
+}
+
+#[test]
+fn a_large_store_is_not_exported_again_until_the_log_has_grown_by_its_size() {
+    let group = Group::new(1, 0, false);
+    let [replica] = group.found();
+    let write = |bytes| replica.submit("x".repeat(bytes)).wait().unwrap();
+    write(100_000);
+    replica.snapshot().wait().unwrap();
+    let export = &group.machine(1).export;
+    let exports = export.calls();
+    for _ in 0..10 {
+        write(group.disks.config.snapshot_bytes);
+    }
+    assert_eq!(export.calls(), exports);
+    write(100_000);
+    wait_until("the next export", || export.calls() > exports);
+}
+
+#[test]
 fn a_store_shows_nothing_during_an_import_and_repeats_one_that_was_interrupted() {
     let group = Group::new(3, 0, true);
     let [first, _second, third] = group.found();

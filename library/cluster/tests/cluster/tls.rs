@@ -7,8 +7,10 @@ use crate::wire::Peer;
 use little_raft_cluster::{Host, TcpNetwork, Tls, Transport};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ConfigBuilder, NamedGroup};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -82,18 +84,29 @@ impl Authority {
     }
 }
 
-/// For a client of our own, with the certificate that was signed last.
-fn client_config(authority: &Authority) -> Arc<rustls::ClientConfig> {
+/// For a client of our own, which trusts this CA.
+fn client_builder(authority: &Authority) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(authority.issuer.der().clone()).unwrap();
-    let chain = vec![CertificateDer::from_pem_file(authority.path("cert")).unwrap()];
-    let key = PrivateKeyDer::from_pem_file(authority.path("key")).unwrap();
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(
+    let config = ClientConfig::builder_with_provider(Arc::new(
         rustls::crypto::aws_lc_rs::default_provider(),
     ));
-    let config =
-        config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-    Arc::new(config.with_client_auth_cert(chain, key).unwrap())
+    config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots)
+}
+
+/// For a client with the certificate that was signed last.
+fn client_config(authority: &Authority) -> Arc<ClientConfig> {
+    let chain = vec![CertificateDer::from_pem_file(authority.path("cert")).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(authority.path("key")).unwrap();
+    Arc::new(client_builder(authority).with_client_auth_cert(chain, key).unwrap())
+}
+
+/// Connects to a peer, and waits for it to answer or to hang up.
+fn knock(config: Arc<ClientConfig>, peer: &Peer) {
+    let client = rustls::ClientConnection::new(config, NAME.try_into().unwrap());
+    let mut stream =
+        rustls::StreamOwned::new(client.unwrap(), TcpStream::connect(peer.address()).unwrap());
+    let _ = stream.write_all(b"LRAFT\n").and_then(|()| stream.read(&mut [0]));
 }
 
 fn days(past: u32, left: u32) -> Range<SystemTime> {
@@ -150,12 +163,21 @@ fn a_certificate_that_our_ca_has_signed_for_another_name_is_refused() {
         io::ErrorKind::InvalidInput
     );
 
-    let config = client_config(&authority);
-    let client = rustls::ClientConnection::new(config, NAME.try_into().unwrap());
-    let mut stream =
-        rustls::StreamOwned::new(client.unwrap(), TcpStream::connect(ours.address()).unwrap());
-    let _ = stream.write_all(b"LRAFT\n").and_then(|()| stream.read(&mut [0]));
+    knock(client_config(&authority), &ours);
     wait_for_warning("replica 74 closed a connection from 127.0.0.1: the certificate is not valid");
+}
+
+#[test]
+fn a_client_without_a_certificate_or_with_an_expired_one_is_refused() {
+    keep_warnings();
+    let authority = Authority::new();
+    let [one, two] = [180, 181].map(|id| authority.peer(id, &authority));
+    knock(Arc::new(client_builder(&authority).with_no_client_auth()), &one);
+    wait_for_warning("180 closed a connection from 127.0.0.1: the TLS handshake has failed");
+
+    authority.sign(NAME, SystemTime::now() - 2 * DAY..SystemTime::now() - DAY);
+    knock(client_config(&authority), &two);
+    wait_for_warning("181 closed a connection from 127.0.0.1: we refuse the peer's certificate");
 }
 
 #[test]
@@ -253,7 +275,7 @@ fn a_certificate_file_that_hangs_holds_up_no_connection() {
 }
 
 #[test]
-fn every_connection_gets_a_full_handshake() {
+fn every_connection_gets_a_full_handshake_with_a_post_quantum_key_exchange() {
     let authority = Authority::new();
     let ours = authority.peer(179, &authority);
     let config = client_config(&authority);
@@ -264,6 +286,8 @@ fn every_connection_gets_a_full_handshake() {
         stream.write_all(b"hello!").unwrap();
         let _ = stream.read_to_end(&mut Vec::new());
         assert_eq!(stream.conn.handshake_kind(), Some(rustls::HandshakeKind::Full));
+        let key_exchange = stream.conn.negotiated_key_exchange_group().unwrap();
+        assert_eq!(key_exchange.name(), NamedGroup::X25519MLKEM768);
     }
 }
 

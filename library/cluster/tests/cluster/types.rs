@@ -1,13 +1,16 @@
 //! What one version of a program can read of what another one wrote.
 
 use crate::support::is_default;
+use little_raft_cluster::Encode;
 use little_raft_codec::{Error, decode, decode_exactly, encode, encode_and_drop};
 use rust_decimal::Decimal;
 use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::Cursor;
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime};
 
 fn read_as<V: Serialize + DeserializeOwned>(
     value: &(impl Serialize + DeserializeOwned),
@@ -370,6 +373,84 @@ fn types_that_were_designed_for_json_work() {
     assert_eq!(read_as(&json), Ok(json));
 }
 
+#[test]
+fn types_that_some_formats_cannot_hold_come_back_unchanged() {
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Payment {
+        Card { from: IpAddr },
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Renamed {
+        #[serde(rename = "first name")]
+        name: String,
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Awkward {
+        by_tuple: BTreeMap<(u8, u8), Payment>,
+        by_letter: BTreeMap<char, i128>,
+        floats: [f64; 3],
+        birth: SystemTime,
+        flat: Flat<Renamed>,
+        nested: Option<Option<u8>>,
+    }
+    // Only RON can hold `Some(None)`, so this tries both formats.
+    for nested in [None, Some(None)] {
+        let awkward = Awkward {
+            by_tuple: [((1, 2), Payment::Card { from: [127, 0, 0, 1].into() })].into(),
+            by_letter: [('ä', i128::MIN)].into(),
+            floats: [f64::NAN, f64::NEG_INFINITY, -0.0],
+            birth: SystemTime::UNIX_EPOCH + Duration::new(1, 700),
+            flat: Flat { inner: Renamed { name: "Ada".into() } },
+            nested,
+        };
+        let copy: Awkward = read_exactly_as(&awkward).unwrap();
+        assert_eq!(format!("{copy:?}"), format!("{awkward:?}"));
+    }
+}
+
+#[test]
+fn a_field_can_tell_null_from_missing() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Patch {
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "given")]
+        limit: Option<Option<u8>>,
+    }
+    fn given<'a, D: Deserializer<'a>>(from: D) -> Result<Option<Option<u8>>, D::Error> {
+        Option::deserialize(from).map(Some)
+    }
+    for limit in [None, Some(None), Some(Some(1))] {
+        assert_eq!(read_exactly_as(&Patch { limit }), Ok(Patch { limit }));
+    }
+}
+
+#[test]
+fn a_value_beside_a_nested_option_can_become_an_option() {
+    let nested: Option<Option<u8>> = Some(None);
+    assert_eq!(read_as(&(1u8, nested)), Ok((Some(1u8), nested)));
+}
+
+#[test]
+fn a_command_that_would_be_applied_as_another_untagged_variant_is_refused() {
+    #[derive(Serialize, Deserialize)]
+    struct Create {
+        id: u32,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Delete {
+        id: u32,
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Command {
+        Create(Create),
+        Delete(Delete),
+    }
+    assert!(Command::Create(Create { id: 1 }).encode().is_ok());
+    assert!(Command::Delete(Delete { id: 1 }).encode().is_err());
+    assert!((-Decimal::new(0, 2)).encode().is_ok());
+}
+
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Chain {
     End,
@@ -474,5 +555,21 @@ fn truncated_bytes_are_an_error() {
     assert_eq!(decode(&bytes, &[]), Ok(BTreeMap::from([(1, NEW)])));
     for length in 0..bytes.len() {
         assert!(decode::<BTreeMap<u8, New>>(&bytes[..length], &[]).is_err());
+    }
+}
+
+#[test]
+fn edited_bytes_cause_no_panic() {
+    for nested in [None, Some(None::<u8>)] {
+        let intact = encode(&(nested, New { speed: Speed::Express, ..NEW })).unwrap();
+        for position in 0..intact.len() {
+            // In MessagePack, 0xdb and 0xdf begin a long text and a long map.
+            for byte in [0, 1, b'(', 0xdb, 0xdf, 0xff, intact[position] ^ 1] {
+                let mut edited = intact.clone();
+                edited[position] = byte;
+                let _ = decode::<(Option<Option<u8>>, Old)>(&edited, &[]);
+                let _ = decode_exactly::<(Option<Option<u8>>, New)>(&edited, &[]);
+            }
+        }
     }
 }

@@ -51,6 +51,8 @@ pub enum Situation {
     Priority,
     /// A replica joins under load, through a long and thin link, with a single snapshot.
     DistantReplica,
+    /// Writes that take seconds to cross the links between the voters cause no election.
+    LargeWrites,
     /// A command kills every process. The group is recovered up to that command.
     FatalCommand,
     /// Forty groups on disks with 25 fsyncs a second lose their leader, and all have one in 25 s.
@@ -172,10 +174,10 @@ pub(super) fn scenario() -> Rc<Scenario> {
 }
 
 pub(super) fn draw(situation: Option<Situation>, is_recorded: bool) {
-    use Situation::{ElectionStorm, ForeignStore, LargeRollingRestart, SnapshotStorm};
+    use Situation::{ElectionStorm, ForeignStore, LargeRollingRestart, LargeWrites, SnapshotStorm};
     let mut scenario = Scenario::usual();
     // The first is always the same, and the others take as long as dozens of runs.
-    let left_out = [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart];
+    let left_out = [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart, LargeWrites];
     let situations = Situation::value_variants().iter().copied();
     let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
     if let Some(situation) = situation.or(drawn) {
@@ -283,6 +285,7 @@ impl Scenario {
                 self.config.snapshot_bytes = 8 << 10;
                 self.config.comparison_interval = None;
             }
+            Situation::LargeWrites => self.command_bytes = 2 << 20,
             Situation::SnapshotStorm => {
                 self.groups = 17;
                 self.spares = 1;

@@ -46,6 +46,7 @@ pub(super) fn play(situation: Situation) {
         Situation::Failovers => failovers(),
         Situation::Priority => priority(),
         Situation::DistantReplica => distant_replica(),
+        Situation::LargeWrites => large_writes(),
         Situation::FatalCommand => fatal_command(),
         Situation::ElectionStorm => election_storm(),
         Situation::SnapshotStorm => snapshot_storm(),
@@ -320,6 +321,26 @@ fn distant_replica() {
     let installed = logs::with(0, |logs| logs.installs.get(&SPARE).copied());
     check!(installed == Some(1), IN_TIME, "it has installed {installed:?} snapshots");
     check!(term_of(0) == term, IN_TIME, "it has caused an election");
+}
+
+/// The leader's links carry 500 kB/s, so its heartbeats wait behind an entry for up to 4 s.
+fn large_writes() {
+    make_leader_of_all(1);
+    let term = term_of(0);
+    let throttle_until = |end| {
+        for follower in [2, 3] {
+            network::with(|wires| {
+                let link = wires.link(1, follower);
+                link.time_per_byte = Duration::from_micros(2);
+                link.slow_until = end;
+            });
+        }
+    };
+    throttle_until(NEVER);
+    // The sizes are random, and we need a write that outlasts any election timeout.
+    while time_of_write(1) < seconds(2) {}
+    check!(term_of(0) == term, IN_TIME, "a large write has caused an election");
+    throttle_until(now());
 }
 
 /// A command kills every process that applies it. The group is recovered up to just before it.

@@ -143,6 +143,11 @@ fn a_distant_replica_joins_through_a_thin_link_with_one_snapshot_under_load() {
 }
 
 #[test]
+fn a_large_write_over_slow_links_costs_no_election() {
+    survive(Situation::LargeWrites, 1);
+}
+
+#[test]
 fn a_command_that_kills_every_process_is_named_and_left_out() {
     survive(Situation::FatalCommand, 4);
 }
