@@ -13,6 +13,9 @@ use serde::{Serialize, de::DeserializeOwned};
 /// is done. If it takes too long, keep the large parts in a persistent collection, such as
 /// `imbl::OrdMap`.
 ///
+/// Don't let a recursive type grow with your data, as a linked list does. Snapshots fail beyond 128
+/// levels, and at about 100,000 the clone overflows the stack at every replica.
+///
 /// # Changing your types
 ///
 /// Commands and states are stored with the names of their fields and variants, and a replica refuses
