@@ -10,7 +10,7 @@ use crate::machine::Machine;
 use crate::service::{NoResult, Reply, Service};
 use crate::state::Kind;
 use little_raft_cluster::{Config, Error, Handle, Host, Term, has_data};
-use little_raft_codec::{decode, digest_exactly, encode};
+use little_raft_codec::{decode, digest_exactly, encode_command};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::any::Any;
@@ -333,7 +333,7 @@ impl<S: Service> Clone for Caller<S> {
 fn encode_arguments<A: Serialize + DeserializeOwned>(
     method: &str, arguments: &A,
 ) -> Result<Vec<u8>, CallError> {
-    encode(arguments).map_err(|reason| {
+    encode_command(arguments).map_err(|reason| {
         CallError::Invalid(format!("the arguments of `{method}` cannot be stored: {reason}"))
     })
 }

@@ -4,7 +4,7 @@ use super::Random;
 use super::corpus::{Corpus, Value};
 use super::generator::{Refusal, draw, draw_like, short_name};
 use crate::service::Methods;
-use little_raft_codec::{decode, digest_exactly, encode};
+use little_raft_codec::{decode, digest_exactly, encode_command};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
@@ -25,7 +25,7 @@ pub(crate) struct Arguments {
 
 impl Arguments {
     fn new<A: Serialize + DeserializeOwned>(arguments: &A) -> Arguments {
-        let bytes = encode(arguments).map(Arc::from).map_err(|error| error.to_string());
+        let bytes = encode_command(arguments).map(Arc::from).map_err(|error| error.to_string());
         Arguments { bytes, text: as_source(arguments).into() }
     }
 }
