@@ -57,7 +57,7 @@ impl Overseer {
     /// `None` for a member that is silent.
     pub(crate) fn update(
         &mut self, status: &Status, addresses: &Addresses,
-        vitals_of: impl Fn(ReplicaID) -> Option<Vitals>, election_timeout: Duration, now: Instant,
+        vitals_of: &dyn Fn(ReplicaID) -> Option<Vitals>, election_timeout: Duration, now: Instant,
     ) -> bool {
         let is_due = now - self.moved_at >= election_timeout;
         if is_due {
@@ -119,7 +119,7 @@ mod tests {
         let serving = |_| Some(Vitals { phase: Phase::Serving, ..Vitals::default() });
         for is_changing in [true, false] {
             status.is_changing = is_changing;
-            overseer.update(&status, &Addresses::new(), serving, Duration::MAX, now);
+            overseer.update(&status, &Addresses::new(), &serving, Duration::MAX, now);
             assert_eq!(overseer.overview.can_spare_a_voter, !is_changing);
         }
     }

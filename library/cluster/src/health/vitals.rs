@@ -71,7 +71,7 @@ impl PeerVitals {
     /// from, so we take it to be as slow as the slowest that we know.
     pub(crate) fn write_time_of_quorum(
         &self, membership: &Membership, own_id: ReplicaID, own_time: Duration,
-        time_in: impl Fn(&Vitals) -> Duration,
+        time_in: &dyn Fn(&Vitals) -> Duration,
     ) -> Duration {
         let known = self.latest.values().map(|reading| time_in(&reading.vitals));
         let slowest = known.fold(own_time, Duration::max);

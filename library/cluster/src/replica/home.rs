@@ -7,7 +7,7 @@ use crate::disk::storage::GroupStorage;
 use crate::entries::{Transition, snapshot_at};
 use crate::error::to_io;
 use crate::export::Encoder;
-use crate::members::seat::{Binding, GroupID, ORIGIN, Seat, View};
+use crate::members::seat::{Addresses, Binding, GroupID, ORIGIN, Seat, View};
 use crate::progress::{Meters, Task};
 use crate::snapshot_data::{SnapshotData, export_to_memory};
 use crate::stack::with_large_stack;
@@ -113,7 +113,8 @@ pub(crate) fn seat_for_test(
     if !founders.contains(&address) {
         return Ok(Seat::blank());
     }
-    let members = founders.iter().filter_map(|it| Some((it.as_id()?, it.clone()))).collect();
+    let mut members = Addresses::new();
+    members.extend(founders.iter().filter_map(|it| Some((it.as_id()?, it.clone()))));
     let view = View::of_founders(members);
     begin_log(storage, &view, || {
         let meter = Meters::default().start(Task::Exporting, None);

@@ -85,7 +85,7 @@ impl Leader {
         output: &mut Output,
     ) {
         let timeout = monitor.timeouts.longest();
-        if self.overseer.update(status, addresses, |id| monitor.vitals_of(id), timeout, now) {
+        if self.overseer.update(status, addresses, &|id| monitor.vitals_of(id), timeout, now) {
             for member in status.membership.members() {
                 let overview = self.overseer.overview.clone();
                 output.send(member, Envelope::Overview { term: self.term(), overview });

@@ -96,7 +96,7 @@ impl<S: Store> Monitor<S> {
                 &status.membership,
                 id,
                 own_time,
-                time_in,
+                &time_in,
             ));
         }
         let has_changed = self.timeouts.adapt(time);
