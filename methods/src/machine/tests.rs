@@ -283,6 +283,17 @@ fn durable_states_that_got_other_arguments_differ_although_their_results_agree()
 }
 
 #[test]
+fn the_time_until_the_next_checkpoint_only_begins_with_the_first_write_after_one() {
+    let mut log = Log::<Fragile>::new();
+    log.machine.inner.get_mut().unsaved_since = Some(Instant::now() - 2 * CHECKPOINT_DELAY);
+    for mode in ["overdue", "recent"] {
+        log.call("set_mode", String::from(mode)).unwrap();
+        log.machine.commit(Position::from_bytes(&[0; 32]).unwrap(), false).unwrap();
+        assert_eq!(log.state().saved_mode, "overdue");
+    }
+}
+
+#[test]
 fn a_field_that_was_dropped_on_purpose_does_not_make_a_snapshot_unreadable() {
     #[derive(Serialize, Deserialize)]
     struct Earlier {

@@ -1,6 +1,6 @@
 //! Real nodes with two releases of a program, and the ordinary SQL that could stop them all.
 
-use crate::support::{Cluster, make_leader, wait_for};
+use crate::support::{Cluster, make_leader, wait_for, wait_for_warning};
 use little_raft_methods::CallError;
 use little_raft_methods::check::check_upgrade;
 use little_raft_sqlite::ErrorKind;
@@ -140,6 +140,35 @@ fn after_a_migration_that_does_not_fit_the_data_both_releases_can_go_on() {
     let new = cluster.start_all::<v2::Notes, 3>();
     new[2].migrate().wait().unwrap();
     assert_eq!(new[0].client().stars().wait(), Ok(Ok(0)));
+}
+
+#[test]
+fn the_version_waits_until_all_nodes_have_the_same_migration() {
+    use little_raft_methods::replicated;
+    use little_raft_sqlite::Database;
+
+    struct Draft {
+        db: Database,
+    }
+
+    #[replicated(sqlite = [v1::SCHEMA, "CREATE TABLE tgas (name)"])]
+    impl Draft {}
+
+    struct Corrected {
+        db: Database,
+    }
+
+    #[replicated(sqlite = [v1::SCHEMA, "CREATE TABLE tags (name)"])]
+    impl Corrected {}
+
+    let cluster = Cluster::new(2);
+    let draft = cluster.start::<Draft>(0);
+    let corrected = cluster.start::<Corrected>(1);
+    wait_for_warning(&corrected, "has the same methods and migrations");
+    assert_eq!(corrected.version(), 1);
+    drop(draft);
+    let _replaced = cluster.start::<Corrected>(0);
+    corrected.migrate().wait().unwrap();
 }
 
 #[test]
