@@ -1,6 +1,6 @@
 //! What is where in a node's data directory. `docs/formats.md` describes the files.
 
-use little_raft_cluster::{create_dir, sync_dir};
+use little_raft_cluster::store::{create_dir, sync_dir};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
@@ -51,7 +51,7 @@ impl Directory {
 
     /// Whether the node is, or was, a member of a cluster.
     pub(crate) fn has_data(&self) -> io::Result<bool> {
-        little_raft_cluster::has_data(self.raft(), GROUP)
+        little_raft_cluster::backup::has_data(self.raft(), GROUP)
     }
 }
 

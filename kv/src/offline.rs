@@ -4,7 +4,7 @@ use crate::config::is_same_address;
 use crate::directory::{Directory, GROUP, parent_of};
 use crate::restore;
 use crate::store::{DurableStore, FILE, Store};
-use little_raft_cluster::{Inspection, Recovery, recover_store, write_backup};
+use little_raft_cluster::backup::{Inspection, Recovery, recover_store, write_backup};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -57,8 +57,8 @@ pub fn inspect_backup(path: &Path) -> io::Result<Contents> {
 /// Fails if `dir` is corrupt, is not a data directory, cannot be read, or is in use.
 pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
     let raft = Directory::at(dir)?.raft();
-    let Some(replica) = little_raft_cluster::inspect(raft, GROUP)? else { return Ok(None) };
-    if replica.last.index == 0 || replica.end == Some(little_raft_cluster::End::Diverged) {
+    let Some(replica) = little_raft_cluster::backup::inspect(raft, GROUP)? else { return Ok(None) };
+    if replica.last.index == 0 || replica.end == Some(little_raft_cluster::error::End::Diverged) {
         return Ok(Some(NodeData { id: None, replica, contents: None }));
     }
     let mut recovery = Recovery::accepting_loss();

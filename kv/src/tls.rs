@@ -3,7 +3,7 @@
 //! load the files ourselves, whether they are the same or not.
 
 use crate::config::{ClientTls, Config, Tls as TlsFiles, path_for_node};
-use little_raft_cluster::Tls;
+use little_raft_cluster::transport::Tls;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;

@@ -23,7 +23,7 @@ pub trait Cluster<T, D = Vec<u8>> {
     /// snapshot after 100 heartbeat timeouts, or sooner if you report [`Hint::Reconnected`].
     ///
     /// A follower that has fallen behind gets about 4,096 transitions per message. If that could be
-    /// too many bytes for your transport, use `little_raft_cluster::split_message`.
+    /// too many bytes for your transport, use `little_raft_cluster::transport::split_message`.
     ///
     /// A replica also responds to senders that are not members, so you may not have an address for
     /// `to_id`. In that case, drop the message. Don't keep the addresses in the state machine,

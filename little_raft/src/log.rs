@@ -136,7 +136,7 @@ impl<T: Clone, D> Log<T, D> {
     }
 }
 
-/// Stores what a replica must remember across a crash. `little_raft_cluster::DiskStorage`
+/// Stores what a replica must remember across a crash. `little_raft_cluster::storage::DiskStorage`
 /// implements this as a write-ahead log.
 ///
 /// Both methods are called on the thread that runs [`Replica::start`](crate::Replica::start), with

@@ -23,7 +23,9 @@ use crate::service::Service;
 use crate::state::Kind;
 use clap::{Args, FromArgMatches, Subcommand};
 use little_raft_admin::Admin;
-use little_raft_cluster::{Config, Consent, Host, StoreResult, Transport};
+use little_raft_cluster::config::Consent;
+use little_raft_cluster::transport::Transport;
+use little_raft_cluster::{Config, Host, StoreResult};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
@@ -238,7 +240,7 @@ impl Options {
         match &self.tls[..] {
             [] => {}
             [ca, certificate, key] => {
-                return Ok(transport.with_tls(little_raft_cluster::Tls::open(
+                return Ok(transport.with_tls(little_raft_cluster::transport::Tls::open(
                     ca,
                     certificate,
                     key,

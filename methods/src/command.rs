@@ -4,7 +4,7 @@ use crate::error::CallError;
 use crate::header::Program;
 use crate::keys::Key;
 use crate::service::Reply;
-use little_raft_cluster::{Bytes, CodecError, Encode};
+use little_raft_cluster::store::{Bytes, CodecError, Encode};
 use serde::{Deserialize, Serialize};
 
 /// An encoded [`Action`].

@@ -8,7 +8,8 @@
 //! lock   1/   2/   2.incomplete
 //! ```
 
-use little_raft_cluster::{StoreResult, create_dir, sync_dir};
+use little_raft_cluster::StoreResult;
+use little_raft_cluster::store::{create_dir, sync_dir};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf, absolute};

@@ -3,7 +3,8 @@
 
 use crate::context::Context;
 use crate::service::Service;
-use little_raft_cluster::{StoreResult, Term, outdated};
+use little_raft_cluster::store::outdated;
+use little_raft_cluster::{StoreResult, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! request, perhaps at another node, and that is a new command. So the caller can attach a key, and
 //! the replicated state remembers what the first call with that key returned until the key expires.
 
-use little_raft_cluster::Bytes;
+use little_raft_cluster::store::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

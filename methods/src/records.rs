@@ -11,7 +11,8 @@ use crate::command::encode;
 use crate::header::Header;
 use crate::keys::Keys;
 use crate::state::Records;
-use little_raft_cluster::{Bytes, Position, StoreResult, outdated};
+use little_raft_cluster::store::{Bytes, outdated};
+use little_raft_cluster::{Position, StoreResult};
 use std::io::{self, Read, Write};
 
 /// The first byte of a record's key says what kind of record it is.

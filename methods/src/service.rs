@@ -1,7 +1,8 @@
 //! The trait through which a node calls the user's methods by name.
 
 use crate::state::Kind;
-use little_raft_cluster::{CodecError, StoreResult};
+use little_raft_cluster::StoreResult;
+use little_raft_cluster::store::CodecError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::any::Any;

@@ -1,6 +1,7 @@
 //! The two kinds of state: one that lives in memory, and one that stores its own data on disk.
 
-use little_raft_cluster::{StoreResult, outdated};
+use little_raft_cluster::StoreResult;
+use little_raft_cluster::store::outdated;
 use little_raft_codec::{decode, digest_exactly, digest_of_loaded_copy, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

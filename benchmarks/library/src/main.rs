@@ -13,7 +13,8 @@
 //! * `term`: the term of the first group.
 //! * `snapshot`: an empty line, once this replica has taken one.
 
-use little_raft_cluster::{Config, Error, Handle, Host, State, Transport};
+use little_raft_cluster::transport::Transport;
+use little_raft_cluster::{Config, Error, Handle, Host, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{BufRead, BufReader, Write};

@@ -1,5 +1,5 @@
 use crate::show::{Command, Show};
-use little_raft_cluster::TestCluster;
+use little_raft_cluster::testing::TestCluster;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -39,7 +39,8 @@ fn each_show_has_a_group_of_its_own() -> Result<()> {
 
 #[expect(dead_code, reason = "it takes Kubernetes to run this, so we only compile it")]
 fn start_in_a_pod() -> Result<little_raft_cluster::Handle<Show>> {
-    use little_raft_cluster::{Config, Host, Transport};
+    use little_raft_cluster::transport::Transport;
+    use little_raft_cluster::{Config, Host};
 
     let address = format!("{}.office:7000", std::env::var("HOSTNAME")?);
     let host = Host::open_with("/data", "box-office", &address, Transport::tcp_at("0.0.0.0:7000"))?;
@@ -50,7 +51,8 @@ fn start_in_a_pod() -> Result<little_raft_cluster::Handle<Show>> {
 
 #[test]
 fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Result<()> {
-    use little_raft_cluster::{State, read_backup, read_backup_exactly, write_backup};
+    use little_raft_cluster::State;
+    use little_raft_cluster::backup::{read_backup, read_backup_exactly, write_backup};
 
     #[derive(Clone, serde::Serialize, serde::Deserialize)]
     struct NextShow {
@@ -82,7 +84,9 @@ fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Resul
 
 #[test]
 fn a_persistent_map_can_take_the_place_of_a_plain_one() -> Result<()> {
-    use little_raft_cluster::{State, TestCluster, read_backup_exactly, write_backup};
+    use little_raft_cluster::State;
+    use little_raft_cluster::backup::{read_backup_exactly, write_backup};
+    use little_raft_cluster::testing::TestCluster;
 
     #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
     struct Stadium {

@@ -2,7 +2,8 @@
 
 use crate::flags::{Change, Conflict, Flags};
 use futures_util::stream::{self, Stream};
-use little_raft_cluster::{Config, End, Error, Handle, Host, State};
+use little_raft_cluster::error::End;
+use little_raft_cluster::{Config, Error, Handle, Host, State};
 use std::{io, sync::Arc};
 
 impl State for Flags {

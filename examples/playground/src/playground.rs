@@ -3,7 +3,8 @@
 use crate::store::{Store, Write};
 use clap::Parser;
 use little_raft::{ReplicaID, Role, Term};
-use little_raft_cluster::{Config, Handle, TestCluster};
+use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::{Config, Handle};
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs;

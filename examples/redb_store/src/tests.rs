@@ -1,6 +1,7 @@
 use crate::db::Db;
 use crate::texts::{self, Command};
-use little_raft_cluster::{StoreResult, TestCluster};
+use little_raft_cluster::StoreResult;
+use little_raft_cluster::testing::TestCluster;
 use redb::ReadableDatabase;
 
 fn get(db: &Db, key: &str) -> Option<String> {

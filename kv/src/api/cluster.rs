@@ -20,7 +20,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Caller, NodeRecord, UnstartedMember};
 use crate::store::{Store, own_command};
-use little_raft_cluster::Phase;
+use little_raft_cluster::health::Phase;
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
 

@@ -25,7 +25,7 @@ use crate::store::{Allowance, Span, Store, check_export_reserve};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use little_raft_cluster::{Phase, Progress, Task};
+use little_raft_cluster::health::{Phase, Progress, Task};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::io;

@@ -10,7 +10,7 @@ use crate::proto::kv::operator_server::Operator;
 use crate::proto::kv::{BackupPiece, FoundersResponse};
 use crate::restore::stage_upload;
 use crate::store::Access;
-use little_raft_cluster::create_dir;
+use little_raft_cluster::store::create_dir;
 use std::io;
 use std::sync::Arc;
 use tempfile::{NamedTempFile, TempDir};

@@ -386,7 +386,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     file.as_file().sync_all().map_err(failed)?;
     file.persist(&backup.file).map_err(|error| failed(error.error))?;
     // Without this, a power failure could undo the rename after we have reported success.
-    little_raft_cluster::sync_dir(dir).map_err(failed)?;
+    little_raft_cluster::store::sync_dir(dir).map_err(failed)?;
     progress.finish_and_clear();
     let bytes = progress.position();
     let report = json!({ "file": backup.file, "bytes": bytes });

@@ -4,7 +4,7 @@ use crate::cli::failure::Failure;
 use crate::cli::output::Output;
 use clap::Args;
 use kv::offline::{self, Contents, NodeData};
-use little_raft_cluster::Recovery;
+use little_raft_cluster::backup::Recovery;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 

@@ -7,7 +7,10 @@
 use crate::config::{NodeConfig, Url, id_at, is_same_address};
 use crate::database::Database;
 use crate::etcd::EtcdData;
-use little_raft_cluster::{Error, Handle, Health, Phase, Progress, ReplicaID, Traffic, Waiting};
+use little_raft_cluster::error::Waiting;
+use little_raft_cluster::health::{Health, Phase, Progress};
+use little_raft_cluster::transport::Traffic;
+use little_raft_cluster::{Error, Handle, ReplicaID};
 use std::time::SystemTime;
 
 pub(crate) const NOT_CURRENT: &str =

@@ -6,7 +6,7 @@ use crate::database::{Database, TICK, retention};
 use crate::locks::expiry::is_due;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Call, Expiry};
-use little_raft_cluster::Phase;
+use little_raft_cluster::health::Phase;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -3,7 +3,7 @@
 use crate::api::Server;
 use crate::http::{Response, json_response, response};
 use hyper::Uri;
-use little_raft_cluster::Phase;
+use little_raft_cluster::health::Phase;
 use serde_json::json;
 use tonic::Status;
 

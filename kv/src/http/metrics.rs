@@ -11,7 +11,7 @@ use crate::store::Store;
 use bytes::Bytes;
 use hyper::body::Frame;
 use hyper::{HeaderMap, StatusCode};
-use little_raft_cluster::Phase;
+use little_raft_cluster::health::Phase;
 use metrics::{Counter, Histogram, Label, counter, gauge, histogram};
 use prost_reflect::MethodDescriptor;
 use std::collections::HashMap;

@@ -268,7 +268,7 @@ impl Disk {
             File::create(&new)?;
             Database::create(&new)?.close()?;
             std::fs::rename(new, &path)?;
-            little_raft_cluster::sync_dir(dir)?;
+            little_raft_cluster::store::sync_dir(dir)?;
         }
         let fuse = Fuse { marker: Arc::new(dir.join(SUSPECT)), ..Fuse::default() };
         let database = fuse.guard(|| {

@@ -1,7 +1,8 @@
 //! What a command prints.
 
 use indicatif::{DecimalBytes, ProgressBar, ProgressStyle};
-use little_raft_cluster::{Health, Inspection, Member, Progress, Task};
+use little_raft_cluster::backup::Inspection;
+use little_raft_cluster::health::{Health, Member, Progress, Task};
 use serde_json::{Value, json};
 use std::time::Duration;
 

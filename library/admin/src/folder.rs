@@ -85,7 +85,7 @@ impl Folder {
 /// # Errors
 /// If this cannot be the name of a group.
 pub(crate) fn has_data(host_dir: &Path, group: &str) -> io::Result<bool> {
-    match little_raft_cluster::has_data(host_dir, group) {
+    match little_raft_cluster::backup::has_data(host_dir, group) {
         Err(error) if error.kind() != ErrorKind::InvalidInput => Ok(true),
         result => result,
     }

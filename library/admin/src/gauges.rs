@@ -1,6 +1,6 @@
 //! Turns the health of each replica into metrics. The README lists them.
 
-use little_raft_cluster::{Health, Phase};
+use little_raft_cluster::health::{Health, Phase};
 use metrics::{Label, gauge};
 use std::collections::BTreeMap;
 

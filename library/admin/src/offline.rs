@@ -2,8 +2,9 @@
 
 use crate::display::{Bar, Report, describe_inspection};
 use crate::folder::{Folder, has_data};
-use little_raft_cluster::{Recovery, Store, StoreResult};
-use little_raft_cluster::{list_groups, recover_store, verify_backup, write_backup};
+use little_raft_cluster::backup::write_backup;
+use little_raft_cluster::backup::{Recovery, list_groups, recover_store, verify_backup};
+use little_raft_cluster::{Store, StoreResult};
 use rustix::process::geteuid;
 use serde_json::{Map, json};
 use std::fs::{self, File};
@@ -69,7 +70,7 @@ pub(crate) fn inspect(path: &Path, group: Option<&str>) -> StoreResult<Report> {
     let mut json = Map::new();
     let mut is_success = true;
     for group in group.map_or_else(|| groups_in(path), |group| Ok(vec![group.into()]))? {
-        let result = little_raft_cluster::inspect(path, &group);
+        let result = little_raft_cluster::backup::inspect(path, &group);
         is_success &= result.is_ok();
         lines.push(match &result {
             Ok(Some(found)) => describe_inspection(&group, found),

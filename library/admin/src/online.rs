@@ -3,7 +3,8 @@
 use crate::display::{Bar, Report, describe_health, headline, name_of};
 use crate::folder::Folder;
 use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
-use little_raft_cluster::{Health, Member, Phase, StoreResult, Task};
+use little_raft_cluster::StoreResult;
+use little_raft_cluster::health::{Health, Member, Phase, Task};
 use serde::Serialize;
 use serde_json::json;
 use std::io::{self, ErrorKind};

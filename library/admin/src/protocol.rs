@@ -1,6 +1,6 @@
 //! A connection carries one request and one response, each as a line of JSON.
 
-use little_raft_cluster::Health;
+use little_raft_cluster::health::Health;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};

@@ -3,8 +3,10 @@
 use crate::folder::{Folder, has_data};
 use crate::gauges::Gauges;
 use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
-use little_raft_cluster::{Config, Error, Founding, Handle, Health, Host, Phase, Store};
-use little_raft_cluster::{StoreResult, inspect, list_groups, restore_backup};
+use little_raft_cluster::backup::{inspect, list_groups, restore_backup};
+use little_raft_cluster::config::Founding;
+use little_raft_cluster::health::{Health, Phase};
+use little_raft_cluster::{Config, Error, Handle, Host, Store, StoreResult};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,7 +2,8 @@
 #![cfg(unix)]
 
 use little_raft_admin::{Admin, run_to};
-use little_raft_cluster::{Config, Handle, Host, Phase, State};
+use little_raft_cluster::health::Phase;
+use little_raft_cluster::{Config, Handle, Host, State};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fs::{self, Permissions};
@@ -236,7 +237,10 @@ fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
         for _ in 0..8 {
             scope.spawn(|| {
                 machines.run(0, &format!("backup {backup}"));
-                assert_eq!(little_raft_cluster::read_backup::<Sum>(&backup).unwrap().value, 42);
+                assert_eq!(
+                    little_raft_cluster::backup::read_backup::<Sum>(&backup).unwrap().value,
+                    42
+                );
             });
         }
     });
@@ -246,7 +250,7 @@ fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
 fn a_restore_that_would_be_ignored_is_refused() {
     let machines = Machines::new(2, 0);
     let backup = machines.path("backup");
-    little_raft_cluster::write_backup(&backup, &Sum { value: 42 }).unwrap();
+    little_raft_cluster::backup::write_backup(&backup, &Sum { value: 42 }).unwrap();
     let restore = format!("restore {backup} --group main");
     let waiting = machines.start(0);
     assert!(machines.fail(0, &restore).contains("stop its program"));
@@ -294,7 +298,7 @@ fn a_fatal_command_is_named_and_left_out_but_not_those_before_it_in_its_entry() 
     assert!(is_warning_of_a_death(&program.replica));
     drop(program);
     machines.run(0, &recover);
-    assert_eq!(little_raft_cluster::read_backup::<Sum>(&backup).unwrap().value, 1);
+    assert_eq!(little_raft_cluster::backup::read_backup::<Sum>(&backup).unwrap().value, 1);
 }
 
 /// A release that dies in a command which [`Sum`] survives.

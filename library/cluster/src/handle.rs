@@ -1,24 +1,24 @@
 //! What your threads and tasks call. Each call is queued, and the replica's thread does the rest.
 
-use crate::address::Address;
+use crate::api::address::Address;
+use crate::api::command::Encode;
+use crate::api::config::Config;
+use crate::api::error::{Error, to_io};
+use crate::api::health::{Health, Note};
+use crate::api::pending::Pending;
+use crate::api::store::Store;
+use crate::api::subscription::Subscription;
+use crate::backup::file::write_export;
 use crate::calls::Calls;
-use crate::calls::envelope::Change;
-use crate::command::Encode;
-use crate::config::Config;
-use crate::disk::backup::write_export;
-use crate::entries::Transition;
-use crate::error::{Error, to_io};
-use crate::health::notes::{MAX_NOTE_BYTES, Note};
-use crate::health::placement::HostLoad;
-use crate::health::status::Health;
-use crate::net::endpoint::Endpoint;
-use crate::pending::Pending;
-use crate::replica::home::{AnyStorage, Home, seat_for_test};
+use crate::endpoint::Endpoint;
+use crate::monitor::notes::MAX_NOTE_BYTES;
+use crate::monitor::placement::HostLoad;
+use crate::protocol::entry::Transition;
+use crate::protocol::message::Change;
+use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::replica::start::{Resources, start};
-use crate::snapshot_data::SnapshotData;
-use crate::store::Store;
-use crate::subscription::Subscription;
+use crate::storage::replica_storage::{AnyStorage, Home, seat_for_test};
 use little_raft::{Index, ReplicaID, Status, Storage};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
@@ -248,7 +248,7 @@ impl<S: Store> Handle<S> {
     }
 
     /// Removes the voter or learner at `address`. If it is the leader, it hands over to another
-    /// voter first. It [ends](crate::End) as soon as it finds out, even if it is off right now.
+    /// voter first. It [ends](crate::error::End) as soon as it finds out, even if it is off right now.
     ///
     /// # Errors
     /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left, or
@@ -294,7 +294,7 @@ impl<S: Store> Handle<S> {
         self.change(Ok(Change::Probe))
     }
 
-    /// **Deletes the group.** Every member [ends](crate::End), even one that is off right now, but
+    /// **Deletes the group.** Every member [ends](crate::error::End), even one that is off right now, but
     /// keeps its data until you [erase](crate::Host::erase) it. Then the name can be used again.
     ///
     /// # Errors
@@ -323,7 +323,7 @@ impl<S: Store> Handle<S> {
     /// one path must not overlap.
     ///
     /// # Errors
-    /// As for [`write_backup`](crate::write_backup). If the replica cannot be [read](Self::read),
+    /// As for [`write_backup`](crate::backup::write_backup). If the replica cannot be [read](Self::read),
     /// the error [contains](io::Error::downcast) that [`Error`].
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
         let export = self.read(S::export).wait().map_err(io::Error::other)?.map_err(to_io)?;
@@ -454,7 +454,7 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// If the replica stopped by itself, because its disk or its store failed or panicked. The same
-    /// error was logged when it happened. If it has come to an [`End`](crate::End), the error
+    /// error was logged when it happened. If it has come to an [`End`](crate::error::End), the error
     /// [contains](io::Error::downcast) an [`Error::Ended`].
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         match (self.shared.ending.wait(), self.shared.stop_reason()) {

@@ -1,18 +1,18 @@
 //! Runs a process's replicas on one port and in one data directory.
 
-use crate::address::Address;
-use crate::config::Config;
-use crate::disk::directory::Directory;
-use crate::disk::folder::Folder;
-use crate::disk::space::check_descriptors;
+use crate::api::address::{Address, check_group_name};
+use crate::api::config::Config;
+use crate::api::store::Store;
 use crate::handle::Handle;
-use crate::health::placement::HostLoad;
-use crate::members::seat::GroupID;
-use crate::net::tcp::transport::Transport;
-use crate::net::tcp::{TcpNetwork, Traffic, check_group_name};
-use crate::replica::home::Home;
+use crate::monitor::placement::HostLoad;
+use crate::protocol::meta::GroupID;
 use crate::replica::start::Resources;
-use crate::store::Store;
+use crate::storage::data_dir::Directory;
+use crate::storage::group_dir::Folder;
+use crate::storage::replica_storage::Home;
+use crate::storage::space::check_descriptors;
+use crate::transport::tcp::transport::Transport;
+use crate::transport::tcp::{TcpNetwork, Traffic};
 use little_raft_system::streams::Stream;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -115,8 +115,8 @@ impl Host {
     ///
     /// Use the same call at the first start and at every later one. A replica that has its data
     /// simply resumes. Any other one waits until it has [founded](Config::founding) the group or
-    /// was [added](Handle::add_voter), and meanwhile its log and [its errors](crate::Waiting) say
-    /// what is missing. If the replica has come to an [`End`](crate::End), you still get a handle,
+    /// was [added](Handle::add_voter), and meanwhile its log and [its errors](crate::error::Waiting) say
+    /// what is missing. If the replica has come to an [`End`](crate::error::End), you still get a handle,
     /// whose calls say so.
     ///
     /// `initial_state` is what a new group starts with, for example the content of a backup. It

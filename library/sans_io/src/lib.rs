@@ -1,13 +1,7 @@
 #![doc = include_str!("../README.md")]
 
-mod identity;
-mod split;
-mod updates;
-
-pub use identity::{ClusterID, Identity};
 pub use little_raft::raft::ReadIndex;
-pub use split::split_message;
-pub use updates::{append, append_to};
+pub use little_raft_cluster::storage::{append, append_to};
 
 use little_raft::raft::Raft;
 use little_raft::{Entry, Hint, Index, LogId, LogUpdate, Membership, Message, ReadState};

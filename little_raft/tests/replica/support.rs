@@ -6,7 +6,7 @@ use little_raft::{
     Body, Cluster, Entry, LogId, LogUpdate, Message, ReadState, Replica, Request, Role, Snapshot,
     StateMachine, Status, Storage, TransitionState,
 };
-use little_raft_cluster::MemoryStorage;
+use little_raft_cluster::storage::MemoryStorage;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;

@@ -3,7 +3,8 @@
 use crate::support::{ELECTION, HEARTBEAT, Memory, NOOP, User, Write, lock, wait_until};
 use crossbeam_channel::{Sender, bounded};
 use little_raft::{Replica, Status, TransitionState};
-use little_raft_cluster::{ChannelNetwork, Control};
+use little_raft_cluster::endpoint::Control;
+use little_raft_cluster::transport::ChannelNetwork;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 

@@ -2,7 +2,8 @@
 
 #![allow(dead_code)] // No test binary needs all of it.
 
-use little_raft_cluster::{Transport, restore_backup};
+use little_raft_cluster::backup::restore_backup;
+use little_raft_cluster::transport::Transport;
 use little_raft_methods::{Config, Host, Machine, Replicated, Service};
 use std::path::{Path, PathBuf};
 use std::thread;

@@ -5,12 +5,12 @@
 //!
 //! To add a replica, we first have to ask its address who is there.
 
-use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Output};
-use crate::address::Address;
-use crate::config::Config;
-use crate::error::{End, Error};
-use crate::members::inquiry::{Ask, Newcomer};
-use crate::pending::{Pending, Promise, Wakers, promise};
+use crate::api::address::Address;
+use crate::api::config::Config;
+use crate::api::error::{End, Error};
+use crate::api::pending::{Pending, Promise, Wakers, promise};
+use crate::protocol::discovery::{Ask, Newcomer};
+use crate::protocol::message::{Change, ChangeError, ChangeID, Envelope, Leadership, Output};
 use little_raft::Term;
 use little_raft_system as system;
 use little_raft_system::Limit;

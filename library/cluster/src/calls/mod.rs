@@ -14,19 +14,20 @@
 //! | a change of members or of leader | `changes`         | `steps`           |
 //! | a snapshot                       | `snapshots`       | none              |
 
+pub(crate) mod batcher;
 pub(crate) mod changes;
-pub(crate) mod envelope;
+pub(crate) mod commit_notifier;
 pub(crate) mod proposals;
 pub(crate) mod reads;
+pub(crate) mod reconfigure;
 pub(crate) mod snapshots;
-pub(crate) mod steps;
 #[cfg(test)]
 mod tests;
 pub(crate) mod writes;
 
-use crate::config::Config;
-use crate::error::{End, Error};
-use crate::pending::Wakers;
+use crate::api::config::Config;
+use crate::api::error::{End, Error};
+use crate::api::pending::Wakers;
 use changes::Changes;
 use reads::Reads;
 use snapshots::SnapshotCalls;

@@ -1,9 +1,9 @@
 //! The leader's side of writes: it merges the streams of all replicas into one queue of
 //! *proposals*, which are the transitions that wait to enter its log. The queue lasts for one term.
 
-use super::envelope::{Envelope, Forward, Gap, Output};
-use crate::entries::{StreamID, Transition};
-use crate::net::packet::BATCH_BYTES;
+use crate::protocol::entry::{StreamID, Transition};
+use crate::protocol::message::{Envelope, Forward, Gap, Output};
+use crate::protocol::packet::BATCH_BYTES;
 use bytes::Bytes;
 use little_raft::{ReplicaID, Term};
 use little_raft_system::Limit;

@@ -7,10 +7,10 @@
 //! One request serves all reads that began before we sent it, but no later ones. If an answer does
 //! not come, we simply send a new request.
 
-use super::envelope::{Envelope, Leadership, Output, ReadRequestID};
-use crate::config::Config;
-use crate::error::Error;
-use crate::pending::{Pending, Promise, Wakers, promise};
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::api::pending::{Pending, Promise, Wakers, promise};
+use crate::protocol::message::{Envelope, Leadership, Output, ReadRequestID};
 use little_raft::Index;
 use little_raft_system as system;
 use std::collections::{BTreeMap, VecDeque};

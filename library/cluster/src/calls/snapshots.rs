@@ -1,8 +1,8 @@
 //! The callers that are waiting for a snapshot of this replica.
 
 use super::changes::MAX_RARE_CALLS;
-use crate::error::Error;
-use crate::pending::{Pending, Promise, Wakers, promise};
+use crate::api::error::Error;
+use crate::api::pending::{Pending, Promise, Wakers, promise};
 use little_raft::Index;
 use std::time::Instant;
 

@@ -2,21 +2,23 @@
 //! reorders envelopes, and leaders that come and go. Each seed is one reproducible run.
 
 use super::changes::Changes;
-use super::envelope::{Change, ChangeError, ChangeID, Envelope, Leadership, Output, ReadRequestID};
 use super::proposals::Proposals;
 use super::reads::Reads;
-use super::steps::{ChangeRequest, Steps};
+use super::reconfigure::{ChangeRequest, Steps};
 use super::writes::Writes;
-use crate::address::Address;
-use crate::config::Config;
-use crate::entries::Transition;
-use crate::error::Error;
-use crate::members::inquiry::Newcomer;
-use crate::members::seat::Addresses;
-use crate::pending::{Pending, Wakers};
+use crate::api::address::Address;
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::api::pending::{Pending, Wakers};
+use crate::protocol::discovery::Newcomer;
+use crate::protocol::entry::Transition;
+use crate::protocol::message::ReadRequestID;
+use crate::protocol::message::{Change, ChangeError, ChangeID, Envelope, Leadership, Output};
+use crate::protocol::meta::Addresses;
 use little_raft::{ReplicaID, Term};
 use little_raft_sans_io::Protocol;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};

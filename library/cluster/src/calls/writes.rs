@@ -15,12 +15,12 @@
 //!
 //! A new stream only begins once the previous one is settled, which keeps the commands in order.
 
-use super::envelope::{Envelope, Forward, Gap, Leadership, Output};
-use crate::config::Config;
-use crate::entries::{StreamID, queued_size};
-use crate::error::Error;
-use crate::net::packet::BATCH_BYTES;
-use crate::pending::{Pending, Promise, Wakers, promise};
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::api::pending::{Pending, Promise, Wakers, promise};
+use crate::protocol::entry::{StreamID, queued_size};
+use crate::protocol::message::{Envelope, Forward, Gap, Leadership, Output};
+use crate::protocol::packet::BATCH_BYTES;
 use bytes::Bytes;
 use little_raft::Term;
 use little_raft_system as system;

@@ -4,28 +4,28 @@
 //! [`Driver::handle_events`] and [`Driver::begin_work`]. Both only look at how things stand, so it
 //! does no harm to run them at any other time.
 
-use super::applier::{Applier, Work};
-use super::gate::Gate;
-use super::machine::{Event, Machine};
+use super::apply::applier::{Event, Machine};
+use super::apply::snapshot_policy::Snapshotter;
+use super::apply::worker::{Applier, Work};
+use super::message_bus::Gate;
 use super::router::Router;
 use super::shared::Shared;
-use super::snapshotter::Snapshotter;
-use crate::calls::envelope::{Envelope, Output, RaftMessage};
-use crate::catch_up::upload::{Offer, Uploads};
-use crate::disk::applied::AppliedNote;
-use crate::disk::journal::Journal;
-use crate::disk::snapshots::SnapshotFiles;
-use crate::entries::{Transition, contains, entry_size};
-use crate::error::End;
-use crate::health::divergence::{Divergence, Verdict};
-use crate::members::seat::ORIGIN;
-use crate::snapshot_data::SnapshotData;
-use crate::store::{Owner, Store};
-use crate::subscription::Update;
+use crate::api::error::End;
+use crate::api::store::{Owner, Store};
+use crate::api::subscription::Update;
+use crate::consistency::replica::Divergence;
+use crate::protocol::entry::{Transition, Verdict, contains, entry_size};
+use crate::protocol::message::{Envelope, Output, RaftMessage};
+use crate::protocol::meta::ORIGIN;
+use crate::protocol::snapshot::SnapshotData;
+use crate::snapshot::sender::{Offer, Uploads};
+use crate::storage::applied::AppliedNote;
+use crate::storage::crash_marker::Journal;
+use crate::storage::snapshot_files::SnapshotFiles;
 use crossbeam_channel::{Receiver, unbounded};
+use little_raft::TransitionAbandonedReason::NotLeader;
 use little_raft::{Cluster, Hint, LogId, LogUpdate, ReadState, RejectionReason, ReplicaID};
-use little_raft::{Request, Snapshot, StateMachine, Status};
-use little_raft::{TransitionAbandonedReason::NotLeader, TransitionState};
+use little_raft::{Request, Snapshot, StateMachine, Status, TransitionState};
 use little_raft_system as system;
 use little_raft_system::simulator::{Traffic, observe, simulator};
 use std::io;

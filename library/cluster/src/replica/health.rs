@@ -3,14 +3,15 @@
 
 use super::shared::Shared;
 use super::state_lock::Condition;
-use crate::disk::space::{Space, reserve_of};
-use crate::error::{End, Error, Waiting};
-use crate::health::overview::Overview;
-use crate::health::status::{Health, Member, Phase};
-use crate::progress::{Progress, Task};
-use crate::store::Store;
+use crate::api::error::{End, Error, Waiting};
+use crate::api::health::{Health, Member, Phase};
+use crate::api::progress::{Progress, Task};
+use crate::api::store::Store;
+use crate::protocol::stats::Overview;
+use crate::storage::space::reserve_of;
 use little_raft::Status;
 use little_raft_system as system;
+use little_raft_system::files::Space;
 use std::time::{Duration, Instant};
 
 /// A store is stuck once a single entry or checkpoint has taken this many of the longest election

@@ -1,22 +1,22 @@
 //! All that a replica only has while it leads. It lasts for one term.
 
 use super::monitor::Monitor;
-use super::notices::Notices;
-use super::pacer::Pacer;
 use super::shared::Shared;
-use crate::calls::envelope::{Envelope, Output, RaftMessage};
+use crate::api::health::Phase;
+use crate::api::store::Store;
+use crate::calls::batcher::Pacer;
+use crate::calls::commit_notifier::Notices;
 use crate::calls::proposals::Proposals;
-use crate::calls::steps::Steps;
-use crate::catch_up::archive::Archive;
-use crate::catch_up::mirror::Mirror;
-use crate::catch_up::upload::Uploads;
-use crate::entries::Transition;
-use crate::health::overview::Overseer;
-use crate::health::placement::{Candidate, Placement, Reason, Situation};
-use crate::health::status::Phase;
-use crate::health::tally::Tally;
-use crate::members::seat::Addresses;
-use crate::store::Store;
+use crate::calls::reconfigure::Steps;
+use crate::consistency::leader::Tally;
+use crate::monitor::group_health::Overseer;
+use crate::monitor::placement::{Candidate, Placement, Reason, Situation};
+use crate::protocol::entry::Transition;
+use crate::protocol::message::{Envelope, Output, RaftMessage};
+use crate::protocol::meta::Addresses;
+use crate::snapshot::archive::Archive;
+use crate::snapshot::log_cache::Mirror;
+use crate::snapshot::sender::Uploads;
 use little_raft::{Index, Message, ReplicaID, Role, Status, Term};
 use std::collections::BTreeMap;
 use std::io;

@@ -33,21 +33,17 @@
 //! `machine`, `applier`, `monitor`, `pacer`, `leader`, `gate`, `router`, `driver`, and `start`,
 //! which puts them together. Only the simulator needs `simulated`.
 
-mod admission;
-mod applier;
+mod apply;
 mod driver;
-mod gate;
 mod health;
-pub(crate) mod home;
+mod io_timers;
+mod join;
 mod leader;
-mod machine;
+mod message_bus;
 mod monitor;
-mod notices;
-mod pacer;
 mod router;
 pub(crate) mod shared;
 mod simulated;
-mod snapshotter;
 pub(crate) mod start;
 mod state_lock;
-mod watch;
+pub(crate) mod status;

@@ -1,13 +1,13 @@
 //! Keeps our vitals and our election timeout up to date, and remembers what our peers have said
 //! about themselves and about the group.
 
+use super::io_timers::Write;
 use super::shared::Shared;
-use super::watch::Write;
-use crate::health::overview::Overview;
-use crate::health::status::Member;
-use crate::health::timeouts::Timeouts;
-use crate::health::vitals::{Measurement, PeerVitals, Vitals};
-use crate::store::Store;
+use crate::api::health::Member;
+use crate::api::store::Store;
+use crate::monitor::peer_stats::PeerVitals;
+use crate::monitor::timeouts::Timeouts;
+use crate::protocol::stats::{Measurement, Overview, Vitals};
 use little_raft::{Hint, ReplicaID, Role, Status};
 use std::mem::{replace, take};
 use std::sync::Arc;

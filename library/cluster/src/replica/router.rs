@@ -1,20 +1,20 @@
 //! Carries envelopes between the network, the core, our own calls, our downloads and, if we
 //! lead, our [`Leader`].
 
-use super::gate::{Gate, Incoming};
 use super::leader::Leader;
+use super::message_bus::{Gate, Incoming};
 use super::monitor::Monitor;
 use super::shared::Shared;
-use crate::calls::envelope::{Change, Envelope, Forward, Leadership};
-use crate::calls::envelope::{Output, RaftMessage, ReadRequestID};
-use crate::calls::steps::ChangeRequest;
-use crate::catch_up::archive::Archive;
-use crate::catch_up::download::{Arrival, Downloads};
-use crate::disk::snapshots::SnapshotFiles;
-use crate::error::End;
-use crate::health::placement::Reason;
-use crate::health::tally::Tally;
-use crate::store::Store;
+use crate::api::error::End;
+use crate::api::store::Store;
+use crate::calls::reconfigure::ChangeRequest;
+use crate::consistency::leader::Tally;
+use crate::monitor::placement::Reason;
+use crate::protocol::message::ReadRequestID;
+use crate::protocol::message::{Change, Envelope, Forward, Leadership, Output, RaftMessage};
+use crate::snapshot::archive::Archive;
+use crate::snapshot::receiver::{Arrival, Downloads};
+use crate::storage::snapshot_files::SnapshotFiles;
 use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Status, Term};
 use little_raft_system as system;
 use little_raft_system::Limit;

@@ -1,20 +1,20 @@
 //! What a replica's thread shares with its callers and with the clock.
 
+use super::io_timers::Watch;
 use super::state_lock::{Condition, StateLock};
-use super::watch::Watch;
-use crate::address::Address;
+use crate::api::address::Address;
+use crate::api::config::Config;
+use crate::api::error::{End, Error, StoreResult};
+use crate::api::pending::Wakers;
+use crate::api::store::Store;
+use crate::api::subscription::Publisher;
 use crate::calls::{Admission, Calls};
-use crate::catch_up::mirror::Mirror;
-use crate::clock::{Timed, set_alarm};
-use crate::config::Config;
-use crate::error::{End, Error, StoreResult};
-use crate::health::notes::Notes;
-use crate::health::placement::HostLoad;
-use crate::local::LocalReplica;
-use crate::members::seat::Addresses;
-use crate::pending::Wakers;
-use crate::store::Store;
-use crate::subscription::Publisher;
+use crate::monitor::notes::Notes;
+use crate::monitor::placement::HostLoad;
+use crate::protocol::meta::Addresses;
+use crate::snapshot::log_cache::Mirror;
+use crate::transport::mailbox::LocalReplica;
+use crate::util::ticker::{Timed, set_alarm};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::Index;
@@ -32,12 +32,12 @@ type WriteObserver = Box<dyn FnMut(Duration) + Send>;
 
 pub(crate) struct Shared<S: Store> {
     pub(crate) config: Config,
-    pub(super) seeds: BTreeSet<Address>,
+    pub(crate) seeds: BTreeSet<Address>,
     pub(crate) replica: Arc<LocalReplica>,
-    pub(super) host: HostLoad,
+    pub(crate) host: HostLoad,
     /// Our folder, unless we are in memory.
-    pub(super) dir: Option<PathBuf>,
-    pub(super) watch: Watch,
+    pub(crate) dir: Option<PathBuf>,
+    pub(crate) watch: Watch,
     pub(crate) state: StateLock<S>,
     /// Only ever locked for a moment, so that a call returns at once whatever the replica is doing.
     pub(crate) calls: Mutex<Calls<S::Outcome>>,
@@ -50,7 +50,7 @@ pub(crate) struct Shared<S: Store> {
     /// The addresses of the latest membership.
     pub(crate) members: Mutex<Addresses>,
     /// The log, as the storage has it.
-    pub(super) log: Mutex<Mirror>,
+    pub(crate) log: Mutex<Mirror>,
     /// An error or a panic that the core knows nothing of.
     failure: Mutex<Option<io::Error>>,
     /// Why the replica stopped. It is set once it has let go of its network and its storage.
@@ -58,11 +58,11 @@ pub(crate) struct Shared<S: Store> {
     pub(crate) ending: Arc<Latch<io::Result<()>>>,
     /// The two ends of the channel that the core calls `recv_transition`.
     notify_transition: Sender<()>,
-    pub(super) recv_transition: Receiver<()>,
+    pub(crate) recv_transition: Receiver<()>,
 }
 
 impl<S: Store> Shared<S> {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: Config, replica: Arc<LocalReplica>, host: HostLoad, dir: Option<PathBuf>, state: S,
     ) -> io::Result<Shared<S>> {
         let (notify_transition, recv_transition) = bounded(1);
@@ -90,7 +90,7 @@ impl<S: Store> Shared<S> {
     }
 
     /// Fails all reads, writes and subscriptions from now on.
-    pub(super) fn end(&self, end: End) {
+    pub(crate) fn end(&self, end: End) {
         let level = match end {
             End::Removed | End::Dissolved => log::Level::Warn,
             End::RolledBack | End::Superseded | End::Diverged => log::Level::Error,
@@ -114,21 +114,21 @@ impl<S: Store> Shared<S> {
     }
 
     /// Fails all calls and subscriptions, because the replica's thread is ending.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let reason = self.stop_reason();
         self.publisher.stop(reason.clone());
         self.update_calls(|calls, wakers| calls.set_admission(Admission::Nothing(reason), wakers));
     }
 
     /// Stops the replica with this error.
-    pub(super) fn fail(&self, error: io::Error) {
+    pub(crate) fn fail(&self, error: io::Error) {
         log::error!("{} stopped: {error}", self.replica.logger.name());
         self.failure.lock().get_or_insert(error);
         self.replica.halt();
     }
 
     /// Stops the replica if `run` panics.
-    pub(super) fn catch_panic<R>(&self, run: impl FnOnce() -> R) -> Option<R> {
+    pub(crate) fn catch_panic<R>(&self, run: impl FnOnce() -> R) -> Option<R> {
         let fail = |panic: Box<dyn Any + Send>| {
             let (applied, _) = self.state.applied();
             self.fail(describe(&*panic, applied));
@@ -138,15 +138,15 @@ impl<S: Store> Shared<S> {
 
     /// A reader's closure may call `Handle::stop`, which waits for our threads. To avoid a
     /// deadlock, we stop waiting for readers when we are told to halt.
-    pub(super) fn modify<R>(&self, modify: impl FnOnce(&mut S) -> StoreResult<R>) -> io::Result<R> {
+    pub(crate) fn modify<R>(&self, modify: impl FnOnce(&mut S) -> StoreResult<R>) -> io::Result<R> {
         self.state.modify(|| self.replica.should_halt(), modify)
     }
 
-    pub(super) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.failure.lock().is_some()
     }
 
-    pub(super) fn take_failure(&self) -> Option<io::Error> {
+    pub(crate) fn take_failure(&self) -> Option<io::Error> {
         self.failure.lock().take()
     }
 
@@ -156,7 +156,7 @@ impl<S: Store> Shared<S> {
         let _ = self.notify_transition.try_send(());
     }
 
-    pub(super) fn wake_for_calls_at(&self, time: Instant) {
+    pub(crate) fn wake_for_calls_at(&self, time: Instant) {
         set_alarm(time, self.notify_transition.clone());
     }
 

@@ -5,9 +5,9 @@
 
 use super::driver::Driver;
 use super::shared::Shared;
-use crate::entries::Transition;
-use crate::snapshot_data::SnapshotData;
-use crate::store::Store;
+use crate::api::store::Store;
+use crate::protocol::entry::Transition;
+use crate::protocol::snapshot::SnapshotData;
 use crossbeam_channel::Receiver;
 use little_raft::Replica;
 use little_raft_system::simulator::LoadedReplica;

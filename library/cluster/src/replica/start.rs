@@ -1,24 +1,25 @@
 //! Starts a replica's thread.
 
-use super::admission::{Admitted, get_admitted};
 use super::driver::Driver;
-use super::gate::Gate;
-use super::home::{AnyStorage, Home, Log};
+use super::join::{Admitted, get_admitted};
+use super::message_bus::Gate;
 use super::shared::Shared;
 use super::simulated::Simulated;
-use crate::clock::{self, Timed};
-use crate::config::{Config, Founding};
-use crate::disk::applied::AppliedNote;
-use crate::disk::journal::Journal;
-use crate::entries::{Transition, last_entry, last_entry_before_comparisons, with_snapshot};
-use crate::health::placement::HostLoad;
-use crate::health::release::pin_release;
-use crate::members::bound::Bound;
-use crate::members::seat::Seat;
-use crate::net::messenger::Messenger;
-use crate::snapshot_data::SnapshotData;
-use crate::stack::STACK_BYTES;
-use crate::store::{Owner, Store, position_of};
+use crate::api::config::{Config, Founding};
+use crate::api::store::{Owner, Store, position_of};
+use crate::consistency::release::pin_release;
+use crate::membership::member::Bound;
+use crate::monitor::placement::HostLoad;
+use crate::protocol::entry::with_snapshot;
+use crate::protocol::entry::{Transition, last_entry, last_entry_before_comparisons};
+use crate::protocol::meta::Seat;
+use crate::protocol::snapshot::SnapshotData;
+use crate::storage::applied::AppliedNote;
+use crate::storage::crash_marker::Journal;
+use crate::storage::replica_storage::{AnyStorage, Home, Log};
+use crate::transport::sender::Messenger;
+use crate::util::stack::STACK_BYTES;
+use crate::util::ticker::{self, Timed};
 use little_raft::{Index, LogId, LogUpdate, Replica, Storage};
 use little_raft_system::simulator::{Traffic, observe, simulator};
 use little_raft_system::thread;
@@ -48,7 +49,7 @@ pub(crate) fn start<S: Store>(
     let host = resources.host.clone();
     let shared =
         Arc::new(Shared::new(config, replica, host, resources.home.path(), initial_state)?);
-    clock::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
+    ticker::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
     thread::spawn_with_stack(&name, STACK_BYTES, {
         let shared = shared.clone();
         let ending = shared.ending.clone();

@@ -1,6 +1,6 @@
 //! The user's store, which one thread modifies and any thread or task may read.
 
-use crate::error::{End, Error, StoreResult, Waiting, to_io};
+use crate::api::error::{End, Error, StoreResult, Waiting, to_io};
 use little_raft::{Index, LogId};
 use little_raft_system as system;
 use little_raft_system::sync::{Condvar, MappedRwLockReadGuard, Mutex};

@@ -3,7 +3,8 @@
 use crate::support::*;
 use crate::wire::*;
 use little_raft::Hint;
-use little_raft_cluster::{Config, Handle, Host, TcpNetwork};
+use little_raft_cluster::transport::TcpNetwork;
+use little_raft_cluster::{Config, Handle, Host};
 use std::net::{TcpListener, TcpStream};
 use test_support::free_address;
 

@@ -1,7 +1,8 @@
 //! A short test with a `TestCluster` finds the traps of both traits, and names their causes.
 
 use crate::divergence::{JobCommand, Jobs};
-use little_raft_cluster::{Export, Position, State, Store, StoreResult, Term, TestCluster};
+use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::{Export, Position, State, Store, StoreResult, Term};
 use parking_lot::Mutex;
 use petgraph::stable_graph::StableGraph;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,8 @@
 
 use crate::restarts::files_with;
 use crate::support::*;
-use little_raft_cluster::{Recovery, State, read_backup, recover, write_backup};
+use little_raft_cluster::State;
+use little_raft_cluster::backup::{Recovery, read_backup, recover, write_backup};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use std::fs;

@@ -1,7 +1,8 @@
 //! Writes, reads and subscriptions, at any replica.
 
 use crate::support::*;
-use little_raft_cluster::{Config, Error, Handle, State, TestCluster};
+use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::{Config, Error, Handle, State};
 use little_raft_simulator::linearizability::{Call, Model, Verdict, check};
 use serde::{Deserialize, Serialize};
 use std::pin::pin;

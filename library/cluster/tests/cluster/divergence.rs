@@ -2,7 +2,10 @@
 
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Handle, Recovery, Role, State, Status, Store, recover};
+use little_raft_cluster::backup::{Recovery, recover};
+use little_raft_cluster::error::End;
+use little_raft_cluster::health::{Role, Status};
+use little_raft_cluster::{Error, Handle, State, Store};
 use priority_queue::PriorityQueue;
 use rust_decimal::Decimal;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

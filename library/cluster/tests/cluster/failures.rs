@@ -2,8 +2,9 @@
 
 use crate::support::*;
 use little_raft::{LogUpdate, Storage};
-use little_raft_cluster::{ChannelNetwork, Config, Error, Handle, SnapshotData, State};
-use little_raft_cluster::{TestCluster, Transition};
+use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::transport::ChannelNetwork;
+use little_raft_cluster::{Config, Error, Handle, SnapshotData, State, Transition};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;

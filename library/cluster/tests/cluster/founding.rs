@@ -3,8 +3,10 @@
 use crate::operator::*;
 use crate::streams::Switchboard;
 use crate::support::*;
-use little_raft_cluster::{Consent, End, Error, Founding, Host, Recovery, Waiting};
-use little_raft_cluster::{read_backup, recover, write_backup};
+use little_raft_cluster::backup::{Recovery, read_backup, recover, write_backup};
+use little_raft_cluster::config::{Consent, Founding};
+use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::{Error, Host};
 use std::time::Duration;
 
 #[test]

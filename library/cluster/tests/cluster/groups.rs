@@ -3,7 +3,9 @@
 use crate::support::*;
 use crate::wire::append;
 use little_raft::Cluster;
-use little_raft_cluster::{Error, Handle, Host, TcpNetwork, Waiting};
+use little_raft_cluster::error::Waiting;
+use little_raft_cluster::transport::TcpNetwork;
+use little_raft_cluster::{Error, Handle, Host};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;

@@ -3,7 +3,9 @@
 use crate::operator::*;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::{Config, Error, Handle, Host, Phase, Store, Task, TestCluster};
+use little_raft_cluster::health::{Phase, Task};
+use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::{Config, Error, Handle, Host, Store};
 use std::io::ErrorKind;
 use std::process::Command;
 use std::sync::atomic::Ordering::SeqCst;

@@ -3,7 +3,10 @@
 use crate::operator::*;
 use crate::streams::Switchboard;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Host, Recovery, Transport, Waiting, recover};
+use little_raft_cluster::backup::{Recovery, recover};
+use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::transport::Transport;
+use little_raft_cluster::{Error, Host};
 use std::fs;
 use std::io::ErrorKind;
 use std::net::TcpStream;

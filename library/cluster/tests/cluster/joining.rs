@@ -3,7 +3,8 @@
 use crate::operator::*;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::{End, Error, Host, Waiting};
+use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::{Error, Host};
 
 #[test]
 fn a_stateful_set_has_the_same_settings_at_every_start() {

@@ -2,7 +2,9 @@
 
 use crate::operator::*;
 use crate::support::*;
-use little_raft_cluster::{Config, End, Error, Host, Recovery, Waiting, recover};
+use little_raft_cluster::backup::{Recovery, recover};
+use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::{Config, Error, Host};
 use std::fs;
 
 fn run_all<const N: usize>(hosts: &[Host; N], group: &str, config: &Config) -> [Replica; N] {

@@ -28,4 +28,5 @@ mod tls;
 mod transfers;
 mod types;
 mod upgrades;
+mod wal;
 mod wire;

@@ -1,7 +1,11 @@
 //! Membership changes and leadership transfers.
 
 use crate::support::*;
-use little_raft_cluster::{ChannelNetwork, Config, End, Error, Handle, Role, TestCluster};
+use little_raft_cluster::error::End;
+use little_raft_cluster::health::Role;
+use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::transport::ChannelNetwork;
+use little_raft_cluster::{Config, Error, Handle};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

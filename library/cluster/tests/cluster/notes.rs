@@ -1,7 +1,8 @@
 //! What replicas tell each other past the log.
 
 use crate::support::*;
-use little_raft_cluster::{Error, Handle, TestCluster};
+use little_raft_cluster::testing::TestCluster;
+use little_raft_cluster::{Error, Handle};
 
 fn note_of(author: usize, reader: &Handle<Sum>) -> Option<Vec<u8>> {
     Some(reader.notes().remove(&author)?.bytes)

@@ -1,7 +1,8 @@
 //! What an operator does to the machines of a cluster, and what they check afterwards.
 
 use crate::support::*;
-use little_raft_cluster::{Config, End, Error, Handle, Host, State, Waiting};
+use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::{Config, Error, Handle, Host, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -3,9 +3,11 @@
 use crate::operator::Image;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::{Config, Error, Handle, Position, Recovery, Task, Transition, Waiting};
-use little_raft_cluster::{recover_store, restore_backup, write_backup};
-use little_raft_disk::Wal;
+use little_raft_cluster::backup::{Recovery, recover_store, restore_backup, write_backup};
+use little_raft_cluster::error::Waiting;
+use little_raft_cluster::health::Task;
+use little_raft_cluster::storage::Wal;
+use little_raft_cluster::{Config, Error, Handle, Position, Transition};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;

@@ -3,7 +3,8 @@
 use crate::support::*;
 use crate::wire::{Peer, wait_until_closed};
 use little_raft::Hint;
-use little_raft_cluster::{Host, TcpNetwork, Transport};
+use little_raft_cluster::Host;
+use little_raft_cluster::transport::{TcpNetwork, Transport};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};

@@ -1,8 +1,9 @@
 //! States, storages and clusters for the tests, and the log lines that they produce.
 
 use little_raft::{LogUpdate, Storage};
-use little_raft_cluster::{ChannelNetwork, ClusterID, Config, Error, Handle, Host, Identity};
-use little_raft_cluster::{MemoryStorage, SnapshotData, State, Store, Transition};
+use little_raft_cluster::storage::{ClusterID, Identity, MemoryStorage};
+use little_raft_cluster::transport::ChannelNetwork;
+use little_raft_cluster::{Config, Error, Handle, Host, SnapshotData, State, Store, Transition};
 use log::{LevelFilter, Log, Metadata, Record};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};

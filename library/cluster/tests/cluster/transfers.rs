@@ -3,7 +3,9 @@
 use crate::proxy::proxy;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::{Handle, Host, Task, Transport};
+use little_raft_cluster::health::Task;
+use little_raft_cluster::transport::Transport;
+use little_raft_cluster::{Handle, Host};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};

@@ -1,7 +1,7 @@
 //! What one version of a program can read of what another one wrote.
 
 use crate::support::is_default;
-use little_raft_cluster::Encode;
+use little_raft_cluster::store::Encode;
 use little_raft_codec::{Error, decode, decode_exactly, encode, encode_and_drop};
 use rust_decimal::Decimal;
 use serde::de::DeserializeOwned;

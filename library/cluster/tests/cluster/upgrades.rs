@@ -1,8 +1,8 @@
 //! Replicas whose programs have different types.
 
 use crate::support::*;
+use little_raft_cluster::backup::{read_backup, read_backup_exactly, write_backup};
 use little_raft_cluster::{Config, Error, Handle, State};
-use little_raft_cluster::{read_backup, read_backup_exactly, write_backup};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 

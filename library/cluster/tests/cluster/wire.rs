@@ -2,7 +2,8 @@
 
 use crate::support::{DEADLINE, identity, wait_until};
 use little_raft::{Body, Cluster, Entry, Hint, LogId, Message};
-use little_raft_cluster::{Endpoint, TcpNetwork};
+use little_raft_cluster::endpoint::Endpoint;
+use little_raft_cluster::transport::TcpNetwork;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

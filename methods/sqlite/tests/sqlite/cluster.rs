@@ -178,7 +178,7 @@ fn the_upgrade_passes_the_check() {
 
 mod slow {
     use super::*;
-    use little_raft_cluster::Note;
+    use little_raft_cluster::health::Note;
     use little_raft_methods::replicated;
     use little_raft_sqlite::{Database, Result};
     use std::time::{Duration, UNIX_EPOCH};

@@ -1,0 +1,45 @@
+//! How a command becomes the bytes in the log.
+
+use bytes::Bytes;
+use little_raft_codec::Error;
+use serde::{Serialize, de::DeserializeOwned};
+
+/// A command of a [`Store`](crate::Store). Any type with serde's two traits is one already, and is
+/// stored with the names of its fields, as [`State`](crate::State#changing-your-types) explains.
+/// Implement this for a type that has an encoding of its own, such as a protobuf message.
+///
+/// ```
+/// use little_raft_cluster::store::{Bytes, CodecError, Encode};
+///
+/// struct Raw(Bytes);
+///
+/// impl Encode for Raw {
+///     fn encode(self) -> Result<Bytes, CodecError> {
+///         Ok(self.0)
+///     }
+///
+///     fn decode(bytes: &Bytes, _: &[&str]) -> Result<Raw, CodecError> {
+///         Ok(Raw(bytes.clone()))
+///     }
+/// }
+/// ```
+pub trait Encode: Sized {
+    /// Returns bytes that [`decode`](Self::decode) accepts. You can make an error from a `String`,
+    /// and the caller gets it as [`Error::Unserializable`](crate::Error::Unserializable).
+    fn encode(self) -> Result<Bytes, Error>;
+
+    /// Reads a command from the log. `unchecked` is
+    /// [`Store::UNCHECKED_FIELDS`](crate::Store::UNCHECKED_FIELDS). An error makes this replica
+    /// [outdated](crate::Error::Outdated).
+    fn decode(bytes: &Bytes, unchecked: &[&str]) -> Result<Self, Error>;
+}
+
+impl<C: Serialize + DeserializeOwned> Encode for C {
+    fn encode(self) -> Result<Bytes, Error> {
+        little_raft_codec::encode_command(&self).map(Bytes::from)
+    }
+
+    fn decode(bytes: &Bytes, unchecked: &[&str]) -> Result<C, Error> {
+        little_raft_codec::decode(bytes, unchecked)
+    }
+}

@@ -1,0 +1,217 @@
+//! The settings of a replica.
+
+use super::address::Address;
+use little_raft_system as system;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
+
+/// We cut timeouts down to this, because `Duration::MAX` would overflow the clock.
+const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+/// The settings of a replica. [`Replica::new`](little_raft::Replica::new) explains the timeouts.
+///
+/// ```
+/// use little_raft_cluster::Config;
+/// use std::time::Duration;
+///
+/// // These three found the group. Any other host with the same settings asks them to add it.
+/// let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).founding().joining();
+/// config.call_timeout = Duration::from_secs(5);
+/// ```
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Config {
+    /// The addresses at which to look for the group, as their hosts give them to
+    /// [`Host::open`](crate::Host::open). For founders, it is the list of all founders. For anybody
+    /// else, one member is enough. A replica remembers the members, so the list may change or go
+    /// out of date.
+    pub seeds: Vec<String>,
+    /// Whether a replica without data offers to found the group. Default: never.
+    pub founding: Founding,
+    /// Whether a replica without data agrees to be a founder with somebody else's initial state.
+    /// Default: never.
+    pub consent: Consent,
+    /// Whether a replica asks to be made a voter. Default: never.
+    pub joining: Joining,
+    /// The time between two heartbeats. Default: 100 ms.
+    pub heartbeat_timeout: Duration,
+    /// The shortest and the longest election timeout. They must be much longer than a round trip.
+    /// While disks are slow, a replica stretches them by itself, up to 16 times. Default: 500 ms
+    /// and 1 s.
+    pub election_timeout_range: (Duration, Duration),
+    /// A healthy leader hands over to a healthy voter with a higher priority. Among equals, the
+    /// hosts spread their groups evenly. Give a distant replica a negative one, so that it only
+    /// leads if it has to. Default: 0.
+    pub leader_priority: i32,
+    /// The replica takes a snapshot when the log has grown by this many bytes, or by the size of
+    /// the previous snapshot if that is more. It keeps about twice as much of the log in memory,
+    /// and up to five times as much on disk. For a store that keeps its
+    /// [position](crate::Store::commit), the size of the snapshot does not count. Default: 1 MiB.
+    pub snapshot_bytes: usize,
+    /// A leader keeps up to this many bytes of compacted entries on its disk while it is sending a
+    /// snapshot, or as many as that snapshot has. With a store that keeps its position, every
+    /// replica does so while some member is down or behind. A member that misses more has to start
+    /// over with a new snapshot. Default: 512 MiB.
+    pub catch_up_bytes: usize,
+    /// How long after a change the replicas compare their states, or `None` if they should not. A
+    /// state that takes long to hash is compared less often. A replica that differs from a quorum
+    /// [ends](crate::error::End::Diverged). If no quorum agrees, they all warn, and nobody is sent a
+    /// snapshot. A [`Store`](crate::Store) is only compared if it has a
+    /// [digest](crate::Store::digest). Default: 5 s.
+    pub comparison_interval: Option<Duration>,
+    /// Replicas only compare their states if they run the same release. By default, that means the
+    /// same executable file. Name the release yourself if you build for several platforms, or if
+    /// your code is in a shared library.
+    pub release: Option<String>,
+    /// How long a call may take, including any wait for an election. Default: 10 s.
+    pub call_timeout: Duration,
+    /// While this many bytes of calls are waiting for their outcome, further ones fail with
+    /// [`Error::Busy`](crate::Error::Busy). Reads and writes each get this much. Default: 64 MiB.
+    pub max_pending_bytes: usize,
+}
+
+/// Whether a replica offers to found its group. It only does if it has no data, and its own address
+/// is among the [seeds](Config::seeds).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Founding {
+    /// It waits to be added.
+    Never,
+    /// See [`Config::founding()`].
+    New,
+    /// See [`Config::restoring`].
+    Restore,
+}
+
+/// Whether a replica without data agrees to found a group on the terms of another founder that
+/// lists it. It then gets that founder's initial state.
+///
+/// This lets an operator create or restore a group with a command to just one of its hosts, which
+/// starts its replica again with [`founding`](Config::founding()) or
+/// [`restoring`](Config::restoring). It still takes all founders, without data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Consent {
+    /// It only becomes a founder by making the same offer as the others.
+    Never,
+    /// It agrees to a restore, unless it is restoring something itself.
+    ToRestore,
+    /// If it makes no offer of its own, it also agrees to a new group.
+    ToAny,
+}
+
+/// Whether a replica asks its [seeds](Config::seeds) to make it a voter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Joining {
+    /// It waits for [`Handle::add_voter`](crate::Handle::add_voter).
+    Never,
+    /// See [`Config::joining()`].
+    AsNewMember,
+    /// See [`Config::replacing`].
+    Replacing,
+}
+
+impl Config {
+    /// Creates a configuration with these [`seeds`](Self::seeds), and the defaults otherwise. A new
+    /// replica with it waits until it is [added](crate::Handle::add_voter).
+    pub fn new(seeds: impl IntoIterator<Item = impl AsRef<str>>) -> Config {
+        Config {
+            seeds: seeds.into_iter().map(|seed| seed.as_ref().into()).collect(),
+            founding: Founding::Never,
+            consent: Consent::Never,
+            joining: Joining::Never,
+            heartbeat_timeout: Duration::from_millis(100),
+            election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
+            leader_priority: 0,
+            snapshot_bytes: 1 << 20,
+            catch_up_bytes: 512 << 20,
+            comparison_interval: Some(Duration::from_secs(5)),
+            release: None,
+            call_timeout: Duration::from_secs(10),
+            max_pending_bytes: 64 << 20,
+        }
+    }
+
+    /// Offers to found the group, with the seeds as its voters. That happens once **all** of them
+    /// are running, have no data, and make this offer with the same list and initial state.
+    ///
+    /// You can leave this on for good. It only founds a second group if every founder has lost its
+    /// whole directory, and none of them has heard from the old group since it was started. With a
+    /// single founder, that takes only one lost disk, so see [`End::Superseded`](crate::error::End).
+    #[must_use]
+    pub fn founding(self) -> Config {
+        Config { founding: Founding::New, ..self }
+    }
+
+    /// Like [`founding`](Self::founding()), but on purpose in the place of an earlier group, whose
+    /// members we ignore from now on. Keep those off, or your clients may find two groups. A replica
+    /// that still has data keeps it, so [erase](crate::Host::erase) that first.
+    ///
+    /// Go back to `founding` afterwards. Otherwise a lone founder that loses its disk restores the
+    /// old backup again, and nothing stops it.
+    #[must_use]
+    pub fn restoring(self) -> Config {
+        Config { founding: Founding::Restore, ..self }
+    }
+
+    /// Asks to be made a voter whenever this replica is not one yet, unless it would have to replace
+    /// a member. So a replica that has lost its disk, or has moved, still waits for an operator.
+    #[must_use]
+    pub fn joining(self) -> Config {
+        Config { joining: Joining::AsNewMember, ..self }
+    }
+
+    /// Like [`joining`](Self::joining()), but also takes the place of the member that had this
+    /// address or this directory. Beware: a rollout that mounts the wrong volume then moves your
+    /// data onto temporary disks, one replica at a time.
+    #[must_use]
+    pub fn replacing(self) -> Config {
+        Config { joining: Joining::Replacing, ..self }
+    }
+
+    /// Settings for a [`TestCluster`](crate::testing::TestCluster) with the replicas 1 to `voters`, whose
+    /// addresses are "1", "2" and so on. Elections are quick, and a snapshot is taken every few
+    /// commands, so that even a short test exercises snapshots. Calls get 30 s, in case the machine
+    /// is busy.
+    pub fn for_tests(voters: usize) -> Config {
+        Config {
+            heartbeat_timeout: Duration::from_millis(20),
+            election_timeout_range: (Duration::from_millis(200), Duration::from_millis(400)),
+            snapshot_bytes: 2 << 10,
+            catch_up_bytes: 8 << 10,
+            comparison_interval: Some(Duration::from_millis(200)),
+            call_timeout: Duration::from_secs(30),
+            ..Config::new((1..=voters).map(|id| id.to_string())).founding()
+        }
+    }
+
+    /// Returns the seeds, after checking all settings. The core checks the timeouts too, but only
+    /// once we are a member, which may be long after the start.
+    pub(crate) fn check(&self) -> io::Result<BTreeSet<Address>> {
+        let (shortest, longest) = self.election_timeout_range;
+        let heartbeat = self.heartbeat_timeout;
+        if heartbeat.is_zero() || heartbeat >= shortest || shortest > longest {
+            let text =
+                "the timeouts must satisfy 0 < heartbeat < shortest ≤ longest election timeout";
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        self.seeds.iter().map(|seed| Address::parse(seed)).collect()
+    }
+
+    pub(crate) fn shortest_election_timeout(&self) -> Duration {
+        let (shortest, _) = self.election_timeout_range;
+        shortest.min(CENTURY)
+    }
+
+    pub(crate) fn longest_election_timeout(&self) -> Duration {
+        let (_, longest) = self.election_timeout_range;
+        longest.min(CENTURY)
+    }
+
+    /// The deadline for a call that starts now.
+    pub(crate) fn deadline(&self) -> Instant {
+        system::now() + self.call_timeout.min(CENTURY)
+    }
+}

@@ -1,0 +1,123 @@
+//! What a replica tells its operator.
+
+use super::progress::Progress;
+use little_raft::{Index, ReplicaID, Term};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
+
+/// How a replica and its group are doing; see [`Handle::health`](crate::Handle::health).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Health {
+    /// The address of this replica.
+    pub address: String,
+    /// What it is doing.
+    pub phase: Phase,
+    /// Why it is not serving, and what to do about that. This is empty while it serves.
+    pub reason: String,
+    /// Problems that it lives with, such as a disk that is filling up or a peer that it has to
+    /// ignore. The texts are for people, and may change in any release.
+    pub warnings: Vec<String>,
+    /// Why its latest snapshot or export has failed, if it has. That is among the warnings too.
+    pub snapshot_error: Option<String>,
+    /// The address of the leader, if this replica is hearing from one.
+    pub leader: Option<String>,
+    /// The current term.
+    pub term: Term,
+    /// The index up to which the log is committed, as far as this replica knows.
+    pub commit: Index,
+    /// The index up to which this replica has applied the log.
+    pub applied: Index,
+    /// The voters and learners as the leader saw them a moment ago, in the order of their
+    /// addresses. Without a leader, their phase is [`Unknown`](Phase::Unknown).
+    pub members: Vec<Member>,
+    /// Whether any one voter may go down, because the [ready](Member::is_ready) ones would still be
+    /// a quorum. It is false during a membership change, and with fewer than three voters. For
+    /// an idle group, see also [`Handle::probe_voters`](crate::Handle::probe_voters).
+    pub can_spare_a_voter: bool,
+    /// The snapshots and backups that this replica is working on.
+    pub progress: Vec<Progress>,
+    /// How long the latest write to its log took, including the fsync.
+    pub write_time: Duration,
+    /// The free space on the disk with its directory, in bytes. `None` if we cannot tell.
+    pub free_bytes: Option<u64>,
+}
+
+/// One voter or learner in a [`Health`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Member {
+    /// Its ID. While a member is being replaced, two IDs can have the same address.
+    pub id: ReplicaID,
+    /// The address of its host.
+    pub address: String,
+    /// Whether it has a vote.
+    pub is_voter: bool,
+    /// What it is doing.
+    pub phase: Phase,
+    /// The index up to which the leader's log is durable there.
+    pub stored: Index,
+    /// The index up to which it has applied the log.
+    pub applied: Index,
+    /// A snapshot or a backup that it is working on.
+    pub progress: Option<Progress>,
+}
+
+/// What a replica is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Phase {
+    /// It is [not a member](crate::error::Waiting), and waits for other founders or for an operator.
+    Waiting,
+    /// It has asked to be added or has been added, and has none of the group's data yet.
+    Joining,
+    /// It is receiving or importing a snapshot, or is more than an election timeout behind.
+    Loading,
+    /// It is up to date, and hears from a leader.
+    Serving,
+    /// It hears from no leader, so only stale reads work.
+    Leaderless,
+    /// Its disk, its store or other code of yours has not returned for a while.
+    Stuck,
+    /// Its program [cannot read](crate::Error::Outdated) what the group has written.
+    Outdated,
+    /// It was removed from the group.
+    Removed,
+    /// It was stopped, has failed, or has come to another [`End`](crate::error::End).
+    Stopped,
+    /// The leader does not hear from this member. It may be down, cut off, or stuck on its disk.
+    Unreachable,
+    /// We don't know how this member is doing, because only a leader does.
+    #[default]
+    Unknown,
+}
+
+impl Member {
+    /// Whether the group can count on this member, because it is [serving](Phase::Serving).
+    pub fn is_ready(&self) -> bool {
+        self.phase == Phase::Serving
+    }
+
+    pub(crate) fn unknown(id: ReplicaID, address: String, is_voter: bool) -> Member {
+        let phase = Phase::Unknown;
+        Member { id, address, is_voter, phase, stored: 0, applied: 0, progress: None }
+    }
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// What a member has [published](crate::Handle::publish_note) last, as far as we have heard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Note {
+    /// What it has published.
+    pub bytes: Vec<u8>,
+    /// How long ago that was, not counting the time on the network. No wall clock is involved.
+    pub age: Duration,
+}

@@ -1,0 +1,162 @@
+//! A frozen view of a store, on its way into a snapshot or a backup.
+
+use super::error::{StoreResult, to_io};
+use super::state::State;
+use little_raft_codec::structure::hash_in_any_order;
+use little_raft_codec::{decode_exactly, digest_exactly, digest_in_any_order};
+use little_raft_codec::{digest_of_loaded_copy, encode, encode_and_drop};
+use std::fmt;
+use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
+
+/// Stores read and write a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
+
+/// What [`Store::export`](crate::Store::export) returns: a view of the data that no longer changes,
+/// and the code that writes it.
+///
+/// ```
+/// # let rows = std::sync::Arc::new(vec![String::new()]);
+/// let frozen = rows.clone();
+/// let export = little_raft_cluster::Export::new(move |to| {
+///     Ok(frozen.iter().try_for_each(|row| writeln!(to, "{row}"))?)
+/// });
+/// ```
+pub struct Export {
+    content: Content,
+}
+
+type WriteView = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
+
+enum Content {
+    Stream(WriteView),
+    /// The clone of a `State`. Unlike a stream, we can look into it, and read it back.
+    Value(Box<dyn Value>),
+}
+
+/// How to write a [`State`]. Both also check that their output can be decoded again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Encoder {
+    /// Needs little memory, but fails with [`ErrorKind::Unsupported`] for a few unusual types.
+    Frugal,
+    /// Handles those too.
+    Thorough,
+}
+
+/// Where an export goes.
+pub(crate) trait Medium: Read + Write + Seek {}
+
+impl<T: Read + Write + Seek> Medium for T {}
+
+/// Names what a state would lose by being loaded again, although it can be written.
+pub(crate) type Loss = little_raft_codec::Error;
+
+impl Export {
+    /// `write` is called at most once, on another thread. Its writer is buffered, and fails if the
+    /// replica stops. We add the checksum.
+    pub fn new(write: impl FnOnce(&mut dyn Write) -> StoreResult<()> + Send + 'static) -> Export {
+        Export { content: Content::Stream(Box::new(write)) }
+    }
+
+    pub(crate) fn of_value(state: impl State) -> Export {
+        Export { content: Content::Value(Box::new(state)) }
+    }
+
+    /// Writes the data from the current position on.
+    pub(crate) fn write(self, to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>> {
+        match self.content {
+            Content::Stream(write) => write_buffered(write, to).map(|()| None),
+            Content::Value(value) => value.write(to, encoder),
+        }
+    }
+
+    /// A hash that ignores order, because two equal `HashMap`s are written in different ones. Fails
+    /// if the data cannot be written.
+    pub(crate) fn fingerprint(self) -> io::Result<u64> {
+        match self.content {
+            Content::Stream(write) => {
+                let mut fingerprint = Fingerprint::default();
+                write_buffered(write, &mut fingerprint)?;
+                Ok(fingerprint.sum)
+            }
+            Content::Value(value) => value.fingerprint(),
+        }
+    }
+
+    /// What replicas compare if their store is a [`State`].
+    pub(crate) fn digest_of_value(self) -> Option<u64> {
+        let Content::Value(value) = self.content else { return None };
+        value.digest()
+    }
+
+    /// For a [`State`], a hash that depends on the order of its lists, and so of its `HashSet`s.
+    pub(crate) fn ordered_digest_of_value(&self) -> Option<u64> {
+        let Content::Value(value) = &self.content else { return None };
+        value.ordered_digest()
+    }
+}
+
+fn write_buffered(write: WriteView, to: &mut dyn Write) -> io::Result<()> {
+    let mut to = BufWriter::with_capacity(BUFFER_BYTES, to);
+    write(&mut to).map_err(to_io)?;
+    to.flush()
+}
+
+/// A [`State`] whose type we no longer know.
+trait Value: Send {
+    fn write(self: Box<Self>, to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>>;
+
+    fn fingerprint(&self) -> io::Result<u64>;
+
+    fn digest(self: Box<Self>) -> Option<u64>;
+
+    fn ordered_digest(&self) -> Option<u64>;
+}
+
+impl<S: State> Value for S {
+    fn write(self: Box<S>, mut to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>> {
+        if encoder == Encoder::Frugal {
+            // If it is the medium that has failed, `Metered` reports that error instead of ours.
+            let unsupported = |error| io::Error::new(ErrorKind::Unsupported, error);
+            return encode_and_drop(*self, &mut to).map(|()| None).map_err(unsupported);
+        }
+        let encoded = encode(&*self).map_err(io::Error::other)?;
+        drop(self);
+        to.write_all(&encoded)?;
+        Ok(decode_exactly::<S>(&encoded, S::UNCHECKED_FIELDS).err())
+    }
+
+    fn fingerprint(&self) -> io::Result<u64> {
+        encode(self).map_err(io::Error::other)?;
+        digest_in_any_order(self).map_err(io::Error::other)
+    }
+
+    fn digest(self: Box<S>) -> Option<u64> {
+        digest_of_loaded_copy(*self).ok()
+    }
+
+    fn ordered_digest(&self) -> Option<u64> {
+        digest_exactly(self).ok()
+    }
+}
+
+#[derive(Default)]
+struct Fingerprint {
+    sum: u64,
+}
+
+impl Write for Fingerprint {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.sum = self.sum.wrapping_add(hash_in_any_order(bytes));
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Export {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Export").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,250 @@
+//! The trait for an object that your program owns, such as an embedded database.
+
+use super::command::Encode;
+use super::error::{Error, StoreError, StoreResult, to_io};
+use super::snapshot_writer::Export;
+use super::state::State;
+use little_raft::{LogId, ReplicaID, Term};
+use little_raft_codec::decode;
+use serde::{Deserialize, Serialize};
+use std::fmt::Display;
+use std::io::{self, ErrorKind, Read};
+
+/// An object that is changed by commands, and that we never clone or replace. It may have files,
+/// caches and channels, be larger than memory, and take its time: it gets a thread of its own, so
+/// it never holds up a heartbeat. For a plain value, implement [`State`] instead, which makes it a
+/// `Store` too.
+///
+/// ```
+/// use little_raft_cluster::testing::TestCluster;
+/// use little_raft_cluster::{Export, Store, StoreResult, Term};
+/// use std::io::Read;
+/// use std::sync::mpsc::{Sender, channel};
+///
+/// struct Counter { value: u64, watcher: Sender<u64> }
+///
+/// impl Store for Counter {
+///     type Command = u64;
+///     type Outcome = u64;
+///
+///     fn apply(&mut self, amount: u64, _: Term) -> StoreResult<u64> {
+///         self.value += amount;
+///         let _ = self.watcher.send(self.value);
+///         Ok(self.value)
+///     }
+///
+///     fn export(&self) -> StoreResult<Export> {
+///         let value = self.value;
+///         Ok(Export::new(move |to| Ok(to.write_all(&value.to_le_bytes())?)))
+///     }
+///
+///     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+///         let mut bytes = [0; 8];
+///         from.read_exact(&mut bytes)?;
+///         self.value = u64::from_le_bytes(bytes);
+///         Ok(())
+///     }
+/// }
+///
+/// let (watcher, values) = channel();
+/// let cluster = TestCluster::with(3, move |_| Ok(Counter { value: 0, watcher: watcher.clone() }));
+/// assert_eq!(cluster.submit(42)?, 42);
+/// assert_eq!(values.recv(), Ok(42));
+/// # Ok::<(), little_raft_cluster::Error>(())
+/// ```
+///
+/// # Restarts
+///
+/// With just these three methods, a replica exports its store whenever it compacts its log. At each
+/// start, it imports the latest export and applies the rest of the log again, so your store needs
+/// neither transactions nor fsyncs. If it has them, also implement [`commit`](Self::commit) and
+/// [`committed`](Self::committed). Then a start continues where the store left off, and it is only
+/// exported for a backup, or for a replica that is too far behind.
+///
+/// Either way, an effect outside of the store, like the message above, is repeated when a command
+/// is applied again, and skipped when an import takes the place of a command.
+///
+/// # Errors
+///
+/// If a method fails or panics, this replica stops and hides its store, and the others carry on.
+/// Nothing is lost, because the log still has the command. Drop the [`Handle`](crate::Handle), open
+/// the store again, and start it once the cause is gone. The exceptions are a failed export, which
+/// we try again later, and the error [`outdated`]. A leader hands over if its store has been stuck,
+/// behind or unable to export for ten election timeouts, and another voter's has not.
+#[diagnostic::on_unimplemented(note = "for a plain value, implement `State`")]
+pub trait Store: Send + Sync + 'static {
+    /// The commands that change the store: any type with serde's two traits, or your own
+    /// [`Encode`].
+    type Command: Encode;
+
+    /// What [`Handle::submit`](crate::Handle::submit) returns to the caller. Each replica computes
+    /// it for its own callers, so it is never serialized.
+    type Outcome: Send + 'static;
+
+    /// The fields that you have removed from a command on purpose, as for
+    /// [`State::UNCHECKED_FIELDS`].
+    const UNCHECKED_FIELDS: &[&str] = &[];
+
+    /// Not part of the public API. It is set for a [`State`], which needs no thread of its own.
+    #[doc(hidden)]
+    const IS_VALUE: bool = false;
+
+    /// Applies a committed command. This must be deterministic. To refuse a command, say so in its
+    /// outcome, and only fail if this replica's own machine has let you down.
+    ///
+    /// `term` is that of the leader that appended the command, and is the same at every replica. A
+    /// task that runs at the leader can put [its own term](crate::health::Update::term) into its commands,
+    /// so that you can ignore them if it has been deposed in the meantime.
+    fn apply(&mut self, command: Self::Command, term: Term) -> StoreResult<Self::Outcome>;
+
+    /// Freezes a view of all data, for example by beginning a read transaction. Another thread then
+    /// writes that view, while further commands or even an import go on, so **the closure must not
+    /// look at the live data.** Commands wait while this method runs. The view must have all that
+    /// was [committed](Self::commit), even without `sync`.
+    ///
+    /// Every release that runs in your group has to be able to import the result.
+    fn export(&self) -> StoreResult<Export>;
+
+    /// Replaces **all** data with that of an export, which has passed its checksum. You may do that
+    /// in several transactions. If it is interrupted, nobody sees the store until another import
+    /// has succeeded.
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()>;
+
+    /// Like [`import`](Self::import), but for [`restore_backup`](crate::backup::restore_backup). Override
+    /// it if a new group needs more than the old data, such as a higher revision. All founders have
+    /// to arrive at the same result.
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        self.import(from)
+    }
+
+    /// Stores `position` atomically with all changes since the previous call. We call this after
+    /// each log entry, which can have many commands, and before and after an import. Nobody reads
+    /// the store while it has changes that are not committed.
+    ///
+    /// If `sync` is set, everything must be durable when you return, because we are about to
+    /// compact the log. Otherwise you may keep it in memory, as long as reads see it. A crash must
+    /// always leave the data exactly as it was at one of these calls, unless it interrupts an
+    /// import.
+    fn commit(&mut self, _position: Position, _sync: bool) -> StoreResult<()> {
+        Ok(())
+    }
+
+    /// The position that was [committed](Self::commit) with the current data. `None` if the store
+    /// is new, or keeps no position.
+    fn committed(&self) -> StoreResult<Option<Position>> {
+        Ok(None)
+    }
+
+    /// A hash of the data, which must be the same for stores that have applied the same commands,
+    /// whether or not they have been imported on the way. While it is `None`, this replica is not
+    /// [compared](crate::Config::comparison_interval) with the others.
+    ///
+    /// Commands wait while this runs, so a large store should keep a running hash, such as the sum
+    /// of the hashes of its rows. Founders compare this too. Without it, they only check that their
+    /// exports have the same bytes in some order. Either way, they all start from the first one's
+    /// data.
+    fn digest(&self) -> StoreResult<Option<u64>> {
+        Ok(None)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S: State> Store for S {
+    type Command = <S as State>::Command;
+    type Outcome = <S as State>::Outcome;
+
+    const UNCHECKED_FIELDS: &[&str] = <S as State>::UNCHECKED_FIELDS;
+    const IS_VALUE: bool = true;
+
+    fn apply(&mut self, command: Self::Command, _: Term) -> StoreResult<Self::Outcome> {
+        Ok(State::apply(self, command))
+    }
+
+    fn export(&self) -> StoreResult<Export> {
+        Ok(Export::of_value(self.clone()))
+    }
+
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        *self = decode(&bytes, <S as State>::UNCHECKED_FIELDS).map_err(outdated)?;
+        Ok(())
+    }
+}
+
+/// The error for [`Store::apply`] or [`Store::import`] if a later release has written something
+/// that this one does not understand. Rather than stop, the replica becomes
+/// [outdated](Error::Outdated): it refuses calls, but still stores the log and votes.
+pub fn outdated(reason: impl Display) -> StoreError {
+    Box::new(Error::Outdated(reason.to_string().into()))
+}
+
+/// Says how far a [`Store`] has applied the log, and whose log that is. Keep it as bytes or with
+/// serde, and leave it out of your exports and digests, because each replica has its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    pub(crate) owner: Owner,
+    pub(crate) last: LogId,
+}
+
+/// The replica that a store belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) group: u64,
+    /// The first ID of its folder, which stays the same when it moves.
+    pub(crate) replica: ReplicaID,
+}
+
+/// Takes the store's position away first, so that nobody can resume an import that was interrupted.
+pub(crate) fn import_into(
+    store: &mut impl Store, owner: Owner, from: &mut dyn Read,
+) -> io::Result<()> {
+    store.commit(Position { owner, last: LogId::default() }, true).map_err(to_io)?;
+    store.import(from).map_err(to_io)
+}
+
+/// Fails if an import or a restore has left the store with only a part of its data.
+pub(crate) fn check_complete(store: &impl Store) -> io::Result<()> {
+    if position_of(store)?.is_some_and(|position| position.last == LogId::default()) {
+        let text = "this store is incomplete, because an import or a restore was interrupted: \
+                    start its replica, or repeat the restore";
+        return Err(io::Error::new(ErrorKind::InvalidData, text));
+    }
+    Ok(())
+}
+
+/// The position of a store, unless it is free to join any group.
+pub(crate) fn position_of(store: &impl Store) -> io::Result<Option<Position>> {
+    Ok(store.committed().map_err(to_io)?.filter(|position| *position != Position::NOWHERE))
+}
+
+impl Position {
+    /// What we commit if a store has no place in any log. No group has the ID 0.
+    pub(crate) const NOWHERE: Position =
+        Position { owner: Owner { group: 0, replica: 0 }, last: LogId { term: 0, index: 0 } };
+
+    /// What a store has while a backup is being restored into it.
+    pub(crate) const RESTORING: Position =
+        Position { owner: Owner { group: 0, replica: 1 }, ..Position::NOWHERE };
+
+    /// Returns the position as 32 bytes.
+    pub fn to_bytes(self) -> Vec<u8> {
+        let Position { owner, last } = self;
+        let numbers = [owner.group, owner.replica as u64, last.term as u64, last.index as u64];
+        numbers.into_iter().flat_map(u64::to_le_bytes).collect()
+    }
+
+    /// Reads what [`to_bytes`](Self::to_bytes) has returned.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidData`] unless there are 32 bytes.
+    pub fn from_bytes(bytes: &[u8]) -> io::Result<Position> {
+        let (&[group, replica, term, index], []) = bytes.as_chunks() else {
+            let text = format!("a position has 32 bytes, but the store has kept {}", bytes.len());
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        };
+        let number = |bytes| u64::from_le_bytes(bytes) as usize;
+        let owner = Owner { group: u64::from_le_bytes(group), replica: number(replica) };
+        Ok(Position { owner, last: LogId { term: number(term), index: number(index) } })
+    }
+}

@@ -1,0 +1,177 @@
+//! Gets a state out of a group, so that it can become the initial state of a new one.
+
+use crate::api::error::to_io;
+use crate::api::progress::{Meters, Task};
+use crate::api::snapshot_writer::{Encoder, Export};
+use crate::api::state::State;
+use crate::api::store::{Position, Store, check_complete, position_of};
+use crate::protocol::snapshot::{SnapshotData, export_to_file};
+use crate::storage::files::write_atomically;
+use crate::storage::format::{read_header, strip_format_line};
+use crate::storage::paced::Paced;
+use crate::storage::space::check_room;
+use crate::util::stack::with_large_stack;
+use little_raft_codec::{decode, decode_exactly};
+use little_raft_system::files;
+use little_raft_system::files::Access;
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, absolute};
+
+const MAGIC: &str = "little_raft_cluster backup";
+
+/// Writes a state or a store to a file, and blocks until that is durable. An existing backup is
+/// replaced atomically, but two calls for the same path must not overlap. For a running replica,
+/// use [`Handle::write_backup`](crate::Handle::write_backup).
+///
+/// ```
+/// use little_raft_cluster::backup::{read_backup, write_backup};
+/// use little_raft_cluster::testing::TestCluster;
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Sum { value: i64 }
+/// # impl little_raft_cluster::State for Sum {
+/// #     type Command = i64;
+/// #     type Outcome = i64;
+/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+/// # }
+/// # let dir = tempfile::tempdir()?;
+/// # let file = dir.path().join("backup");
+///
+/// write_backup(&file, &Sum { value: 40 })?;
+/// let restored = TestCluster::of(read_backup::<Sum>(&file)?, 3);
+/// assert_eq!(restored.submit(2)?, 42);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Errors
+/// If the export or the disk fails, if a state cannot be serialized and read back, or if a store's
+/// position shows that its import was interrupted. Rather than fill a disk that a log may need, it
+/// fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny disk. It
+/// fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
+pub fn write_backup<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
+    check_complete(store)?;
+    write_export(file.as_ref(), store.export().map_err(to_io)?, &Meters::default())
+}
+
+pub(crate) fn write_export(path: &Path, export: Export, meters: &Meters) -> io::Result<()> {
+    let path = absolute(path)?;
+    check_replaceable(&path).map_err(|error| explain(error, "write", &path))?;
+    let meter = meters.start(Task::BackingUp, None);
+    let written = write_atomically(&path, |file, _| {
+        writeln!(file, "{MAGIC} 1")?;
+        with_large_stack(|| {
+            let check = || path.parent().map_or(Ok(()), check_room);
+            export_to_file(export, Encoder::Thorough, meter, &mut Paced::new(file, &check))
+        })?
+    });
+    written.map(drop).map_err(|error| explain(error, "write", &path))
+}
+
+/// A slip in the path must not destroy a log, or anything else.
+fn check_replaceable(path: &Path) -> io::Result<()> {
+    let length = match files().metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        metadata => metadata?.len,
+    };
+    // Pipes and devices have no length, and opening one could block.
+    if length > 0 {
+        let header = read_header(&mut files().open(path, Access::Read)?)?;
+        if header.starts_with(MAGIC.as_bytes()) {
+            return Ok(());
+        }
+    }
+    let text = "a file that is no backup has this name: choose another, or delete that file";
+    Err(io::Error::new(ErrorKind::AlreadyExists, text))
+}
+
+/// Checks the format and the checksum of a backup.
+///
+/// # Errors
+/// [`ErrorKind::InvalidData`] if the file is damaged, or any error of the disk.
+pub fn verify_backup(file: impl AsRef<Path>) -> io::Result<()> {
+    read_verified(file.as_ref(), |_| Ok(()))
+}
+
+/// Verifies a backup, and then streams it into a new store with [`Store::restore`]. Do that for
+/// every founder, and start each with [`Config::restoring`](crate::Config::restoring).
+///
+/// # Errors
+/// [`ErrorKind::InvalidData`] if the file is damaged, and [`ErrorKind::AlreadyExists`] if the store
+/// has a position in some group's log. Both leave it untouched. After an error of the store itself,
+/// don't use it until another restore has succeeded.
+pub fn restore_backup<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()> {
+    if position_of(store)?.is_some_and(|position| position != Position::RESTORING) {
+        let text = "this store belongs to a replica: restore the backup into a new one";
+        return Err(io::Error::new(ErrorKind::AlreadyExists, text));
+    }
+    read_verified(file.as_ref(), |from| {
+        store.commit(Position::RESTORING, true).and_then(|()| store.restore(from)).map_err(to_io)
+    })?;
+    store.commit(Position::NOWHERE, true).map_err(to_io)
+}
+
+/// Reads what [`write_backup`] has written. To restore it, give it to every founder as the initial
+/// state, along with [`Config::restoring`](crate::Config::restoring).
+///
+/// # Errors
+/// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
+pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
+    let path = file.as_ref();
+    read_verified(path, |from| read_state(from, decode, path))
+}
+
+/// Like [`read_backup`], but also checks that each field has the content that was written. Use it in
+/// a test, on a backup of your previous release, to see whether this one reads it the same way.
+///
+/// Replicas only check names. So they would not notice that a number has become less precise, or that
+/// a new version of a dependency gives its stored form another meaning.
+///
+/// This ignores the order within collections, the [unchecked fields](State::UNCHECKED_FIELDS), and a
+/// field that only one of the two releases leaves out with `skip_serializing_if`.
+///
+/// # Errors
+/// As for [`read_backup`], or [`ErrorKind::InvalidData`] with the name of a field that has changed.
+/// That may be harmless, as with a decimal "-0.00" that comes back as "0.00".
+pub fn read_backup_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
+    let path = file.as_ref();
+    read_verified(path, |from| read_state(from, decode_exactly, path))
+}
+
+fn read_verified<R: Send>(
+    path: &Path, read: impl FnOnce(&mut dyn Read) -> io::Result<R> + Send,
+) -> io::Result<R> {
+    let open = || {
+        let mut file = files().open(path, Access::Read)?;
+        let header = read_header(&mut file)?;
+        let Ok(rest) = strip_format_line(&header, MAGIC, path) else { return Ok(None) };
+        SnapshotData::in_file(file, path, header.len() - rest.len())
+    };
+    let data = open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
+        let path = path.display();
+        let text =
+            format!("{path} is damaged, or is no backup that this release knows: use another one");
+        io::Error::new(ErrorKind::InvalidData, text)
+    })?;
+    with_large_stack(|| data.import(&Meters::default(), "use another backup", read))?
+}
+
+type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::Error>;
+
+/// Decodes a state that comes from `path`.
+pub(super) fn read_state<S: State>(
+    from: &mut dyn Read, decode: Decode<S>, path: &Path,
+) -> io::Result<S> {
+    let mut bytes = Vec::new();
+    from.read_to_end(&mut bytes)?;
+    decode(&bytes, S::UNCHECKED_FIELDS).map_err(|reason| unreadable(&reason, path))
+}
+
+pub(super) fn unreadable(reason: &little_raft_codec::Error, path: &Path) -> io::Error {
+    let path = path.display();
+    let text = format!("this program cannot read {path} ({reason}): use the one that wrote it");
+    io::Error::new(ErrorKind::InvalidData, text)
+}
+
+/// Unlike the errors of a data directory, this gives no advice about replacing a replica.
+fn explain(error: io::Error, verb: &str, path: &Path) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot {verb} the backup {}: {error}", path.display()))
+}

@@ -1,0 +1,90 @@
+//! Verifies and describes a stopped replica, without changing it.
+
+use super::recover::Survivor;
+use crate::api::address::check_group_name;
+use crate::api::error::End;
+use crate::api::progress::Meters;
+use crate::storage::crash_marker::CommandPlace;
+use crate::storage::files::list_dir;
+use crate::storage::group_dir::{folder_path, read_seat};
+use little_raft::{Index, LogId, Membership};
+use serde::Serialize;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+/// What [`inspect`] has found.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Inspection {
+    /// The address that the replica has in its group.
+    pub address: String,
+    /// Why it has stopped for good, if it has.
+    pub end: Option<End>,
+    /// The addresses of the voters and learners in the latest membership of its log.
+    pub members: Vec<String>,
+    /// The last entry of its log. When you compare replicas, the one whose last entry is greatest
+    /// has the most up-to-date log (§5.4.1).
+    pub last: LogId,
+    /// An index up to which the log is known to be committed.
+    pub commit: Index,
+    /// The size of its snapshot. It is 0 for a store that keeps its own position.
+    pub snapshot_bytes: u64,
+    /// The command in which its last run died. It is only known from the second death on.
+    pub fatal_command: Option<CommandPlace>,
+}
+
+/// The names of the groups that have a folder in a host's directory, in order.
+///
+/// # Errors
+/// If the directory cannot be read.
+pub fn list_groups(dir: impl AsRef<Path>) -> io::Result<Vec<String>> {
+    let mut names = match list_dir(&dir.as_ref().join("groups")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        names => names?,
+    };
+    names.retain(|name| check_group_name(name).is_ok());
+    names.sort();
+    Ok(names)
+}
+
+/// Whether a host's directory has a replica that is, or was, a member of the group. Unlike
+/// [`inspect`], this is quick, and also works while that replica is running.
+///
+/// # Errors
+/// [`ErrorKind::InvalidInput`] if this cannot be the name of a group, or if the folder belongs to
+/// another. Any other error means that there are files which we cannot read.
+pub fn has_data(dir: impl AsRef<Path>, group: &str) -> io::Result<bool> {
+    check_group_name(group)?;
+    let seat = read_seat(&folder_path(dir.as_ref(), group), group)?;
+    Ok(seat.is_some_and(|seat| seat.binding().is_some()))
+}
+
+/// Verifies the checksums of a stopped replica's log and snapshot, and describes it. Returns `None`
+/// if it has never been a member.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`] if the directory lacks the group, [`ErrorKind::ResourceBusy`] if its
+/// replica is running, and [`ErrorKind::InvalidData`] if files are damaged.
+pub fn inspect(dir: impl AsRef<Path>, group: &str) -> io::Result<Option<Inspection>> {
+    check_group_name(group)?;
+    let Some(survivor) = Survivor::read(dir.as_ref(), group)? else { return Ok(None) };
+    let mut snapshot_bytes = 0;
+    if survivor.last.index > 0 {
+        let snapshot = survivor.snapshot()?;
+        snapshot.data.import(&Meters::default(), "replace this replica", |_| Ok(()))?;
+        snapshot_bytes = snapshot.data.size;
+    }
+    let ids = survivor.membership().map(Membership::members).unwrap_or_default();
+    let addresses = ids.iter().filter_map(|id| survivor.binding.addresses.get(id));
+    let mut members = Vec::from_iter(addresses.map(ToString::to_string));
+    members.sort();
+    Ok(Some(Inspection {
+        address: survivor.binding.address.to_string(),
+        end: survivor.binding.end,
+        members,
+        last: survivor.last,
+        commit: survivor.note.applied.index,
+        snapshot_bytes,
+        fatal_command: survivor.fatal_command,
+    }))
+}

@@ -1,0 +1,343 @@
+//! Gets the state out of a group that cannot run any more, so that it can found a new one.
+//!
+//! This is an election among directories (§5.4.1). Every committed entry is on a quorum, so the
+//! most up-to-date log of any quorum has all of them.
+
+use super::file::{read_state, unreadable};
+use crate::api::address::check_group_name;
+use crate::api::command::Encode;
+use crate::api::error::{End, StoreResult, to_io};
+use crate::api::progress::Meters;
+use crate::api::state::State;
+use crate::api::store::{Owner, Position, Store, import_into, position_of};
+use crate::protocol::entry::{Transition, last_entry};
+use crate::protocol::meta::{Binding, Seat};
+use crate::protocol::snapshot::SnapshotData;
+use crate::storage::applied::{AppliedNote, AppliedRecord};
+use crate::storage::crash_marker::{CommandPlace, Journal};
+use crate::storage::group_dir::{GroupDir, folder_path, read_seat};
+use crate::storage::snapshot_files::SnapshotFiles;
+use crate::storage::wal::identity::check_owner;
+use crate::storage::wal::log::Wal;
+use crate::util::stack::with_large_stack;
+use little_raft::{LogId, LogUpdate, Membership, Snapshot};
+use little_raft_codec::decode;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+/// What [`recover`] has found.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Recovered<S> {
+    /// The state after the whole log.
+    pub state: S,
+    /// The last entry of that log.
+    pub last: LogId,
+}
+
+/// What [`recover`] may give up.
+///
+/// ```
+/// let recovery = little_raft_cluster::backup::Recovery::from_quorum().before_fatal_command();
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct Recovery {
+    needs_quorum: bool,
+    stops_at_fatal_command: bool,
+}
+
+impl Recovery {
+    /// Needs the directories of a quorum, and keeps every write that was ever acknowledged. Use it
+    /// if that quorum has new addresses.
+    pub fn from_quorum() -> Recovery {
+        Recovery { needs_quorum: true, stops_at_fatal_command: false }
+    }
+
+    /// For when a quorum is lost for good. It takes the most up-to-date log of however few
+    /// directories, so **the state lacks any writes that only reached the others.**
+    pub fn accepting_loss() -> Recovery {
+        Recovery { needs_quorum: false, ..Recovery::from_quorum() }
+    }
+
+    /// Leaves out a [command that kills every replica](crate::backup::Inspection::fatal_command), along
+    /// with all later ones. If no replica has ever got past it, none of those was acknowledged. We
+    /// refuse if a directory shows that its replica may have, so pass all that there are.
+    #[must_use]
+    pub fn before_fatal_command(self) -> Recovery {
+        Recovery { stops_at_fatal_command: true, ..self }
+    }
+}
+
+/// The folder of one stopped replica.
+pub(super) struct Survivor {
+    /// The host's directory, as the user has named it.
+    host_dir: PathBuf,
+    pub(super) binding: Binding,
+    dir: GroupDir,
+    /// `None` if it has not received anything yet.
+    log: Option<LogUpdate<Transition, ()>>,
+    pub(super) last: LogId,
+    pub(super) note: AppliedRecord,
+    pub(super) fatal_command: Option<CommandPlace>,
+}
+
+/// Rebuilds a group's state from the data directories of its replicas, for when it cannot run any
+/// more. The group must be stopped in each, but their other groups may run.
+/// Copies will do, but only if their replicas have not run since. Nothing is changed.
+///
+/// With a quorum, the state has every write that was ever acknowledged, provided that the old group
+/// never runs again. It may also have some whose callers were told that they had failed, because we
+/// cannot know which of the last entries were committed. To go on with it, [erase](crate::Host::erase) the group
+/// everywhere, and give the state to each founder along with
+/// [`Config::restoring`](crate::Config::restoring).
+///
+/// # Errors
+/// * [`ErrorKind::InvalidInput`] if the directories don't meet the demands of `recovery`, belong to
+///   different groups, or include a replica that has [diverged](End::Diverged).
+/// * [`ErrorKind::NotFound`] if one of them lacks the group, or none has a state.
+/// * [`ErrorKind::ResourceBusy`] if a replica is running.
+/// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
+pub fn recover<S: State>(
+    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str, recovery: Recovery,
+) -> io::Result<Recovered<S>> {
+    let survivors = read_survivors(dirs, group)?;
+    elect(&survivors, group, recovery)?.rebuild_state(find_fatal_command(&survivors, recovery)?)
+}
+
+/// Like [`recover`], but for a [`Store`]. `open` gets the directory that has won, and returns the
+/// store that goes with it. **We apply the rest of the log to that store,** so if it keeps a
+/// position, its old replica can no longer use it. Give us a copy if you may want to go back.
+///
+/// # Errors
+/// As for [`recover`], or those of the store. The call is safe to repeat.
+pub fn recover_store<S: Store>(
+    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str, recovery: Recovery,
+    open: impl FnOnce(&Path) -> StoreResult<S>,
+) -> io::Result<Recovered<S>> {
+    let survivors = read_survivors(dirs, group)?;
+    let winner = elect(&survivors, group, recovery)?;
+    winner.rebuild_store(find_fatal_command(&survivors, recovery)?, open)
+}
+
+fn read_survivors(
+    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
+) -> io::Result<Vec<Survivor>> {
+    check_group_name(group)?;
+    let mut survivors: Vec<Survivor> = Vec::new();
+    for dir in dirs {
+        let Some(survivor) = Survivor::read(dir.as_ref(), group)? else { continue };
+        if survivor.binding.end == Some(End::Diverged) {
+            let folder = survivor.dir.path.display();
+            let text = format!("the state in {folder} has diverged: leave it out");
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        if let Some(first) = survivors.first()
+            && first.binding.group != survivor.binding.group
+        {
+            let text = format!(
+                "{} and {} come from different foundings of the group: leave one of them out",
+                first.dir.path.display(),
+                survivor.dir.path.display()
+            );
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        survivors.push(survivor);
+    }
+    Ok(survivors)
+}
+
+fn elect<'a>(
+    survivors: &'a [Survivor], group: &str, recovery: Recovery,
+) -> io::Result<&'a Survivor> {
+    let newest = survivors.iter().max_by_key(|survivor| survivor.last);
+    let newest = newest.ok_or_else(|| no_state(format!("the group {group}")))?;
+    if recovery.needs_quorum {
+        check_quorum(newest, survivors)?;
+    }
+    Ok(newest)
+}
+
+/// Returns the command to stop at, if `recovery` wants one.
+fn find_fatal_command(
+    survivors: &[Survivor], recovery: Recovery,
+) -> io::Result<Option<CommandPlace>> {
+    if !recovery.stops_at_fatal_command {
+        return Ok(None);
+    }
+    // Once the others die at each start, the last replica may never learn that it is committed.
+    let is_not_past = |survivor: &Survivor, fatal: CommandPlace| {
+        survivor.note.survived < fatal.index && survivor.fatal_command.is_none_or(|it| it == fatal)
+    };
+    if let Some(fatal) = survivors.iter().find_map(|survivor| survivor.fatal_command)
+        && survivors.iter().all(|survivor| is_not_past(survivor, fatal))
+    {
+        return Ok(Some(fatal));
+    }
+    let findings = Vec::from_iter(survivors.iter().map(|survivor| {
+        let named = survivor.fatal_command.map_or("none".into(), |command| command.to_string());
+        let survived = survivor.note.survived;
+        format!("{} names {named}, and has survived entry {survived}", survivor.host_dir.display())
+    }));
+    let text = format!(
+        "the replicas don't agree on a fatal command ({}). A replica names one at its second \
+         death, so start them again. But if one has ever got past that command, later writes may \
+         have been acknowledged, so give them more memory or the previous release instead",
+        findings.join("; ")
+    );
+    Err(io::Error::new(ErrorKind::InvalidInput, text))
+}
+
+fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
+    let Some(membership) = newest.membership() else { return Ok(()) };
+    // A directory that was rolled back cannot vouch for what its replica has acknowledged.
+    let is_present = |id| {
+        survivors.iter().any(|Survivor { binding, last, .. }| {
+            let mut marks = survivors.iter().filter_map(|witness| witness.note.marks.get(&id));
+            let is_current = marks.all(|mark| binding.lineage.covers(*mark, last.index));
+            binding.id == id && binding.end != Some(End::RolledBack) && is_current
+        })
+    };
+    if membership.reached_by_quorum(is_present) {
+        return Ok(());
+    }
+    let missing = membership.all_voters().into_iter().filter(|id| !is_present(*id));
+    let missing = missing.filter_map(|id| newest.binding.addresses.get(&id));
+    let text = format!(
+        "these directories are no quorum, so they may lack acknowledged writes: add a current one \
+         from {:?}, or accept the loss",
+        Vec::from_iter(missing)
+    );
+    Err(io::Error::new(ErrorKind::InvalidInput, text))
+}
+
+impl Survivor {
+    /// `None` if the folder is blank.
+    pub(super) fn read(dir: &Path, group: &str) -> io::Result<Option<Survivor>> {
+        let folder = &folder_path(dir, group);
+        // If we skipped a path that is only mistyped, we might skip the newest log.
+        let seat = read_seat(folder, group)?.ok_or_else(|| no_state(folder.display()))?;
+        let Seat::Bound(binding) = seat else { return Ok(None) };
+        let host_dir = dir.into();
+        let dir = GroupDir::new(folder.into(), &binding);
+        check_owner(folder, dir.identity)?;
+        let log = Wal::<Transition, ()>::read(folder)?;
+        let last = log.as_ref().map(last_entry).unwrap_or_default();
+        let note = AppliedNote::read(folder);
+        if note.applied > last {
+            let text = format!(
+                "{} has lost the end of its log: use another replica, or delete the file `applied` \
+                 there to recover what is left",
+                folder.display()
+            );
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        let fatal_command = Journal::read(folder);
+        Ok(Some(Survivor { host_dir, binding, dir, log, last, note, fatal_command }))
+    }
+
+    /// The latest membership in the log, committed or not (§6).
+    pub(super) fn membership(&self) -> Option<&Membership> {
+        let log = self.log.as_ref()?;
+        let mut memberships = log.entries.iter().filter_map(|entry| entry.membership.as_ref());
+        Some(memberships.next_back().unwrap_or(&log.membership))
+    }
+
+    fn log(&self) -> io::Result<&LogUpdate<Transition, ()>> {
+        self.log.as_ref().ok_or_else(|| no_state(self.dir.path.display()))
+    }
+
+    pub(super) fn snapshot(&self) -> io::Result<Snapshot<SnapshotData>> {
+        let snapshot = SnapshotFiles { dir: self.dir.clone() }.newest_in(self.log()?)?;
+        snapshot.ok_or_else(|| no_state(self.dir.path.display()))
+    }
+
+    fn import<R>(
+        &self, data: &SnapshotData, import: impl FnOnce(&mut dyn Read) -> io::Result<R>,
+    ) -> io::Result<R> {
+        if !data.has_bytes() {
+            let text = format!(
+                "{} has lost its snapshot, or the store is not the one that goes with its log: use \
+                 another replica",
+                self.dir.path.display()
+            );
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        data.import(&Meters::default(), "use another replica", import)
+    }
+
+    fn rebuild_state<S: State>(&self, fatal: Option<CommandPlace>) -> io::Result<Recovered<S>> {
+        let snapshot = self.snapshot()?;
+        with_large_stack(|| {
+            let state = self.import(&snapshot.data, |it| read_state(it, decode, &self.dir.path))?;
+            self.apply_after(snapshot.last(), fatal, state)
+        })?
+    }
+
+    fn rebuild_store<S: Store>(
+        &self, fatal: Option<CommandPlace>, open: impl FnOnce(&Path) -> StoreResult<S>,
+    ) -> io::Result<Recovered<S>> {
+        let snapshot = self.snapshot()?;
+        let mut store = open(&self.host_dir).map_err(to_io)?;
+        let position = position_of(&store)?;
+        if position.is_some_and(|it| it.owner.group != self.binding.owner().group) {
+            let text = format!("the store of {} belongs to another group", self.host_dir.display());
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        let owners = [self.binding.owner(), self.recovery_owner()];
+        let position = position.filter(|it| owners.contains(&it.owner));
+        if position.is_some_and(|it| it.last > self.last) {
+            let dir = self.host_dir.display();
+            let text = format!("{dir} is older than its store: use the current directory");
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        with_large_stack(|| match position {
+            Some(position) if position.continues(self.log()?, snapshot.last()) => {
+                self.apply_after(position.last, fatal, store)
+            }
+            _ => {
+                self.import(&snapshot.data, |from| {
+                    import_into(&mut store, self.recovery_owner(), from)
+                })?;
+                self.apply_after(snapshot.last(), fatal, store)
+            }
+        })?
+    }
+
+    /// We apply entries that may not be committed, so the old replica must not take the result for
+    /// its own.
+    fn recovery_owner(&self) -> Owner {
+        let own = self.binding.owner();
+        Owner { replica: !own.replica, ..own }
+    }
+
+    fn apply_after<S: Store>(
+        &self, applied: LogId, fatal: Option<CommandPlace>, mut store: S,
+    ) -> io::Result<Recovered<S>> {
+        let log = self.log()?;
+        let mut position = Position { owner: self.recovery_owner(), last: applied };
+        'log: for entry in log.entries.iter().skip(applied.index - log.base.index) {
+            let mut place = CommandPlace { index: position.last.index + 1, number: 0 };
+            for transition in entry.transitions.iter() {
+                place.number += usize::from(matches!(transition, Transition::Command { .. }));
+                if matches!(transition, Transition::Dissolve) || Some(place) == fatal {
+                    position.last = self.last;
+                    break 'log;
+                }
+                if let Transition::Command { command, .. } = transition {
+                    let command = Encode::decode(command, S::UNCHECKED_FIELDS);
+                    let command = command.map_err(|reason| unreadable(&reason, &self.dir.path))?;
+                    store.apply(command, entry.term).map_err(to_io)?;
+                }
+            }
+            position.last = LogId { term: entry.term, index: place.index };
+            store.commit(position, false).map_err(to_io)?;
+        }
+        store.commit(position, true).map_err(to_io)?;
+        Ok(Recovered { state: store, last: self.last })
+    }
+}
+
+fn no_state(place: impl std::fmt::Display) -> io::Error {
+    let text = format!("{place} has no state: check the paths, or use a backup");
+    io::Error::new(ErrorKind::NotFound, text)
+}

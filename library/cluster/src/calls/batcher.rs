@@ -1,0 +1,159 @@
+//! Decides when a leader proposes its next entry.
+//!
+//! A replica cannot read acknowledgements during an fsync. If the leader proposed whenever it had a
+//! command, it would begin its next fsync just before the acknowledgement of the previous entry
+//! arrives, and that entry's callers would wait for both. So we hold new commands back until the
+//! entries in flight are committed, which also makes for larger batches.
+//!
+//! That only pays if the quorum is about as fast as our own disk. A distant one must not limit us
+//! to one entry per round trip, so we hold back for no longer than our own write took.
+//!
+//! Callers that get their results together tend to come back together, but the first of them wakes
+//! us at once. Its command would get an entry to itself, which costs every replica an fsync, and
+//! the others would have to wait for that. So if we have fewer proposals than last time, we linger
+//! for a moment.
+
+use std::mem::take;
+use std::time::{Duration, Instant};
+
+/// Measured with 16 callers of SQLite.
+const LINGER: Duration = Duration::from_micros(150);
+/// After a quicker write, lingering would cost more than the entry that it saves.
+const MIN_WRITE_TIME: Duration = Duration::from_micros(200);
+/// We don't linger for this few proposals. One is the stamp, which only joins a batch later.
+const NEGLIGIBLE: usize = 2;
+/// With this many proposals, each one's share of the fsync is small anyway.
+const ENOUGH: usize = 100;
+
+#[derive(Default)]
+pub(crate) struct Pacer {
+    /// How many transitions we have proposed and not applied yet.
+    in_flight: usize,
+    /// When we offered the entry that the core is writing, if a hold should follow that write.
+    write_began_at: Option<Instant>,
+    hold_until: Option<Instant>,
+    /// The number of transitions in the latest entry, or 0 if we should not linger for as many.
+    expected: usize,
+}
+
+impl Pacer {
+    /// If we must not propose now, returns when we may at the latest.
+    pub(crate) fn holds_until(&self, now: Instant) -> Option<Instant> {
+        self.hold_until.filter(|until| now < *until)
+    }
+
+    /// Call this before you offer these proposals. If it returns true, a short hold has begun
+    /// instead. That happens at most once for each entry.
+    pub(crate) fn lingers(&mut self, proposals: usize, now: Instant) -> bool {
+        let are_more_likely = proposals + NEGLIGIBLE < take(&mut self.expected).min(ENOUGH);
+        if are_more_likely {
+            self.hold_until = Some(now + LINGER);
+        }
+        are_more_likely
+    }
+
+    /// Call this when you offer the core a batch. If more proposals are waiting than fit into it,
+    /// a hold would only make that backlog longer.
+    pub(crate) fn on_offered(&mut self, now: Instant, has_backlog: bool) {
+        self.write_began_at = if has_backlog { None } else { Some(now) };
+    }
+
+    /// Call this for each transition that the core has taken.
+    pub(crate) fn on_appended(&mut self) {
+        self.in_flight += 1;
+        self.expected += 1;
+    }
+
+    /// Call this when the core has turned proposals down, so that we don't offer them in a busy
+    /// loop.
+    pub(crate) fn on_turned_down(&mut self, retry_at: Instant) {
+        self.write_began_at = None;
+        self.hold_until = Some(retry_at);
+    }
+
+    /// Call this for each transition that is applied. Early in a term, some are not our proposals,
+    /// which at worst ends a hold too soon.
+    pub(crate) fn on_applied(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if self.in_flight == 0 {
+            self.hold_until = None;
+        }
+    }
+
+    /// Call this at the end of each iteration, when its entry is durable.
+    pub(crate) fn on_persisted(&mut self, now: Instant) {
+        let Some(write_began_at) = self.write_began_at.take() else { return };
+        let write_time = now - write_began_at;
+        if self.in_flight > 0 {
+            self.hold_until = Some(now + write_time);
+        }
+        if write_time < MIN_WRITE_TIME {
+            self.expected = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FSYNC: Duration = Duration::from_millis(50);
+
+    fn after_an_entry(has_backlog: bool) -> (Pacer, Instant) {
+        let began = Instant::now();
+        let mut pacer = Pacer::default();
+        pacer.on_offered(began, has_backlog);
+        pacer.on_appended();
+        pacer.on_appended();
+        pacer.on_persisted(began + FSYNC);
+        (pacer, began + FSYNC)
+    }
+
+    #[test]
+    fn the_next_entry_waits_until_all_of_the_previous_one_is_applied() {
+        let (mut pacer, now) = after_an_entry(false);
+        pacer.on_applied();
+        assert!(pacer.holds_until(now).is_some());
+        pacer.on_applied();
+        assert_eq!(pacer.holds_until(now), None);
+    }
+
+    #[test]
+    fn a_distant_quorum_holds_it_up_for_one_fsync_at_most() {
+        let (pacer, now) = after_an_entry(false);
+        assert_eq!(pacer.holds_until(now), Some(now + FSYNC));
+        assert_eq!(pacer.holds_until(now + FSYNC), None);
+    }
+
+    fn after_sixteen_callers(write_time: Duration) -> (Pacer, Instant) {
+        let began = Instant::now();
+        let mut pacer = Pacer::default();
+        pacer.on_offered(began, false);
+        (0..16).for_each(|_| pacer.on_appended());
+        pacer.on_persisted(began + write_time);
+        (0..16).for_each(|_| pacer.on_applied());
+        (pacer, began + write_time)
+    }
+
+    #[test]
+    fn the_first_caller_to_come_back_waits_for_the_others_once() {
+        let (mut pacer, now) = after_sixteen_callers(FSYNC);
+        assert!(pacer.lingers(1, now));
+        assert_eq!(pacer.holds_until(now), Some(now + LINGER));
+        assert!(!pacer.lingers(1, now + LINGER));
+    }
+
+    #[test]
+    fn nobody_waits_if_all_are_back_or_if_writes_are_cheap() {
+        let (mut pacer, now) = after_sixteen_callers(FSYNC);
+        assert!(!pacer.lingers(15, now));
+        let (mut pacer, now) = after_sixteen_callers(MIN_WRITE_TIME / 2);
+        assert!(!pacer.lingers(1, now));
+    }
+
+    #[test]
+    fn a_backlog_is_not_held_up() {
+        let (pacer, now) = after_an_entry(true);
+        assert_eq!(pacer.holds_until(now), None);
+    }
+}

@@ -1,0 +1,322 @@
+//! The leader's side of changes. Each time that a caller asks for a change, we compare the core's
+//! status with what the caller wants, and take one step towards that. All this lasts for one term.
+
+use crate::api::address::Address;
+use crate::api::health::Phase;
+use crate::protocol::entry::Transition;
+use crate::protocol::message::{Change, ChangeError, ChangeID, Envelope, Output};
+use crate::protocol::meta::Addresses;
+use crate::protocol::stats::Overview;
+use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem::take;
+
+#[derive(Default)]
+pub(crate) struct Steps {
+    /// By the incarnation of the replica that asks.
+    sessions: HashMap<u64, Session>,
+    /// The changes that callers have asked for since the last status.
+    change_requests: Vec<ChangeRequest>,
+    /// What we want the core to do, until it has accepted or rejected that, and for which change.
+    request: Option<(Option<ChangeID>, Request)>,
+    /// What we have yet to propose.
+    proposals: Vec<Transition>,
+    /// Whether somebody has asked for us to be the leader.
+    is_chosen: bool,
+}
+
+/// A caller's request for a change, which it repeats until it gets the result.
+pub(crate) struct ChangeRequest {
+    pub(crate) caller: ReplicaID,
+    pub(crate) id: ChangeID,
+    /// As in [`Envelope::Change`].
+    pub(crate) oldest: u64,
+    pub(crate) change: Change,
+}
+
+/// If we forgot a change while its caller still asks for it, we could make it twice, or make it and
+/// also refuse it. So the caller tells us which ones we may forget (thesis §6.3).
+#[derive(Default)]
+struct Session {
+    /// The lowest number that the caller may still ask for. We ignore late envelopes below it.
+    oldest: u64,
+    /// By their numbers.
+    records: BTreeMap<u64, Record>,
+}
+
+/// What we remember about a change, so that a repeated envelope does not repeat a step.
+struct Record {
+    caller: ReplicaID,
+    /// The commit index at its first step. A learner that has reached it has caught up.
+    first_commit: Index,
+    /// Once we have proposed a probe, an index that was not committed yet at that time.
+    probe: Option<Index>,
+    stage: Stage,
+}
+
+/// How far a change has got.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Begun,
+    /// We have tried to transfer the leadership, which we only do once for each change.
+    TriedTransfer,
+    /// The new membership is in the log. We must not append it again if somebody else undoes it.
+    Appended,
+    Finished(Result<(), ChangeError>),
+}
+
+/// What a change needs next.
+enum Step {
+    Wait,
+    Probe,
+    Transfer(ReplicaID),
+    ChangeMembers(Membership),
+    Dissolve,
+    Finish(Result<(), ChangeError>),
+}
+
+impl Steps {
+    /// Treat the request like a read: first let the core confirm that we still lead, and then call
+    /// this. Otherwise we could answer from a membership that is out of date.
+    pub(crate) fn on_change_request(&mut self, asked: ChangeRequest) {
+        self.change_requests.push(asked);
+    }
+
+    /// Takes the next step of the changes that were asked for. The core handles one request at a
+    /// time, so once we have one, the remaining callers have to ask again.
+    pub(crate) fn on_status(
+        &mut self, status: &Status, addresses: &Addresses, overview: &Overview, output: &mut Output,
+    ) {
+        for asked in take(&mut self.change_requests) {
+            if self.request.is_none() {
+                self.take_step(asked, status, addresses, overview, output);
+            }
+        }
+    }
+
+    fn take_step(
+        &mut self, asked: ChangeRequest, status: &Status, addresses: &Addresses,
+        overview: &Overview, output: &mut Output,
+    ) {
+        let ChangeRequest { caller, id, oldest, change } = asked;
+        let session = self.sessions.entry(id.incarnation).or_default();
+        session.oldest = session.oldest.max(oldest);
+        session.records = session.records.split_off(&session.oldest);
+        if id.number < session.oldest {
+            log::debug!("ignoring a late request of replica {caller} for a change that is over");
+            return;
+        }
+        let new = Record { caller, first_commit: status.commit, probe: None, stage: Stage::Begun };
+        let record = session.records.entry(id.number).or_insert(new);
+        match next_step(&change, record, status, addresses, overview) {
+            Step::Wait => {}
+            Step::Probe => {
+                record.probe = Some(status.commit + 1);
+                self.proposals.push(Transition::Noop);
+            }
+            Step::Transfer(to) => {
+                record.stage = Stage::TriedTransfer;
+                self.request = Some((Some(id), Request::TransferLeadership(to)));
+            }
+            Step::ChangeMembers(Membership { voters, learners, .. }) => {
+                self.request = Some((Some(id), Request::ChangeMembers { voters, learners }));
+            }
+            Step::Dissolve => self.proposals.push(Transition::Dissolve),
+            Step::Finish(result) => {
+                self.is_chosen |= result.is_ok() && matches!(change, Change::Transfer(_));
+                self.finish(id, result, output);
+            }
+        }
+    }
+
+    pub(crate) fn take_proposals(&mut self) -> Vec<Transition> {
+        take(&mut self.proposals)
+    }
+
+    pub(crate) fn is_chosen(&self) -> bool {
+        self.is_chosen
+    }
+
+    /// Transfers the leadership although no caller has asked for that, unless we are busy.
+    pub(crate) fn hand_over(&mut self, to: ReplicaID) {
+        self.request.get_or_insert((None, Request::TransferLeadership(to)));
+    }
+
+    pub(crate) fn request(&self) -> Option<Request> {
+        self.request.as_ref().map(|(_, request)| request.clone())
+    }
+
+    pub(crate) fn on_request_result(
+        &mut self, result: Result<(), RejectionReason>, output: &mut Output,
+    ) {
+        let Some((Some(id), request)) = self.request.take() else { return };
+        let Some(record) = self.record(id) else { return };
+        match (result, request) {
+            (Ok(()), Request::ChangeMembers { .. }) => record.stage = Stage::Appended,
+            (Err(RejectionReason::NoQuorum), _) => {
+                self.finish(id, Err(ChangeError::NoQuorum), output);
+            }
+            // The other rejections pass by themselves, and the caller will ask again.
+            _ => {}
+        }
+    }
+
+    fn record(&mut self, id: ChangeID) -> Option<&mut Record> {
+        self.sessions.get_mut(&id.incarnation)?.records.get_mut(&id.number)
+    }
+
+    fn finish(&mut self, id: ChangeID, result: Result<(), ChangeError>, output: &mut Output) {
+        if let Some(record) = self.record(id) {
+            record.stage = Stage::Finished(result);
+            output.send(record.caller, Envelope::Changed { id, result });
+        }
+    }
+}
+
+fn next_step(
+    change: &Change, record: &Record, status: &Status, addresses: &Addresses, overview: &Overview,
+) -> Step {
+    if let Stage::Finished(result) = record.stage {
+        return Step::Finish(result);
+    }
+    let Role::Leader { peers, transferee, .. } = &status.role else { return Step::Wait };
+    if transferee.is_some() || status.is_changing {
+        return Step::Wait;
+    }
+    // No change is in progress, so one that we have appended is committed.
+    if record.stage == Stage::Appended {
+        return Step::Finish(Ok(()));
+    }
+    let current = &status.membership;
+    let mut wanted = Membership::clone(current);
+    match change {
+        Change::Dissolve => return Step::Dissolve,
+        Change::Probe => {
+            let Some(probe) = record.probe else { return Step::Probe };
+            let is_done = current.voters.iter().all(|id| has_stored(*id, probe, status, peers));
+            return if is_done { Step::Finish(Ok(())) } else { Step::Wait };
+        }
+        Change::Transfer(address) => {
+            let voter = member_at(address, &current.voters, addresses);
+            return step_to_leader(voter, record.stage, status);
+        }
+        Change::Add(new) | Change::Promote(new) if current.voters.contains(&new.id) => {
+            // A late application may have added a replica that used to run at its address.
+            wanted.learners.retain(|id| !(new.may_replace && new.replaces(*id, addresses)));
+        }
+        // Only a replica that asks for itself can be blocked, and nobody reads its result.
+        Change::Add(new) | Change::Promote(new)
+            if new.is_blocked_by(current.members(), addresses) =>
+        {
+            return Step::Finish(Err(ChangeError::Removed));
+        }
+        Change::Add(new) if !new.is_bound => {
+            wanted.learners.retain(|id| !new.replaces(*id, addresses));
+            wanted.learners.insert(new.id);
+        }
+        Change::Add(new) | Change::Promote(new) if !current.learners.contains(&new.id) => {
+            return Step::Finish(Err(ChangeError::Removed));
+        }
+        Change::Add(_) => {}
+        Change::Promote(new) => {
+            wanted.learners.remove(&new.id);
+            wanted.voters.retain(|id| !new.replaces(*id, addresses));
+            wanted.voters.insert(new.id);
+        }
+        Change::Remove(address) if !addresses.values().any(|known| known == address) => {
+            return Step::Finish(Err(ChangeError::UnknownAddress));
+        }
+        Change::Remove(address) => {
+            wanted.voters.retain(|id| addresses.get(id) != Some(address));
+            wanted.learners.retain(|id| addresses.get(id) != Some(address));
+        }
+        Change::Set { voters, learners } => {
+            let voters = members_at(voters, current, addresses);
+            let Some((voters, learners)) = voters.zip(members_at(learners, current, addresses))
+            else {
+                return Step::Finish(Err(ChangeError::UnknownAddress));
+            };
+            wanted.learners = &learners - &voters;
+            wanted.voters = voters;
+        }
+    }
+    // A voter that is far behind would hold up the quorum (thesis §4.2.1). One that is still blank
+    // could not even vote, and might need a leader to find out that it was added.
+    let has_caught_up = |id| peers.get(id).is_some_and(|peer| peer.matched >= record.first_commit);
+    if !wanted.voters.difference(&current.voters).all(has_caught_up) {
+        return Step::Wait;
+    }
+    step_to_members(wanted, record, status, peers, overview)
+}
+
+/// We are not among the `peers`. We only commit what we have written ourselves.
+fn has_stored(
+    id: ReplicaID, index: Index, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
+) -> bool {
+    peers.get(&id).map_or(status.commit, |peer| peer.matched) >= index
+}
+
+fn member_at(
+    address: &Address, members: &BTreeSet<ReplicaID>, addresses: &Addresses,
+) -> Option<ReplicaID> {
+    members.iter().copied().find(|id| addresses.get(id) == Some(address))
+}
+
+/// `None` unless there is a member at each of the `wanted` addresses. If a learner is replacing a
+/// voter at one of them, it is the learner that runs there.
+fn members_at(
+    wanted: &BTreeSet<Address>, current: &Membership, addresses: &Addresses,
+) -> Option<BTreeSet<ReplicaID>> {
+    let find = |address| {
+        let learner = member_at(address, &current.learners, addresses);
+        learner.or_else(|| member_at(address, &current.voters, addresses))
+    };
+    wanted.iter().map(find).collect()
+}
+
+fn step_to_leader(voter: Option<ReplicaID>, stage: Stage, status: &Status) -> Step {
+    let Some(wanted) = voter else { return Step::Finish(Err(ChangeError::NotVoter)) };
+    if status.leader == Some(wanted) {
+        Step::Finish(Ok(()))
+    } else if stage == Stage::TriedTransfer {
+        Step::Finish(Err(ChangeError::TransferFailed))
+    } else {
+        Step::Transfer(wanted)
+    }
+}
+
+fn step_to_members(
+    wanted: Membership, record: &Record, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
+    overview: &Overview,
+) -> Step {
+    if wanted == *status.membership {
+        return Step::Finish(Ok(()));
+    }
+    // The core goes by the number of entries that a voter lacks, but a snapshot can take minutes.
+    let is_available = |id| {
+        let awaits_snapshot = peers.get(&id).is_some_and(|it| it.snapshot_sent_at.is_some());
+        !awaits_snapshot && overview.phase_of(id) != Phase::Unreachable
+    };
+    if !wanted.reached_by_quorum(is_available) {
+        return Step::Finish(Err(ChangeError::NoQuorum));
+    }
+    // In an idle group, a voter whose disk has hung still answers heartbeats. If the new quorum
+    // needed it, we could neither commit the change nor take it back. So the new voters first have
+    // to write an entry, which we call a *probe*.
+    if wanted.voters != status.membership.voters {
+        let Some(probe) = record.probe else { return Step::Probe };
+        if !wanted.reached_by_quorum(|id| has_stored(id, probe, status, peers)) {
+            return Step::Wait;
+        }
+    }
+    // A leader that removed itself would leave the group without one for an election timeout. So we
+    // hand over to the most up-to-date voter, which then removes us (thesis §4.2.2). If that has
+    // failed, or no voter stays, we remove ourselves after all.
+    let removes_us = status.leader.is_some_and(|us| !wanted.voters.contains(&us));
+    let staying = &wanted.voters & &status.membership.voters;
+    let successors = peers.iter().filter(|(id, _)| staying.contains(id));
+    match successors.max_by_key(|(_, peer)| (peer.matched, peer.acked_at)) {
+        Some((id, _)) if removes_us && record.stage != Stage::TriedTransfer => Step::Transfer(*id),
+        _ => Step::ChangeMembers(wanted),
+    }
+}

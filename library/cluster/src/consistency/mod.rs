@@ -1,0 +1,5 @@
+//! The consistency check.
+
+pub(crate) mod leader;
+pub(crate) mod release;
+pub(crate) mod replica;

@@ -1,0 +1,149 @@
+//! How we notice a directory that was replaced with an older copy of itself.
+//!
+//! Such a replica has forgotten entries that it acknowledged, and could help to elect a leader that
+//! lacks them. It cannot tell by itself, so its peers have to remember for it.
+//!
+//! Each start of a replica is an *incarnation*, and its seat lists them, each with how long the log
+//! was afterwards. A member's *mark* says that in a certain incarnation, it held the log up to a
+//! certain committed index. Committed entries are never removed (§5.4), so its [`Lineage`] has to
+//! cover that for all time. A copy's does not, however long it has been running on its own:
+//!
+//! ```text
+//!     1 ────── 2 ────── 3 ──●──     the original, and the mark that a peer has
+//!              └─ 3' ────── 4' ──   a copy from the middle of incarnation 2
+//! ```
+//!
+//! Every packet carries all marks. So even a follower is a *witness* for another follower, and the
+//! copy ends at the first packet from a witness. But the copy's own packets must not make a witness
+//! forget. So we only move a mark on to a new incarnation once that has answered an `Ask` of ours,
+//! which shows that it has seen the old mark and is still running.
+//!
+//! An incarnation only has a mark once it takes part in replication. Until then it has acknowledged
+//! nothing, so if it is a copy that was started by mistake, the original may still come back.
+
+use crate::protocol::meta::{Incarnation, Mark, Marks};
+use little_raft::{Index, ReplicaID, Role, Status};
+use std::collections::BTreeMap;
+
+/// What one replica remembers about all members, including itself.
+pub(crate) struct Witness {
+    own: ReplicaID,
+    incarnation: Incarnation,
+    marks: Marks,
+    /// The members of which we have heard that they are in a new incarnation, with its number.
+    unverified: BTreeMap<ReplicaID, usize>,
+}
+
+impl Witness {
+    pub(crate) fn new(own: ReplicaID, incarnation: Incarnation, mut marks: Marks) -> Witness {
+        marks.remove(&own);
+        Witness { own, incarnation, marks, unverified: BTreeMap::new() }
+    }
+
+    /// Call this before we send or acknowledge any part of the log.
+    pub(crate) fn on_replication(&mut self) {
+        self.marks.entry(self.own).or_insert(Mark { incarnation: self.incarnation, index: 0 });
+    }
+
+    pub(crate) fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
+    /// The members that we have to ask.
+    pub(crate) fn unverified(&self) -> impl Iterator<Item = ReplicaID> {
+        self.unverified.keys().copied()
+    }
+
+    /// Call this with the marks in each packet of our group.
+    pub(crate) fn on_marks(&mut self, heard: &Marks) {
+        for (id, heard) in heard.iter().filter(|(id, _)| **id != self.own) {
+            let known = self.marks.entry(*id).or_insert(*heard);
+            if known.incarnation == heard.incarnation {
+                known.index = known.index.max(heard.index);
+            } else if known.incarnation.number <= heard.incarnation.number {
+                let number = self.unverified.entry(*id).or_default();
+                *number = heard.incarnation.number.max(*number);
+            }
+        }
+    }
+
+    /// A member with this mark has answered an `Ask` of ours.
+    pub(crate) fn on_verified(&mut self, id: ReplicaID, mark: Mark) {
+        let number = mark.incarnation.number;
+        if let Some(known) = self.marks.get_mut(&id).filter(|it| it.incarnation.number < number) {
+            *known = mark;
+        }
+        if self.unverified.get(&id).is_some_and(|heard| *heard <= number) {
+            self.unverified.remove(&id);
+        }
+    }
+
+    /// Call this when our own log is durable. It also drops the marks of former members.
+    pub(crate) fn on_status(&mut self, status: &Status) {
+        self.raise(self.own, status.commit);
+        if let Role::Leader { peers, .. } = &status.role {
+            for (id, peer) in peers {
+                // Otherwise we would credit an earlier incarnation with what a later one holds.
+                if !self.unverified.contains_key(id) {
+                    self.raise(*id, peer.matched.min(status.commit));
+                }
+            }
+        }
+        let membership = &status.membership;
+        let roles = [&membership.voters, &membership.outgoing, &membership.learners];
+        let is_member = |id: &ReplicaID| roles.iter().any(|members| members.contains(id));
+        self.marks.retain(|id, _| *id == self.own || is_member(id));
+        self.unverified.retain(|id, _| is_member(id));
+    }
+
+    fn raise(&mut self, id: ReplicaID, index: Index) {
+        if let Some(mark) = self.marks.get_mut(&id) {
+            mark.index = index.max(mark.index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mark(number: usize, index: Index) -> Mark {
+        Mark { incarnation: Incarnation { number, nonce: 7 }, index }
+    }
+
+    #[test]
+    fn a_witness_keeps_its_mark_until_the_new_incarnation_has_answered() {
+        let mut witness = Witness::new(1, Incarnation::default(), [(2, mark(1, 50))].into());
+        witness.on_marks(&[(2, mark(4, 10))].into());
+        assert_eq!(witness.marks()[&2], mark(1, 50));
+        assert_eq!(Vec::from_iter(witness.unverified()), [2]);
+
+        witness.on_verified(2, mark(4, 60));
+        assert_eq!(witness.marks()[&2], mark(4, 60));
+        assert_eq!(witness.unverified().count(), 0);
+    }
+
+    #[test]
+    fn restarts_never_make_a_replica_look_like_a_copy() {
+        let mut lineage = Lineage::default();
+        let mark = Mark { incarnation: lineage.current(), index: 50 };
+        for _ in 0..MAX_EARLIER + 10 {
+            lineage.restart(50);
+            assert!(lineage.covers(mark, 50));
+        }
+    }
+
+    #[test]
+    fn hundreds_of_restarts_do_not_hide_a_copy() {
+        let mut original = Lineage::default();
+        let mut copy = original.clone();
+        let in_same_run = Mark { incarnation: original.current(), index: 50 };
+        original.restart(50);
+        let in_next_run = Mark { incarnation: original.current(), index: 50 };
+        for last in 10..500 {
+            copy.restart(last);
+            assert!(!copy.covers(in_same_run, last));
+            assert!(!copy.covers(in_next_run, last));
+        }
+    }
+}

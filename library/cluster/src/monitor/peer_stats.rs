@@ -1,0 +1,61 @@
+//! A replica's *vitals* say how it is doing. They travel in the header of each packet, so they cost
+//! no packets of their own. A leader has recent ones of all members, and a candidate of all voters
+//! that have answered it.
+
+use crate::protocol::stats::Vitals;
+use little_raft::{Membership, ReplicaID};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The latest vitals of each peer.
+#[derive(Default)]
+pub(crate) struct PeerVitals {
+    latest: BTreeMap<ReplicaID, Reading>,
+}
+
+struct Reading {
+    vitals: Vitals,
+    heard_at: Instant,
+}
+
+impl PeerVitals {
+    pub(crate) fn insert(&mut self, from: ReplicaID, vitals: Vitals, now: Instant) {
+        self.latest.insert(from, Reading { vitals, heard_at: now });
+    }
+
+    /// A long packet from or to this peer holds up its next vitals, but shows that it is alive.
+    pub(crate) fn on_streaming(&mut self, id: ReplicaID, now: Instant) {
+        self.latest.entry(id).and_modify(|reading| reading.heard_at = now);
+    }
+
+    pub(crate) fn forget(&mut self, id: ReplicaID) {
+        self.latest.remove(&id);
+    }
+
+    /// Forgets the peers that have been silent for this long.
+    pub(crate) fn expire(&mut self, now: Instant, max_silence: Duration) {
+        self.latest.retain(|_, reading| now - reading.heard_at < max_silence);
+    }
+
+    pub(crate) fn get(&self, id: ReplicaID) -> Option<Vitals> {
+        Some(self.latest.get(&id)?.vitals)
+    }
+
+    /// How long the fastest quorum needs for a write. We cannot count on a voter that we don't hear
+    /// from, so we take it to be as slow as the slowest that we know.
+    pub(crate) fn write_time_of_quorum(
+        &self, membership: &Membership, own_id: ReplicaID, own_time: Duration,
+        time_in: &dyn Fn(&Vitals) -> Duration,
+    ) -> Duration {
+        let known = self.latest.values().map(|reading| time_in(&reading.vitals));
+        let slowest = known.fold(own_time, Duration::max);
+        let time_of = |id| match self.get(id) {
+            _ if id == own_id => own_time,
+            Some(vitals) => time_in(&vitals),
+            None => slowest,
+        };
+        let Reverse(time) = membership.reached_by_quorum(|id| Reverse(time_of(id)));
+        time
+    }
+}

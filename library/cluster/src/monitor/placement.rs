@@ -1,0 +1,278 @@
+//! The one policy that moves the leadership (thesis §3.10). It has three reasons, in this order:
+//!
+//! 1. **Health.** Our heartbeats keep us in office even if our disk is slow, our link to a voter is
+//!    slow, or our store is of no use. So we hand over if we have such a problem, and another voter
+//!    does not.
+//! 2. **Preference.** A leader that the operator has chosen stays. Otherwise we hand over to a
+//!    voter with a higher priority.
+//! 3. **Balance.** We hand over to a voter whose host leads at least two groups fewer than ours,
+//!    unless it is much further away than another. Every write would pay for that.
+//!
+//! We cannot see the links between other voters, so any move may turn out badly. That is why each
+//! replica remembers its *reach*, which is the round trip to the furthest voter when it last led.
+//! A successor whose reach is much longer than ours hands back, and we then leave it out.
+//!
+//! Each move holds up writes for a moment, so a *cool-down* follows every election. It doubles with
+//! every attempt that fails.
+
+use crate::api::config::Config;
+use crate::protocol::stats::Vitals;
+use little_raft::ReplicaID;
+use little_raft_system::sync::Mutex;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The cool-down, in the longest election timeouts. It is also how long a leader may be unwell
+/// while others are not, so that a checkpoint or a slow import causes no handover.
+const COOL_DOWN_IN_ELECTIONS: u32 = 10;
+const MAX_DOUBLINGS: u32 = 6;
+/// A disk or a link is slower than another if it takes this many times as long, and more than this
+/// fraction of the shortest election timeout. By default, that is 50 ms.
+const SLOWER_BY: u32 = 4;
+const NOTICEABLE_FRACTION: u32 = 10;
+/// The same goes for a voter's distance, with this fraction. By default, that is 5 ms.
+const FAR_FRACTION: u32 = 100;
+/// How many cool-downs we remember a write for. If we forgot it sooner, a slow disk with sparse
+/// writes would keep getting its leadership back. If we never did, one slow write could keep an idle
+/// group unbalanced for good.
+const MEMORY_IN_COOL_DOWNS: u32 = 3;
+/// The same for a reach. It takes two moves to find out whether a link has recovered, so we rarely
+/// try. By default, this is ten minutes.
+const REACH_MEMORY_IN_COOL_DOWNS: u32 = 60;
+/// How many slow writes in a row are more than a hiccup. The value is arbitrary.
+const MAX_SLOW_WRITES: u32 = 8;
+/// The counts that we hear are up to a heartbeat old. So a host makes at most one move for balance
+/// in this many heartbeats, or all its groups would pick the same successor at once.
+const HEARTBEATS_PER_MOVE: u32 = 2;
+
+/// What the groups of one host share. Clones refer to the same.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HostLoad {
+    counts: Arc<Mutex<Counts>>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    groups_led: usize,
+    next_move_at: Option<Instant>,
+}
+
+/// The policy of one leader. For as long as it exists, its host counts as leading one more group.
+pub(crate) struct Placement {
+    host: HostLoad,
+    cool_down: Duration,
+    noticeable: Duration,
+    far: Duration,
+    move_interval: Duration,
+    attempts: u32,
+    quiet_until: Instant,
+    slow_writes: u32,
+    /// The shortest round trip to each voter in this term. Longer ones only show that it was busy.
+    round_trips: BTreeMap<ReplicaID, Duration>,
+    /// Since when we have been unwell, while some other voter was ready.
+    unwell_since: Option<Instant>,
+}
+
+/// How things stand at the leader.
+pub(crate) struct Situation {
+    pub(crate) own: Vitals,
+    /// The other voters that are ready.
+    pub(crate) candidates: Vec<Candidate>,
+    /// Whether we have written to our log since the previous call.
+    pub(crate) has_written: bool,
+    /// Whether we are not ready, or cannot make the export that a follower needs.
+    pub(crate) is_unwell: bool,
+    /// Whether only our health may move us, because the operator has chosen us, or because a move
+    /// would disturb a change of members or a follower that is catching up.
+    pub(crate) should_stay: bool,
+}
+
+pub(crate) struct Candidate {
+    pub(crate) id: ReplicaID,
+    pub(crate) vitals: Vitals,
+    /// How long its latest response took.
+    pub(crate) round_trip: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    SlowDisk,
+    SlowLink,
+    Unwell,
+    Priority,
+    Balance,
+}
+
+impl HostLoad {
+    pub(crate) fn groups_led(&self) -> usize {
+        self.counts.lock().groups_led
+    }
+
+    /// Returns whether it is this caller's turn.
+    fn take_turn(&self, now: Instant, interval: Duration) -> bool {
+        let mut counts = self.counts.lock();
+        let is_free = counts.next_move_at.is_none_or(|at| now >= at);
+        if is_free {
+            counts.next_move_at = Some(now + interval);
+        }
+        is_free
+    }
+}
+
+impl Placement {
+    pub(crate) fn new(host: HostLoad, config: &Config, now: Instant) -> Placement {
+        host.counts.lock().groups_led += 1;
+        let cool_down = config.longest_election_timeout() * COOL_DOWN_IN_ELECTIONS;
+        Placement {
+            host,
+            cool_down,
+            noticeable: config.shortest_election_timeout() / NOTICEABLE_FRACTION,
+            far: config.shortest_election_timeout() / FAR_FRACTION,
+            move_interval: config.heartbeat_timeout * HEARTBEATS_PER_MOVE,
+            attempts: 0,
+            quiet_until: now + cool_down,
+            slow_writes: 0,
+            round_trips: BTreeMap::new(),
+            unwell_since: None,
+        }
+    }
+
+    /// Takes the latest round trip to each voter that we hear from, and returns our reach.
+    pub(crate) fn measure_reach(
+        &mut self, mut latest: BTreeMap<ReplicaID, Duration>,
+    ) -> Option<Duration> {
+        for (id, time) in &mut latest {
+            *time = self.round_trips.get(id).map_or(*time, |shortest| *shortest.min(time));
+        }
+        self.round_trips = latest;
+        self.round_trips.values().max().copied()
+    }
+
+    /// Returns the voter that should take over now. Call this about once per heartbeat.
+    pub(crate) fn choose(
+        &mut self, situation: &Situation, now: Instant,
+    ) -> Option<(ReplicaID, Reason)> {
+        let own = &situation.own;
+        let best = situation.candidates.iter().max_by_key(|candidate| {
+            let vitals = &candidate.vitals;
+            let is_fast = !self.is_worse(vitals, own);
+            let is_near = !self.is_far(candidate, situation);
+            (is_fast, vitals.leader_priority, is_near, Reverse(vitals.groups_led))
+        });
+        let time_of = |it: &&Candidate| self.write_time_in(&it.vitals).unwrap_or(Duration::MAX);
+        let fastest = situation.candidates.iter().min_by_key(time_of);
+        if situation.has_written {
+            let is_known = |it: &&Candidate| self.write_time_in(&it.vitals).is_some();
+            let is_slow =
+                fastest.filter(is_known).is_some_and(|it| self.is_slower(own, &it.vitals));
+            self.slow_writes = if is_slow { self.slow_writes.saturating_add(1) } else { 0 };
+        }
+        let is_worse = situation.is_unwell && best.is_some();
+        self.unwell_since = is_worse.then(|| self.unwell_since.unwrap_or(now));
+        if now < self.quiet_until {
+            return None;
+        }
+        let choice = if self.slow_writes >= MAX_SLOW_WRITES {
+            (fastest?.id, Reason::SlowDisk)
+        } else if self.unwell_since.is_some_and(|since| now - since >= self.cool_down) {
+            (best?.id, Reason::Unwell)
+        } else if let Some(nearer) = situation.candidates.iter().find(|it| self.is_nearer(it, own))
+        {
+            (nearer.id, Reason::SlowLink)
+        } else {
+            (best?.id, self.reason_to_prefer(best?, situation, now)?)
+        };
+        self.attempts = MAX_DOUBLINGS.min(self.attempts + 1);
+        self.quiet_until = now + self.cool_down * (1 << self.attempts);
+        Some(choice)
+    }
+
+    fn reason_to_prefer(
+        &self, candidate: &Candidate, situation: &Situation, now: Instant,
+    ) -> Option<Reason> {
+        let own = &situation.own;
+        let other = &candidate.vitals;
+        if situation.should_stay || self.is_worse(other, own) {
+            return None;
+        }
+        if other.leader_priority > own.leader_priority {
+            return Some(Reason::Priority);
+        }
+        let is_uneven = other.leader_priority == own.leader_priority
+            && own.groups_led.saturating_sub(other.groups_led) >= 2;
+        if self.is_far(candidate, situation) {
+            return None;
+        }
+        (is_uneven && self.host.take_turn(now, self.move_interval)).then_some(Reason::Balance)
+    }
+
+    fn is_far(&self, candidate: &Candidate, situation: &Situation) -> bool {
+        let is_much_nearer = |it: &Candidate| it.round_trip < candidate.round_trip / SLOWER_BY;
+        candidate.round_trip > self.far && situation.candidates.iter().any(is_much_nearer)
+    }
+
+    /// Whether a candidate has reached all voters much sooner than we do. If it is slow to answer
+    /// us now, its own link may be the one that has gone bad since.
+    fn is_nearer(&self, candidate: &Candidate, own: &Vitals) -> bool {
+        let reaches = self.reach_in(own).zip(self.reach_in(&candidate.vitals));
+        !self.is_slower(&candidate.vitals, own)
+            && reaches.is_some_and(|(own, its)| self.exceeds(own, its.max(candidate.round_trip)))
+    }
+
+    /// Whether `one` has a much slower disk or a much longer reach.
+    fn is_worse(&self, one: &Vitals, other: &Vitals) -> bool {
+        let reaches = self.reach_in(one).zip(self.reach_in(other));
+        self.is_slower(one, other) || reaches.is_some_and(|(one, other)| self.exceeds(one, other))
+    }
+
+    fn reach_in(&self, vitals: &Vitals) -> Option<Duration> {
+        let reach = vitals.reach?;
+        (reach.age < self.cool_down * REACH_MEMORY_IN_COOL_DOWNS).then_some(reach.time)
+    }
+
+    fn write_time_in(&self, vitals: &Vitals) -> Option<Duration> {
+        let write = vitals.latest_write?;
+        (write.age < self.cool_down * MEMORY_IN_COOL_DOWNS).then_some(write.time)
+    }
+
+    fn is_slower(&self, one: &Vitals, other: &Vitals) -> bool {
+        let [one, other] = [one, other].map(|it| self.write_time_in(it).unwrap_or_default());
+        self.exceeds(one, other)
+    }
+
+    fn exceeds(&self, one: Duration, other: Duration) -> bool {
+        one > self.noticeable && one / SLOWER_BY > other
+    }
+}
+
+impl Drop for Placement {
+    fn drop(&mut self) {
+        self.host.counts.lock().groups_led -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unwell_leader_hands_over_and_waits_twice_as_long_after_each_attempt() {
+        let elected_at = Instant::now();
+        let mut placement = Placement::new(HostLoad::default(), &Config::for_tests(2), elected_at);
+        let cool_down = placement.cool_down;
+        let other = Candidate { id: 2, vitals: Vitals::default(), round_trip: Duration::ZERO };
+        let situation = Situation {
+            own: Vitals::default(),
+            candidates: vec![other],
+            has_written: false,
+            is_unwell: true,
+            should_stay: true,
+        };
+        for cool_downs in 0..20 {
+            let expected = [1, 3, 7, 15].contains(&cool_downs).then_some((2, Reason::Unwell));
+            assert_eq!(placement.choose(&situation, elected_at + cool_down * cool_downs), expected);
+        }
+    }
+}

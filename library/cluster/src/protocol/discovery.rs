@@ -1,0 +1,87 @@
+//! How replicas find out about each other. Anybody may *ask* any address who is there, and every
+//! running replica answers, whichever group it belongs to.
+
+use super::meta::{Addresses, Marks, View};
+use super::stats::Vitals;
+use crate::api::address::Address;
+use little_raft::ReplicaID;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// What comes before every envelope.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) from: ReplicaID,
+    /// The member that the sender expects at our address, if it expects one.
+    pub(crate) to: Option<ReplicaID>,
+    pub(crate) marks: Marks,
+    /// The addresses for the memberships in the envelope.
+    pub(crate) addresses: Addresses,
+    pub(crate) vitals: Vitals,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Ask {
+    /// Random, so that we never take an old answer for a new one.
+    pub(crate) nonce: u64,
+    /// Set if the sender wants to be added.
+    pub(crate) application: Option<Newcomer>,
+    /// Set if it wants to found the group.
+    pub(crate) offer: Option<Offer>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Answer {
+    pub(crate) nonce: u64,
+    /// As in `Binding`.
+    pub(crate) former_ids: Vec<ReplicaID>,
+    pub(crate) presence: Presence,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Presence {
+    Applicant {
+        offer: Option<Offer>,
+    },
+    /// With the latest view that it knows.
+    Bound(View),
+    /// An applicant that agrees to the offer in the question.
+    Consenting,
+}
+
+/// The terms on which a blank replica is willing to found the group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    pub(crate) founders: BTreeSet<Address>,
+    /// A hash of the initial state. Its bytes would not do, because two equal `HashMap`s are
+    /// encoded in different orders.
+    pub(crate) digest: u64,
+    pub(crate) is_restore: bool,
+}
+
+/// A replica that is to become a member or a voter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Newcomer {
+    pub(crate) id: ReplicaID,
+    pub(crate) address: Address,
+    /// As in `Binding`.
+    pub(crate) former_ids: Vec<ReplicaID>,
+    /// Whether it has been admitted before. If so, and it is no member now, it was removed.
+    pub(crate) is_bound: bool,
+    pub(crate) may_replace: bool,
+}
+
+impl Newcomer {
+    /// Whether it would take the place of this member, because it has its address or its folder.
+    pub(crate) fn replaces(&self, member: ReplicaID, addresses: &Addresses) -> bool {
+        let has_its_address = addresses.get(&member) == Some(&self.address);
+        member != self.id && (has_its_address || self.former_ids.contains(&member))
+    }
+
+    /// Whether it would have to replace one of these members, but may not.
+    pub(crate) fn is_blocked_by(
+        &self, members: impl IntoIterator<Item = ReplicaID>, addresses: &Addresses,
+    ) -> bool {
+        !self.may_replace && members.into_iter().any(|member| self.replaces(member, addresses))
+    }
+}

@@ -1,0 +1,137 @@
+//! What Raft's log holds for a [`Store`](crate::Store).
+//!
+//! Commands and states are only bytes here. A replica can therefore store them, vote on them and
+//! send them to others even if its own program cannot read them.
+
+use crate::api::store::Position;
+use bytes::Bytes;
+use little_raft::{Entry, LogId, LogUpdate, Snapshot, StateMachineTransition};
+use serde::{Deserialize, Serialize};
+
+/// What we count for an entry besides its commands. On disk, each takes at least a sector.
+pub(crate) const ENTRY_BYTES: usize = 512;
+
+/// One item of a log entry.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Transition {
+    /// What the core appends for each new leader.
+    Noop,
+    /// The end of the group. Nothing after it is ever applied.
+    Dissolve,
+    /// A command of the user's.
+    Command {
+        /// Lets the replica at which the command was submitted recognize it.
+        stream: StreamID,
+        /// The encoded command.
+        command: Bytes,
+    },
+    /// Asks every replica for a digest of its state.
+    Compare(RoundID),
+    /// What has come of that.
+    Verdict(Verdict),
+}
+
+/// A *stream* is the sequence of commands that one replica sends to the leader of one term. Its ID
+/// is random.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct StreamID(#[serde(with = "postcard::fixint::le")] pub(crate) u64);
+
+impl StreamID {
+    /// The stream of a leader's [stamps](crate::Handle::stamp_entries), which have no caller.
+    pub(crate) const STAMPS: StreamID = StreamID(0);
+}
+
+impl Transition {
+    /// Roughly how many bytes this takes up in a queue or in the log.
+    pub(crate) fn size(&self) -> usize {
+        match self {
+            Transition::Command { command, .. } => queued_size(command),
+            _ => 0,
+        }
+    }
+}
+
+pub(crate) fn entry_size(entry: &Entry<Transition>) -> usize {
+    entry.transitions.iter().map(Transition::size).sum()
+}
+
+/// What we count for these bytes in a queue. Even an empty item needs some bookkeeping.
+pub(crate) fn queued_size(bytes: &[u8]) -> usize {
+    const OVERHEAD: usize = 32;
+    bytes.len() + OVERHEAD
+}
+
+// A replica recognizes its commands by their stream and their order, so we have no use for IDs.
+impl StateMachineTransition for Transition {
+    type TransitionID = ();
+
+    fn get_id(&self) {}
+}
+
+pub(crate) fn snapshot_at<D>(last: LogId, data: D) -> Snapshot<D> {
+    Snapshot { last_included_index: last.index, last_included_term: last.term, data }
+}
+
+pub(crate) fn with_snapshot<D, NewD>(
+    update: LogUpdate<Transition, D>, snapshot: Option<Snapshot<NewD>>,
+) -> LogUpdate<Transition, NewD> {
+    let LogUpdate { term, voted_for, base, membership, first, entries, snapshot: _ } = update;
+    LogUpdate { term, voted_for, base, membership, first, entries, snapshot }
+}
+
+/// Whether a stored log has this entry, or has it as its base.
+pub(crate) fn contains<D>(log: &LogUpdate<Transition, D>, id: LogId) -> bool {
+    let entry = id.index.checked_sub(log.first).and_then(|offset| log.entries.get(offset));
+    id == log.base || entry.is_some_and(|entry| entry.term == id.term)
+}
+
+/// The last entry of a stored log that is more than a part of a comparison, or else its base.
+pub(crate) fn last_entry_before_comparisons<D>(log: &LogUpdate<Transition, D>) -> LogId {
+    let is_comparison =
+        |it: &Transition| matches!(it, Transition::Compare(_) | Transition::Verdict(_));
+    let offset = log.entries.iter().rposition(|entry| !entry.transitions.iter().all(is_comparison));
+    offset.map_or(log.base, |offset| LogId {
+        term: log.entries[offset].term,
+        index: log.first + offset,
+    })
+}
+
+/// The last entry of a stored log or an update, or its base if there are no entries after that.
+pub(crate) fn last_entry<D>(log: &LogUpdate<Transition, D>) -> LogId {
+    let term = log.entries.last().map_or(log.base.term, |entry| entry.term);
+    LogId { term, index: log.first + log.entries.len() - 1 }
+}
+
+/// Tells one round from all others. It is random.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundID(#[serde(with = "postcard::fixint::le")] pub(crate) u64);
+
+/// A replica's state at the end of the entry with a `Compare`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    pub(crate) release: u64,
+    pub(crate) state: u64,
+}
+
+/// The result of a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// A quorum of voters has this digest.
+    Agreed(RoundID, Digest),
+    /// Voters differ, and no quorum agrees.
+    Disputed,
+}
+
+impl Digest {
+    pub(crate) fn contradicts(self, other: Digest) -> bool {
+        self.release == other.release && self.state != other.state
+    }
+}
+
+impl Position {
+    /// Whether a store at this position can simply go on with a log, which has a snapshot up to
+    /// `snapshot`. If not, it needs that snapshot.
+    pub(crate) fn continues<D>(self, log: &LogUpdate<Transition, D>, snapshot: LogId) -> bool {
+        self.last >= snapshot && contains(log, self.last)
+    }
+}

@@ -1,0 +1,184 @@
+//! What the replicas of a group say to each other. A packet is a [`Header`] and one envelope, in
+//! postcard.
+
+use super::discovery::{Answer, Ask, Header, Newcomer};
+use super::entry::{Digest, RoundID, StreamID, Transition};
+use super::packet::{Packet, encode_sized};
+use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
+use super::stats::Overview;
+use crate::api::address::Address;
+use crate::api::pending::Wakers;
+use bytes::Bytes;
+use little_raft::{Body, Index, Message, ReplicaID, Term};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+pub(crate) type RaftMessage = Message<Transition, SnapshotData>;
+pub(crate) type RaftBody = Body<Transition, SnapshotData>;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Envelope {
+    /// A message from one core to another.
+    Raft(RaftMessage),
+    /// Asks the leader to append commands to its log.
+    Forward(Forward),
+    /// The leader's answer if an earlier `Forward` was lost.
+    Gap(Gap),
+    /// Asks the leader how far a replica has to apply the log before it answers its reads.
+    ReadRequest(ReadRequestID),
+    /// The leader's answer to a `ReadRequest`.
+    ReadIndex { request: ReadRequestID, index: Index },
+    /// Asks the leader of `term` to take the next step of a change. It is repeated until answered.
+    /// The sender has stopped asking for all changes whose numbers are below `oldest`.
+    Change { id: ChangeID, oldest: u64, term: Term, change: Change },
+    /// The leader's answer to a `Change`, once there is nothing more that it can do.
+    Changed { id: ChangeID, result: Result<(), ChangeError> },
+    /// Asks who is at an address.
+    Ask(Ask),
+    /// The answer to an `Ask`, with the leader that its sender hears from.
+    Answer { answer: Answer, leadership: Option<Leadership> },
+    /// Asks the leader for a part of the snapshot that it has announced.
+    Fetch(Fetch),
+    /// The leader's answer to a `Fetch`.
+    Chunk(Chunk),
+    /// Tells the leader that its snapshot does not match its checksum.
+    Corrupt(SnapshotID),
+    /// Asks the leader to let the replicas compare their states.
+    Uncompared,
+    /// The sender's digest for such a comparison.
+    Report(Report),
+    /// The sender's latest note.
+    Note(Posting),
+    /// How the members are doing, according to the leader of `term`.
+    Overview { term: Term, overview: Overview },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Forward {
+    /// Only the leader of this term may append the commands.
+    pub(crate) term: Term,
+    pub(crate) stream: StreamID,
+    /// How many times the sender has gone back to fill a gap.
+    pub(crate) attempt: u64,
+    /// The position of the first command in its stream, counting from 0.
+    pub(crate) position: u64,
+    pub(crate) commands: Vec<Bytes>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Gap {
+    pub(crate) stream: StreamID,
+    /// The attempt of the `Forward` that came after the gap.
+    pub(crate) attempt: u64,
+    /// The position of the first missing command.
+    pub(crate) position: u64,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ReadRequestID {
+    /// Random, so that a replica never takes an answer from before its restart for a new one.
+    pub(crate) incarnation: u64,
+    pub(crate) number: u64,
+}
+
+/// Lets the leader recognize a change that it has heard of before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChangeID {
+    /// Each start of a replica draws a new one, because `number` begins at 0 again.
+    pub(crate) incarnation: u64,
+    pub(crate) number: u64,
+}
+
+/// How a caller wants the group to be. It describes the goal rather than a step, so any leader can
+/// continue where the previous one left off.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Change {
+    /// The replica is a member. If it is not one yet, it becomes a learner.
+    Add(Newcomer),
+    /// The member is a voter, in the place of those that it replaces. It has to catch up first.
+    Promote(Newcomer),
+    /// No member has this address.
+    Remove(Address),
+    /// These are the members.
+    Set { voters: BTreeSet<Address>, learners: BTreeSet<Address> },
+    /// This voter is the leader.
+    Transfer(Address),
+    /// The group is dissolved. No leader answers this, because the caller's replica stops too.
+    Dissolve,
+    /// Every voter has written a new entry.
+    Probe,
+}
+
+/// Why the leader cannot carry out a change. `Error` has a variant for each, which explains it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ChangeError {
+    NoQuorum,
+    Removed,
+    UnknownAddress,
+    NotVoter,
+    TransferFailed,
+}
+
+/// The leader of a term. Later ones are greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Leadership {
+    pub(crate) term: Term,
+    pub(crate) leader: ReplicaID,
+}
+
+/// What the logic wants done: envelopes to send, and callers to wake.
+#[derive(Default)]
+pub(crate) struct Output {
+    pub(crate) envelopes: Vec<(ReplicaID, Envelope)>,
+    pub(crate) wakers: Wakers,
+}
+
+impl Output {
+    pub(crate) fn send(&mut self, to: ReplicaID, envelope: Envelope) {
+        self.envelopes.push((to, envelope));
+    }
+}
+
+impl Envelope {
+    pub(crate) fn into_packet(self, founding: u64, header: &Header) -> io::Result<Packet> {
+        Ok(Packet::new(founding, encode_sized(&(header, &self))?))
+    }
+
+    /// Fails with a description of what was wrong with the packet.
+    pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, Envelope), &'static str> {
+        let decoded = postcard::take_from_bytes::<(Header, Envelope)>(&packet);
+        let ((header, mut envelope), rest) =
+            decoded.map_err(|_| "a packet from another kind of program")?;
+        if let Envelope::Chunk(chunk) = &mut envelope {
+            chunk.bytes = packet.slice_ref(rest);
+        }
+        Ok((header, envelope))
+    }
+}
+
+/// A replica's answer to a `Compare`. It has no digest if it cannot take part right now.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) round: RoundID,
+    pub(crate) digest: Option<Digest>,
+    /// How long that took. Only our own counts, so it does not travel.
+    #[serde(skip)]
+    pub(crate) cost: Duration,
+}
+
+/// A note on the network.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Posting {
+    pub(crate) version: Version,
+    pub(crate) age: Duration,
+    pub(crate) bytes: Bytes,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Version {
+    /// Each start of a replica draws a new one, because `number` begins at 0 again.
+    pub(crate) incarnation: u64,
+    pub(crate) number: u64,
+}

@@ -1,0 +1,57 @@
+//! The bytes that a network is given to send.
+
+use little_raft_system::Limit;
+use postcard::ser_flavors::Size;
+use serde::Serialize;
+use std::io::{self, Cursor, Read};
+
+/// We stop adding commands to an entry, and entries to a packet, at this many bytes. Heartbeats
+/// queue up behind a packet, and at 100 Mbit/s, one of this size takes a little less than the
+/// default heartbeat timeout.
+pub(crate) const BATCH_BYTES: Limit = Limit::new("bytes in a batch", 1 << 20, 64);
+
+/// The hard limit for one packet, which only matters for huge commands. It is
+/// arbitrary, and keeps a faulty peer from using up the memory of the receiver. On top of 1 GiB,
+/// it leaves room for two batches.
+pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + (2 << 20);
+
+/// A packet on its way out. It is a reader, so that a chunk can be sent straight from its file.
+pub(crate) struct Packet {
+    /// Tells groups of the same name apart. It is the group's ID or, for an `Endpoint`, a checksum
+    /// of its founders.
+    pub(crate) founding: u64,
+    /// How many bytes have not been read yet.
+    remaining: usize,
+    reader: Box<dyn Read + Send>,
+}
+
+impl Packet {
+    pub(crate) fn new(founding: u64, bytes: Vec<u8>) -> Packet {
+        Packet { founding, remaining: bytes.len(), reader: Box::new(Cursor::new(bytes)) }
+    }
+
+    /// Appends the `size` bytes of `tail`.
+    pub(crate) fn followed_by(self, tail: Box<dyn Read + Send>, size: usize) -> Packet {
+        let reader = Box::new(self.reader.chain(tail));
+        Packet { founding: self.founding, remaining: self.remaining + size, reader }
+    }
+
+    pub(crate) fn remaining(&self) -> usize {
+        self.remaining
+    }
+
+    /// Replaces the content of `piece` with the next bytes, up to `limit` of them.
+    pub(crate) fn read_piece(&mut self, limit: usize, piece: &mut Vec<u8>) -> io::Result<()> {
+        piece.resize(self.remaining.min(limit), 0);
+        self.remaining -= piece.len();
+        self.reader.read_exact(piece)
+    }
+}
+
+/// Encodes a value in postcard. We measure it first, which is cheaper than letting the buffer grow.
+pub(crate) fn encode_sized(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let size = postcard::serialize_with_flavor(value, Size::default()).map_err(io::Error::other)?;
+    let mut bytes = vec![0; size];
+    postcard::to_slice(value, &mut bytes).map_err(io::Error::other)?;
+    Ok(bytes)
+}

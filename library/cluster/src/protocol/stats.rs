@@ -1,0 +1,54 @@
+//! What replicas tell each other about how they are doing.
+
+use crate::api::health::{Member, Phase};
+use crate::api::progress::Progress;
+use little_raft::{Index, ReplicaID};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Vitals {
+    pub(crate) phase: Phase,
+    pub(crate) applied: Index,
+    pub(crate) progress: Option<Progress>,
+    /// How long the latest write to its log took.
+    pub(crate) latest_write: Option<Measurement>,
+    /// The round trip to the furthest voter when it last led. Only a leader can measure that.
+    pub(crate) reach: Option<Measurement>,
+    /// As in `Config`.
+    pub(crate) leader_priority: i32,
+    /// How many groups its host leads.
+    pub(crate) groups_led: usize,
+}
+
+/// How long something took, and how long ago that was. An idle replica cannot see its disk recover,
+/// nor a follower its links, so whoever uses this has to forget it after a while.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Measurement {
+    pub(crate) time: Duration,
+    pub(crate) age: Duration,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Overview {
+    /// These two are as in `Health`.
+    pub(crate) members: Vec<Member>,
+    pub(crate) can_spare_a_voter: bool,
+}
+
+impl Overview {
+    pub(crate) fn member(&self, id: ReplicaID) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    pub(crate) fn phase_of(&self, id: ReplicaID) -> Phase {
+        self.member(id).map_or(Phase::Unknown, |member| member.phase)
+    }
+
+    /// Whether the two only differ in how far the members have got.
+    pub(crate) fn resembles(&self, other: &Overview) -> bool {
+        let outline = |member: &Member| (member.id, member.is_voter, member.phase);
+        self.can_spare_a_voter == other.can_spare_a_voter
+            && self.members.iter().map(outline).eq(other.members.iter().map(outline))
+    }
+}

@@ -1,0 +1,441 @@
+//! Calls the user's store: it applies the log, imports snapshots, and begins exports and digests.
+//! It also keeps track of the store's [`Condition`], and gives callers their results.
+//!
+//! Each export gets a thread of its own, so that a large or stuck group does not keep the others
+//! from compacting their logs. For a `State`, that thread also makes the clone, which we have to
+//! wait for. Allocators keep memory by thread, so this lets each copy reuse the memory of the one
+//! before.
+
+use super::snapshot_policy::Taken;
+use crate::api::command::Encode;
+use crate::api::error::{Error, to_io};
+use crate::api::progress::Task;
+use crate::api::snapshot_writer::{Encoder, Export};
+use crate::api::store::{Owner, Position, Store, import_into, outdated};
+use crate::calls::Admission;
+use crate::protocol::entry::{Digest, RoundID, StreamID, Transition, Verdict, snapshot_at};
+use crate::protocol::message::Report;
+use crate::protocol::snapshot::{SnapshotData, export_to_memory};
+use crate::replica::shared::Shared;
+use crate::replica::state_lock::Condition;
+use crate::storage::crash_marker::{CommandPlace, Journal};
+use crate::storage::snapshot_files::SnapshotFiles;
+use crate::util::stack::STACK_BYTES;
+use crossbeam_channel::Sender;
+use little_raft::{LogId, Membership, Snapshot, Term};
+use little_raft_system as system;
+use little_raft_system::sync::Latch;
+use little_raft_system::thread::{self, JoinHandle};
+use std::io;
+use std::mem::take;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// What the machine tells the replica's thread, in the order in which it happened.
+pub(crate) enum Event {
+    /// The store keeps its own position, so it needs no exports to compact the log.
+    Durable,
+    /// The result of [`Machine::snapshot`].
+    Snapshot(Taken),
+    /// The result of [`Machine::export`].
+    Export(Taken, Arc<Membership>),
+    Report(Report),
+    Verdict(Verdict),
+    /// The store has no digest, at least for now.
+    NoDigest,
+}
+
+pub(crate) struct Machine<S: Store> {
+    shared: Arc<Shared<S>>,
+    /// Where snapshots go. Without files, they stay in memory.
+    files: Option<SnapshotFiles>,
+    owner: Owner,
+    events: Sender<Event>,
+    /// The last entry that we have applied or skipped.
+    applied: LogId,
+    /// The last entry that we may have shown before our start. We have
+    /// caught up once we have applied this entry, or one of a later term.
+    last_at_start: LogId,
+    /// How many commands of the next entry we have begun.
+    commands_begun: usize,
+    journal: Option<Journal>,
+    /// The outcomes of the commands that we have applied since we last settled our calls.
+    outcomes: Vec<(StreamID, S::Outcome)>,
+    /// The round that the current entry begins.
+    round: Option<RoundID>,
+    snapshot_thread: Option<JoinHandle>,
+    export_thread: Option<JoinHandle>,
+    digest_thread: Option<JoinHandle>,
+    is_digesting: Arc<AtomicBool>,
+    has_begun_export: bool,
+}
+
+impl<S: Store> Machine<S> {
+    pub(crate) fn new(
+        shared: Arc<Shared<S>>, files: Option<SnapshotFiles>, owner: Owner, last_at_start: LogId,
+        journal: Option<Journal>, events: Sender<Event>,
+    ) -> Machine<S> {
+        Machine {
+            shared,
+            files,
+            owner,
+            events,
+            applied: LogId::default(),
+            last_at_start,
+            commands_begun: 0,
+            journal,
+            outcomes: Vec::new(),
+            round: None,
+            snapshot_thread: None,
+            export_thread: None,
+            digest_thread: None,
+            is_digesting: Arc::default(),
+            has_begun_export: false,
+        }
+    }
+
+    fn is_applying(&self) -> bool {
+        self.shared.state.condition().is_applying()
+    }
+
+    fn send(&self, event: Event) {
+        let _ = self.events.send(event);
+    }
+
+    /// Continues with a store that has everything up to `last`.
+    pub(crate) fn resume(&mut self, last: LogId) {
+        self.send(Event::Durable);
+        self.finish_entry(last);
+    }
+
+    /// Applies a whole entry, and commits it before any reader gets in.
+    pub(crate) fn apply_entry(&mut self, id: LogId, transitions: &[Transition]) {
+        self.apply(transitions, id.term, Some(Position { owner: self.owner, last: id }));
+        self.finish_entry(id);
+    }
+
+    /// Applies a part of an entry. That will do for a `State`, which needs no term and no commit.
+    pub(crate) fn apply_to_value(&mut self, transition: &Transition) {
+        self.apply(std::slice::from_ref(transition), Term::default(), None);
+    }
+
+    fn apply(&mut self, transitions: &[Transition], term: Term, position: Option<Position>) {
+        let mut has_commands = false;
+        for transition in transitions {
+            match transition {
+                Transition::Command { .. } => has_commands = true,
+                Transition::Compare(round) => self.round = Some(*round),
+                Transition::Verdict(verdict) => self.send(Event::Verdict(*verdict)),
+                Transition::Noop | Transition::Dissolve => {}
+            }
+        }
+        if !(has_commands || position.is_some()) || !self.is_applying() {
+            return;
+        }
+        let index = self.applied.index + 1;
+        self.shared.state.begin(index);
+        let result = self.shared.modify(|store| {
+            for transition in transitions {
+                if let Transition::Command { stream, command } = transition {
+                    self.commands_begun += 1;
+                    if let Some(journal) = &mut self.journal {
+                        journal.begin(CommandPlace { index, number: self.commands_begun });
+                    }
+                    let command = Encode::decode(command, S::UNCHECKED_FIELDS).map_err(outdated)?;
+                    self.outcomes.push((*stream, store.apply(command, term)?));
+                }
+            }
+            position.map_or(Ok(()), |position| store.commit(position, false))
+        });
+        self.check(result, "apply the log");
+        if let Some(journal) = &mut self.journal
+            && self.shared.state.condition() != Condition::Broken
+        {
+            journal.end();
+        }
+    }
+
+    pub(crate) fn finish_entry(&mut self, id: LogId) {
+        self.applied = id;
+        self.commands_begun = 0;
+        // A broken store skips the rest of the log, and has not got past anything.
+        if self.journal.is_some() && self.is_applying() {
+            self.journal = self.journal.take().and_then(|journal| journal.advance(id.index));
+        }
+        if let Some(round) = self.round.take() {
+            self.report_digest(round);
+        }
+        self.shared.state.advance(id, id >= self.last_at_start);
+        self.settle_calls();
+    }
+
+    /// Gives our callers the results that the store allows by now.
+    pub(crate) fn settle_calls(&mut self) {
+        let Machine { shared, applied, outcomes, .. } = self;
+        shared.update_calls(|calls, wakers| {
+            let condition = shared.state.condition();
+            if condition.is_applying() {
+                calls.writes.on_applied(applied.term, outcomes.drain(..), wakers);
+            } else {
+                calls.writes.on_skipped(applied.term, outcomes.drain(..), wakers);
+            }
+            match condition {
+                Condition::Broken => {
+                    calls.set_admission(Admission::Nothing(Error::Stopped), wakers)
+                }
+                Condition::Outdated(reason) => {
+                    calls.set_admission(Admission::OnlyChanges(Error::Outdated(reason)), wakers);
+                }
+                Condition::Current => calls.reads.on_applied(applied.index, wakers),
+                Condition::Waiting(_) | Condition::CatchingUp | Condition::Ended(_) => {}
+            }
+        });
+    }
+
+    /// Replaces the store's data. If we can read the snapshot, we are no longer outdated.
+    pub(crate) fn import(&mut self, snapshot: &Snapshot<SnapshotData>) {
+        let last = snapshot.last();
+        // If the snapshot overtakes half an entry, we never reach the state that its round is
+        // about.
+        self.round = None;
+        let shared = self.shared.clone();
+        shared.update_calls(|calls, wakers| calls.writes.on_skipped(last.term, [], wakers));
+        let condition = shared.state.condition();
+        if matches!(condition, Condition::Broken | Condition::Ended(_)) {
+            return;
+        }
+        // This may take minutes, and readers should hear why rather than run into their timeout.
+        if !S::IS_VALUE && condition == Condition::Current {
+            shared.state.set_condition(Condition::CatchingUp);
+        }
+        shared.state.begin(last.index);
+        let result = snapshot.data.import(&shared.replica.meters, "replace this replica", |from| {
+            shared.modify(|store| Ok(import_into(store, self.owner, from)?))
+        });
+        // Only now do we know that the store has not overlooked an error of its reader.
+        let result = result.and_then(|()| self.checkpoint(last));
+        if self.check(result, "import a snapshot").is_some() && !condition.is_applying() {
+            shared.state.set_condition(Condition::CatchingUp);
+            shared.calls.lock().admit_use_of_state_again();
+        }
+        self.finish_entry(last);
+    }
+
+    /// Asks the store to become durable, and returns whether it is able to.
+    fn checkpoint(&self, last: LogId) -> io::Result<bool> {
+        if S::IS_VALUE {
+            return Ok(false);
+        }
+        let position = Position { owner: self.owner, last };
+        let committed = self.shared.modify(|store| {
+            store.commit(position, true)?;
+            store.committed()
+        })?;
+        if committed.is_some_and(|committed| committed != position) {
+            return Err(io::Error::other("`committed` must return what `commit` was given last"));
+        }
+        if committed.is_some() {
+            self.send(Event::Durable);
+        }
+        Ok(committed.is_some())
+    }
+
+    /// Takes a snapshot for the core. Call this between entries.
+    pub(crate) fn snapshot(&mut self, encoder: Encoder) {
+        let last = self.applied;
+        if !self.is_applying() {
+            return self.send(Event::Snapshot(Taken::Skipped));
+        }
+        let result = self.checkpoint(last);
+        match self.check(result, "make its store durable") {
+            None => self.send(Event::Snapshot(Taken::Skipped)),
+            Some(true) => {
+                let checkpoint = snapshot_at(last, SnapshotData::checkpoint());
+                self.send(Event::Snapshot(Taken::Done(checkpoint)));
+            }
+            Some(false) => {
+                let files = self.files.clone();
+                join(self.snapshot_thread.take());
+                self.snapshot_thread = self.export_in_background(
+                    "raft snapshot",
+                    move |shared, export| {
+                        Ok(write_snapshot(shared, files, last, export, encoder)
+                            .map_or_else(|error| failure(shared, error), Taken::Done))
+                    },
+                    |result| Event::Snapshot(result.unwrap_or_else(Taken::Failed)),
+                );
+            }
+        }
+    }
+
+    /// Exports the store for a follower. Call this between entries, with the membership there.
+    pub(crate) fn export(&mut self, membership: Arc<Membership>) {
+        let last = self.applied;
+        if !self.is_applying() {
+            return self.send(Event::Export(Taken::Skipped, membership));
+        }
+        let files = self.files.clone();
+        join(self.export_thread.take());
+        self.export_thread = self.export_in_background(
+            "raft export",
+            move |shared, export| {
+                let meter = shared.replica.meters.start(Task::Exporting, None);
+                let written = match files {
+                    Some(files) => files.create_scratch(export, meter),
+                    None => export_to_memory(export, Encoder::Thorough, meter),
+                };
+                Ok(written.map_or_else(
+                    |error| failure(shared, error),
+                    |(data, _)| Taken::Done(snapshot_at(last, data)),
+                ))
+            },
+            move |result| Event::Export(result.unwrap_or_else(Taken::Failed), membership.clone()),
+        );
+    }
+
+    fn report_digest(&mut self, round: RoundID) {
+        let began = system::now();
+        let report =
+            move |digest| Event::Report(Report { round, digest, cost: system::now() - began });
+        // A log that we replay has rounds that are long over.
+        let is_current = self.shared.state.condition() == Condition::Current;
+        let is_on = self.shared.config.comparison_interval.is_some();
+        if !is_on || !is_current || self.is_digesting.load(SeqCst) {
+            return self.send(report(None));
+        }
+        if !S::IS_VALUE {
+            let result = self.shared.state.inspect(S::digest).map_err(to_io);
+            let state = self.check(result, "compute its digest");
+            self.send(report(with_release(&self.shared, state.flatten())));
+            if state == Some(None) {
+                self.send(Event::NoDigest);
+            }
+            return;
+        }
+        join(self.digest_thread.take());
+        self.is_digesting.store(true, SeqCst);
+        let is_digesting = self.is_digesting.clone();
+        self.digest_thread = self.export_in_background(
+            "raft digest",
+            |shared, export| Ok(with_release(shared, export.digest_of_value())),
+            move |result| {
+                is_digesting.store(false, SeqCst);
+                report(result.unwrap_or_default())
+            },
+        );
+    }
+
+    /// Lets a new thread export the store and use the result. Returns once that thread has locked
+    /// the store, so that we cannot change it too early. Whatever happens, one event follows.
+    fn export_in_background<R>(
+        &mut self, name: &str,
+        job: impl FnOnce(&Shared<S>, Export) -> io::Result<R> + Send + 'static,
+        to_event: impl Fn(io::Result<R>) -> Event + Clone + Send + 'static,
+    ) -> Option<JoinHandle> {
+        let locked = Arc::new(Latch::default());
+        let thread = thread::spawn_with_stack(name, STACK_BYTES, {
+            let locked = locked.clone();
+            let shared = self.shared.clone();
+            let events = self.events.clone();
+            let to_event = to_event.clone();
+            move || {
+                let export_and_use = || {
+                    let export = shared.state.inspect(|store| {
+                        locked.set(());
+                        store.export()
+                    });
+                    job(&shared, export.map_err(to_io)?)
+                };
+                let result = catch_unwind(AssertUnwindSafe(export_and_use));
+                let result =
+                    result.unwrap_or_else(|_| Err(io::Error::other("the export panicked")));
+                let _ = events.send(to_event(result));
+                shared.replica.wake();
+            }
+        });
+        match thread {
+            Ok(thread) => {
+                locked.wait();
+                self.has_begun_export = true;
+                Some(thread)
+            }
+            Err(error) => {
+                let error = io::Error::other(format!("cannot start a thread: {error}"));
+                self.send(to_event(Err(error)));
+                None
+            }
+        }
+    }
+
+    /// Whether we have begun an export since the previous call.
+    pub(crate) fn take_has_begun_export(&mut self) -> bool {
+        take(&mut self.has_begun_export)
+    }
+
+    /// After an error, we no longer use the store. `deed` is what we were trying to do.
+    fn check<R>(&mut self, result: io::Result<R>, deed: &str) -> Option<R> {
+        let error = match result {
+            Ok(value) => return Some(value),
+            Err(error) => error,
+        };
+        self.shared.state.set_condition(Condition::after(&error));
+        let index = self.applied.index;
+        match Error::inside(&error) {
+            Some(Error::Stopped) if self.shared.replica.should_halt() => {}
+            Some(Error::Outdated(_)) => {
+                let name = self.shared.replica.logger.name();
+                log::error!("{name} has stopped applying the log after index {index}: {error}");
+            }
+            _ => {
+                let text = format!("cannot {deed} after index {index}: {error}");
+                self.shared.fail(io::Error::new(error.kind(), text));
+            }
+        }
+        self.settle_calls();
+        None
+    }
+}
+
+// Once the replica has stopped, another one may use its directory and its store.
+impl<S: Store> Drop for Machine<S> {
+    fn drop(&mut self) {
+        join(self.snapshot_thread.take());
+        join(self.export_thread.take());
+        join(self.digest_thread.take());
+    }
+}
+
+fn join(thread: Option<JoinHandle>) {
+    if let Some(thread) = thread {
+        thread.join();
+    }
+}
+
+/// If we are stopping, that has cut the export short, which is not worth an error.
+fn failure<S: Store>(shared: &Shared<S>, error: io::Error) -> Taken {
+    if shared.replica.should_halt() { Taken::Skipped } else { Taken::Failed(error) }
+}
+
+fn with_release<S: Store>(shared: &Shared<S>, state: Option<u64>) -> Option<Digest> {
+    state.map(|state| Digest { release: shared.config.release_hash::<S>(), state })
+}
+
+/// Writes the state after the entry `last` to a file or, without `files`, to memory.
+pub(crate) fn write_snapshot<S: Store>(
+    shared: &Shared<S>, files: Option<SnapshotFiles>, last: LogId, export: Export, encoder: Encoder,
+) -> io::Result<Snapshot<SnapshotData>> {
+    let meter = shared.replica.meters.start(Task::Exporting, None);
+    let (data, loss) = match files {
+        Some(files) => files.create(last, export, encoder, meter)?,
+        None => export_to_memory(export, encoder, meter)?,
+    };
+    if let Some(loss) = loss {
+        shared.replica.logger.warn(&format!(
+            "takes a snapshot, although {loss}. A replica that loads it may differ from the \
+             others: correct the type, or add the field to `UNCHECKED_FIELDS` if it is harmless"
+        ));
+    }
+    Ok(snapshot_at(last, data))
+}

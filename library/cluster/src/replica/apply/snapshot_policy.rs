@@ -1,0 +1,223 @@
+//! Decides when to take a snapshot, and so when the log is compacted (§7).
+//!
+//! If each snapshot is an export, the next one is due when the log has grown by the size of the
+//! last, which keeps the cost of snapshots proportional to the cost of the log.
+//!
+//! A store that keeps its own position only needs a checkpoint, which is cheap, so its log stays
+//! short however large the store is. It is only exported when a follower needs that. Such an export
+//! is none of the core's business, and checkpoints go on while it is being written.
+
+use crate::api::error::Error;
+use crate::api::snapshot_writer::Encoder;
+use crate::api::store::Store;
+use crate::protocol::entry::ENTRY_BYTES;
+use crate::protocol::snapshot::SnapshotData;
+use crate::replica::shared::Shared;
+use crate::replica::state_lock::Condition;
+use little_raft::{LogId, Snapshot};
+use std::io::{self, ErrorKind};
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// The least interval between snapshots while a follower catches up. It has to reach the start of
+/// the log before that moves on, so this covers a round trip of 100 ms at 40 MB/s.
+const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
+/// Each attempt at an export may fill the disk that the log needs too, so we double the pause after
+/// a failure, up to this many times.
+const MAX_DOUBLINGS: u32 = 6;
+
+pub(crate) struct Snapshotter<S: Store> {
+    shared: Arc<Shared<S>>,
+    /// The last entry and the size of the latest snapshot.
+    latest: LogId,
+    latest_size: usize,
+    /// After a restart, our latest checkpoint is the start of the log, so the next one drops
+    /// nothing.
+    is_at_base: bool,
+    /// How many bytes of the log we have applied since we last began a snapshot.
+    log_bytes: usize,
+    is_durable: bool,
+    /// The frugal one, until it turns out that it cannot write this state.
+    encoder: Encoder,
+    is_taking: bool,
+    is_exporting: bool,
+    /// How many exports for a follower have failed in a row, and when we may try the next.
+    failures: u32,
+    retry_at: Option<Instant>,
+}
+
+/// What has become of a snapshot or an export.
+pub(crate) enum Taken {
+    Done(Snapshot<SnapshotData>),
+    /// The store is of no use at the moment.
+    Skipped,
+    Failed(io::Error),
+}
+
+impl<S: Store> Snapshotter<S> {
+    pub(crate) fn new(shared: Arc<Shared<S>>) -> Self {
+        Snapshotter {
+            shared,
+            latest: LogId::default(),
+            latest_size: 0,
+            is_at_base: false,
+            log_bytes: 0,
+            is_durable: false,
+            encoder: Encoder::Frugal,
+            is_taking: false,
+            is_exporting: false,
+            failures: 0,
+            retry_at: None,
+        }
+    }
+
+    pub(crate) fn count_bytes(&mut self, bytes: usize) {
+        self.log_bytes = self.log_bytes.saturating_add(bytes);
+    }
+
+    pub(crate) fn count_entry(&mut self) {
+        self.count_bytes(ENTRY_BYTES);
+    }
+
+    pub(crate) fn on_durable(&mut self) {
+        self.is_durable = true;
+    }
+
+    pub(crate) fn is_durable(&self) -> bool {
+        self.is_durable
+    }
+
+    /// Call this with the snapshot that we start from, and with those from the leader.
+    pub(crate) fn on_restored(&mut self, snapshot: &Snapshot<SnapshotData>) {
+        self.set_latest(snapshot);
+        self.log_bytes = 0;
+        self.is_at_base = !snapshot.data.has_bytes();
+    }
+
+    fn set_latest(&mut self, snapshot: &Snapshot<SnapshotData>) {
+        self.record_success(snapshot);
+        self.latest = snapshot.last();
+        self.latest_size = snapshot.data.size.try_into().unwrap_or(usize::MAX);
+    }
+
+    fn record_success(&self, snapshot: &Snapshot<SnapshotData>) {
+        *self.shared.watch.snapshot_error.lock() = None;
+        if snapshot.data.has_bytes() {
+            *self.shared.watch.snapshot_bytes.lock() = snapshot.data.size;
+        }
+    }
+
+    fn record_failure(&self, text: String) {
+        log::error!("{} {text}", self.shared.replica.logger.name());
+        *self.shared.watch.snapshot_error.lock() = Some(text);
+    }
+
+    /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued
+    /// right after the entry `queued`.
+    pub(crate) fn begin_snapshot(
+        &mut self, queued: LogId, is_catching_up: bool,
+    ) -> Option<Encoder> {
+        let condition = self.shared.state.condition();
+        if self.is_taking || queued.index == 0 || !condition.is_applying() {
+            return None;
+        }
+        let is_wanted = self.shared.update_calls(|calls, wakers| {
+            // After a restart, a caller may have seen commands that we have yet to apply again.
+            if condition == Condition::Current {
+                calls.snapshots.set_goals(queued.index, wakers);
+            }
+            calls.snapshots.has_goal_after(self.latest.index)
+        });
+        let is_due = self.log_bytes >= self.interval(is_catching_up) && queued > self.latest;
+        if !is_due && !is_wanted {
+            return None;
+        }
+        // Otherwise a replica that restarts often would never compact its log.
+        if !take(&mut self.is_at_base) {
+            self.log_bytes = 0;
+        }
+        self.is_taking = true;
+        Some(self.encoder)
+    }
+
+    /// By how many bytes the log may grow between two snapshots.
+    fn interval(&self, is_catching_up: bool) -> usize {
+        let config = &self.shared.config;
+        let mut interval = config.snapshot_bytes;
+        if !self.is_durable {
+            interval = interval.max(self.latest_size);
+        }
+        if is_catching_up {
+            interval = interval.max(CATCH_UP_INTERVAL_BYTES.min(config.catch_up_bytes));
+        }
+        interval
+    }
+
+    /// Returns the new snapshot, unless it has failed or one from the leader has overtaken it.
+    pub(crate) fn on_taken(&mut self, taken: Taken) -> Option<Snapshot<SnapshotData>> {
+        self.is_taking = false;
+        match taken {
+            Taken::Done(snapshot) if snapshot.last() > self.latest => {
+                self.set_latest(&snapshot);
+                return Some(snapshot);
+            }
+            Taken::Done(_) | Taken::Skipped => {}
+            Taken::Failed(error) if self.needs_thorough_encoder(&error) => {
+                self.encoder = Encoder::Thorough;
+                // This makes the next attempt due at once.
+                self.log_bytes = usize::MAX;
+            }
+            // The log is intact, so all we lose is the space that it takes.
+            Taken::Failed(error) => {
+                let text = format!("keeps its whole log, because a snapshot has failed: {error}");
+                self.record_failure(text);
+                let error = Error::SnapshotFailed;
+                self.shared.update_calls(|calls, wakers| calls.snapshots.fail_all(&error, wakers));
+            }
+        }
+        None
+    }
+
+    /// Whether the frugal encoder has failed on the state itself. A full disk is no reason to use
+    /// more memory for all later snapshots.
+    fn needs_thorough_encoder(&self, error: &io::Error) -> bool {
+        S::IS_VALUE && self.encoder == Encoder::Frugal && error.kind() == ErrorKind::Unsupported
+    }
+
+    /// Whether an export is not to be expected, because the last two failed.
+    pub(crate) fn cannot_export(&self) -> bool {
+        self.failures > 1
+    }
+
+    /// Call this while a follower needs an export. Returns whether to begin one.
+    pub(crate) fn begin_export(&mut self, now: Instant) -> bool {
+        let is_pausing = self.retry_at.is_some_and(|at| now < at);
+        if self.is_exporting || is_pausing || !self.shared.state.condition().is_applying() {
+            return false;
+        }
+        self.is_exporting = true;
+        true
+    }
+
+    pub(crate) fn on_exported(
+        &mut self, taken: Taken, now: Instant,
+    ) -> Option<Snapshot<SnapshotData>> {
+        self.is_exporting = false;
+        match taken {
+            Taken::Done(snapshot) => {
+                self.failures = 0;
+                self.record_success(&snapshot);
+                return Some(snapshot);
+            }
+            Taken::Skipped => {}
+            Taken::Failed(error) => {
+                self.record_failure(format!("cannot export its store for a follower: {error}"));
+                let pause = self.shared.config.longest_election_timeout() * (1 << self.failures);
+                self.retry_at = now.checked_add(pause);
+                self.failures = MAX_DOUBLINGS.min(self.failures + 1);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,53 @@
+//! The core keeps its log to itself, so we follow what it persists. The entries are shared with the
+//! core, so this takes little memory.
+
+use super::archive::Entries;
+use crate::protocol::entry::{Transition, contains, last_entry};
+use crate::storage::updates::append;
+use little_raft::{Index, LogId, LogUpdate, Membership};
+use std::sync::Arc;
+
+#[derive(Default)]
+pub(crate) struct Mirror {
+    log: Option<LogUpdate<Transition, ()>>,
+    /// What the latest update has dropped from the front of the log, until somebody takes it.
+    compacted: Option<Entries>,
+}
+
+impl Mirror {
+    /// Call this with what the storage has loaded, and with each update that it has persisted.
+    pub(crate) fn on_update(&mut self, update: LogUpdate<Transition, ()>) {
+        if let Some(log) = &self.log
+            && update.base.index > log.base.index
+        {
+            let entries = log.entries.iter().take(update.base.index - log.base.index);
+            // If a snapshot has replaced the log, its entries may not even have been committed.
+            self.compacted = Some(match contains(log, update.base) {
+                true => Entries { prev: log.base, entries: entries.cloned().collect() },
+                false => Entries { prev: update.base, entries: Vec::new() },
+            });
+        }
+        append(&mut self.log, update);
+    }
+
+    pub(crate) fn take_compacted(&mut self) -> Option<Entries> {
+        self.compacted.take()
+    }
+
+    /// The last entry that was compacted.
+    pub(crate) fn base(&self) -> Index {
+        self.log.as_ref().map_or(0, |log| log.base.index)
+    }
+
+    pub(crate) fn last(&self) -> LogId {
+        self.log.as_ref().map(last_entry).unwrap_or_default()
+    }
+
+    /// The membership in effect at an index, which must not be before the base.
+    pub(crate) fn membership_at(&self, index: Index) -> Arc<Membership> {
+        let Some(log) = &self.log else { return Arc::default() };
+        let entries = log.entries.iter().take(index.saturating_sub(log.base.index));
+        let latest = entries.filter_map(|entry| entry.membership.as_ref()).next_back();
+        latest.unwrap_or(&log.membership).clone()
+    }
+}

@@ -1,0 +1,212 @@
+//! The follower's side of a transfer.
+//!
+//! Chunks arrive in order, so one that comes too early shows that we have lost another, and we go
+//! back. If the last ones are lost, nothing would show that. So whenever nothing arrives for a
+//! while, we ask for an empty chunk. Asking for the missing ones instead would clog a link that is
+//! merely slow.
+
+use crate::api::progress::{Meter, Meters, Task};
+use crate::protocol::message::{Envelope, Output, RaftMessage};
+use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
+use crate::storage::snapshot_files::{PartialFile, Prefix, SnapshotFiles};
+use little_raft::{Body, Index, Snapshot, Term};
+use little_raft_system::{self as system, Limit};
+use std::io;
+use std::time::{Duration, Instant};
+
+/// Large enough that the cost of a packet does not matter.
+const CHUNK_BYTES: Limit = Limit::new("bytes in a chunk", 512 << 10, 1024);
+/// How many chunks we ask for in advance. Together, they fill half of what a network queues.
+const WINDOW_CHUNKS: u64 = 8;
+
+/// The snapshot that we are fetching, if there is one.
+pub(crate) struct Downloads {
+    /// Without files, snapshots stay in memory.
+    files: Option<SnapshotFiles>,
+    meters: Meters,
+    probe_interval: Duration,
+    current: Option<Download>,
+    /// As in the core's latest status.
+    term: Term,
+    commit: Index,
+}
+
+struct Download {
+    /// The leader's latest `InstallSnapshot`.
+    announcement: RaftMessage,
+    id: SnapshotID,
+    size: u64,
+    sink: Sink,
+    received: Prefix,
+    /// In this attempt, we have asked for all bytes up to here.
+    requested: u64,
+    attempt: u64,
+    /// When a chunk last arrived, or we last asked for one.
+    active_at: Instant,
+    meter: Meter,
+}
+
+enum Sink {
+    Memory(Vec<u8>),
+    File(PartialFile),
+}
+
+/// What has become of a download.
+pub(crate) enum Arrival {
+    Incomplete,
+    /// The core may have this message now.
+    Complete(RaftMessage),
+    Corrupt,
+}
+
+impl Downloads {
+    pub(crate) fn new(
+        files: Option<SnapshotFiles>, meters: Meters, probe_interval: Duration,
+    ) -> Downloads {
+        Downloads { files, meters, probe_interval, current: None, term: 0, commit: 0 }
+    }
+
+    /// Takes an `InstallSnapshot` from the network.
+    pub(crate) fn on_announcement(
+        &mut self, message: RaftMessage, now: Instant, output: &mut Output,
+    ) -> io::Result<Arrival> {
+        let Body::InstallSnapshot { snapshot, .. } = &message.body else {
+            return Ok(Arrival::Incomplete);
+        };
+        let id = SnapshotID::of(snapshot);
+        // The core answers these without looking at the snapshot.
+        if message.term < self.term || id.last.index <= self.commit {
+            return Ok(Arrival::Complete(message));
+        }
+        match &mut self.current {
+            Some(current) if recency(&current.announcement) > recency(&message) => {}
+            Some(current) if current.id == id => current.announcement = message,
+            _ => {
+                self.current = None;
+                let (sink, received) = self.open_sink(snapshot)?;
+                let size = snapshot.data.size;
+                self.current = Some(Download {
+                    announcement: message,
+                    id,
+                    size,
+                    sink,
+                    requested: received.size,
+                    received,
+                    // Chunks from before our restart must not look like a gap.
+                    attempt: system::random(),
+                    active_at: now,
+                    meter: self.meters.start(Task::Receiving, Some(size)),
+                });
+            }
+        }
+        self.advance(output)
+    }
+
+    fn open_sink(&self, announced: &Snapshot<SnapshotData>) -> io::Result<(Sink, Prefix)> {
+        let Some(files) = &self.files else {
+            return Ok((Sink::Memory(Vec::new()), Prefix::default()));
+        };
+        let (file, prefix) = files.open_partial(announced)?;
+        Ok((Sink::File(file), prefix))
+    }
+
+    pub(crate) fn on_chunk(
+        &mut self, Chunk { fetch, bytes }: Chunk, now: Instant, output: &mut Output,
+    ) -> io::Result<Arrival> {
+        let Some(download) = self.current.as_mut().filter(|it| it.id == fetch.snapshot) else {
+            log::debug!("ignoring a chunk of a snapshot that we no longer need");
+            return Ok(Arrival::Incomplete);
+        };
+        let received = download.received.size;
+        download.active_at = now;
+        if fetch.offset == received && bytes.len() as u64 <= download.size - received {
+            download.append(&bytes)?;
+        } else if fetch.offset > received && fetch.attempt == download.attempt {
+            // All further chunks of this attempt are too early as well, and we only go back once.
+            download.attempt = download.attempt.wrapping_add(1);
+            download.requested = received;
+        }
+        self.advance(output)
+    }
+
+    /// Asks for more, or ends the download if we have everything.
+    fn advance(&mut self, output: &mut Output) -> io::Result<Arrival> {
+        if let Some(download) = self.current.take_if(|it| it.received.size == it.size) {
+            return download.finish(output);
+        }
+        if let Some(download) = &mut self.current {
+            download.fill_window(output);
+        }
+        Ok(Arrival::Incomplete)
+    }
+
+    pub(crate) fn on_status(
+        &mut self, term: Term, commit: Index, now: Instant, output: &mut Output,
+    ) {
+        self.term = term;
+        self.commit = commit;
+        // We keep its file, in case the next leader offers the same snapshot.
+        self.current.take_if(|it| it.announcement.term < term || it.id.last.index <= commit);
+        if let Some(download) = &mut self.current
+            && now - download.active_at >= self.probe_interval
+        {
+            download.active_at = now;
+            download.request(0, output);
+        }
+    }
+}
+
+/// Later announcements are greater.
+fn recency(announcement: &RaftMessage) -> (Term, Duration) {
+    let Body::InstallSnapshot { sent_at, .. } = announcement.body else {
+        return Default::default();
+    };
+    (announcement.term, sent_at)
+}
+
+impl Download {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match &mut self.sink {
+            Sink::Memory(memory) => memory.extend_from_slice(bytes),
+            Sink::File(file) => file.append(bytes)?,
+        }
+        self.received.hasher.update(bytes);
+        self.received.size += bytes.len() as u64;
+        self.requested = self.requested.max(self.received.size);
+        Ok(())
+    }
+
+    fn fill_window(&mut self, output: &mut Output) {
+        let chunk = CHUNK_BYTES.get() as u64;
+        let end = self.size.min(self.received.size + WINDOW_CHUNKS * chunk);
+        while self.requested < end {
+            self.request(chunk.min(self.size - self.requested), output);
+        }
+        self.meter.set(self.received.size);
+    }
+
+    fn request(&mut self, length: u64, output: &mut Output) {
+        let fetch =
+            Fetch { snapshot: self.id, attempt: self.attempt, offset: self.requested, length };
+        output.send(self.announcement.from_id, Envelope::Fetch(fetch));
+        self.requested += length;
+    }
+
+    fn finish(self, output: &mut Output) -> io::Result<Arrival> {
+        let Download { mut announcement, id, sink, received, .. } = self;
+        if received.hasher.finalize() != id.checksum {
+            if let Sink::File(file) = sink {
+                file.discard()?;
+            }
+            output.send(announcement.from_id, Envelope::Corrupt(id));
+            return Ok(Arrival::Corrupt);
+        }
+        if let Body::InstallSnapshot { snapshot, .. } = &mut announcement.body {
+            snapshot.data = match sink {
+                Sink::Memory(bytes) => SnapshotData::in_memory(bytes),
+                Sink::File(file) => file.finish(id.checksum)?,
+            };
+        }
+        Ok(Arrival::Complete(announcement))
+    }
+}

@@ -1,0 +1,131 @@
+//! The top of a data directory. Its *manifest* has what must outlive a group's folder.
+
+use super::files::{Lock, create_dir, lock_dir, sync_dir};
+use super::format::{read_value, write_value};
+use super::wal::identity::create_empty;
+use crate::protocol::meta::GroupID;
+use little_raft_system::sync::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf, absolute};
+use std::sync::Arc;
+
+const MANIFEST: &str = "manifest";
+const MAGIC: &str = "little_raft_cluster manifest";
+
+/// An open data directory. It stays locked for as long as this exists.
+#[derive(Debug)]
+pub(crate) struct Directory {
+    pub(crate) path: PathBuf,
+    manifest: Mutex<Manifest>,
+    /// The names of the groups that are running or being erased.
+    reserved: Mutex<BTreeSet<String>>,
+    lock: Lock,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) cluster: String,
+    /// The groups that have data here, so that we can tell a lost folder from a new one.
+    pub(crate) groups: BTreeSet<String>,
+    /// The groups that were dissolved. A member that was off may come back at any time, and has to
+    /// be told, so we keep these for good.
+    pub(crate) tombstones: BTreeSet<GroupID>,
+    /// The groups from which our replica was removed.
+    pub(crate) left: BTreeSet<GroupID>,
+}
+
+/// The exclusive right to one group's folder.
+pub(crate) struct Reservation {
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) name: String,
+}
+
+impl Directory {
+    /// Creates the directory if there is none yet.
+    pub(crate) fn open(path: &Path, cluster: &str) -> io::Result<Directory> {
+        let path = absolute(path)?;
+        let file = path.join(MANIFEST);
+        // The first read keeps our lock file out of other people's directories.
+        let is_new = read_value::<Manifest>(&file, MAGIC)?.is_none();
+        let lock = if is_new { create(&path)? } else { lock_dir(&path)? };
+        settle(&path)?;
+        let manifest: Manifest = read_value(&file, MAGIC)?.unwrap_or_default();
+        // Until a group has data here, a mistyped name can still be corrected.
+        if manifest.cluster != cluster && !manifest.groups.is_empty() {
+            let text = format!(
+                "{} belongs to the cluster {:?}, not to {cluster:?}: check the path and the name",
+                path.display(),
+                manifest.cluster
+            );
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        let directory =
+            Directory { path, manifest: Mutex::new(manifest), reserved: Mutex::default(), lock };
+        directory.edit(|manifest| manifest.cluster = cluster.into())?;
+        Ok(directory)
+    }
+
+    pub(crate) fn manifest(&self) -> Manifest {
+        self.manifest.lock().clone()
+    }
+
+    /// Changes the manifest, and makes that durable.
+    pub(crate) fn edit(&self, edit: impl FnOnce(&mut Manifest)) -> io::Result<()> {
+        let mut manifest = self.manifest.lock();
+        let mut edited = manifest.clone();
+        edit(&mut edited);
+        if edited != *manifest {
+            self.write(|| write_value(&self.path.join(MANIFEST), MAGIC, &edited))?;
+            *manifest = edited;
+        }
+        Ok(())
+    }
+
+    /// Runs `write`, unless somebody has replaced the directory since we opened it. That would make
+    /// us overwrite another replica's files or, if it happens meanwhile, lose what we wrote.
+    pub(crate) fn write(&self, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        self.lock.check_not_replaced(&self.path)?;
+        write()?;
+        self.lock.check_not_replaced(&self.path)
+    }
+
+    pub(crate) fn groups_in_use(&self) -> usize {
+        self.reserved.lock().len()
+    }
+
+    pub(crate) fn reserve(self: &Arc<Self>, name: &str) -> io::Result<Reservation> {
+        if !self.reserved.lock().insert(name.into()) {
+            let text = format!("the group {name} is running: stop it first");
+            return Err(io::Error::new(ErrorKind::AlreadyExists, text));
+        }
+        Ok(Reservation { directory: self.clone(), name: name.into() })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.directory.reserved.lock().remove(&self.name);
+    }
+}
+
+fn create(path: &Path) -> io::Result<Lock> {
+    create_empty(path, MANIFEST).map_err(|error| {
+        if error.kind() != ErrorKind::AlreadyExists {
+            return error;
+        }
+        let path = path.display();
+        let text = format!("{path} has no manifest, but is not empty either: check the path");
+        io::Error::new(error.kind(), text)
+    })
+}
+
+/// Creates a directory if necessary, and makes its name and all names in it durable.
+///
+/// Call this before you rely on what you find there. An earlier process may have been killed just
+/// before an fsync, and a power cut could then still take away a file that we have read.
+pub(crate) fn settle(dir: &Path) -> io::Result<()> {
+    create_dir(dir)?;
+    sync_dir(dir)
+}

@@ -1,0 +1,154 @@
+//! The storage for your own types. It encodes them by name, and keeps the bytes in the log.
+
+use super::wal::identity::create_empty;
+use super::wal::log::Wal;
+use super::wal::{create_beside, identity};
+use crate::protocol::identity::Identity;
+use bytes::Bytes;
+use little_raft::{Entry, LogUpdate, Snapshot, Storage};
+use little_raft_codec::{Error, decode, encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::io::{self, ErrorKind};
+use std::marker::PhantomData;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// A [`Storage`] that keeps one replica's log and snapshot in a directory.
+///
+/// ```
+/// # use little_raft_cluster::storage::{ClusterID, DiskStorage, Identity};
+/// # let parent = tempfile::tempdir()?;
+/// # let dir = parent.path().join("data");
+/// // Once, when you set up the replica. All replicas get the same cluster ID.
+/// let identity = Identity { cluster: ClusterID::random(), replica: 1 };
+/// DiskStorage::create(&dir, identity)?;
+///
+/// // At every start. Pass the result to `Replica::with_storage`.
+/// let storage: DiskStorage<String> = DiskStorage::open(&dir, identity)?;
+/// # Ok::<(), std::io::Error>(())
+/// ```
+///
+/// Transitions and snapshots are stored by name, so you can reorder fields and variants, add a
+/// variant, and add a field that has a default. Once a transition has been compacted, it is never
+/// decoded again, so you can delete it from your program.
+#[derive(Debug)]
+pub struct DiskStorage<T, D = Vec<u8>> {
+    wal: Wal<Bytes, Bytes>,
+    dir: PathBuf,
+    unchecked: &'static [&'static str],
+    data: PhantomData<fn() -> (T, D)>,
+}
+
+impl<T, D> DiskStorage<T, D> {
+    /// Opens the data directory that [`create`](DiskStorage::create) made for this replica.
+    ///
+    /// # Errors
+    /// * [`ErrorKind::NotFound`] if no replica was created there.
+    /// * [`ErrorKind::InvalidInput`] if it belongs to another replica or another cluster.
+    /// * [`ErrorKind::InvalidData`] if it has another format version.
+    /// * [`ErrorKind::ResourceBusy`] if another process has it open.
+    pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<DiskStorage<T, D>> {
+        let dir = dir.as_ref().to_path_buf();
+        Ok(DiskStorage { wal: Wal::open(&dir, identity)?, dir, unchecked: &[], data: PhantomData })
+    }
+
+    /// Uses segments of this many bytes instead of 64 MiB. Space is freed a segment at a time.
+    pub fn with_segment_size(mut self, bytes: u64) -> DiskStorage<T, D> {
+        self.wal.set_segment_size(bytes);
+        self
+    }
+
+    /// Names the fields that you have removed or converted on purpose. Otherwise `load` fails
+    /// rather than lose or change what is stored in them.
+    pub fn with_unchecked_fields(mut self, names: &'static [&'static str]) -> DiskStorage<T, D> {
+        self.unchecked = names;
+        self
+    }
+}
+
+impl<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned> DiskStorage<T, D> {
+    /// Returns what [`load`](Storage::load) would return for this directory, without
+    /// changing any files.
+    ///
+    /// # Errors
+    /// If the directory is in use, cannot be read, or is corrupt.
+    pub fn read(dir: impl AsRef<Path>) -> io::Result<Option<LogUpdate<T, D>>> {
+        let dir = dir.as_ref();
+        Wal::read(dir)?.map(|stored| Self::decode(stored, &[], dir)).transpose()
+    }
+
+    fn decode(
+        stored: LogUpdate<Bytes, Bytes>, unchecked: &[&str], dir: &Path,
+    ) -> io::Result<LogUpdate<T, D>> {
+        let decoded =
+            convert(stored, |bytes| decode(bytes, unchecked), |data| decode(data, unchecked));
+        decoded.map_err(|error| {
+            let dir = dir.display();
+            let message = format!(
+                "this program cannot read a transition or the snapshot in {dir}: {error}. Run the \
+                 version of the program that wrote it"
+            );
+            io::Error::new(ErrorKind::InvalidData, message)
+        })
+    }
+}
+
+impl<T, D> Storage<T, D> for DiskStorage<T, D>
+where
+    T: Serialize + DeserializeOwned,
+    D: Serialize + DeserializeOwned,
+{
+    fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>> {
+        let stored = self.wal.load()?;
+        stored.map(|stored| Self::decode(stored, self.unchecked, &self.dir)).transpose()
+    }
+
+    fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()> {
+        let encode_transition = |transition: &T| encode(transition).map(Bytes::from);
+        let encode_state = |data: &D| encode(data).map(Bytes::from);
+        let encoded = convert(update, encode_transition, encode_state).map_err(|error| {
+            let message = format!(
+                "a transition or a snapshot was not written, and the log is intact: {error}"
+            );
+            io::Error::new(ErrorKind::InvalidInput, message)
+        })?;
+        self.wal.persist(encoded)
+    }
+}
+
+/// Converts the transitions and the snapshot of an update.
+fn convert<T, D, NewT, NewD>(
+    update: LogUpdate<T, D>, transition: impl Fn(&T) -> Result<NewT, Error>,
+    state: impl Fn(&D) -> Result<NewD, Error>,
+) -> Result<LogUpdate<NewT, NewD>, Error> {
+    let LogUpdate { term, voted_for, base, membership, first, entries, snapshot } = update;
+    let mut converted = Vec::new();
+    for Entry { term, transitions, membership } in entries {
+        let transitions = transitions.iter().map(&transition).collect::<Result<_, _>>()?;
+        converted.push(Entry { term, transitions: Arc::new(transitions), membership });
+    }
+    let snapshot = match snapshot {
+        Some(Snapshot { last_included_index, last_included_term, data }) => {
+            Some(Snapshot { last_included_index, last_included_term, data: state(&data)? })
+        }
+        None => None,
+    };
+    Ok(LogUpdate { term, voted_for, base, membership, first, entries: converted, snapshot })
+}
+
+// The types make no difference here. Fixing them saves the caller from having to name any.
+impl DiskStorage<()> {
+    /// Creates the data directory of a new replica, along with any missing parents.
+    ///
+    /// Call this once in the life of a replica, and keep it out of your normal start-up path.
+    /// Otherwise an unmounted volume looks like a first start, and the replica forgets its votes.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::AlreadyExists`] if the directory is not empty, or any error of the disk.
+    pub fn create(dir: impl AsRef<Path>, identity: Identity) -> io::Result<()> {
+        let dir = dir.as_ref();
+        let _lock = create_empty(dir, identity::NAME)?;
+        create_beside(dir, identity)
+    }
+}

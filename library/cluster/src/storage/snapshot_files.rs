@@ -1,0 +1,226 @@
+//! The files with a group's snapshots.
+//!
+//! They are not part of the write-ahead log, so that another thread can write them. A file is
+//! complete and durable before the log is compacted up to it. At a start, the one that counts is
+//! the newest whose last entry is in the log. Any that are newer came from a leader, just before a
+//! crash. A checkpoint has no file, so if there is none, the store itself has to be recent enough.
+
+use super::files::{explain, list_dir, open_patiently, rename_open, sync_dir, write_atomically};
+use super::format::{corrupt, read_header, strip_format_line};
+use super::group_dir::GroupDir;
+use super::paced::{Paced, STEP};
+use super::space::check_room;
+use super::wal::identity::check_owner;
+use crate::api::progress::Meter;
+use crate::api::snapshot_writer::{Encoder, Export, Loss};
+use crate::protocol::entry::{Transition, contains, snapshot_at};
+use crate::protocol::snapshot::{SnapshotData, export_to_file, hash};
+use little_raft::{LogId, LogUpdate, Snapshot};
+use little_raft_system::files::{Access, File};
+use little_raft_system::{self as system, files};
+use std::io::{self, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+
+const MAGIC: &str = "little_raft_cluster state";
+
+#[derive(Clone)]
+pub(crate) struct SnapshotFiles {
+    pub(crate) dir: GroupDir,
+}
+
+/// The file of a snapshot that is still arriving. It outlives a restart, so that we need not fetch
+/// the same bytes again. If a crash has damaged it, the checksum tells us at the end.
+pub(crate) struct PartialFile {
+    files: SnapshotFiles,
+    last: LogId,
+    file: File,
+    path: PathBuf,
+    unsynced_bytes: u64,
+}
+
+/// What a [`PartialFile`] had when we opened it.
+#[derive(Default)]
+pub(crate) struct Prefix {
+    pub(crate) size: u64,
+    pub(crate) hasher: crc32fast::Hasher,
+}
+
+impl SnapshotFiles {
+    /// Writes a durable file with the state after the entry `last`. `Paced` does the fsync in small
+    /// steps, so that it does not hold up those of the log.
+    pub(crate) fn create(
+        &self, last: LogId, export: Export, encoder: Encoder, meter: Meter,
+    ) -> io::Result<(SnapshotData, Option<Loss>)> {
+        // Somebody may have replaced the directory since we opened it.
+        check_owner(&self.dir.path, self.dir.identity)?;
+        let path = self.path(last);
+        let written = write_atomically(&path, |file, _| {
+            file.write_all(self.header(last).as_bytes())?;
+            let loss = export_to_file(export, encoder, meter, &mut Paced::unchecked(file))?;
+            Ok((open_patiently(|| file.try_clone())?, loss))
+        });
+        let (file, loss) = written.map_err(|error| explain(error, "write", &path))?;
+        Ok((self.data_in(file, last)?, loss))
+    }
+
+    /// Creates a file without a name, so its space is free again once nobody has it open.
+    pub(crate) fn scratch_file(&self) -> io::Result<File> {
+        let path = self.dir.path.join(format!("{:016x}.scratch", system::random()));
+        let file = files().open(&path, Access::Create);
+        let file = file.map_err(|error| explain(error, "create", &path))?;
+        remove(&path).map(|()| file)
+    }
+
+    /// Writes an export that only has to last for as long as we are sending it.
+    pub(crate) fn create_scratch(
+        &self, export: Export, meter: Meter,
+    ) -> io::Result<(SnapshotData, Option<Loss>)> {
+        let mut file = self.scratch_file()?;
+        let check = || check_room(&self.dir.path);
+        let mut paced = Paced::new(&mut file, &check);
+        let loss = export_to_file(export, Encoder::Thorough, meter, &mut paced)?;
+        let data = SnapshotData::in_file(file, &self.dir.path, 0)?;
+        Ok((data.ok_or_else(|| corrupt(&self.dir.path))?, loss))
+    }
+
+    /// Opens the file for a snapshot that the leader has announced, and deletes those for any
+    /// others.
+    pub(crate) fn open_partial(
+        &self, announced: &Snapshot<SnapshotData>,
+    ) -> io::Result<(PartialFile, Prefix)> {
+        let last @ LogId { term, index } = announced.last();
+        let name = format!("{index:012}-{term}.{:08x}.part", announced.data.checksum);
+        self.delete(|other| other.ends_with(".part") && other != name)?;
+        let path = self.dir.path.join(name);
+        let open = || {
+            let mut file = open_patiently(|| files().open(&path, Access::WriteOrCreate))?;
+            let header = self.header(last);
+            file.write_all(header.as_bytes())?;
+            let size = (file.metadata()?.len - header.len() as u64).min(announced.data.size);
+            file.set_len(header.len() as u64 + size)?;
+            let hasher = hash(&mut file)?;
+            Ok((file, Prefix { size, hasher }))
+        };
+        let (file, prefix) = open().map_err(|error| explain(error, "write", &path))?;
+        Ok((PartialFile { files: self.clone(), last, file, path, unsynced_bytes: 0 }, prefix))
+    }
+
+    /// Opens the snapshot that goes with this log.
+    pub(crate) fn newest_in(
+        &self, log: &LogUpdate<Transition, ()>,
+    ) -> io::Result<Option<Snapshot<SnapshotData>>> {
+        let names = list_dir(&self.dir.path)?;
+        let complete = names.iter().filter(|name| name.ends_with(".state"));
+        let newest =
+            complete.filter_map(|name| last_of(name)).filter(|it| contains(log, *it)).max();
+        Ok(match newest {
+            Some(last) => Some(snapshot_at(last, self.open(last)?)),
+            None if log.base.index > 0 => Some(snapshot_at(log.base, SnapshotData::checkpoint())),
+            None => None,
+        })
+    }
+
+    fn open(&self, last: LogId) -> io::Result<SnapshotData> {
+        let path = self.path(last);
+        let file = files().open(&path, Access::Read);
+        let mut file = file.map_err(|error| explain(error, "open", &path))?;
+        let header = read_header(&mut file).map_err(|error| explain(error, "read", &path))?;
+        if !strip_format_line(&header, MAGIC, &path)?.starts_with(self.label(last).as_bytes()) {
+            return Err(corrupt(&path));
+        }
+        self.data_in(file, last)
+    }
+
+    fn data_in(&self, file: File, last: LogId) -> io::Result<SnapshotData> {
+        let path = self.path(last);
+        let data = SnapshotData::in_file(file, &path, self.header(last).len());
+        data.map_err(|error| explain(error, "read", &path))?.ok_or_else(|| corrupt(&path))
+    }
+
+    /// Deletes the snapshots that end before `last`, even those that have only partly arrived.
+    pub(crate) fn delete_before(&self, last: LogId) -> io::Result<()> {
+        let is_older = |name: &str| last_of(name).is_some_and(|other| other.index < last.index);
+        self.delete(|name| is_older(name) && !name.ends_with(".new"))
+    }
+
+    /// Deletes all snapshots but one, and any files that a crash has left behind.
+    pub(crate) fn delete_all_but(&self, kept: Option<LogId>) -> io::Result<()> {
+        let is_other = |name: &str| name.ends_with(".state") && last_of(name) != kept;
+        self.delete(|name| {
+            is_other(name) || name.ends_with(".state.new") || name.ends_with(".scratch")
+        })
+    }
+
+    fn delete(&self, is_unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
+        check_owner(&self.dir.path, self.dir.identity)?;
+        for name in list_dir(&self.dir.path)?.iter().filter(|name| is_unwanted(name)) {
+            remove(&self.dir.path.join(name))?;
+        }
+        Ok(())
+    }
+
+    fn path(&self, LogId { term, index }: LogId) -> PathBuf {
+        self.dir.path.join(format!("{index:012}-{term}.state"))
+    }
+
+    fn header(&self, last: LogId) -> String {
+        format!("{MAGIC} 1\n{}", self.label(last))
+    }
+
+    /// The second line of a file, which tells us if it was renamed or comes from elsewhere.
+    fn label(&self, LogId { term, index }: LogId) -> String {
+        format!("{} {index} {term}\n", self.dir.identity.cluster)
+    }
+}
+
+impl PartialFile {
+    /// Like `Paced`, this does the fsync in small steps.
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let mut result = self.file.write_all(bytes);
+        self.unsynced_bytes += bytes.len() as u64;
+        if self.unsynced_bytes >= STEP {
+            self.unsynced_bytes = 0;
+            result = result.and_then(|()| self.file.sync_data());
+        }
+        self.give_up_on_error(result)
+    }
+
+    /// Makes the file durable, and turns it into a snapshot.
+    pub(crate) fn finish(mut self, checksum: u32) -> io::Result<SnapshotData> {
+        check_owner(&self.files.dir.path, self.files.dir.identity)?;
+        let mut complete = || {
+            self.file.seek(SeekFrom::End(0))?;
+            self.file.write_all(&checksum.to_le_bytes())?;
+            self.file.sync_all()?;
+            rename_open(&self.file, &self.path, &self.files.path(self.last))
+        };
+        let result = complete();
+        self.give_up_on_error(result)?;
+        sync_dir(&self.files.dir.path)?;
+        self.files.data_in(self.file, self.last)
+    }
+
+    pub(crate) fn discard(self) -> io::Result<()> {
+        self.files.delete(|name| name.ends_with(".part"))
+    }
+
+    /// After a failed fsync, the file may show bytes that will never reach the disk, so we must not
+    /// resume it.
+    fn give_up_on_error(&self, result: io::Result<()>) -> io::Result<()> {
+        result.map_err(|error| {
+            let _ = remove(&self.path);
+            explain(error, "write", &self.path)
+        })
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    files().remove_file(path).map_err(|error| explain(error, "delete", path))
+}
+
+/// The last entry of the snapshot in a file of this name.
+fn last_of(name: &str) -> Option<LogId> {
+    let (stem, _) = name.split_once('.')?;
+    let (index, term) = stem.split_once('-')?;
+    Some(LogId { term: term.parse().ok()?, index: index.parse().ok()? })
+}

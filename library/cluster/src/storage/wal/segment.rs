@@ -1,0 +1,134 @@
+//! A segment is one file of the log. It holds consecutive records, and is named after the first.
+
+use super::record::{Owner, SECTOR, latest_record, read_record, record_length, write_record};
+use crate::storage::files::{corrupt, explain, open_patiently, sync_dir};
+use little_raft::Index;
+use little_raft_system::files;
+use little_raft_system::files::{Access, File};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+
+/// An fsync is slower when the file's length has changed, so we fill a file with zeros ahead of the
+/// records. We write them in pieces of this size rather than all at once. Linux keeps the data from
+/// one write together in one block of its page cache, and every later fsync has to scan that whole
+/// block.
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+#[derive(Debug)]
+pub(crate) struct Segment {
+    pub(crate) path: PathBuf,
+    file: File,
+    /// The number of the segment's first record.
+    pub(crate) first_record: u64,
+    /// The highest log index that any of its records reaches. Once the log is compacted up to
+    /// there, the segment is no longer needed.
+    pub(crate) max_index: Index,
+    /// The offset of the last record.
+    last_record_at: u64,
+    /// The offset at which the next record goes.
+    pub(crate) end: u64,
+    /// The length of the file.
+    length: u64,
+}
+
+impl Segment {
+    pub(crate) fn path(dir: &Path, first_record: u64) -> PathBuf {
+        dir.join(format!("{first_record:012}.segment"))
+    }
+
+    /// Opens or creates a segment's file. Call [`read`](Self::read) to get its records.
+    pub(crate) fn open(dir: &Path, first_record: u64, access: Access) -> io::Result<Segment> {
+        let path = Segment::path(dir, first_record);
+        let file = open_patiently(|| files().open(&path, access))
+            .map_err(|error| explain(error, "open", &path))?;
+        let length = file.metadata()?.len;
+        Ok(Segment { path, file, first_record, max_index: 0, last_record_at: 0, end: 0, length })
+    }
+
+    /// Renames a segment that we no longer need, so that new records can overwrite it. Its old
+    /// records have lower numbers, so they cannot be mistaken for new ones.
+    pub(crate) fn reuse(self, dir: &Path, first_record: u64) -> io::Result<Segment> {
+        let path = Segment::path(dir, first_record);
+        files().rename(&self.path, &path).map_err(|error| explain(error, "create", &path))?;
+        Segment::open(dir, first_record, Access::Write)
+    }
+
+    /// Appends a record and makes it durable. If the record does not fit, we extend the file by an
+    /// extra `growth` bytes, because an fsync is slower when the file's length has changed.
+    pub(crate) fn append(
+        &mut self, owner: Owner, number: u64, content: &[u8], growth: u64,
+    ) -> io::Result<()> {
+        let mut bytes = Vec::with_capacity(record_length(content));
+        write_record(&mut bytes, owner, number, content)?;
+        let end = self.end + bytes.len() as u64;
+        let zeros = if end > self.length { growth } else { 0 };
+        self.write(self.end, &bytes, zeros).map_err(|error| explain(error, "write", &self.path))?;
+        self.length = self.length.max(end + zeros);
+        self.last_record_at = self.end;
+        self.end = end;
+        Ok(())
+    }
+
+    /// Reads all records. Only the last one may be torn.
+    pub(crate) fn read(&mut self, owner: Owner) -> io::Result<Vec<Vec<u8>>> {
+        let bytes = files().read(&self.path).map_err(|error| explain(error, "read", &self.path))?;
+        let mut records = Vec::new();
+        let mut number = self.first_record;
+        let mut end = 0;
+        loop {
+            let record = read_record(&bytes, end, owner, number);
+            let record = record.map_err(|sector| sector.in_file(&self.path))?;
+            let Some(record) = record else { break };
+            records.push(record.content);
+            self.last_record_at = end as u64;
+            end = record.end;
+            number += 1;
+        }
+        // Record `number` is missing or incomplete, and the rest of the file tells us why. We only
+        // start a record once the previous one is durable. So if any sector belongs to a later
+        // record, this one was complete once, and has been damaged since. If we only find parts of
+        // this record, or the file ends within a sector, a crash interrupted the write. Otherwise
+        // the segment simply ends here, followed by zeros or by older records if the file was
+        // reused.
+        let latest = latest_record(&bytes, end, owner);
+        if latest > number {
+            return Err(corrupt(&self.path, end));
+        }
+        if latest == number || bytes.len() % SECTOR != 0 {
+            let path = self.path.display();
+            log::warn!("{path} has a torn write at byte {end}: discarding it");
+        }
+        self.end = end as u64;
+        Ok(records)
+    }
+
+    /// Prepares a segment that we have just read for appending.
+    pub(crate) fn resume(&mut self) -> io::Result<()> {
+        // Cut off any torn write. The next record gets the same number, so their sectors could mix.
+        self.file.set_len(self.end)?;
+        self.length = self.end;
+        // Write the last record again, because it may only exist in the page cache. If the previous
+        // run's fsync failed, the kernel considers those pages clean, and another fsync would skip
+        // them.
+        let mut record = vec![0; (self.end - self.last_record_at) as usize];
+        self.file.seek(SeekFrom::Start(self.last_record_at))?;
+        self.file.read_exact(&mut record)?;
+        self.write(self.last_record_at, &record, 0)?;
+        self.file.sync_all()
+    }
+
+    /// Writes `bytes` at `offset`, followed by `zeros` zero bytes, and fsyncs the file.
+    fn write(&mut self, offset: u64, bytes: &[u8], zeros: u64) -> io::Result<()> {
+        self.file.seek(SeekFrom::Start(offset))?;
+        self.file.write_all(bytes)?;
+        for written in (0..zeros as usize).step_by(ZEROS.len()) {
+            self.file.write_all(&ZEROS[..ZEROS.len().min(zeros as usize - written)])?;
+        }
+        self.file.sync_data()
+    }
+
+    pub(crate) fn delete(self, dir: &Path) -> io::Result<()> {
+        files().remove_file(&self.path).map_err(|error| explain(error, "delete", &self.path))?;
+        sync_dir(dir)
+    }
+}

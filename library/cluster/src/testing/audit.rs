@@ -1,0 +1,282 @@
+//! Looks for mistakes in a user's store that a short test would only hit by luck, because they need
+//! a snapshot at just the wrong moment.
+//!
+//! We apply the test's commands again, first in their order and then at random, to three stores of
+//! our own. Two only ever apply commands. The third is loaded from an export before each one.
+//! Nothing here involves Raft, so each difference has few possible causes, and we can name them.
+
+use crate::api::command::Encode;
+use crate::api::error::StoreResult;
+use crate::api::progress::{Meters, Task};
+use crate::api::snapshot_writer::{Encoder, Export};
+use crate::api::store::{Position, Store};
+use crate::protocol::snapshot::{SnapshotData, export_to_memory};
+use bytes::Bytes;
+use little_raft::{ReplicaID, Term};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+use std::fmt::Debug;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+/// We try this many random histories of this many commands. That is enough for the types that
+/// `docs/guide.md` lists.
+const HISTORIES: usize = 8;
+const HISTORY_LENGTH: usize = 32;
+/// A large or slow store gets fewer commands, so that its tests stay quick.
+const BUDGET: Duration = Duration::from_secs(2);
+/// A `HashSet` of two elements keeps its order this many times in a row once in a billion.
+const RELOADS: usize = 30;
+
+/// A command from the test's log.
+#[derive(Clone)]
+pub(super) struct Recorded {
+    pub(super) term: Term,
+    pub(super) command: Bytes,
+}
+
+/// Opens stores that no replica uses.
+pub(super) struct Spares<'a, S> {
+    pub(super) open: &'a dyn Fn(ReplicaID) -> StoreResult<S>,
+    pub(super) next_id: &'a AtomicUsize,
+}
+
+impl<S> Spares<'_, S> {
+    fn new_id(&self) -> ReplicaID {
+        self.next_id.fetch_add(1, Relaxed)
+    }
+
+    fn new_store(&self) -> StoreResult<S> {
+        (self.open)(self.new_id())
+    }
+}
+
+pub(super) struct Audit<'a, S, V> {
+    stores: &'a Spares<'a, S>,
+    /// How the test looks at a store.
+    view: &'a dyn Fn(&S) -> V,
+    live: S,
+    twin: S,
+    loaded: S,
+    /// Whether equal data gives equal exports, apart from their order. If a store copies its files,
+    /// that may not be so, and we only have its digest and the view.
+    compares_exports: bool,
+}
+
+/// What we can see of a store.
+struct Look<V> {
+    view: V,
+    digest: Option<u64>,
+    fingerprint: Option<u64>,
+    ordered: Option<u64>,
+}
+
+/// The live store at one moment.
+struct Expected<V> {
+    look: Look<V>,
+    saved: SnapshotData,
+}
+
+#[derive(Clone, Copy)]
+enum Mistake {
+    Incomplete,
+    OldData,
+    Late,
+    NotDeterministic,
+    NotDurable,
+}
+
+impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
+    /// The error names the mistake.
+    pub(super) fn run(
+        stores: &'a Spares<'a, S>, view: &'a dyn Fn(&S) -> V, commands: &[Recorded],
+    ) -> StoreResult<()> {
+        let deadline = Instant::now() + BUDGET;
+        let mut audit = Audit {
+            stores,
+            view,
+            live: stores.new_store()?,
+            twin: stores.new_store()?,
+            loaded: stores.new_store()?,
+            compares_exports: true,
+        };
+        let initial = write(audit.live.export()?)?;
+        // The seed is fixed, so that a test does not fail only now and then.
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(0);
+        let mut history = Vec::from_iter(commands.iter().take(HISTORIES * HISTORY_LENGTH));
+        for _ in 0..=HISTORIES {
+            for store in [&mut audit.live, &mut audit.twin, &mut audit.loaded] {
+                import(store, &initial)?;
+            }
+            for recorded in history {
+                audit.step(recorded)?;
+                if Instant::now() >= deadline {
+                    return audit.reopen();
+                }
+            }
+            let draws = if commands.is_empty() { 0 } else { HISTORY_LENGTH };
+            history =
+                (0..draws).map(|_| &commands[random.random_range(0..commands.len())]).collect();
+        }
+        audit.reopen()
+    }
+
+    fn step(&mut self, recorded: &Recorded) -> StoreResult<()> {
+        let frozen = self.live.export()?;
+        let before = self.expected()?;
+        import(&mut self.loaded, &before.saved)?;
+        self.expect(&before, &self.look(&self.loaded)?, Mistake::Incomplete)?;
+
+        apply(&mut self.live, recorded)?;
+        apply(&mut self.twin, recorded)?;
+        apply(&mut self.loaded, recorded)?;
+        let after = self.expected()?;
+        let after_loading = self.look(&self.loaded)?;
+
+        // Going back shows whether an import removes what the export does not have.
+        import(&mut self.loaded, &before.saved)?;
+        self.expect(&before, &self.look(&self.loaded)?, Mistake::OldData)?;
+        import(&mut self.loaded, &write(frozen)?)?;
+        self.expect(&before, &self.look(&self.loaded)?, Mistake::Late)?;
+        self.expect(&after, &self.look(&self.twin)?, Mistake::NotDeterministic)?;
+        self.expect(&after, &after_loading, Mistake::Incomplete)
+    }
+
+    /// A store that comes back with its position must also have its data.
+    fn reopen(&mut self) -> StoreResult<()> {
+        let expected = self.expected()?;
+        let id = self.stores.new_id();
+        let mut store = (self.stores.open)(id)?;
+        import(&mut store, &expected.saved)?;
+        store.commit(Position::NOWHERE, true)?;
+        drop(store);
+        let store = (self.stores.open)(id)?;
+        if store.committed()?.is_none() {
+            return Ok(());
+        }
+        self.expect(&expected, &self.look(&store)?, Mistake::NotDurable)
+    }
+
+    fn expected(&self) -> StoreResult<Expected<V>> {
+        Ok(Expected { saved: write(self.live.export()?)?, look: self.look(&self.live)? })
+    }
+
+    fn look(&self, store: &S) -> StoreResult<Look<V>> {
+        Ok(Look {
+            view: (self.view)(store),
+            digest: store.digest()?,
+            fingerprint: fingerprint(store)?,
+            ordered: store.export()?.ordered_digest_of_value(),
+        })
+    }
+
+    fn expect(&mut self, live: &Expected<V>, found: &Look<V>, mistake: Mistake) -> StoreResult<()> {
+        let expected = &live.look;
+        let evidence = if found.view != expected.view {
+            format!("it shows {:?} instead of {:?}", found.view, expected.view)
+        } else if found.digest != expected.digest {
+            "the digests differ".into()
+        } else if found.fingerprint != expected.fingerprint && self.trusts_exports(live)? {
+            "the data differs".into()
+        } else if found.ordered != expected.ordered && self.trusts_order(live)? {
+            "a list is in another order".into()
+        } else {
+            return Ok(());
+        };
+        let (symptom, cause) = mistake.describe(S::IS_VALUE);
+        Err(format!("{symptom} ({evidence}). The likely cause is {cause}").into())
+    }
+
+    /// A new store has no old data, so only a quirk of the exports can make it look different.
+    fn trusts_exports(&mut self, live: &Expected<V>) -> StoreResult<bool> {
+        if self.compares_exports && !S::IS_VALUE {
+            let mut new = self.stores.new_store()?;
+            import(&mut new, &live.saved)?;
+            self.compares_exports = fingerprint(&new)? == live.look.fingerprint;
+        }
+        Ok(self.compares_exports)
+    }
+
+    /// Whether a state has its lists in the same order each time that it is loaded. With a
+    /// `HashSet`, it does not.
+    fn trusts_order(&self, live: &Expected<V>) -> StoreResult<bool> {
+        let mut copy = self.stores.new_store()?;
+        for _ in 0..RELOADS {
+            import(&mut copy, &live.saved)?;
+            if copy.export()?.ordered_digest_of_value() != live.look.ordered {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl Mistake {
+    /// What we have seen, and its likely cause.
+    fn describe(self, is_value: bool) -> (&'static str, &'static str) {
+        const LOADED: &str = "a copy that was loaded from a snapshot differs from its original";
+        match self {
+            Mistake::Incomplete if is_value => (
+                LOADED,
+                "a skipped field, or a type that does not store all of its inner order, such as a \
+                 priority queue, an arena or a graph",
+            ),
+            Mistake::Incomplete => (
+                LOADED,
+                "data that the export leaves out, or a cache or a digest that `import` does not \
+                 rebuild",
+            ),
+            Mistake::OldData => (
+                "what an import leaves depends on what the store had before",
+                "an `import` that does not remove the old data first, or leaves a cache as it was",
+            ),
+            Mistake::Late if is_value => (
+                "a clone has changed along with its original, so a snapshot would have commands \
+                 that are then applied again",
+                "data that clones share, as in an `Arc<Mutex<_>>`: use `Arc::make_mut`, or \
+                 implement `Store`",
+            ),
+            Mistake::Late => (
+                "an export has a command that was applied after `export` had returned",
+                "an export that is taken late: freeze a view before you call `Export::new`, and \
+                 keep its closure away from the live data",
+            ),
+            Mistake::NotDurable => (
+                "a store that was opened again has kept its position, but not its data",
+                "a `commit` that does not store what `import` has written, or a cache or a digest \
+                 that is not loaded when the store is opened",
+            ),
+            Mistake::NotDeterministic => (
+                "two copies differ after the same commands",
+                "an `apply` that is not deterministic: look for clocks, random numbers, the order \
+                 of a `HashMap`, and data that the copies share",
+            ),
+        }
+    }
+}
+
+fn apply<S: Store>(store: &mut S, Recorded { term, command }: &Recorded) -> StoreResult<()> {
+    store.apply(Encode::decode(command, S::UNCHECKED_FIELDS)?, *term)?;
+    store.commit(Position::NOWHERE, false)
+}
+
+fn import(store: &mut impl Store, saved: &SnapshotData) -> StoreResult<()> {
+    store.import(&mut saved.reader(0))?;
+    store.commit(Position::NOWHERE, false)
+}
+
+/// Fails if the export cannot be written, or if a state would come back changed.
+pub(super) fn write(export: Export) -> StoreResult<SnapshotData> {
+    let meter = Meters::default().start(Task::Exporting, None);
+    let reason = match export_to_memory(export, Encoder::Thorough, meter) {
+        Ok((data, None)) => return Ok(data),
+        Ok((_, Some(loss))) => loss.to_string(),
+        Err(error) => error.to_string(),
+    };
+    Err(format!("the state could not be stored in a snapshot: {reason}").into())
+}
+
+fn fingerprint<S: Store>(store: &S) -> StoreResult<Option<u64>> {
+    let export = store.export()?;
+    if S::IS_VALUE { Ok(export.digest_of_value()) } else { Ok(Some(export.fingerprint()?)) }
+}

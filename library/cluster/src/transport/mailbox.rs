@@ -1,0 +1,84 @@
+//! A replica in this process, as the network and other threads see it.
+
+use super::inbox::{Inbox, News, Received};
+use crate::api::address::Address;
+use crate::api::progress::Meters;
+use crate::replica::status::StatusBoard;
+use crate::util::logger::Logger;
+use crossbeam_channel::{Receiver, Sender, bounded};
+use little_raft::ReplicaID;
+use little_raft_system::sync::Mutex;
+use std::mem::take;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(crate) struct LocalReplica {
+    pub(crate) id: ReplicaID,
+    pub(crate) address: Address,
+    pub(crate) logger: Logger,
+    pub(crate) status: StatusBoard,
+    pub(crate) meters: Meters,
+    inbox: Mutex<Inbox>,
+    should_halt: AtomicBool,
+    /// The two ends of the channel that the core calls `recv_msg`.
+    notify_msg: Sender<()>,
+    pub(crate) recv_msg: Receiver<()>,
+}
+
+impl LocalReplica {
+    pub(crate) fn new(id: ReplicaID, address: Address, name: String) -> Arc<LocalReplica> {
+        let (notify_msg, recv_msg) = bounded(1);
+        Arc::new(LocalReplica {
+            id,
+            address,
+            logger: Logger::new(name),
+            status: StatusBoard::new(),
+            meters: Meters::default(),
+            inbox: Mutex::default(),
+            should_halt: AtomicBool::new(false),
+            notify_msg,
+            recv_msg,
+        })
+    }
+
+    /// Makes the core run an iteration of its loop, and ask for messages, hints and requests.
+    pub(crate) fn wake(&self) {
+        // If the channel is full, the core has been notified already.
+        let _ = self.notify_msg.try_send(());
+    }
+
+    pub(crate) fn deliver(&self, packet: Received) {
+        let is_added = self.inbox.lock().add_packet(packet);
+        if is_added {
+            self.wake();
+        } else {
+            self.logger.warn("is not keeping up, so packets are dropped and sent again later");
+        }
+    }
+
+    pub(crate) fn tell(&self, about: &Address, news: News) {
+        self.inbox.lock().add_notice(about, news);
+        self.wake();
+    }
+
+    pub(crate) fn tell_dissolved(&self, founding: u64) {
+        self.inbox.lock().dissolved = Some(founding);
+        self.wake();
+    }
+
+    pub(crate) fn take_inbox(&self) -> Inbox {
+        take(&mut self.inbox.lock())
+    }
+
+    /// Tells the replica to stop at the end of its current iteration, and cuts its exports and
+    /// imports short.
+    pub(crate) fn halt(&self) {
+        self.should_halt.store(true, Ordering::Relaxed);
+        self.meters.cancel();
+        self.wake();
+    }
+
+    pub(crate) fn should_halt(&self) -> bool {
+        self.should_halt.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,198 @@
+//! A network between the threads of one process.
+
+use super::inbox::{News, Received};
+use super::mailbox::LocalReplica;
+use super::sender::{Attachment, Dropped, Messenger};
+use crate::api::address::Address;
+use crate::endpoint::Endpoint;
+use crate::protocol::packet::Packet;
+use little_raft::ReplicaID;
+use little_raft_system::sync::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::mem::take;
+use std::sync::Arc;
+
+/// A network between replicas in one process, with links that you can cut. Clones refer to the same
+/// network.
+///
+/// When an endpoint is dropped, the replicas that can reach it get a [`Hint::Down`]. When it comes
+/// back, or a link is restored, they get a [`Hint::Reconnected`].
+///
+/// [`Hint::Down`]: little_raft::Hint::Down
+/// [`Hint::Reconnected`]: little_raft::Hint::Reconnected
+///
+/// ```
+/// use little_raft_cluster::transport::ChannelNetwork;
+///
+/// let network = ChannelNetwork::default();
+/// // Each of these is the `Cluster` of one `Replica`.
+/// let endpoints = [1, 2, 3].map(|id| network.endpoint(id));
+///
+/// network.cut(1, 2);
+/// assert!(!network.is_connected(1, 2));
+/// network.heal();
+/// assert!(network.is_connected(1, 2));
+/// ```
+#[derive(Clone, Default)]
+pub struct ChannelNetwork {
+    links: Arc<Mutex<Links>>,
+}
+
+#[derive(Default)]
+struct Links {
+    replicas: BTreeMap<ReplicaID, Arc<LocalReplica>>,
+    /// The links that drop all packets, as `(sender, receiver)`.
+    cuts: BTreeSet<(ReplicaID, ReplicaID)>,
+    /// Which replica knows of which dissolved founding.
+    tombstones: BTreeSet<(ReplicaID, u64)>,
+    is_unreliable: bool,
+    /// A packet that we are holding back so that later ones overtake it.
+    delayed: Option<Delivery>,
+}
+
+#[derive(Clone)]
+struct Delivery {
+    from: ReplicaID,
+    to: ReplicaID,
+    founding: u64,
+    packet: Vec<u8>,
+}
+
+struct ChannelAttachment {
+    replica: Arc<LocalReplica>,
+    links: Arc<Mutex<Links>>,
+}
+
+impl ChannelNetwork {
+    /// Connects a replica to the network, and returns its endpoint.
+    ///
+    /// # Panics
+    /// If another endpoint with this id still exists.
+    pub fn endpoint(&self, id: ReplicaID) -> Endpoint {
+        Endpoint::new(self.attach(id), 0)
+    }
+
+    pub(crate) fn attach(&self, id: ReplicaID) -> Messenger {
+        let mut links = self.links.lock();
+        let is_free = !links.replicas.contains_key(&id);
+        assert!(is_free, "replica {id} is already connected: stop it first");
+        let replica = LocalReplica::new(id, Address::of(id), format!("replica {id}"));
+        links.replicas.insert(id, replica.clone());
+        links.announce(id, News::Reconnected);
+        let attachment = ChannelAttachment { replica: replica.clone(), links: self.links.clone() };
+        Messenger::new(replica, Box::new(attachment))
+    }
+
+    /// Drops everything that `from` sends to `to` from now on. The other direction keeps working.
+    pub fn cut(&self, from: ReplicaID, to: ReplicaID) {
+        self.links.lock().cuts.insert((from, to));
+    }
+
+    /// Restores all links.
+    pub fn heal(&self) {
+        let mut links = self.links.lock();
+        for (from, to) in take(&mut links.cuts) {
+            if let Some(sender) = links.replicas.get(&from) {
+                sender.tell(&Address::of(to), News::Reconnected);
+            }
+        }
+    }
+
+    /// Whether the link between two replicas works in both directions.
+    pub fn is_connected(&self, one: ReplicaID, other: ReplicaID) -> bool {
+        self.links.lock().is_connected(one, other)
+    }
+
+    /// While the network is unreliable, it loses a tenth of the packets, duplicates a tenth, and
+    /// delays another tenth so that they arrive out of order.
+    pub fn set_unreliable(&self, is_unreliable: bool) {
+        self.links.lock().is_unreliable = is_unreliable;
+    }
+}
+
+impl Links {
+    fn is_connected(&self, one: ReplicaID, other: ReplicaID) -> bool {
+        !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one))
+    }
+
+    /// Sends news about one replica to all the others that are connected to it.
+    fn announce(&self, about: ReplicaID, news: News) {
+        for (id, replica) in &self.replicas {
+            if *id != about && self.is_connected(*id, about) {
+                replica.tell(&Address::of(about), news);
+            }
+        }
+    }
+
+    fn deliver(&self, delivery: Delivery) {
+        let Delivery { from, to, founding, packet } = delivery;
+        if self.cuts.contains(&(from, to)) {
+            return;
+        }
+        if self.tombstones.contains(&(to, founding)) {
+            if let Some(sender) = self.replicas.get(&from) {
+                sender.tell_dissolved(founding);
+            }
+        } else if let Some(receiver) = self.replicas.get(&to) {
+            receiver.deliver(Received { from: Address::of(from), founding, bytes: packet });
+        }
+    }
+
+    fn deliver_unreliably(&mut self, delivery: Delivery) {
+        match rand::random_range(0..10) {
+            0 => {}
+            1 => {
+                self.deliver(delivery.clone());
+                self.deliver(delivery);
+            }
+            2 => {
+                if let Some(overtaken) = self.delayed.replace(delivery) {
+                    self.deliver(overtaken);
+                }
+            }
+            _ => self.deliver(delivery),
+        }
+    }
+}
+
+impl Attachment for ChannelAttachment {
+    fn send(&self, to: &Address, mut packet: Packet) -> Result<(), Dropped> {
+        // Like any other address at which nobody listens, this swallows the packet.
+        let Some(to) = to.as_id() else { return Ok(()) };
+        let mut bytes = Vec::new();
+        if let Err(error) = packet.read_piece(usize::MAX, &mut bytes) {
+            self.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
+            return Err(Dropped);
+        }
+        let delivery =
+            Delivery { from: self.replica.id, to, founding: packet.founding, packet: bytes };
+        let mut links = self.links.lock();
+        if links.is_unreliable {
+            links.deliver_unreliably(delivery);
+        } else {
+            links.deliver(delivery);
+        }
+        Ok(())
+    }
+
+    fn add_tombstone(&self, founding: u64) {
+        self.links.lock().tombstones.insert((self.replica.id, founding));
+    }
+}
+
+impl Drop for ChannelAttachment {
+    fn drop(&mut self) {
+        let mut links = self.links.lock();
+        links.replicas.remove(&self.replica.id);
+        links.announce(self.replica.id, News::Down);
+    }
+}
+
+impl fmt::Debug for ChannelNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let links = self.links.lock();
+        let mut fields = f.debug_struct("ChannelNetwork");
+        fields.field("replicas", &links.replicas.keys()).field("cuts", &links.cuts).finish()
+    }
+}

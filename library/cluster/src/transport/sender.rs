@@ -1,0 +1,126 @@
+//! Sends and receives packets for one replica, on that replica's thread.
+
+use super::inbox::{Notice, Received};
+use super::mailbox::LocalReplica;
+use super::split::split_message;
+use crate::api::address::Address;
+use crate::protocol::packet::{BATCH_BYTES, MAX_PACKET_BYTES, Packet};
+use little_raft::{Body, Entry, LogId, Message, ReplicaID};
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+
+/// A replica's place on a network. Dropping it disconnects the replica.
+pub(crate) trait Attachment: Send {
+    /// Queues a packet, without blocking.
+    fn send(&self, to: &Address, packet: Packet) -> Result<(), Dropped>;
+
+    /// From now on, whoever sends us a packet of this founding is told that it was dissolved, even
+    /// after this replica has stopped.
+    fn add_tombstone(&self, founding: u64);
+}
+
+/// A packet was not sent, for example because its queue is full. The reason has been logged.
+pub(crate) struct Dropped;
+
+pub(crate) struct Messenger {
+    pub(crate) replica: Arc<LocalReplica>,
+    attachment: Box<dyn Attachment>,
+    /// What came with the packets that we have received.
+    notices: Vec<Notice>,
+    dissolved: Option<u64>,
+    /// For each peer for which we have dropped entries, the last one of them.
+    missed: BTreeMap<ReplicaID, LogId>,
+}
+
+impl Messenger {
+    pub(crate) fn new(replica: Arc<LocalReplica>, attachment: Box<dyn Attachment>) -> Messenger {
+        Messenger {
+            replica,
+            attachment,
+            notices: Vec::new(),
+            dissolved: None,
+            missed: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn receive_packets(&mut self) -> Vec<Received> {
+        let inbox = self.replica.take_inbox();
+        self.notices.extend(inbox.notices);
+        self.dissolved = inbox.dissolved;
+        inbox.packets
+    }
+
+    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
+        take(&mut self.notices)
+    }
+
+    /// The founding of which we were told, along with the last packets, that it was dissolved.
+    pub(crate) fn dissolved(&self) -> Option<u64> {
+        self.dissolved
+    }
+
+    pub(crate) fn add_tombstone(&self, founding: u64) {
+        self.attachment.add_tombstone(founding);
+    }
+
+    pub(crate) fn send_packet(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {
+        if packet.remaining() > MAX_PACKET_BYTES {
+            let text = format!("cannot send replica {to} a message over 1 GiB");
+            self.replica.logger.warn(&text);
+            return Err(Dropped);
+        }
+        self.attachment.send(to, packet)
+    }
+
+    /// Sends one of the core's messages, in several packets if it has many entries.
+    pub(crate) fn send_message<T, D>(
+        &mut self, address: &Address, mut message: Message<T, D>,
+        size_of: impl Fn(&Entry<T>) -> usize,
+        to_packet: impl Fn(Message<T, D>) -> Result<Packet, Dropped>,
+    ) {
+        self.leave_out_entries_after_gap(&mut message);
+        let to = message.to_id;
+        let last = last_entry_in(&message);
+        let mut parts = split_message(message, BATCH_BYTES.get(), size_of).into_iter();
+        let sent = parts.try_for_each(|part| self.send_packet(address, to_packet(part)?));
+        if let (Err(Dropped), Some(last)) = (sent, last) {
+            self.missed.insert(to, last);
+        }
+    }
+
+    /// Once a peer has missed some entries, it has to reject all that follow. They would only fill
+    /// its queue, and keep out the ones that it needs. So we send it heartbeats instead, until the
+    /// core has seen a rejection and gone back to earlier entries.
+    ///
+    /// The core cannot do this itself, because only we know that a packet was dropped. It is safe,
+    /// because an `Append` without its entries is the heartbeat that the core could have sent in
+    /// its place. If we dropped the whole message, the peer would have nothing to reject.
+    fn leave_out_entries_after_gap<T, D>(&mut self, message: &mut Message<T, D>) {
+        let last = last_entry_in(message);
+        let Body::Append { prev, entries, .. } = &mut message.body else { return };
+        let continues_after_gap = self.missed.get(&message.to_id) == Some(prev);
+        if !continues_after_gap {
+            // Either there is no gap, or the core has gone back to fill it.
+            self.missed.remove(&message.to_id);
+        } else if let Some(last) = last {
+            let to = message.to_id;
+            self.replica.logger.ignore(format_args!("entries for {to}, which has missed others"));
+            // The core counts these entries as sent, so its next message continues after `last`.
+            entries.clear();
+            self.missed.insert(to, last);
+        }
+    }
+}
+
+fn last_entry_in<T, D>(message: &Message<T, D>) -> Option<LogId> {
+    let Body::Append { prev, entries, .. } = &message.body else { return None };
+    Some(LogId { term: entries.last()?.term, index: prev.index + entries.len() })
+}
+
+// The replica's thread owns the messenger, so this runs however the replica ends.
+impl Drop for Messenger {
+    fn drop(&mut self) {
+        self.replica.status.publish_stop();
+    }
+}

@@ -1,0 +1,366 @@
+//! The receiving side: our listener or the program accepts connections, and each gets a thread that
+//! reads from it. That thread never waits for a replica, so a stuck group holds up no other.
+
+use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
+use super::frame::{HEADER_BYTES, invalid, read_array};
+use super::link::{Group, Link};
+use super::outgoing::ensure_dialer;
+use super::peers::{Naming, Peers};
+use super::transport::{TIMEOUT, Wire};
+use crate::api::address::Address;
+use crate::protocol::packet::MAX_PACKET_BYTES;
+use crate::transport::inbox::{News, Received};
+use little_raft_system as system;
+use little_raft_system::Limit;
+use little_raft_system::streams::{Port, Stream};
+use little_raft_system::sync::Mutex;
+use little_raft_system::thread::{self, JoinHandle};
+use std::collections::BTreeMap;
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+/// At most this many connections may be in their handshake. Beyond that we close the oldest, so
+/// that idle connections can neither use up our threads nor keep the real peers out.
+const MAX_HANDSHAKES: Limit = Limit::new("handshakes", 32, 2);
+/// How often we report that a long packet is still arriving. Election timeouts are much longer.
+const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
+/// How often a connection that waits for our own dialer checks whether it was closed. Arbitrary.
+const DIAL_BACK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long we pause after `accept` fails. The value is arbitrary, and only keeps us from spinning.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Arbitrary, but large enough to fetch one of the sender's writes with one system call.
+const READ_BUFFER_BYTES: usize = 128 << 10;
+
+/// An open port. Dropping it closes the port.
+pub(super) struct Listener {
+    pub(super) address: SocketAddr,
+    is_closing: Arc<AtomicBool>,
+    thread: Option<JoinHandle>,
+}
+
+/// The connections that we have accepted.
+pub(super) struct Incoming {
+    peers: Arc<Peers>,
+    /// Oldest first.
+    connections: Mutex<Vec<Accepted>>,
+}
+
+/// A connection that we have accepted, for as long as its thread lives.
+struct Accepted {
+    socket: Weak<dyn Stream>,
+    is_in_handshake: Arc<AtomicBool>,
+}
+
+impl Listener {
+    pub(super) fn start(socket: Box<dyn Port>, incoming: Arc<Incoming>) -> io::Result<Listener> {
+        let address = socket.local_addr()?;
+        let is_closing = Arc::new(AtomicBool::new(false));
+        let should_close = is_closing.clone();
+        let thread =
+            thread::spawn("raft listener", move || listen(&*socket, &incoming, &should_close))?;
+        Ok(Listener { address, is_closing, thread: Some(thread) })
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.is_closing.store(true, Ordering::Release);
+        // The thread is blocked in `accept`, and the only way to wake it is to connect to it.
+        let mut address = self.address;
+        if address.ip().is_unspecified() && address.is_ipv4() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        } else if address.ip().is_unspecified() {
+            address.set_ip(Ipv6Addr::LOCALHOST.into());
+        }
+        let woken = system::network().connect(address, TIMEOUT);
+        if woken.is_ok()
+            && let Some(thread) = self.thread.take()
+        {
+            thread.join();
+        }
+    }
+}
+
+fn listen(port: &dyn Port, incoming: &Incoming, should_close: &AtomicBool) {
+    while !should_close.load(Ordering::Acquire) {
+        let added = port.accept().and_then(|(socket, from)| incoming.add(socket, Some(from.ip())));
+        if let Err(error) = added {
+            // We have probably run out of file descriptors or threads. The peer will dial again.
+            let text = format!("cannot accept a connection at the moment: {error}");
+            incoming.peers.logger.warn(&text);
+            thread::sleep(ACCEPT_RETRY_DELAY);
+        }
+    }
+}
+
+impl Incoming {
+    pub(super) fn new(peers: Arc<Peers>) -> Incoming {
+        Incoming { peers, connections: Mutex::default() }
+    }
+
+    /// Starts the thread for a new connection.
+    pub(super) fn add(&self, socket: Arc<dyn Stream>, sender: Option<IpAddr>) -> io::Result<()> {
+        let is_in_handshake = Arc::new(AtomicBool::new(true));
+        let accepted =
+            Accepted { socket: Arc::downgrade(&socket), is_in_handshake: is_in_handshake.clone() };
+        self.track(accepted);
+        let peers = self.peers.clone();
+        thread::spawn("raft reader", move || {
+            if let Err(error) = serve(&peers, &socket, sender, &is_in_handshake)
+                && error.kind() == ErrorKind::InvalidData
+            {
+                let from = sender.map(|ip| format!(" from {ip}")).unwrap_or_default();
+                peers.logger.warn(&format!("closed a connection{from}: {error}"));
+            }
+        })?;
+        Ok(())
+    }
+
+    fn track(&self, accepted: Accepted) {
+        let mut connections = self.connections.lock();
+        connections.retain(|connection| connection.socket.strong_count() > 0);
+        connections.push(accepted);
+        let handshakes =
+            connections.iter().filter(|one| one.is_in_handshake.load(Ordering::Relaxed));
+        handshakes.rev().skip(MAX_HANDSHAKES.get()).for_each(Accepted::close);
+    }
+
+    pub(super) fn close_all(&self) {
+        self.connections.lock().iter().for_each(Accepted::close);
+    }
+}
+
+impl Accepted {
+    fn close(&self) {
+        self.is_in_handshake.store(false, Ordering::Relaxed);
+        if let Some(socket) = self.socket.upgrade() {
+            socket.shut_down();
+        }
+    }
+}
+
+/// Answers the handshake, and then delivers packets until the connection ends.
+fn serve(
+    peers: &Arc<Peers>, socket: &Arc<dyn Stream>, sender_ip: Option<IpAddr>,
+    is_in_handshake: &AtomicBool,
+) -> io::Result<()> {
+    let mut wire = peers.transport.prepare_accepted(&**socket)?;
+    let hello = read_hello(&mut wire)?;
+    let link = match check(peers, &hello) {
+        Ok(link) => link,
+        Err(reason) => {
+            answer(&mut wire, &Frame::Refusal { reason: &reason })?;
+            return Err(invalid(reason));
+        }
+    };
+    let from = hello.from.clone();
+    let connection = hello.connection;
+    let version = hello.newest_version.min(NEWEST_VERSION);
+    answer(&mut wire, &Frame::Welcome { version, process: peers.process })?;
+    match peers.naming {
+        Naming::ByAddress => dial_back(peers, &hello, &link, is_in_handshake)?,
+        Naming::ByID => exchange_locations(peers, hello, sender_ip),
+    }
+    if !peers.admit(&from, &link, socket) {
+        return Ok(());
+    }
+    is_in_handshake.store(false, Ordering::Relaxed);
+    link.update(|state| state.has_incoming_changed = true);
+    let mut reader = Reader { peers, from, connection, link: &link, partial: BTreeMap::new() };
+    let result = reader.run(BufReader::with_capacity(READ_BUFFER_BYTES, wire));
+    link.update(|state| state.has_incoming_changed = true);
+    result
+}
+
+/// Waits until the sender of `hello` is the process that answers at the address that it claims.
+///
+/// Somebody may start a copy of a whole machine in another network, from which it can still reach
+/// us. It has the original's name and replica IDs, and this is all that gives it away.
+fn dial_back(
+    peers: &Arc<Peers>, hello: &Hello, link: &Arc<Link>, is_in_handshake: &AtomicBool,
+) -> io::Result<()> {
+    let Hello { from, process, .. } = hello;
+    if link.wait_for_answer(*process, system::now()) {
+        return Ok(());
+    }
+    link.update(|state| state.has_incoming_changed = true);
+    let deadline = system::now() + TIMEOUT;
+    while system::now() < deadline {
+        // The deadline comes first. If nobody answers, our dialer gives up and closes the link at
+        // about the same time, which must not cost us the warning.
+        if !is_in_handshake.load(Ordering::Relaxed) || link.lock().is_closed {
+            return Err(ErrorKind::ConnectionAborted.into());
+        }
+        ensure_dialer(peers, from, link);
+        if link.wait_for_answer(*process, system::now() + DIAL_BACK_INTERVAL) {
+            return Ok(());
+        }
+    }
+    Err(invalid(format!(
+        "it claims to be {from}, but does not answer when we dial that address: check that the \
+         address leads to it, and that it is not a copy of another machine"
+    )))
+}
+
+/// We dial a replica as soon as we have its location, because the handshake passes on all that we
+/// know. So two replicas that only know the same third one soon know each other.
+fn exchange_locations(peers: &Arc<Peers>, hello: Hello, sender_ip: Option<IpAddr>) {
+    peers.learn_locations(hello, sender_ip);
+    for (name, link) in peers.links() {
+        ensure_dialer(peers, &name, &link);
+    }
+}
+
+fn read_hello(wire: &mut impl Wire) -> io::Result<Hello> {
+    if read_array(wire)? == MAGIC
+        && let Frame::Hello(hello) = Frame::read(wire, &mut Vec::new())?
+    {
+        return Ok(hello);
+    }
+    Err(invalid("it does not speak our protocol, or only one side uses TLS"))
+}
+
+fn answer(wire: &mut impl Write, frame: &Frame<'_>) -> io::Result<()> {
+    let mut buffer = Vec::new();
+    frame.write(&mut buffer)?;
+    wire.write_all(&buffer)?;
+    wire.flush()
+}
+
+/// Returns the link to a peer, or why we refuse it, in words that suit the logs of both sides.
+fn check(peers: &Peers, hello: &Hello) -> Result<Arc<Link>, String> {
+    let Hello { oldest_version, newest_version, cluster, from, to, .. } = hello;
+    let own = &peers.own;
+    if *newest_version < OLDEST_VERSION || *oldest_version > NEWEST_VERSION {
+        return Err(format!(
+            "{from} speaks protocol versions {oldest_version} to {newest_version}, but {own} \
+             speaks {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade the older side, one release at a \
+             time"
+        ));
+    }
+    if *cluster != peers.cluster {
+        // A peer's text has to fit into our answer.
+        let cluster = String::from_iter(cluster.chars().take(64));
+        return Err(format!(
+            "{from} of the cluster {cluster:?} has dialed a process of another cluster: check its \
+             addresses"
+        ));
+    }
+    if to != own || from == own {
+        return Err(format!(
+            "{from} wants {to}, but has dialed {own}: check its addresses, and use only one name \
+             for each process"
+        ));
+    }
+    peers.link_back(from).ok_or("it cannot take any more peers".into())
+}
+
+/// Reads from one peer's connection.
+struct Reader<'a> {
+    peers: &'a Arc<Peers>,
+    from: Address,
+    connection: ConnectionID,
+    link: &'a Arc<Link>,
+    /// The packet that each group is in the middle of.
+    partial: BTreeMap<Arc<str>, Partial>,
+}
+
+struct Partial {
+    bytes: Vec<u8>,
+    /// When the packet began, or when we last told both replicas that it is still arriving.
+    reported_at: Instant,
+}
+
+impl Partial {
+    fn new(first: &Piece<'_>) -> Partial {
+        // We are not told the length, so if more pieces follow, we make room for a few of them.
+        let capacity = if first.is_last { 0 } else { READ_BUFFER_BYTES / 2 };
+        Partial { bytes: Vec::with_capacity(capacity), reported_at: system::now() }
+    }
+}
+
+impl Reader<'_> {
+    fn run(&mut self, mut wire: impl Read) -> io::Result<()> {
+        let from = &self.from.clone();
+        let mut body = Vec::new();
+        loop {
+            let frame = Frame::read(&mut wire, &mut body)?;
+            self.link.lock().heard_by_us = Some(self.connection);
+            match frame {
+                Frame::Piece(piece) => self.handle_piece(piece)?,
+                Frame::Report { heard } => {
+                    if heard.is_some() {
+                        self.link.lock().heard_by_peer = heard;
+                    }
+                    ensure_dialer(self.peers, from, self.link);
+                }
+                Frame::Streaming { group } => {
+                    if let Some(group) = self.peers.group(group) {
+                        group.replica.tell(from, News::Streaming);
+                    }
+                }
+                Frame::NotRunning { group } => {
+                    if let Some(group) = self.peers.group(group) {
+                        group.replica.tell(from, News::Down);
+                        let text = format!("cannot reach {from}, whose process lacks that group");
+                        group.replica.logger.warn_if_lasting(&text);
+                    }
+                }
+                Frame::Dissolved { group, founding } => {
+                    if let Some(group) = self.peers.group(group) {
+                        group.replica.tell_dissolved(founding);
+                    }
+                }
+                _ => return Err(invalid("it has sent a second handshake")),
+            }
+            let length = HEADER_BYTES + body.len();
+            self.link.received_bytes.fetch_add(length as u64, Ordering::Relaxed);
+        }
+    }
+
+    fn handle_piece(&mut self, piece: Piece<'_>) -> io::Result<()> {
+        let founding = piece.founding;
+        if self.peers.tombstones.read().contains(&founding) {
+            self.partial.remove(piece.group);
+            self.link.update(|state| state.report_dissolved(piece.group, founding));
+            return Ok(());
+        }
+        let Some(group) = self.peers.group(piece.group) else {
+            self.partial.remove(piece.group);
+            self.link.update(|state| state.report_not_running(piece.group));
+            return Ok(());
+        };
+        let unfinished = self.partial.remove(piece.group);
+        let partial = if piece.is_first { Some(Partial::new(&piece)) } else { unfinished };
+        // If our replica has only just started, we have missed the beginning of this packet.
+        let Some(mut partial) = partial else { return Ok(()) };
+        partial.bytes.extend_from_slice(piece.bytes);
+        if partial.bytes.len() > MAX_PACKET_BYTES {
+            return Err(invalid("it has sent a packet of more than 1 GiB"));
+        }
+        if piece.is_last {
+            group.replica.deliver(Received {
+                from: self.from.clone(),
+                founding,
+                bytes: partial.bytes,
+            });
+            return Ok(());
+        }
+        if system::now() - partial.reported_at >= STREAMING_INTERVAL {
+            partial.reported_at = system::now();
+            self.report_streaming(&group);
+        }
+        self.partial.insert(group.name.clone(), partial);
+        Ok(())
+    }
+
+    /// Tells the replicas on both sides why their heartbeats are held up. The sender learns it over
+    /// the connection that carries our responses. If it cannot hear those, it gets no hint either.
+    fn report_streaming(&self, group: &Group) {
+        group.replica.tell(&self.from, News::Streaming);
+        self.link.update(|state| state.streaming.insert(group.name.clone()));
+    }
+}

@@ -1,0 +1,183 @@
+//! A *link* holds all the work for one peer's *dialer*, which is the thread that connects and
+//! writes to that peer.
+//!
+//! Replicas add packets, and the thread that reads from the peer adds what it has seen. Each group
+//! has a queue of its own, so a busy one cannot crowd out the others.
+
+use super::frame::{ConnectionID, ProcessID};
+use crate::protocol::packet::Packet;
+use crate::transport::mailbox::LocalReplica;
+use little_raft_system::Limit;
+use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Instant;
+
+/// We drop a group's packets while this many bytes of them are waiting, and Raft sends their
+/// content again. At 1 Gbit/s, it takes 70 ms to send this much.
+const MAX_QUEUED_BYTES: Limit = Limit::new("queued bytes", 8 << 20, 512);
+/// What we count for each packet besides its bytes. It is about what its allocations cost.
+const PACKET_OVERHEAD: usize = 64;
+/// A faulty peer can name any number of groups. It will ask again about those that we skip.
+const MAX_ABSENT_GROUPS: Limit = Limit::new("groups reported as absent", 1024, 1);
+
+/// A group that is running in this process.
+pub(super) struct Group {
+    pub(super) name: Arc<str>,
+    pub(super) replica: Arc<LocalReplica>,
+}
+
+#[derive(Default)]
+pub(super) struct Link {
+    state: Mutex<LinkState>,
+    changed: Condvar,
+    /// Signals that the dialer has completed a handshake.
+    answered: Condvar,
+    pub(super) sent_bytes: AtomicU64,
+    pub(super) received_bytes: AtomicU64,
+}
+
+#[derive(Default)]
+pub(super) struct LinkState {
+    /// The queues that have had packets since the last round, by the name of their group.
+    queues: BTreeMap<Arc<str>, Queue>,
+    /// The groups for which we owe the peer a `Streaming` frame.
+    pub(super) streaming: BTreeSet<Arc<str>>,
+    /// The groups for which we owe the peer a `NotRunning` frame.
+    pub(super) not_running: BTreeSet<String>,
+    /// The groups for which we owe the peer a `Dissolved` frame, each with its founding.
+    pub(super) dissolved: BTreeMap<String, u64>,
+    /// The process that answered when we last dialed the peer.
+    process: Option<ProcessID>,
+    /// The connection from the peer on which something has arrived since our last report.
+    pub(super) heard_by_us: Option<ConnectionID>,
+    /// The connection to the peer that it has reported as heard since the dialer last looked.
+    pub(super) heard_by_peer: Option<ConnectionID>,
+    /// A connection from the peer has begun or ended. The peer has probably just started or
+    /// stopped, so the dialer should connect right away, or check that it is still connected.
+    pub(super) has_incoming_changed: bool,
+    pub(super) has_dialer: bool,
+    /// The link is no longer needed, so its dialer should end.
+    pub(super) is_closed: bool,
+}
+
+struct Queue {
+    group: Arc<Group>,
+    packets: VecDeque<Packet>,
+    bytes: usize,
+}
+
+/// A packet that has left its queue, and is being sent piece by piece.
+pub(super) struct Sending {
+    pub(super) group: Arc<Group>,
+    pub(super) packet: Packet,
+    pub(super) has_begun: bool,
+}
+
+impl Link {
+    /// Locks the state, for changes that the dialer need not see right away.
+    pub(super) fn lock(&self) -> MutexGuard<'_, LinkState> {
+        self.state.lock()
+    }
+
+    /// Changes the state, and wakes the dialer.
+    pub(super) fn update<R>(&self, change: impl FnOnce(&mut LinkState) -> R) -> R {
+        let result = change(&mut self.state.lock());
+        self.changed.notify_one();
+        result
+    }
+
+    /// Waits until `is_ready`, the link is closed or the deadline passes. Returns the locked state.
+    pub(super) fn wait(
+        &self, deadline: Instant, is_ready: impl Fn(&LinkState) -> bool,
+    ) -> MutexGuard<'_, LinkState> {
+        let mut state = self.state.lock();
+        let should_wait = |state: &LinkState| !state.is_closed && !is_ready(state);
+        self.changed.wait_while(&mut state, Some(deadline), should_wait);
+        state
+    }
+
+    pub(super) fn on_answered(&self, process: ProcessID) {
+        self.state.lock().process = Some(process);
+        self.answered.notify_all();
+    }
+
+    /// Waits until this process is the one that answers our dialer. Returns false at the deadline.
+    pub(super) fn wait_for_answer(&self, process: ProcessID, deadline: Instant) -> bool {
+        let mut state = self.state.lock();
+        let is_other = |state: &LinkState| state.process != Some(process);
+        self.answered.wait_while(&mut state, Some(deadline), is_other);
+        !is_other(&state)
+    }
+}
+
+impl LinkState {
+    /// Queues a packet, however large, unless the group's queue is full. Returns whether it did.
+    pub(super) fn push(&mut self, group: &Arc<Group>, packet: Packet) -> bool {
+        let new_queue = || Queue { group: group.clone(), packets: VecDeque::new(), bytes: 0 };
+        let queue = self.queues.entry(group.name.clone()).or_insert_with(new_queue);
+        if queue.bytes >= MAX_QUEUED_BYTES.get() {
+            return false;
+        }
+        MAX_QUEUED_BYTES.assert_room(|| queue.packets.iter().map(Packet::remaining).sum());
+        queue.bytes += packet.remaining() + PACKET_OVERHEAD;
+        queue.packets.push_back(packet);
+        true
+    }
+
+    /// Moves the next packet of each group into `sending`, unless that group already has one there.
+    /// A heartbeat must not overtake the entries before it, or the peer would reject it.
+    pub(super) fn start_packets(&mut self, sending: &mut BTreeMap<Arc<str>, Sending>) {
+        for (name, queue) in &mut self.queues {
+            if !sending.contains_key(name)
+                && let Some(packet) = queue.packets.pop_front()
+            {
+                queue.bytes -= packet.remaining() + PACKET_OVERHEAD;
+                let group = queue.group.clone();
+                sending.insert(name.clone(), Sending { group, packet, has_begun: false });
+            }
+        }
+        self.queues.retain(|_, queue| !queue.packets.is_empty());
+    }
+
+    /// Takes a group's next packet, if it has at most `room` bytes.
+    pub(super) fn take_small_packet(&mut self, group: &str, room: usize) -> Option<Packet> {
+        let queue = self.queues.get_mut(group)?;
+        if queue.packets.front()?.remaining() > room {
+            return None;
+        }
+        let packet = queue.packets.pop_front()?;
+        queue.bytes -= packet.remaining() + PACKET_OVERHEAD;
+        Some(packet)
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        let has_absent_groups = !self.not_running.is_empty() || !self.dissolved.is_empty();
+        !self.queues.is_empty() || !self.streaming.is_empty() || has_absent_groups
+    }
+
+    /// Drops all that is waiting.
+    pub(super) fn clear(&mut self) {
+        self.queues.clear();
+        self.streaming.clear();
+        self.not_running.clear();
+        self.dissolved.clear();
+    }
+
+    /// Arranges to tell the peer that a group is not running here.
+    pub(super) fn report_not_running(&mut self, group: &str) {
+        // A heartbeat that came after the news would make the group look alive again.
+        self.queues.remove(group);
+        if self.not_running.len() < MAX_ABSENT_GROUPS.get() {
+            self.not_running.insert(group.into());
+        }
+    }
+
+    /// Arranges to tell the peer that its group no longer exists.
+    pub(super) fn report_dissolved(&mut self, group: &str, founding: u64) {
+        if self.dissolved.len() < MAX_ABSENT_GROUPS.get() {
+            self.dissolved.insert(group.into(), founding);
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! The sending side: a dialer for each peer, which connects and writes what is in its link.
+
+use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
+use super::link::{Link, LinkState, Sending};
+use super::peers::{Naming, Peers};
+use super::transport::{TIMEOUT, Wire};
+use crate::api::address::Address;
+use crate::transport::inbox::News;
+use crate::util::logger::LASTING;
+use little_raft_system as system;
+use little_raft_system::Limit;
+use little_raft_system::streams::Stream;
+use little_raft_system::thread;
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::mem::{replace, take};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// The first retry comes quickly, because a refused connection is how we learn that a leader is
+/// down.
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
+/// Shorter than an election timeout, so that a peer that comes back hears its leader in time.
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long we wait for our connection to close, once the peer's has. A process that ends closes
+/// both at nearly the same time.
+const CLOSE_DELAY: Duration = Duration::from_millis(10);
+/// Groups take turns in pieces of this size. A piece is also the unit in which the peer sees
+/// progress, and even at 256 kbit/s one arrives within the default election timeout.
+const PIECE_BYTES: Limit = Limit::new("bytes in a piece", 16_000, 64);
+/// We collect frames until we have this many bytes, and write them with one system call.
+const WRITE_BYTES: Limit = Limit::new("bytes in a write", 64 << 10, 256);
+
+/// Makes sure that a thread is serving this link. If none can be started, the next packet for that
+/// peer or the next report from it makes us try again.
+pub(super) fn ensure_dialer(peers: &Arc<Peers>, to: &Address, link: &Arc<Link>) {
+    let had_dialer = replace(&mut link.lock().has_dialer, true);
+    if had_dialer {
+        return;
+    }
+    let dialer = Dialer { to: to.clone(), peers: peers.clone(), link: link.clone() };
+    if let Err(error) = thread::spawn(&format!("raft to {to}"), move || dialer.run()) {
+        peers
+            .logger
+            .warn(&format!("cannot start a thread to reach {to}, and will try again: {error}"));
+    }
+}
+
+struct Dialer {
+    to: Address,
+    peers: Arc<Peers>,
+    link: Arc<Link>,
+}
+
+// This runs however the thread ends, and also if it never starts.
+impl Drop for Dialer {
+    fn drop(&mut self) {
+        self.link.lock().has_dialer = false;
+    }
+}
+
+/// A time during which we have no connection to the peer.
+struct Outage {
+    since: Instant,
+    /// When we last had something to send.
+    needed_at: Instant,
+    backoff: Duration,
+    is_logged: bool,
+}
+
+impl Outage {
+    fn begin() -> Outage {
+        let now = system::now();
+        Outage { since: now, needed_at: now, backoff: MIN_BACKOFF, is_logged: false }
+    }
+}
+
+impl Dialer {
+    fn run(&self) {
+        let mut outage = Outage::begin();
+        loop {
+            match self.dial_and_serve() {
+                Ok(()) => outage = Outage::begin(),
+                Err(error) => self.on_failure(&error, &mut outage),
+            }
+            let retry_at = system::now() + outage.backoff;
+            let mut state = self.link.wait(retry_at, |state| state.has_incoming_changed);
+            if state.is_closed {
+                return;
+            }
+            state.has_incoming_changed = false;
+            if state.has_work() {
+                outage.needed_at = system::now();
+            }
+            // Whatever has piled up is stale by now.
+            state.clear();
+        }
+    }
+
+    fn on_failure(&self, error: &io::Error, outage: &mut Outage) {
+        let Dialer { to, peers, .. } = self;
+        outage.backoff = MAX_BACKOFF.min(2 * outage.backoff);
+        if system::now() - outage.since < LASTING {
+            return;
+        }
+        // Forgetting a peer closes its link, which ends this thread.
+        if system::now() - outage.needed_at > TIMEOUT && peers.forget_if_unused(to) {
+            log::info!(
+                "{} has stopped dialing {to}, which it no longer needs",
+                peers.logger.name()
+            );
+        } else if !outage.is_logged {
+            outage.is_logged = true;
+            let place = match peers.naming {
+                Naming::ByAddress => String::new(),
+                Naming::ByID => format!(" at {}", peers.locations_of(to).join(" or ")),
+            };
+            peers.logger.warn(&format!("cannot reach {to}{place}: {error}"));
+        }
+    }
+
+    /// Tries the peer's addresses in order, and uses the first connection that the peer accepts for
+    /// as long as it works. Fails if there is no such connection.
+    fn dial_and_serve(&self) -> io::Result<()> {
+        let mut last_error = io::Error::other("it has no address");
+        for address in self.peers.locations_of(&self.to) {
+            let dialed = self.peers.transport.dial(&address);
+            match dialed.and_then(|socket| self.serve(&*socket, &address)) {
+                Ok(()) => return Ok(()),
+                Err(error) => last_error = error,
+            }
+            // We don't wait for the next address, which may be stale and take seconds to fail. If
+            // the peer is there after all, the hint costs an election at worst.
+            if last_error.kind() == ErrorKind::ConnectionRefused {
+                self.peers.tell_all_groups(&self.to, News::Down);
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Uses the connection until it closes. Returns an error only if the handshake fails.
+    fn serve(&self, socket: &dyn Stream, address: &str) -> io::Result<()> {
+        let id = ConnectionID(system::random());
+        let mut wire = self.peers.transport.prepare_dialed(socket, address)?;
+        self.handshake(&mut wire, id)?;
+        self.peers.tell_all_groups(&self.to, News::Reconnected);
+        let now = system::now();
+        let mut writer = Writer {
+            id,
+            link: &self.link,
+            sending: BTreeMap::new(),
+            buffer: Vec::new(),
+            piece: Vec::new(),
+            report_at: now,
+            confirmed_at: now,
+        };
+        if let Err(error) = writer.run(socket, &mut wire)
+            && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
+        {
+            let to = &self.to;
+            self.peers
+                .logger
+                .warn(&format!("has no sign that {to} gets what it sends, so it reconnects"));
+        }
+        Ok(())
+    }
+
+    fn handshake(&self, wire: &mut impl Wire, connection: ConnectionID) -> io::Result<()> {
+        let hello = Hello {
+            oldest_version: OLDEST_VERSION,
+            newest_version: NEWEST_VERSION,
+            cluster: self.peers.cluster.clone(),
+            from: self.peers.own.clone(),
+            to: self.to.clone(),
+            process: self.peers.process,
+            connection,
+            locations: self.peers.advertised(),
+        };
+        let mut buffer = MAGIC.to_vec();
+        Frame::Hello(hello).write(&mut buffer)?;
+        wire.write_all(&buffer)?;
+        wire.flush()?;
+        let reason = match Frame::read(wire, &mut buffer) {
+            Ok(Frame::Welcome { version: OLDEST_VERSION..=NEWEST_VERSION, process }) => {
+                self.link.on_answered(process);
+                return Ok(());
+            }
+            Ok(Frame::Refusal { reason }) => format!("it refuses the connection: {reason}"),
+            Ok(_) => "it does not speak our protocol".to_string(),
+            Err(error) => format!(
+                "it does not answer the handshake ({error}): check that it is a replica, that \
+                 either both sides use TLS or neither, and what its own log says"
+            ),
+        };
+        Err(io::Error::other(reason))
+    }
+}
+
+/// Writes to one connection.
+struct Writer<'a> {
+    id: ConnectionID,
+    link: &'a Link,
+    /// The packet that each group is in the middle of.
+    sending: BTreeMap<Arc<str>, Sending>,
+    /// The frames for the next write.
+    buffer: Vec<u8>,
+    /// The current piece. It is only here so that we can reuse its memory.
+    piece: Vec<u8>,
+    report_at: Instant,
+    /// When the peer last reported that this connection delivers something.
+    confirmed_at: Instant,
+}
+
+impl Writer<'_> {
+    /// Writes until the connection fails or stops delivering, or the link is closed.
+    ///
+    /// Each round adds one piece per group to the buffer. We write the buffer when it is full or
+    /// there is nothing more to add, and only sleep once everything is written.
+    fn run(&mut self, socket: &dyn Stream, wire: &mut impl Wire) -> io::Result<()> {
+        loop {
+            let is_busy = !self.sending.is_empty() || !self.buffer.is_empty();
+            let is_ready =
+                |state: &LinkState| is_busy || state.has_work() || state.has_incoming_changed;
+            let mut state = self.link.wait(self.report_at, is_ready);
+            if state.is_closed {
+                return Ok(());
+            }
+            let has_incoming_changed = take(&mut state.has_incoming_changed);
+            self.exchange_reports(&mut state)?;
+            state.start_packets(&mut self.sending);
+            let has_more = state.has_work();
+            drop(state);
+            if has_incoming_changed && has_closed(socket)? {
+                return Ok(());
+            }
+            self.add_pieces()?;
+            let is_all_buffered = !has_more && self.sending.is_empty();
+            if is_all_buffered || self.buffer.len() >= WRITE_BYTES.get() {
+                wire.write_all(&self.buffer)?;
+                wire.flush()?;
+                self.link.sent_bytes.fetch_add(self.buffer.len() as u64, Ordering::Relaxed);
+                self.buffer.clear();
+            }
+        }
+    }
+
+    /// Adds the frames that are about the connections rather than for a replica. Fails if the
+    /// peer's own reports show that this connection has stopped delivering.
+    fn exchange_reports(&mut self, state: &mut LinkState) -> io::Result<()> {
+        let now = system::now();
+        if state.heard_by_peer.take() == Some(self.id) {
+            self.confirmed_at = now;
+        }
+        if now - self.confirmed_at > TIMEOUT {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        if now >= self.report_at {
+            self.report_at = now + REPORT_INTERVAL;
+            Frame::Report { heard: state.heard_by_us.take() }.write(&mut self.buffer)?;
+        }
+        for group in take(&mut state.streaming) {
+            Frame::Streaming { group: &group }.write(&mut self.buffer)?;
+        }
+        for group in take(&mut state.not_running) {
+            Frame::NotRunning { group: &group }.write(&mut self.buffer)?;
+        }
+        for (group, founding) in take(&mut state.dissolved) {
+            Frame::Dissolved { group: &group, founding }.write(&mut self.buffer)?;
+        }
+        Ok(())
+    }
+
+    /// Gives each group one turn.
+    fn add_pieces(&mut self) -> io::Result<()> {
+        for (name, sending) in take(&mut self.sending) {
+            if let Some(unfinished) = self.take_turn(sending)? {
+                self.sending.insert(name, unfinished);
+            }
+        }
+        Ok(())
+    }
+
+    /// A turn is counted in bytes. If it were counted in packets, a group with many small ones would
+    /// starve beside groups that are sending snapshots.
+    fn take_turn(&mut self, mut sending: Sending) -> io::Result<Option<Sending>> {
+        let mut room = PIECE_BYTES.get();
+        loop {
+            let Sending { group, packet, has_begun } = &mut sending;
+            if let Err(error) = packet.read_piece(room, &mut self.piece) {
+                group.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
+                return Ok(None);
+            }
+            let is_first = !replace(has_begun, true);
+            let is_last = packet.remaining() == 0;
+            let founding = packet.founding;
+            let piece =
+                Piece { group: &group.name, founding, is_first, is_last, bytes: &self.piece };
+            Frame::Piece(piece).write(&mut self.buffer)?;
+            if !is_last {
+                return Ok(Some(sending));
+            }
+            room -= self.piece.len();
+            let Some(next) = self.link.lock().take_small_packet(&group.name, room) else {
+                return Ok(None);
+            };
+            *packet = next;
+            *has_begun = false;
+        }
+    }
+}
+
+/// Whether the peer has closed our connection. It sends nothing on it after the handshake, so any
+/// sign of activity means that.
+fn has_closed(socket: &dyn Stream) -> io::Result<bool> {
+    socket.set_timeouts(CLOSE_DELAY, TIMEOUT)?;
+    let is_quiet = |error: io::Error| {
+        matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
+    };
+    Ok(!socket.receive(&mut [0]).is_err_and(is_quiet))
+}

@@ -1,0 +1,194 @@
+//! Mutual TLS: connections are encrypted, and both sides present a certificate.
+//!
+//! An open connection outlives its certificates. If we read them only once, all would look well
+//! until some replica restarts months later, and finds that nobody can reach it. So a thread
+//! watches the files. They may be on a mount that hangs, which is why no connection ever touches
+//! them.
+
+use super::certificates::{Content, Credentials, Paths, Rule, explain};
+use super::frame::invalid;
+use crate::util::logger::Logger;
+use little_raft_system::streams::Stream;
+use little_raft_system::sync::Mutex;
+use little_raft_system::thread;
+use rustls::{ClientConnection, ServerConnection, StreamOwned};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, absolute};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+/// How often we read the files. It is short enough that an operator sees the effect right away.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The CA, certificate and key with which a process encrypts its connections and proves that it
+/// belongs to the cluster. This needs the feature `tls`.
+///
+/// We don't check host names, because replicas move. Instead, a peer is accepted if the CA has
+/// signed its certificate with the subject alternative name `DNS:little-raft-node`, and has not
+/// limited it to only servers or only clients. Any such peer can claim any replica ID.
+///
+/// ```no_run
+/// use little_raft_cluster::Host;
+/// use little_raft_cluster::transport::{Tls, Transport};
+///
+/// let tls = Tls::open("ca.pem", "replica.pem", "replica.key")?;
+/// let host = Host::open_with("data", "shop", "10.0.0.1:7000", Transport::tcp().with_tls(tls))?;
+/// # Ok::<(), std::io::Error>(())
+/// ```
+///
+/// # Renewal
+///
+/// Just replace the files. We read them once a second, and new connections use them as soon as all
+/// three fit together. Until then, we keep the previous ones and warn. We also warn during the last
+/// quarter of a certificate's life, beginning at most 30 days before its end.
+///
+/// We neither check nor warn of the CA's own expiry. Replace its file with a rename, because half a
+/// list of CAs looks like a shorter list.
+///
+/// To replace the CA, first put both CAs into that file on every machine, then replace the
+/// certificates, and finally remove the old CA. Connections that are open stay open, so if a key
+/// was stolen, restart the processes afterwards.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    current: Arc<Mutex<Credentials>>,
+    rule: Rule,
+}
+
+impl Tls {
+    /// Reads three PEM files: the CA's certificate, this process's certificate with any
+    /// intermediate ones after it, and its private key.
+    ///
+    /// # Errors
+    /// [`InvalidInput`](io::ErrorKind::InvalidInput) if a file cannot be read or has the wrong
+    /// content, or if a peer with the same CA would refuse the certificate. It also fails if it
+    /// cannot start a thread.
+    pub fn open(
+        ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
+    ) -> io::Result<Tls> {
+        Tls::open_with(ca.as_ref(), certificate.as_ref(), key.as_ref(), Rule::Name)
+    }
+
+    /// Like [`open`](Self::open), but for ordinary server certificates, which lack our fixed name.
+    /// A peer's certificate must be valid for the host in its address, and `is_replica` must accept
+    /// it. That gets the certificate in DER, and has to tell it from those that the same CA has
+    /// signed for clients.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open).
+    pub fn open_for_hosts(
+        ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
+        is_replica: fn(&[u8]) -> bool,
+    ) -> io::Result<Tls> {
+        Tls::open_with(ca.as_ref(), certificate.as_ref(), key.as_ref(), Rule::Host(is_replica))
+    }
+
+    fn open_with(ca: &Path, certificate: &Path, key: &Path, rule: Rule) -> io::Result<Tls> {
+        let paths =
+            Paths { ca: absolute(ca)?, certificate: absolute(certificate)?, key: absolute(key)? };
+        let content = paths.read()?;
+        let current = Arc::new(Mutex::new(paths.verify(&content, rule)?));
+        let logger = Logger::new(format!("the certificate {}", paths.certificate.display()));
+        let watcher = Watcher { paths, rule, content, logger, days_left: None };
+        let watched = Arc::downgrade(&current);
+        thread::spawn("raft certificates", move || watcher.run(&watched))?;
+        Ok(Tls { current, rule })
+    }
+
+    /// When the certificate that new connections use expires, or an intermediate one if that is
+    /// sooner. `None` if we cannot parse their dates.
+    pub fn expires_at(&self) -> Option<SystemTime> {
+        Some(self.current.lock().lifetime.as_ref()?.end)
+    }
+
+    pub(super) fn connect<'a>(
+        &self, mut socket: &'a dyn Stream, address: &str,
+    ) -> io::Result<StreamOwned<ClientConnection, &'a dyn Stream>> {
+        let config = self.current.lock().client.clone();
+        let name = self.rule.name_at(address)?;
+        let mut connection = ClientConnection::new(config, name).map_err(io::Error::other)?;
+        connection.complete_io(&mut socket).map_err(explain_handshake)?;
+        self.rule.check(connection.peer_certificates().unwrap_or_default())?;
+        Ok(StreamOwned::new(connection, socket))
+    }
+
+    pub(super) fn accept<'a>(
+        &self, mut socket: &'a dyn Stream,
+    ) -> io::Result<StreamOwned<ServerConnection, &'a dyn Stream>> {
+        let config = self.current.lock().server.clone();
+        let mut connection = ServerConnection::new(config).map_err(io::Error::other)?;
+        connection.complete_io(&mut socket).map_err(explain_handshake)?;
+        // The CA may also sign certificates for programs that are not replicas.
+        self.rule.check(connection.peer_certificates().unwrap_or_default())?;
+        Ok(StreamOwned::new(connection, socket))
+    }
+}
+
+fn explain_handshake(error: io::Error) -> io::Error {
+    match error.downcast() {
+        Ok(error @ rustls::Error::InvalidCertificate(_)) => {
+            invalid(format!("we refuse the peer's certificate, because {}", explain(error)))
+        }
+        Ok(rustls::Error::InvalidMessage(_)) => invalid("the peer does not use TLS"),
+        Ok(error) => invalid(format!("the TLS handshake has failed: {error}")),
+        Err(error) => {
+            io::Error::new(error.kind(), format!("the TLS handshake has broken off: {error}"))
+        }
+    }
+}
+
+struct Watcher {
+    paths: Paths,
+    rule: Rule,
+    /// What the current credentials were made from. We compare that rather than the files' times,
+    /// which many tools preserve or set to a constant.
+    content: Content,
+    logger: Logger,
+    /// What our last warning said, so that there is one each day.
+    days_left: Option<u64>,
+}
+
+impl Watcher {
+    /// Runs until the last clone of the [`Tls`] is dropped.
+    fn run(mut self, watched: &Weak<Mutex<Credentials>>) {
+        while let Some(current) = watched.upgrade() {
+            let lifetime = current.lock().lifetime.clone();
+            if let Some(lifetime) = lifetime {
+                self.warn_of_expiry(&lifetime);
+            }
+            if let Err(error) = self.reload(&current) {
+                self.logger.warn_if_lasting(&format!("stays as it was, because we {error}"));
+            }
+            drop(current);
+            thread::sleep(RELOAD_INTERVAL);
+        }
+    }
+
+    fn reload(&mut self, current: &Mutex<Credentials>) -> io::Result<()> {
+        let content = self.paths.read()?;
+        if content != self.content {
+            *current.lock() = self.paths.verify(&content, self.rule)?;
+            self.content = content;
+            self.days_left = None;
+            let trusted = self.content.authorities.len();
+            log::info!("{} was loaded again (trusted CAs: {trusted})", self.logger.name());
+        }
+        Ok(())
+    }
+
+    fn warn_of_expiry(&mut self, lifetime: &Range<SystemTime>) {
+        const ADVICE: &str = "replace the file. No restart is needed";
+        let Ok(left) = lifetime.end.duration_since(SystemTime::now()) else {
+            return self.logger.warn(&format!("has expired, so new connections fail: {ADVICE}"));
+        };
+        // Tools usually renew a certificate after two thirds of its life, and we give them time.
+        let length = lifetime.end.duration_since(lifetime.start).unwrap_or_default();
+        let days = left.as_secs() / DAY.as_secs() + 1;
+        if left < (length / 4).min(30 * DAY) && self.days_left != Some(days) {
+            self.days_left = Some(days);
+            let time = if days == 1 { "a day".into() } else { format!("{days} days") };
+            self.logger.warn(&format!("expires in less than {time}: {ADVICE}"));
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Keeps a lasting problem from flooding the log, and a passing one from showing up in it.
+
+use little_raft_system as system;
+use little_raft_system::sync::Mutex;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+/// A misconfigured peer causes the same warning several times a second. We repeat it no more often
+/// than this.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// A problem that is over sooner than this is just a peer that is starting or restarting.
+pub(crate) const LASTING: Duration = Duration::from_secs(1);
+/// A peer can cause any number of different warnings. Beyond this many in one interval, which is
+/// more than anybody reads, we drop them.
+const MAX_RECENT: usize = 128;
+
+/// Logs warnings about a replica or a process.
+pub(crate) struct Logger {
+    /// What each line begins with, such as "replica 3 of orders".
+    name: String,
+    /// The problems that began within the last [`INTERVAL`].
+    recent: Mutex<BTreeMap<String, Problem>>,
+}
+
+struct Problem {
+    since: Instant,
+    is_logged: bool,
+}
+
+impl Logger {
+    pub(crate) fn new(name: String) -> Logger {
+        Logger { name, recent: Mutex::default() }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn forget_recent(&self) {
+        self.recent.lock().clear();
+    }
+
+    /// The warnings that we have logged in the last few seconds.
+    pub(crate) fn recent(&self) -> Vec<String> {
+        let now = system::now();
+        let is_current = |problem: &Problem| problem.is_logged && now - problem.since < INTERVAL;
+        let recent = self.recent.lock();
+        recent.iter().filter(|(_, it)| is_current(it)).map(|(text, _)| text.clone()).collect()
+    }
+
+    /// Explains why we ignore something that is harmless.
+    pub(crate) fn ignore(&self, what_and_why: fmt::Arguments<'_>) {
+        log::debug!("{} ignores {what_and_why}", self.name);
+    }
+
+    pub(crate) fn warn(&self, text: &str) {
+        self.warn_after(Duration::ZERO, module_path!(), text);
+    }
+
+    /// Only warns if the same problem is reported again a while later.
+    pub(crate) fn warn_if_lasting(&self, text: &str) {
+        self.warn_after(LASTING, module_path!(), text);
+    }
+
+    /// Says why a replica is not a member yet. [`Waiting`](crate::error::Waiting) documents the target.
+    pub(crate) fn warn_of_waiting(&self, text: &str) {
+        self.warn_after(LASTING, "little_raft_cluster::waiting", text);
+    }
+
+    fn warn_after(&self, patience: Duration, target: &str, text: &str) {
+        let now = system::now();
+        let mut recent = self.recent.lock();
+        recent.retain(|_, problem| now - problem.since < INTERVAL);
+        if recent.len() >= MAX_RECENT && !recent.contains_key(text) {
+            return;
+        }
+        let problem = recent.entry(text.to_string());
+        let problem = problem.or_insert(Problem { since: now, is_logged: false });
+        if !problem.is_logged && now - problem.since >= patience {
+            problem.is_logged = true;
+            drop(recent);
+            log::warn!(target: target, "{} {text}", self.name);
+        }
+    }
+}

@@ -1,0 +1,414 @@
+//! The threads that call a replica, and check what they are told.
+
+use crate::history::{self, CommandID, DONE, HEALTHY, History, Summary};
+use crate::ledger::{Item, Release, dawdle};
+use crate::logs;
+use crate::members::{self, Change};
+use crate::os::dice::{self, chance};
+use crate::os::network::name_of;
+use crate::os::scheduler::{self, MachineID, ProcessID, Time, check, count, is_alive, now, trace};
+use crate::scenario::{GroupID, Kind, is_quiet, is_stormy, scenario};
+use little_raft::{Index, ReplicaID};
+use little_raft_cluster::health::{Health, Phase};
+use little_raft_cluster::{Error, Handle, Pending};
+use little_raft_system::thread::block_on;
+use std::cell::Cell;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+const OWN_OUTCOME: &str = "callers get their own outcome";
+const TRUE_STATUS: &str = "the status is true";
+/// The library looks for expired calls every 25 ms.
+const TIMEOUT_SLACK: Duration = Duration::from_millis(50);
+
+/// A running replica, with its clients' view of it.
+pub(crate) struct Client<S: Release> {
+    pub(crate) handle: Handle<S>,
+    group: GroupID,
+    process: ProcessID,
+    is_new: bool,
+    /// Set before a successor starts, which may show later states than this replica has.
+    pub(crate) is_retired: Cell<bool>,
+    /// As in `Floors`, at its start. An outcome that a caller only collects after the next erasure
+    /// no longer binds the machine.
+    erasures: usize,
+    pub(crate) is_backing_up: Cell<bool>,
+}
+
+/// A [`Client`] of either release. Only threads of its own process may make calls.
+pub(crate) trait AnyClient {
+    fn process(&self) -> ProcessID;
+
+    fn change(&self, change: &Change);
+
+    fn dissolve(&self);
+
+    /// Where this replica thinks that a member is.
+    fn machine_of(&self, id: ReplicaID) -> Option<MachineID>;
+
+    /// Whether a write and a read succeed, and the replica says that it is serving.
+    fn is_served(&self) -> bool;
+
+    /// Whether a write succeeds.
+    fn write_one(&self) -> bool;
+
+    /// Whether a read succeeds.
+    fn read_one(&self) -> bool;
+
+    fn health(&self) -> Health;
+
+    fn passes_probe(&self) -> bool;
+
+    /// Makes a single call.
+    fn write_or_read(&self);
+
+    fn stop(&self);
+}
+
+pub(crate) fn backup_path(group: GroupID) -> String {
+    format!("/backup-{group}")
+}
+
+/// One of the ways to write a machine's address.
+pub(crate) fn spell(machine: MachineID) -> String {
+    let name = name_of(machine);
+    if chance(0.2) { name.to_uppercase().replace(':', ".:") } else { name }
+}
+
+/// The time, less all that we have held the caller's process up for.
+struct Stopwatch {
+    began_at: Time,
+    delays: Duration,
+}
+
+impl Stopwatch {
+    fn start() -> Stopwatch {
+        let delays = scheduler::with_process(scheduler::process(), |process| process.delays);
+        Stopwatch { began_at: now(), delays }
+    }
+
+    fn check(&self, timeouts: u32) {
+        let delays = Stopwatch::start().delays - self.delays;
+        let taken = (now() - self.began_at).saturating_sub(delays);
+        let is_in_time = taken <= (scenario().config.call_timeout + TIMEOUT_SLACK) * timeouts;
+        check!(is_in_time, "calls end in time", "a call has taken {taken:?}");
+    }
+}
+
+fn poll<F: Future>(future: F) -> Poll<F::Output> {
+    pin!(future).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+struct Write {
+    id: CommandID,
+    pending: Pending<Summary>,
+    stopwatch: Stopwatch,
+}
+
+impl<S: Release> Client<S> {
+    pub(crate) fn new(handle: Handle<S>, group: GroupID, is_new: bool) -> Client<S> {
+        let process = scheduler::process();
+        Client {
+            handle,
+            group,
+            process,
+            is_new,
+            is_retired: false.into(),
+            erasures: history::floors(group).erasures,
+            is_backing_up: false.into(),
+        }
+    }
+
+    /// Makes random calls until the replica is gone.
+    pub(crate) fn run(&self) {
+        while is_alive() && !self.is_retired.get() {
+            match dice::within(0..100) {
+                _ if is_quiet() => {}
+                0..45 => _ = self.write(dice::within(1..=scenario().max_burst)),
+                45..73 => _ = self.read(),
+                73..78 => self.read_at_bookmark(),
+                78..93 => _ = self.read_stale(self.handle.health().applied),
+                93..96 => self.snapshot(),
+                96..99 => self.back_up(),
+                _ => self.flood(),
+            }
+            // Once the faults are over, we only need enough load to show that it does no harm.
+            let think_time = scenario().think_time;
+            scheduler::sleep(if is_stormy() { dice::up_to(think_time) } else { 2 * think_time });
+        }
+    }
+
+    /// Reads the local state whenever it changes, until the replica stops.
+    pub(crate) fn subscribe(&self) {
+        let mut subscription = self.handle.subscribe();
+        while let Ok(update) = subscription.changed().wait() {
+            let is_early = self.read_stale(update.applied) == Err(Error::NotCurrent);
+            // An old release may have become outdated since, and then have loaded a snapshot.
+            // And a store shows nothing during an import.
+            let is_wrong =
+                is_early && update.applied > 0 && self.is_new && scenario().kind == Kind::State;
+            check!(!is_wrong, TRUE_STATUS, "there is nothing to read after {update:?}");
+        }
+    }
+
+    fn submit(&self) -> Write {
+        let has_bonus = self.is_new && chance(scenario().new_commands);
+        let bonus = if has_bonus { dice::within(1..=2) } else { 0 };
+        let id = history::with(self.group, |history| history.submit(bonus));
+        trace!("submits command {id} to g{}", self.group);
+        let stopwatch = Stopwatch::start();
+        let pending = self.handle.submit(S::command(Item::new(self.group, id), bonus));
+        Write { id, pending, stopwatch }
+    }
+
+    /// Submits several commands without waiting in between. Returns whether any has succeeded.
+    fn write(&self, commands: usize) -> bool {
+        let mut writes = Vec::new();
+        let max_gap = scenario().config.call_timeout / commands as u32;
+        for position in 0..commands {
+            if position > 0 && chance(0.2) {
+                scheduler::sleep(dice::up_to(max_gap));
+            }
+            writes.push(self.submit());
+        }
+        let mut previous = 0;
+        for Write { id, pending, stopwatch } in writes {
+            let result = pending.wait();
+            stopwatch.check(1);
+            if let Some(Summary { count, .. }) = self.settle(id, result) {
+                self.set_bookmark(count);
+                check!(count > previous, OWN_OUTCOME, "command {id} has overtaken an earlier one");
+                previous = count;
+            }
+        }
+        previous > 0
+    }
+
+    fn set_bookmark(&self, commands: usize) {
+        let bookmark = (commands, self.handle.index());
+        history::with(self.group, |history| history.bookmark = history.bookmark.max(bookmark));
+    }
+
+    /// Acts as a client that comes from another replica.
+    fn read_at_bookmark(&self) {
+        let (seen, index) = history::with(self.group, |history| history.bookmark);
+        let result = self.handle.read_at(index, S::summary).wait();
+        if let Some(Ok(state)) = self.accept(result, "reads at an index") {
+            let is_recent = state.count >= seen;
+            check!(is_recent, "local reads never go back", "{seen} were seen, and now {state:?}");
+            history::with(self.group, |history| self.show(history, state));
+            self.set_bookmark(state.count);
+        }
+    }
+
+    fn settle(&self, id: CommandID, result: Result<Summary, Error>) -> Option<Summary> {
+        trace!("command {id} of g{}: {result:?}", self.group);
+        match self.accept(result, "writes")? {
+            Ok(outcome) => history::with(self.group, |history| {
+                let own = history.outcome_of(id);
+                check!(own == Some(outcome), OWN_OUTCOME, "{id} led to {own:?}, not {outcome:?}");
+                self.show(history, outcome);
+                Some(outcome)
+            }),
+            Err(error) if error.is_definite() => {
+                history::with(self.group, |history| history.refuse(id));
+                None
+            }
+            Err(_) => None,
+        }
+    }
+
+    fn show(&self, history: &mut History, state: Summary) {
+        history.check_state(state);
+        let floors = history.own_floors();
+        if floors.erasures == self.erasures {
+            floors.shown = floors.shown.max(state.count);
+        }
+    }
+
+    /// Counts a result, and returns it unless our process has died.
+    fn accept<V>(&self, result: Result<V, Error>, kind: &'static str) -> Option<Result<V, Error>> {
+        if !is_alive() {
+            return None;
+        }
+        count(match &result {
+            Ok(_) => kind,
+            Err(Error::OutcomeUnknown) => "errors: outcome unknown",
+            Err(Error::Timeout) => "errors: timeout",
+            Err(Error::Busy) => "errors: busy",
+            Err(Error::NotMember(_)) => "errors: not a member",
+            Err(Error::Outdated(_)) => "errors: outdated",
+            Err(_) => "errors: other",
+        });
+        if let Err(Error::Outdated(reason)) = &result {
+            let has_cause = !self.is_new && history::with(self.group, |it| it.has_bonuses());
+            check!(has_cause, HEALTHY, "the replica is outdated: {reason}");
+        }
+        Some(result)
+    }
+
+    fn read(&self) -> bool {
+        let floor = history::with(self.group, |history| history.applied);
+        let stopwatch = Stopwatch::start();
+        let pending = self.handle.read(|state| {
+            stopwatch.check(2);
+            dawdle();
+            state.summary()
+        });
+        // Threads and tasks wait for the state's lock in different ways.
+        let result = if chance(0.5) { pending.wait() } else { block_on(pending) };
+        trace!("read of g{} since {:.6?}: {result:?}", self.group, stopwatch.began_at);
+        let Some(Ok(state)) = self.accept(result, "reads") else {
+            stopwatch.check(2);
+            return false;
+        };
+        let is_recent = state.count >= floor;
+        check!(is_recent, "reads are linearizable", "{floor} were applied, but we read {state:?}");
+        history::with(self.group, |history| self.show(history, state));
+        true
+    }
+
+    /// `applied` is an index that the replica has claimed to have applied.
+    pub(crate) fn read_stale(&self, applied: Index) -> Result<Summary, Error> {
+        let shown = if self.is_retired.get() { 0 } else { history::floors(self.group).shown };
+        let result = self.handle.read_stale(S::summary);
+        let state = self.accept(result, "local reads").ok_or(Error::Stopped)??;
+        let is_recent = state.count >= shown;
+        check!(is_recent, "local reads never go back", "{shown} were shown, and now {state:?}");
+        let is_applied = state.count >= logs::with(self.group, |it| it.commands_up_to(applied));
+        check!(is_applied, TRUE_STATUS, "index {applied} is applied, but we read {state:?}");
+        history::with(self.group, |history| self.show(history, state));
+        Ok(state)
+    }
+
+    fn snapshot(&self) {
+        let shown = history::floors(self.group).shown;
+        let stopwatch = Stopwatch::start();
+        let result = self.handle.snapshot().wait();
+        stopwatch.check(1);
+        trace!("snapshot of g{}: {result:?}", self.group);
+        if self.accept(result, "snapshots on request") == Some(Ok(()))
+            && history::floors(self.group).erasures == self.erasures
+        {
+            history::with(self.group, |history| {
+                let floors = history.own_floors();
+                floors.in_snapshot = floors.in_snapshot.max(shown);
+            });
+        }
+    }
+
+    fn back_up(&self) {
+        // Two backups to one path must not overlap.
+        if self.is_backing_up.replace(true) {
+            return;
+        }
+        let floor = history::with(self.group, |history| history.applied);
+        if self.handle.write_backup(backup_path(self.group)).is_ok() && is_alive() {
+            count("backups");
+            history::with(self.group, |it| it.own_floors().in_backup = Some(floor));
+        }
+        self.is_backing_up.set(false);
+    }
+
+    /// Makes more calls than a small `max_pending_bytes` allows, and waits for none of them.
+    fn flood(&self) {
+        /// No call takes less memory than this.
+        const SMALLEST_BYTES: usize = 32;
+        let allowed = scenario().config.max_pending_bytes.div_ceil(SMALLEST_BYTES);
+        let writes = Vec::from_iter((0..=allowed.min(20)).map(|_| self.submit()));
+        let mut waiting = 0;
+        for Write { id, pending, .. } in writes {
+            match poll(pending) {
+                Poll::Ready(result) => _ = self.settle(id, result),
+                Poll::Pending => waiting += 1,
+            }
+        }
+        check!(waiting <= allowed, "queues are bounded", "{waiting} writes are waiting");
+
+        let began_at = now();
+        let reads = Vec::from_iter((0..=allowed.min(20)).map(|_| self.handle.read(|_| ())));
+        let taken = reads.into_iter().map(poll).filter(Poll::is_pending).count();
+        // If we were preempted, some have left the queue, and may only be waiting for the state.
+        check!(
+            taken <= allowed || now() > began_at,
+            "queues are bounded",
+            "{taken} reads are waiting"
+        );
+    }
+}
+
+impl<S: Release> AnyClient for Client<S> {
+    fn process(&self) -> ProcessID {
+        self.process
+    }
+
+    fn change(&self, change: &Change) {
+        trace!("asks g{} for {change:?}", self.group);
+        members::record(self.group, change, || {
+            let stopwatch = Stopwatch::start();
+            let pending = match change {
+                Change::Add(machine) => self.handle.add_voter(&spell(*machine)),
+                Change::AddLearner(machine) => self.handle.add_learner(&spell(*machine)),
+                Change::Remove(machine) => self.handle.remove_member(&spell(*machine)),
+                Change::Set { voters, learners } => {
+                    let names =
+                        [voters, learners].map(|it| Vec::from_iter(it.iter().copied().map(spell)));
+                    let [voters, learners] =
+                        names.each_ref().map(|it| Vec::from_iter(it.iter().map(String::as_str)));
+                    self.handle.change_members(&voters, &learners)
+                }
+                Change::Transfer(machine) => self.handle.transfer_leadership(&spell(*machine)),
+            };
+            let result = pending.wait();
+            stopwatch.check(1);
+            trace!("{change:?} of g{}: {result:?}", self.group);
+            self.accept(result, "changes")
+        });
+    }
+
+    fn dissolve(&self) {
+        if self.handle.dissolve().wait().is_ok() {
+            let is_dissolved = logs::with(self.group, |logs| logs.is_dissolved());
+            check!(is_dissolved, DONE, "the group has not been dissolved");
+        }
+    }
+
+    fn machine_of(&self, id: ReplicaID) -> Option<MachineID> {
+        let address = self.handle.members().remove(&id)?.to_lowercase().replace('.', "");
+        scenario().machines().find(|machine| name_of(*machine) == address)
+    }
+
+    fn is_served(&self) -> bool {
+        self.write(1) && self.read() && self.handle.health().phase == Phase::Serving
+    }
+
+    fn write_one(&self) -> bool {
+        self.write(1)
+    }
+
+    fn read_one(&self) -> bool {
+        self.read()
+    }
+
+    fn health(&self) -> Health {
+        self.handle.health()
+    }
+
+    fn passes_probe(&self) -> bool {
+        self.handle.probe_voters().wait().is_ok()
+    }
+
+    fn write_or_read(&self) {
+        if chance(0.7) {
+            self.write(1);
+        } else {
+            self.read();
+        }
+    }
+
+    fn stop(&self) {
+        // The thread that has started the replica looks at its error.
+        let _ = self.handle.stop();
+    }
+}

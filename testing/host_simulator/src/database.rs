@@ -1,0 +1,191 @@
+//! The ledger as a [`Store`]. It does all that the trait allows: it takes its time, fails halfway,
+//! becomes durable when it likes, and leaves nonsense on its disk during an import.
+
+use crate::history::{self, FOLLOWS_LOG, Summary};
+use crate::ledger::{Item, Ledger, New, NewCommand, Release, dawdle};
+use crate::logs;
+use crate::os::dice::chance;
+use crate::os::scheduler::{self, check, count, is_alive, machine};
+use crate::replica_loop::APPLY_PANICS_ON;
+use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
+use little_raft::Term;
+use little_raft_cluster::backup::{Recovered, Recovery, recover_store, restore_backup};
+use little_raft_cluster::storage::write_atomically;
+use little_raft_cluster::store::create_dir;
+use little_raft_cluster::store::outdated;
+use little_raft_cluster::{Export, Position, State, Store, StoreResult};
+use little_raft_codec::structure::{mix, mix_bytes};
+use little_raft_codec::{decode, encode};
+use little_raft_system::files;
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+
+/// Calls a function that is generic over [`Release`], for the type that this run uses.
+macro_rules! for_release {
+    ($is_new:expr, $($function:ident)::+($($argument:expr),*)) => {
+        match ($crate::scenario::scenario().kind, $is_new) {
+            ($crate::scenario::Kind::State, true) => {
+                $($function)::+::<$crate::ledger::New>($($argument),*)
+            }
+            ($crate::scenario::Kind::State, false) => {
+                $($function)::+::<$crate::ledger::Old>($($argument),*)
+            }
+            _ => $($function)::+::<$crate::database::Database>($($argument),*),
+        }
+    };
+}
+
+pub(crate) use for_release;
+
+pub(crate) struct Database {
+    group: GroupID,
+    state: New,
+    position: Option<Position>,
+    /// `None` if it leaves the disk alone.
+    file: Option<PathBuf>,
+    /// The old release knows nothing of bonuses.
+    is_new: bool,
+}
+
+/// It lies beside the host's directory, so a store outlives the loss of its group's folder.
+pub(crate) fn store_dir(host_dir: &Path, group: GroupID) -> PathBuf {
+    host_dir.with_extension("stores").join(group_name(group))
+}
+
+impl Database {
+    fn in_memory(ledger: Ledger, is_new: bool) -> Database {
+        let group = ledger.group;
+        Database { group, state: New::with(ledger), position: None, file: None, is_new }
+    }
+
+    /// Takes over what a file has, if there is one.
+    fn load(&mut self, file: &Path) -> io::Result<()> {
+        let content = match files().read(file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            result => result?,
+        };
+        let (encoded, _) = content
+            .split_last_chunk()
+            .filter(|(encoded, hash)| mix_bytes(encoded) == u64::from_le_bytes(**hash))
+            .ok_or(ErrorKind::InvalidData)?;
+        (self.state, self.position) = decode(encoded, &[]).map_err(io::Error::other)?;
+        Ok(())
+    }
+
+    fn save(&self) -> io::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        let mut content = encode(&(self.state.clone(), self.position)).map_err(io::Error::other)?;
+        content.extend(mix_bytes(&content).to_le_bytes());
+        create_dir(file.parent().expect("it is in a directory"))?;
+        write_atomically(file, |file, _| file.write_all(&content))
+    }
+
+    /// Fails if the nemesis wants it to, and leaves a state that nobody must see.
+    fn fail_if_doomed(&mut self) -> io::Result<()> {
+        if APPLY_PANICS_ON.get() != Some(machine()) || !is_stormy() {
+            return Ok(());
+        }
+        APPLY_PANICS_ON.set(None);
+        count("failures of a store");
+        scheduler::with_process(scheduler::process(), |process| process.errors += 1);
+        self.state = New::with(Ledger::wrong(self.group));
+        Err(io::Error::other("the store has failed"))
+    }
+}
+
+impl Store for Database {
+    type Command = NewCommand;
+    type Outcome = Summary;
+
+    fn apply(&mut self, command: NewCommand, _: Term) -> StoreResult<Summary> {
+        if !self.is_new && !matches!(command, NewCommand::Add { bonus: 0, .. }) {
+            return Err(outdated("it has a bonus"));
+        }
+        self.fail_if_doomed()?;
+        Ok(State::apply(&mut self.state, command))
+    }
+
+    fn export(&self) -> StoreResult<Export> {
+        let frozen = self.state.clone();
+        // A founder exports whatever it was given, before it commits anything.
+        if self.position.is_some() && is_alive() && scenario().machines().contains(&machine()) {
+            history::with(self.group, |history| history.check_state(frozen.summary()));
+        }
+        Ok(Export::new(move |to| {
+            count("exports");
+            dawdle();
+            Ok(to.write_all(&encode(&frozen)?)?)
+        }))
+    }
+
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        count("imports");
+        self.state = New::with(Ledger::wrong(self.group));
+        if chance(0.5) {
+            self.save()?;
+        }
+        dawdle();
+        self.fail_if_doomed()?;
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        let state = decode::<New>(&bytes, &[]);
+        check!(state.is_ok(), FOLLOWS_LOG, "a store was given a corrupt snapshot");
+        let state = state?;
+        if !self.is_new && state.summary().bonuses > 0 {
+            return Err(outdated("it has bonuses"));
+        }
+        self.state = state;
+        Ok(())
+    }
+
+    fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
+        self.position = Some(position);
+        if sync || chance(0.1) { Ok(self.save()?) } else { Ok(()) }
+    }
+
+    fn committed(&self) -> StoreResult<Option<Position>> {
+        Ok(if scenario().kind == Kind::DurableStore { self.position } else { None })
+    }
+
+    fn digest(&self) -> StoreResult<Option<u64>> {
+        Ok(Some(mix(self.state.summary().hash, self.state.rotten_on().unwrap_or(0) as u64)))
+    }
+}
+
+impl Release for Database {
+    fn open(ledger: Ledger, is_new: bool) -> io::Result<Database> {
+        let mut database = Database::in_memory(ledger, is_new);
+        if scenario().kind == Kind::DurableStore {
+            let file = store_dir(Path::new(DATA), database.group).join("data");
+            database.load(&file)?;
+            database.file = Some(file);
+            let count = database.summary().count;
+            logs::with(database.group, |logs| logs.in_store.insert(machine(), count));
+        }
+        Ok(database)
+    }
+
+    fn command(item: Item, bonus: u64) -> NewCommand {
+        New::command(item, bonus)
+    }
+
+    fn summary(&self) -> Summary {
+        self.state.summary()
+    }
+
+    fn read_backup(file: &str, group: GroupID, is_new: bool) -> io::Result<Database> {
+        let mut database = Database::in_memory(Ledger::wrong(group), is_new);
+        restore_backup(file, &mut database).map(|()| database)
+    }
+
+    fn recover(
+        dirs: &[String], group: GroupID, recovery: Recovery, is_new: bool,
+    ) -> io::Result<Recovered<Database>> {
+        let open = |dir: &Path| {
+            let mut database = Database::in_memory(Ledger::wrong(group), is_new);
+            database.load(&store_dir(dir, group).join("data"))?;
+            Ok(database)
+        };
+        recover_store(dirs, &group_name(group), recovery, open)
+    }
+}

@@ -1,0 +1,252 @@
+//! The state that we replicate, in an old and a new release. It reports each command to the
+//! history, and sometimes takes its time.
+
+use crate::history::{self, CommandID, FOLLOWS_LOG, Summary};
+use crate::os::scheduler::{self, MachineID, NEVER, ThreadID, check, count, is_alive, machine};
+use crate::os::{self, dice};
+use crate::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
+use little_raft_cluster::State;
+use little_raft_cluster::backup::{Recovered, Recovery, read_backup, recover};
+use serde::{Deserialize, Serialize};
+use std::cell::Cell;
+use std::io;
+
+thread_local! {
+    /// The thread whose next command panics halfway.
+    pub(crate) static DOOMED: Cell<Option<ThreadID>> = const { Cell::new(None) };
+    /// The machine on which the next command makes the state differ from the others.
+    pub(crate) static ROTS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// The machine on which commands hang, until this is reset.
+    pub(crate) static HANGS_ON: Cell<Option<MachineID>> = const { Cell::new(None) };
+    /// This command and all later ones kill the process that applies them.
+    pub(crate) static FATAL_FROM: Cell<Option<CommandID>> = const { Cell::new(None) };
+}
+
+/// What it panics with.
+pub(crate) struct PlannedPanic;
+
+/// What a program replicates. `is_new` says which release it is, unless its type does.
+pub(crate) trait Release: little_raft_cluster::Store<Outcome = Summary> + Sized {
+    fn open(ledger: Ledger, is_new: bool) -> io::Result<Self>;
+
+    /// In the old release, `bonus` must be 0.
+    fn command(item: Item, bonus: u64) -> Self::Command;
+
+    fn summary(&self) -> Summary;
+
+    fn read_backup(file: &str, group: GroupID, is_new: bool) -> io::Result<Self>;
+
+    fn recover(
+        dirs: &[String], group: GroupID, recovery: Recovery, is_new: bool,
+    ) -> io::Result<Recovered<Self>>;
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Ledger {
+    pub(crate) group: GroupID,
+    count: usize,
+    hash: u64,
+    /// Where this state has diverged, if it has. Only a digest shows that.
+    rotten_on: Option<MachineID>,
+    padding: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Item {
+    group: GroupID,
+    pub(crate) id: CommandID,
+    padding: String,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Old {
+    ledger: Ledger,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum OldCommand {
+    Add { item: Item },
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct New {
+    #[serde(default, skip_serializing_if = "is_zero")]
+    bonuses: u64,
+    ledger: Ledger,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum NewCommand {
+    /// Has a bonus of 1.
+    Reward { item: Item },
+    Add {
+        #[serde(default, skip_serializing_if = "is_zero")]
+        bonus: u64,
+        item: Item,
+    },
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+/// Now and then, takes longer than a time slice or even an election timeout.
+pub(crate) fn dawdle() {
+    if dice::chance(scenario().slow_code) && is_stormy() {
+        count("slow applies, reads and clones");
+        scheduler::sleep(dice::up_to(dice::up_to(8 * scenario().election_timeout())));
+    }
+}
+
+fn check_padding(padding: &str) {
+    let is_intact = padding.as_bytes().chunks(256).all(|part| [b'x'; 256].starts_with(part));
+    check!(is_intact, FOLLOWS_LOG, "a state or a command has been corrupted");
+}
+
+impl Item {
+    pub(crate) fn new(group: GroupID, id: CommandID) -> Item {
+        let max_bytes = dice::one_of([0, scenario().command_bytes]);
+        Item { group, id, padding: "x".repeat(dice::within(0..=max_bytes)) }
+    }
+}
+
+impl Ledger {
+    pub(crate) fn initial(group: GroupID) -> Ledger {
+        let Summary { count, hash, .. } = Summary::initial(group);
+        Ledger { group, count, hash, rotten_on: None, padding: "x".repeat(scenario().state_bytes) }
+    }
+
+    /// An initial state that nobody must ever see.
+    pub(crate) fn wrong(group: GroupID) -> Ledger {
+        Ledger { hash: 0, ..Ledger::initial(group) }
+    }
+
+    fn summary(&self, bonuses: u64) -> Summary {
+        check_padding(&self.padding);
+        Summary { count: self.count, hash: self.hash, bonuses }
+    }
+
+    fn add(&mut self, item: &Item, bonuses: u64, bonus: u64) -> Summary {
+        check!(item.group == self.group, FOLLOWS_LOG, "a command has reached another group");
+        check_padding(&item.padding);
+        if FATAL_FROM.get().is_some_and(|first| item.id >= first) && machine() < STRANGER {
+            count("fatal commands");
+            os::kill(scheduler::process());
+        }
+        let machine_id = machine();
+        if HANGS_ON.get() == Some(machine_id) {
+            scheduler::watch(NEVER, || HANGS_ON.get() != Some(machine_id));
+        }
+        let before = Summary { count: self.count, hash: self.hash, bonuses };
+        let after = before.after(item.id, bonus);
+        // Whoever looks at the state between these two assignments sees one that no log gives.
+        self.count = after.count;
+        dawdle();
+        if DOOMED.get() == Some(scheduler::thread()) {
+            std::panic::resume_unwind(Box::new(PlannedPanic));
+        }
+        self.hash = after.hash;
+        if ROTS_ON.get() == Some(machine()) {
+            self.rotten_on = ROTS_ON.take();
+        }
+        // An audit runs `recover` on another machine, which also applies what is not committed.
+        if is_alive() && scenario().machines().contains(&machine()) {
+            let is_own = self.rotten_on.is_none_or(|origin| origin == machine());
+            check!(is_own, FOLLOWS_LOG, "a state that has diverged was passed on");
+            history::with(self.group, |history| {
+                history.place(before, item.id);
+                history.check_state(after);
+                history.applied = history.applied.max(after.count);
+            });
+        }
+        after
+    }
+}
+
+impl Clone for Ledger {
+    fn clone(&self) -> Ledger {
+        dawdle();
+        Ledger { padding: self.padding.clone(), ..*self }
+    }
+}
+
+impl State for Old {
+    type Command = OldCommand;
+    type Outcome = Summary;
+
+    fn apply(&mut self, OldCommand::Add { item }: OldCommand) -> Summary {
+        self.ledger.add(&item, 0, 0)
+    }
+}
+
+impl Release for Old {
+    fn open(ledger: Ledger, _: bool) -> io::Result<Old> {
+        Ok(Old { ledger })
+    }
+
+    fn command(item: Item, _bonus: u64) -> OldCommand {
+        OldCommand::Add { item }
+    }
+
+    fn summary(&self) -> Summary {
+        self.ledger.summary(0)
+    }
+
+    fn read_backup(file: &str, _: GroupID, _: bool) -> io::Result<Old> {
+        read_backup(file)
+    }
+
+    fn recover(
+        dirs: &[String], group: GroupID, recovery: Recovery, _: bool,
+    ) -> io::Result<Recovered<Old>> {
+        recover(dirs, &group_name(group), recovery)
+    }
+}
+
+impl State for New {
+    type Command = NewCommand;
+    type Outcome = Summary;
+
+    fn apply(&mut self, command: NewCommand) -> Summary {
+        let after = match command {
+            NewCommand::Reward { item } => self.ledger.add(&item, self.bonuses, 1),
+            NewCommand::Add { item, bonus } => self.ledger.add(&item, self.bonuses, bonus),
+        };
+        self.bonuses = after.bonuses;
+        after
+    }
+}
+
+impl New {
+    pub(crate) fn with(ledger: Ledger) -> New {
+        New { bonuses: 0, ledger }
+    }
+
+    pub(crate) fn rotten_on(&self) -> Option<MachineID> {
+        self.ledger.rotten_on
+    }
+}
+
+impl Release for New {
+    fn open(ledger: Ledger, _: bool) -> io::Result<New> {
+        Ok(New::with(ledger))
+    }
+
+    fn command(item: Item, bonus: u64) -> NewCommand {
+        if bonus == 1 { NewCommand::Reward { item } } else { NewCommand::Add { item, bonus } }
+    }
+
+    fn summary(&self) -> Summary {
+        self.ledger.summary(self.bonuses)
+    }
+
+    fn read_backup(file: &str, _: GroupID, _: bool) -> io::Result<New> {
+        read_backup(file)
+    }
+
+    fn recover(
+        dirs: &[String], group: GroupID, recovery: Recovery, _: bool,
+    ) -> io::Result<Recovered<New>> {
+        recover(dirs, &group_name(group), recovery)
+    }
+}

@@ -1,0 +1,120 @@
+//! Simulates whole [`Host`](little_raft_cluster::Host)s, with their threads, files and connections.
+//!
+//! Each machine runs a small program that uses `little_raft_cluster` as you would, with either a
+//! `State` or a `Store`. Beneath the library, `little_raft_system` sends every call for the
+//! operating system to our models. So all of a host's code runs here, except for TLS and the short
+//! loop around the core's iterations.
+//!
+//! ```
+//! use host_simulator::Run;
+//!
+//! let report = Run::new(7).finish();
+//! assert_eq!(report.violation, None);
+//! ```
+//!
+//! | invariant | |
+//! | --- | --- |
+//! | replicas follow the log | every state that is changed, read, loaded, exported, backed up or recovered is exactly one that the log gives, and one that has diverged is not passed on |
+//! | at most once | no command is applied at two places in the log |
+//! | callers get their own outcome | it is that of their command, and one caller's commands succeed in the order of its calls |
+//! | definite errors are definite | such a command is never applied, and such a change never made |
+//! | reads are linearizable | a read sees every command that was applied anywhere before it began |
+//! | local reads never go back | not after a restart either, nor behind an index that a client brings along |
+//! | the status is true | neither it nor a subscription is ahead of the state |
+//! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
+//! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
+//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; founders that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded, dissolved or outvoted ends |
+//! | healthy replicas run | a replica only stops, ends, fails to start or is outdated for a reason that we gave it |
+//! | calls end in time | whatever their replica is doing |
+//! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |
+//! | a healthy quorum can be repaired | after the faults, the group is founded, `add_voter` replaces lost members, joiners join, and removed replicas end |
+//! | a healthy quorum serves | after the faults, and while a minority stays faulty, every healthy member answers writes and reads, says that it is serving, and compacts its log |
+//! | trouble costs what we promise | each [`Situation`] has a figure to meet, such as the longest wait for a write |
+//! | nothing panics | not even on damaged files |
+//! | threads come to rest | none spins, and all end once their host has stopped |
+//!
+//! We also check Election Safety, Log Matching and State Machine Safety (Figure 3).
+
+// Read the modules in this order:
+//
+// 1. `os` models threads, disks and the network, and `scenario` says what kind of run this is.
+// 2. `history` checks the order of commands, and `ledger` is the state that reports to it.
+//    `database` turns that into a `Store`.
+// 3. `replicas`, `logs` and `members` check the rest. `clients` make calls, and `program` runs them
+//    on a host.
+// 4. `system` and `replica_loop` connect the library to the models. `traffic` records its messages.
+// 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, `service` demands a recovery,
+//    `stories` and `situations` make more trouble, and `phases` directs them all.
+mod audit;
+mod clients;
+mod database;
+mod history;
+mod ledger;
+mod logs;
+mod members;
+mod mistakes;
+mod nemesis;
+mod operator;
+mod os;
+mod phases;
+mod program;
+mod replica_loop;
+mod replicas;
+mod scenario;
+mod service;
+mod situations;
+mod stories;
+mod system;
+mod traffic;
+
+pub use os::scheduler::Report;
+pub use scenario::Situation;
+pub use traffic::{Event, Record};
+
+use std::panic::resume_unwind;
+
+/// One run of a cluster. The same settings always give the same [`Report`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Run {
+    /// Determines the cluster, its settings, its load and its faults.
+    pub seed: u64,
+    /// Whether to fill [`Report::trace`]. It includes the library's own log, unless the process
+    /// has a logger already.
+    pub is_traced: bool,
+    /// A situation to play in the place of random faults. Some seeds draw one by themselves.
+    pub situation: Option<Situation>,
+}
+
+impl Run {
+    /// A run without a trace, in which the seed decides everything.
+    pub fn new(seed: u64) -> Run {
+        Run { seed, is_traced: false, situation: None }
+    }
+
+    /// Runs to the end, or to the first violation. In that case, it leaks a few megabytes.
+    pub fn finish(self) -> Report {
+        let (report, _) = self.run(false);
+        report
+    }
+
+    /// Like [`finish`](Self::finish), but also returns all messages and writes, for trace
+    /// validation. Such a run has a single group, and nobody copies a disk, because Raft's
+    /// specification knows of neither.
+    pub fn record(self) -> (Report, Vec<Record>) {
+        self.run(true)
+    }
+
+    fn run(self, is_recorded: bool) -> (Report, Vec<Record>) {
+        let thread = std::thread::spawn(move || {
+            os::dice::seed(self.seed);
+            scenario::draw(self.situation, is_recorded);
+            if is_recorded {
+                traffic::start();
+            }
+            system::take_over(self.is_traced);
+            (os::scheduler::run(self.is_traced, phases::run), traffic::finish())
+        });
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    }
+}

@@ -1,0 +1,252 @@
+//! What a careless operator does to disks and addresses while the other faults go on.
+//!
+//! No system survives the loss of a quorum's disks, so this operator only destroys data while a
+//! quorum has its own. `stories` has the mistakes that need a more careful setting.
+
+use crate::database::{Database, for_release};
+use crate::history::{self, Floors, MISTAKES};
+use crate::ledger::{Ledger, New, Release};
+use crate::logs::{self, Persisted};
+use crate::os::dice::{self, chance};
+use crate::os::network::{self, name_of};
+use crate::os::scheduler::{self, MachineID, Time, check, count, now, trace};
+use crate::os::volume::Volume;
+use crate::os::{self, disk};
+use crate::program::{self, CLUSTER, group_dir};
+use crate::replicas::{self, Folder};
+use crate::scenario::{DATA, FIRST_CLONE, GroupID, STRANGER, group_name, scenario};
+use little_raft_cluster::{Config, Error, Handle, Host};
+use std::io::{self, ErrorKind};
+
+/// A disk as a power cut would leave it, with what its machine had promised by then.
+pub(crate) struct Image {
+    volume: Volume,
+    groups: Vec<Promises>,
+}
+
+struct Promises {
+    folder: Folder,
+    persisted: Persisted,
+    floors: Floors,
+}
+
+impl Image {
+    pub(crate) fn of(machine: MachineID) -> Image {
+        let promises = |group| Promises {
+            folder: replicas::folder(group, machine),
+            persisted: logs::with(group, |it| {
+                it.persisted.get(&machine).copied().unwrap_or_default()
+            }),
+            floors: history::with(group, |it| it.floors.get(&machine).copied().unwrap_or_default()),
+        };
+        Image {
+            volume: disk::with(machine, |disk| disk.volume.after_power_cut()),
+            groups: (0..scenario().groups).map(promises).collect(),
+        }
+    }
+
+    /// Replaces a machine's disk. `adapt` says who each replica is from now on.
+    pub(crate) fn put_on(self, machine: MachineID, adapt: impl Fn(Folder) -> Folder) {
+        os::cut_power(machine);
+        disk::with(machine, |disk| disk.volume = self.volume);
+        for (group, Promises { folder, persisted, floors }) in self.groups.into_iter().enumerate() {
+            replicas::with(group, |replicas| *replicas.folder(machine) = adapt(folder));
+            logs::with(group, |logs| logs.persisted.insert(machine, persisted));
+            history::with(group, |history| history.floors.insert(machine, floors));
+        }
+    }
+}
+
+/// Whether the group can do without a machine's data.
+fn is_expendable(victim: MachineID, group: GroupID) -> bool {
+    let Some(membership) = logs::with(group, |logs| logs.membership()) else {
+        // The first machine may have the only copy of the initial state.
+        return victim != 1 && scenario().founders > 2 && scheduler::counted("wiped disks") == 0;
+    };
+    membership.reached_by_quorum(|id| {
+        replicas::is_intact(group, id) && replicas::machine_of(group, id) != Some(victim)
+    })
+}
+
+fn is_disk_expendable(victim: MachineID) -> bool {
+    (0..scenario().groups).all(|group| is_expendable(victim, group))
+}
+
+pub(crate) fn wipe(victim: MachineID) {
+    if is_disk_expendable(victim) {
+        trace!("m{victim} gets an empty disk");
+        count("wiped disks");
+        os::cut_power(victim);
+        disk::with(victim, |disk| disk.volume = Volume::default());
+        for group in 0..scenario().groups {
+            program::forget_data(victim, group);
+            history::with(group, |history| history.floors.remove(&victim));
+        }
+    }
+}
+
+pub(crate) fn lose_folder(victim: MachineID, group: GroupID) {
+    if logs::with(group, |logs| logs.membership()).is_some() && is_expendable(victim, group) {
+        trace!("m{victim} loses the folder of g{group}");
+        count("lost folders");
+        os::cut_power(victim);
+        disk::with(victim, |disk| {
+            let _ = disk.volume.remove(&group_dir(group));
+            disk.volume.sync_all();
+        });
+        program::forget_data(victim, group);
+    }
+}
+
+/// Copies a disk to another machine, and perhaps takes it away from the first.
+pub(crate) fn copy(from: MachineID) {
+    let to = dice::within(scenario().machines());
+    let is_bound = (0..scenario().groups).all(|group| replicas::folder(group, from).is_bound);
+    if from == to || !is_bound || !is_disk_expendable(to) || !has_all_groups() {
+        return;
+    }
+    trace!("m{to} gets a copy of the disk of m{from}");
+    count("copied disks");
+    for group in 0..scenario().groups {
+        program::forget_data(to, group);
+    }
+    Image::of(from).put_on(to, |mut original| {
+        original.former_ids.extend(original.id);
+        Folder { former_ids: original.former_ids, is_idle_copy: true, ..Folder::default() }
+    });
+    if chance(0.5) {
+        wipe(from);
+    }
+}
+
+fn has_all_groups() -> bool {
+    (0..scenario().groups).all(|group| logs::with(group, |logs| logs.membership()).is_some())
+}
+
+/// Restarts a machine with a mistyped address, and corrects that later.
+pub(crate) fn mistype_address(victim: MachineID, until: Time) {
+    program::with(victim, |machine| machine.mistyped_until = machine.mistyped_until.max(until));
+    program::shut_down(victim);
+    scheduler::spawn("operator", move || {
+        scheduler::sleep_until(until);
+        program::shut_down(victim);
+    });
+}
+
+/// Starts copies of all machines but one in another network, from which they can reach ours. They
+/// either keep their names, and then are a quorum among themselves, or get new ones.
+pub(crate) fn start_clones(until: Time) {
+    let left_out = dice::within(scenario().machines());
+    let originals = Vec::from_iter(scenario().machines().filter(|it| *it != left_out));
+    let is_running = |it: MachineID| !scheduler::processes_on(FIRST_CLONE + it).is_empty();
+    if scenario().machines().any(is_running) {
+        return;
+    }
+    count("cloned clusters");
+    let keeps_names = chance(0.7);
+    network::with(|wires| {
+        wires.private_names = originals.iter().map(|it| (*it, FIRST_CLONE + it)).collect();
+        wires.private_network = FIRST_CLONE..STRANGER;
+    });
+    let names =
+        originals.iter().map(|it| name_of(if keeps_names { *it } else { FIRST_CLONE + it }));
+    let seeds = Vec::from_iter(names);
+    for (original, name) in originals.into_iter().zip(seeds.clone()) {
+        let volume = disk::with(original, |disk| disk.volume.after_power_cut());
+        disk::with(FIRST_CLONE + original, |disk| disk.volume = volume);
+        let mut config = scenario().config.clone().replacing();
+        config.seeds = seeds.clone();
+        run_outsider(FIRST_CLONE + original, move || {
+            let result = for_release!(true, run_clone(&name, config, until))?;
+            let is_out = matches!(result, Err(Error::NotMember(_) | Error::Ended(_)));
+            check!(is_out || keeps_names, MISTAKES, "a copy at a new address reads {result:?}");
+            Ok(())
+        });
+    }
+}
+
+/// Returns whether the clone can be read in the end.
+fn run_clone<S: Release>(name: &str, config: Config, until: Time) -> io::Result<Result<(), Error>> {
+    let host = Host::open(DATA, CLUSTER, name)?;
+    let replica = host.start(&group_name(0), config, S::open(Ledger::wrong(0), true)?)?;
+    scheduler::sleep_until(until);
+    Ok(replica.read_stale(|_| ()))
+}
+
+/// Starts the first group on a copy of machine 2, with the store of the second.
+pub(crate) fn swap_stores() {
+    let volume = disk::with(2, |disk| disk.volume.after_power_cut());
+    disk::with(FIRST_CLONE, |disk| disk.volume = volume);
+    run_outsider(FIRST_CLONE, || {
+        let host = Host::open(DATA, CLUSTER, &name_of(2))?;
+        let store = Database::open(Ledger::wrong(1), true)?;
+        let error = host.start(&group_name(0), scenario().config.clone(), store).err();
+        let is_refused = error.as_ref().is_some_and(|it| it.kind() == ErrorKind::InvalidInput);
+        check!(is_refused, MISTAKES, "a start with another group's store ends with {error:?}");
+        Ok(())
+    });
+    while !scheduler::processes_on(FIRST_CLONE).is_empty() {
+        scheduler::sleep(scenario().election_timeout());
+    }
+}
+
+/// Runs a replica that has the name of our first group, and our founders as its seeds. It either
+/// belongs to another cluster and asks to be added, or has founded a group of its own.
+pub(crate) fn start_stranger() {
+    run_outsider(STRANGER, || {
+        let name = name_of(STRANGER);
+        let end = scenario().faults_end;
+        let mut config = scenario().config.clone();
+        if chance(0.5) {
+            let (_host, replica) = start("another", &name, config.replacing())?;
+            count("strangers");
+            scheduler::sleep_until(end);
+            let result = replica.read_stale(|_| ());
+            check!(matches!(result, Err(Error::NotMember(_))), MISTAKES, "a stranger: {result:?}");
+            return Ok(());
+        }
+        config.seeds = vec![name.clone()];
+        let (host, replica) = start(CLUSTER, &name, config.clone())?;
+        scheduler::sleep(3 * scenario().election_timeout());
+        let result = replica.read_stale(|_| ());
+        check!(
+            matches!(result, Err(Error::NotMember(_))),
+            MISTAKES,
+            "nobody has asked it to found"
+        );
+        drop(replica);
+        let mut replica = host.start(&group_name(0), config.founding(), wrong_state())?;
+        if replica.wait_for(|status| status.leader.is_some()).is_ok() {
+            count("strangers");
+        }
+        while now() < end && replica.status().is_some_and(|status| status.commit > 0) {
+            // It only asks its seeds while it has no leader, which is right after a start.
+            drop(replica);
+            replica = host.start(&group_name(0), scenario().config.clone(), wrong_state())?;
+            scheduler::sleep(dice::up_to(8 * scenario().election_timeout()));
+            let result = replica.read_stale(|_| ());
+            check!(!matches!(result, Err(Error::Ended(_))), MISTAKES, "a stranger: {result:?}");
+        }
+        Ok(())
+    });
+}
+
+fn wrong_state() -> New {
+    New::with(Ledger::wrong(0))
+}
+
+/// Starts the first group, with a state that none of our machines must ever see.
+pub(crate) fn start(cluster: &str, name: &str, config: Config) -> io::Result<(Host, Handle<New>)> {
+    let host = Host::open(DATA, cluster, name)?;
+    let replica = host.start(&group_name(0), config, wrong_state())?;
+    Ok((host, replica))
+}
+
+/// Runs a process on a machine that is not one of ours, and that no other fault ever hits.
+pub(crate) fn run_outsider(machine: MachineID, main: impl FnOnce() -> io::Result<()> + 'static) {
+    scheduler::start_process(machine, || {
+        let result = main();
+        check!(result.is_ok(), history::HEALTHY, "{result:?}");
+        os::kill(scheduler::process());
+    });
+}

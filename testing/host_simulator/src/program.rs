@@ -1,0 +1,301 @@
+//! The program that each machine runs, and the supervisor that restarts it, like systemd.
+
+use crate::clients::{AnyClient, Client, spell};
+use crate::database::for_release;
+use crate::history::{self, Floors, HEALTHY, MISTAKES};
+use crate::ledger::{Ledger, Release};
+use crate::os::dice::{self, chance};
+use crate::os::network::name_of;
+use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, is_alive, now, trace};
+use crate::os::{self, scheduler::machine};
+use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
+use crate::{logs, replicas};
+use little_raft::ReplicaID;
+use little_raft_cluster::config::{Consent, Founding, Joining};
+use little_raft_cluster::error::End;
+use little_raft_cluster::{Config, Error, Host};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::rc::{Rc, Weak};
+
+pub(crate) const CLUSTER: &str = "simulated";
+
+pub(crate) fn group_dir(group: GroupID) -> PathBuf {
+    Path::new(DATA).join("groups").join(group_name(group))
+}
+
+#[derive(Default)]
+pub(crate) struct Machine {
+    /// The supervisor starts no process before then.
+    pub(crate) off_until: Time,
+    /// Which release it starts next, and which it has started last.
+    pub(crate) has_new_release: bool,
+    pub(crate) runs_new_release: bool,
+    /// Until then, it starts with the wrong address.
+    pub(crate) mistyped_until: Time,
+    /// The last end that one of its replicas has come to.
+    pub(crate) end: Option<End>,
+    pub(crate) is_shutting_down: bool,
+    clients: BTreeMap<GroupID, Weak<dyn AnyClient>>,
+}
+
+thread_local! {
+    static MACHINES: RefCell<BTreeMap<MachineID, Machine>> = RefCell::default();
+}
+
+pub(crate) fn with<R>(machine: MachineID, use_it: impl FnOnce(&mut Machine) -> R) -> R {
+    MACHINES.with_borrow_mut(|machines| use_it(machines.entry(machine).or_default()))
+}
+
+/// Uses a replica on a new thread of its process. Does nothing if it is not running.
+pub(crate) fn call(
+    machine: MachineID, group: GroupID, name: &str, call: impl FnOnce(&dyn AnyClient) + 'static,
+) {
+    if let Some(client) = with(machine, |machine| machine.clients.get(&group)?.upgrade()) {
+        scheduler::spawn_in(client.process(), name, move || call(&*client));
+    }
+}
+
+/// Like [`call`], but waits for the result. `None` if the replica is not running.
+pub(crate) fn ask<R: 'static>(
+    machine: MachineID, group: GroupID, question: impl FnOnce(&dyn AnyClient) -> R + 'static,
+) -> Option<R> {
+    let answer = Rc::new(Cell::new(None));
+    let slot = answer.clone();
+    let asker = scheduler::thread();
+    call(machine, group, "question", move |client| {
+        slot.set(Some(question(client)));
+        scheduler::unpark_at(asker, now());
+    });
+    while Rc::strong_count(&answer) > 1 {
+        scheduler::park(now() + scenario().config.heartbeat_timeout);
+    }
+    answer.take()
+}
+
+/// Asks a machine's program to stop its replicas and exit.
+pub(crate) fn shut_down(machine: MachineID) {
+    with(machine, |machine| machine.is_shutting_down = true);
+    for group in 0..scenario().groups {
+        call(machine, group, "signal", |client| client.stop());
+    }
+}
+
+/// Keeps the program running until the caller's own process ends.
+pub(crate) fn supervise(id: MachineID) {
+    while is_alive() {
+        if now() >= with(id, |machine| machine.off_until) {
+            let is_new = with(id, |machine| {
+                machine.is_shutting_down = false;
+                machine.runs_new_release = machine.has_new_release;
+                machine.has_new_release
+            });
+            count("starts");
+            trace!("starts the {} release on m{id}", if is_new { "new" } else { "old" });
+            let process = scheduler::start_process(id, move || for_release!(is_new, main(is_new)));
+            while scheduler::is_running(process) && is_alive() {
+                scheduler::park(NEVER);
+            }
+            os::kill(process);
+        }
+        scheduler::sleep(dice::up_to(scenario().election_timeout()));
+    }
+}
+
+fn main<S: Release>(is_new: bool) {
+    let id = machine();
+    let is_mistyped = now() < with(id, |machine| machine.mistyped_until);
+    let address = if is_mistyped { name_of(id) + "1" } else { spell(id) };
+    match Host::open(DATA, CLUSTER, &address) {
+        Ok(host) => {
+            let host = Rc::new(host);
+            for group in 0..scenario().groups {
+                let host = host.clone();
+                scheduler::spawn("program", move || {
+                    keep_running::<S>(host, group, is_new, is_mistyped)
+                });
+            }
+        }
+        Err(error) => {
+            check_excused(&error, 0);
+            os::kill(scheduler::process());
+        }
+    }
+}
+
+/// Starts a group again whenever it has stopped, or else ends the process.
+fn keep_running<S: Release>(host: Rc<Host>, group: GroupID, is_new: bool, is_mistyped: bool) {
+    while is_alive() && !with(machine(), |machine| machine.is_shutting_down) {
+        let earlier_errors = scheduler::errors();
+        if let Err(error) = run_replica::<S>(&host, group, is_new, is_mistyped) {
+            let has_lost_its_disk =
+                scheduler::with_process(scheduler::process(), |process| process.has_lost_its_disk);
+            check_excused(&error, if has_lost_its_disk { 0 } else { earlier_errors });
+            if has_lost_its_disk || chance(0.5) {
+                os::kill(scheduler::process());
+            }
+        }
+        scheduler::sleep(dice::up_to(2 * scenario().election_timeout()));
+    }
+    if let Some(host) = Rc::into_inner(host) {
+        drop(host);
+        trace!("exits");
+        os::kill(scheduler::process());
+    }
+}
+
+/// Every machine has the same configuration at every start, except for the operator's mistakes.
+fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
+    let scenario = scenario();
+    let id = machine();
+    let mut config = scenario.config.clone();
+    use Situation::{Priority, SlowLeaderDisk, SlowLeaderLink};
+    if matches!(scenario.situation, Some(Priority | SlowLeaderDisk | SlowLeaderLink)) {
+        config.leader_priority = i32::from(id == 3);
+    }
+    let is_bound = |machine| replicas::folder(group, machine).is_bound;
+    // If all founders were blank and willing, nothing could tell them from a new cluster.
+    let is_founded = logs::with(group, |logs| logs.membership()).is_some();
+    let is_dissolved = logs::with(group, |logs| logs.is_dissolved());
+    let has_witness = (1..=scenario.founders).any(|other| other != id && is_bound(other));
+    if !is_founded || (has_witness && !is_dissolved) {
+        config = config.founding();
+    }
+    // Nothing keeps a replica from consenting, so an operator only allows that for the first time.
+    let only_consents = scenario.has_one_offer && id != 1 && !is_founded;
+    if only_consents {
+        config.founding = Founding::Never;
+        config.consent = Consent::ToAny;
+    }
+    if is_mistyped {
+        config.joining = Joining::Never;
+    }
+    let is_odd = scenario.odd_founder == Some(id) && now() < scenario.mended_at;
+    if is_odd && chance(0.5) {
+        // It leaves somebody out, or lists one too many.
+        let other = if scenario.founders > 2 { id % scenario.founders + 1 } else { STRANGER };
+        config.seeds = vec![name_of(id), name_of(other)];
+        return (config, Ledger::initial(group));
+    }
+    // The initial state must only matter while the group is being founded.
+    let is_wrong = is_odd || only_consents || is_bound(id) || id > scenario.founders;
+    (config, if is_wrong { Ledger::wrong(group) } else { Ledger::initial(group) })
+}
+
+fn run_replica<S: Release>(
+    host: &Host, group: GroupID, is_new: bool, is_mistyped: bool,
+) -> io::Result<()> {
+    let scenario = scenario();
+    let id = machine();
+    let (config, ledger) = configure(group, is_mistyped);
+    let former_ids = replicas::folder(group, id).former_ids;
+    let handle = host.start(&group_name(group), config, S::open(ledger, is_new)?)?;
+    replicas::with(group, |replicas| replicas.register(handle.id(), former_ids));
+    if !is_alive() {
+        return Ok(());
+    }
+    if is_mistyped {
+        count("starts at a wrong address");
+        let result = handle.read_stale(|_| ());
+        check!(result.is_err(), MISTAKES, "a replica serves at the wrong address");
+    } else {
+        replicas::with(group, |replicas| replicas.on_running(handle.id()));
+    }
+    let client = Rc::new(Client::new(handle, group, is_new));
+    with(id, |machine| {
+        machine.clients.insert(group, Rc::downgrade(&client) as Weak<dyn AnyClient>)
+    });
+    // A replica that is not a member yet would never notice that its process has died.
+    scheduler::spawn("reaper", {
+        let client = client.clone();
+        move || {
+            scheduler::watch(NEVER, || !is_alive() || client.is_retired.get());
+            client.stop();
+        }
+    });
+    if with(id, |machine| machine.is_shutting_down) {
+        client.stop();
+    }
+    for _ in 0..scenario.clients {
+        let client = client.clone();
+        scheduler::spawn("client", move || client.run());
+    }
+    client.subscribe();
+    let result = client.handle.wait_until_stopped();
+    let _ = client.read_stale(0);
+    client.is_retired.set(true);
+    scheduler::watch(NEVER, || !client.is_backing_up.get());
+    match result.map_err(io::Error::downcast) {
+        Err(Ok(Error::Ended(end))) => {
+            if is_alive() {
+                on_end(host, group, client.handle.id(), end)
+            } else {
+                Ok(())
+            }
+        }
+        Err(Err(error)) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that a replica had reason to end, and erases it sooner or later.
+fn on_end(host: &Host, group: GroupID, id: ReplicaID, end: End) -> io::Result<()> {
+    trace!("has ended in g{group}: {end:?}");
+    count("ended replicas");
+    let folder = replicas::folder(group, machine());
+    let mut ids = folder.former_ids.iter().chain(&folder.id).chain([&id]);
+    let has_reason = logs::with(group, |logs| match end {
+        End::Removed => ids.any(|id| logs.was_removed(*id)),
+        End::Dissolved => logs.is_dissolved(),
+        End::RolledBack => folder.is_rolled_back,
+        End::Diverged => folder.is_rotten,
+        _ => false,
+    });
+    check!(has_reason, HEALTHY, "replica {id} has ended as {end:?}");
+    with(machine(), |machine| machine.end = Some(end));
+    replicas::with(group, |replicas| {
+        let own = replicas.folder(machine());
+        own.former_ids.extend(own.id.take());
+        own.is_bound = false;
+    });
+    if is_stormy() && chance(0.5) {
+        return Ok(());
+    }
+    forget_promises(machine(), group);
+    host.erase(&group_name(group))?;
+    if is_alive() {
+        count("erased folders");
+        forget_data(machine(), group);
+    }
+    Ok(())
+}
+
+/// Call this when a machine's folder of a group is gone.
+pub(crate) fn forget_data(machine: MachineID, group: GroupID) {
+    replicas::with(group, |replicas| replicas.wipe(machine));
+    forget_promises(machine, group);
+}
+
+fn forget_promises(machine: MachineID, group: GroupID) {
+    logs::with(group, |logs| logs.persisted.remove(&machine));
+    history::with(group, |history| {
+        let floors = history.floors.entry(machine).or_default();
+        let erasures = floors.erasures + 1;
+        *floors = Floors { in_backup: floors.in_backup, erasures, ..Floors::default() };
+    });
+}
+
+/// The library catches a panic on a replica's thread, and only the text of its error says so.
+pub(crate) fn check_no_panic(error: &io::Error) {
+    check!(!error.to_string().contains("panicked: "), "nothing panics", "{error}");
+}
+
+fn check_excused(error: &io::Error, earlier_errors: usize) {
+    trace!("fails: {error}");
+    check_no_panic(error);
+    // None of our faults damages the files of a live machine.
+    let is_excused = scheduler::errors() > earlier_errors && error.kind() != ErrorKind::InvalidData;
+    check!(is_excused, HEALTHY, "{error}");
+}

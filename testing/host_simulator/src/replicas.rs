@@ -1,0 +1,96 @@
+//! Which replica is on which machine, and what has happened to its data.
+//!
+//! The library draws the IDs, so we only learn them when a replica starts. But we know when a disk
+//! is wiped or copied, and so we know when an ID has to stay the same and when it must be new.
+
+use crate::history::MISTAKES;
+use crate::os::scheduler::{MachineID, check, machine};
+use crate::scenario::GroupID;
+use little_raft::ReplicaID;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub(crate) struct Replicas {
+    known: BTreeMap<ReplicaID, Replica>,
+    folders: BTreeMap<MachineID, Folder>,
+    /// The replicas whose disks we have destroyed.
+    wiped: BTreeSet<ReplicaID>,
+}
+
+struct Replica {
+    machine: MachineID,
+    former_ids: BTreeSet<ReplicaID>,
+}
+
+/// What a machine has of the group.
+#[derive(Clone, Default)]
+pub(crate) struct Folder {
+    /// The replica that has last started on it, unless that has ended.
+    pub(crate) id: Option<ReplicaID>,
+    /// Whether that replica has loaded its log, which shows that it is bound.
+    pub(crate) is_bound: bool,
+    /// If it is a copy, the IDs that it has had elsewhere.
+    pub(crate) former_ids: BTreeSet<ReplicaID>,
+    /// Whether it is a copy that has not joined yet, so that its original may be further by now.
+    pub(crate) is_idle_copy: bool,
+    pub(crate) is_rolled_back: bool,
+    /// Whether we have made its state differ from the others.
+    pub(crate) is_rotten: bool,
+}
+
+thread_local! {
+    static REPLICAS: RefCell<BTreeMap<GroupID, Replicas>> = RefCell::default();
+}
+
+pub(crate) fn with<R>(group: GroupID, use_it: impl FnOnce(&mut Replicas) -> R) -> R {
+    REPLICAS.with_borrow_mut(|all| use_it(all.entry(group).or_default()))
+}
+
+pub(crate) fn folder(group: GroupID, machine: MachineID) -> Folder {
+    with(group, |replicas| replicas.folder(machine).clone())
+}
+
+/// `None` if the replica's process died before it could tell us its ID.
+pub(crate) fn machine_of(group: GroupID, id: ReplicaID) -> Option<MachineID> {
+    with(group, |replicas| Some(replicas.known.get(&id)?.machine))
+}
+
+/// Whether the replica still has its data, and has not ended.
+pub(crate) fn is_intact(group: GroupID, id: ReplicaID) -> bool {
+    machine_of(group, id).is_some_and(|machine| folder(group, machine).id == Some(id))
+}
+
+impl Replicas {
+    pub(crate) fn folder(&mut self, machine: MachineID) -> &mut Folder {
+        self.folders.entry(machine).or_default()
+    }
+
+    /// The caller's machine has got this ID for a replica. Its process may have died since.
+    pub(crate) fn register(&mut self, id: ReplicaID, former_ids: BTreeSet<ReplicaID>) {
+        let replica = self.known.entry(id).or_insert(Replica { machine: machine(), former_ids });
+        check!(replica.machine == machine(), MISTAKES, "{id} also runs on m{}", replica.machine);
+        check!(!self.wiped.contains(&id), MISTAKES, "{id} has come back without its data");
+    }
+
+    /// A replica is running at the usual address of the caller's machine.
+    pub(crate) fn on_running(&mut self, id: ReplicaID) {
+        let folder = self.folder(machine());
+        let is_same = !folder.is_bound || folder.id == Some(id);
+        check!(is_same, MISTAKES, "replica {:?} has turned into {id}", folder.id);
+        folder.id = Some(id);
+    }
+
+    pub(crate) fn wipe(&mut self, machine: MachineID) {
+        let folder = std::mem::take(self.folder(machine));
+        self.wiped.extend(folder.id);
+    }
+
+    /// Whether `newcomer` has the machine or the data of `member`.
+    pub(crate) fn is_successor(&self, newcomer: ReplicaID, member: ReplicaID) -> bool {
+        let Some((new, old)) = self.known.get(&newcomer).zip(self.known.get(&member)) else {
+            return true;
+        };
+        new.machine == old.machine || new.former_ids.contains(&member)
+    }
+}

@@ -1,0 +1,338 @@
+//! The parameters of a run. Each seed leaves out different kinds of faults, so that the rest are
+//! explored more deeply (Groce et al., "Swarm testing", 2012).
+
+use crate::os::dice::{any, chance, maybe, one_of, sample, up_to, within};
+use crate::os::network::name_of;
+use crate::os::scheduler::MachineID;
+use clap::ValueEnum;
+use little_raft_cluster::Config;
+use little_raft_cluster::config::Joining;
+use std::cell::{Cell, OnceCell};
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Each host's directory. Its parent does not exist at first either.
+pub(crate) const DATA: &str = "/srv/data";
+
+/// Groups are numbered from 0.
+pub(crate) type GroupID = usize;
+
+/// Our own machines are numbered from 1. Then come copies of them in another network, the machine
+/// of a replica that does not belong with the others, and those of the audits.
+pub(crate) const FIRST_CLONE: MachineID = 50;
+pub(crate) const STRANGER: MachineID = 99;
+
+/// A trouble for which the library promises a figure. It takes three hosts with the default
+/// timeouts, and no other faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[non_exhaustive]
+pub enum Situation {
+    /// Every fsync takes about a second. The group elects a leader, and keeps it.
+    SlowDisks,
+    /// Only the leader's fsyncs are slow. After 20 s, no write waits for them.
+    SlowLeaderDisk,
+    /// A new leader has a slow link to one voter. After 15 s, no write crosses that link.
+    SlowLeaderLink,
+    /// The leader's disk hangs. No write waits for more than 3 s.
+    HungLeaderDisk,
+    /// A follower's disk hangs in an idle group. Removing the other follower causes no outage.
+    HungFollowerDisk,
+    /// The leader's store hangs. Within 30 s, another replica leads.
+    HungLeaderStore,
+    /// The leader's snapshot has a flipped bit, and a new replica joins all the same.
+    CorruptSnapshot,
+    /// A replica is started with the store of another group, and refuses it.
+    ForeignStore,
+    /// A request for a transfer arrives long after it was carried out, and is not repeated.
+    LateRequests,
+    /// Leaders are killed on disks that take 30 ms. Most failovers take a single term.
+    Failovers,
+    /// One replica has a higher priority, and leads unless the operator chooses another.
+    Priority,
+    /// A replica joins under load, through a long and thin link, with a single snapshot.
+    DistantReplica,
+    /// Writes that take seconds to cross the links between the voters cause no election.
+    LargeWrites,
+    /// A command kills every process. The group is recovered up to that command.
+    FatalCommand,
+    /// Forty groups on disks with 25 fsyncs a second lose their leader, and all have one in 25 s.
+    ElectionStorm,
+    /// Sixteen groups send snapshots through a thin link. Another's reads take less than 1 s.
+    SnapshotStorm,
+    /// A minute after a rolling restart, no host leads more than 40 % of six groups.
+    RollingRestart,
+    /// The same with 100 groups, which takes minutes.
+    LargeRollingRestart,
+}
+
+/// `nemesis` shows what each does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Fault {
+    Kill,
+    PowerCut,
+    Blackout,
+    CrashLoop,
+    Shutdown,
+    GroupStops,
+    OtherRelease,
+    Pause,
+    OutOfThreads,
+    OutOfDescriptors,
+    ApplyPanics,
+    SecondProcess,
+    SlowDisk,
+    HungDisk,
+    FullDisk,
+    LowSpace,
+    DiskError,
+    FlakyFsyncs,
+    MountOver,
+    Isolation,
+    Partition,
+    Deaf,
+    Mute,
+    SlowLinks,
+    Corruption,
+    StalledReceivers,
+    Resets,
+    BlackHole,
+    StaleName,
+    StrandedLeader,
+    RestartInTheDark,
+    Lag,
+    Wipe,
+    LostFolder,
+    CopiedDisk,
+    MistypedAddress,
+    Clones,
+}
+
+/// What the programs replicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    State,
+    /// A store with only the required methods.
+    PlainStore,
+    /// A store that keeps its position.
+    DurableStore,
+}
+
+#[derive(Debug)]
+pub(crate) struct Scenario {
+    pub(crate) kind: Kind,
+    pub(crate) situation: Option<Situation>,
+    /// Whether its messages are going to be checked against the specification.
+    pub(crate) is_recorded: bool,
+    /// Its seeds are the founders. Each machine decides by itself whether it offers to found.
+    pub(crate) config: Config,
+    /// The machines from 1 up to this one found the groups.
+    pub(crate) founders: usize,
+    pub(crate) groups: usize,
+    /// How many machines wait to be added.
+    pub(crate) spares: usize,
+    pub(crate) has_stranger: bool,
+    /// A founder that is given another initial state or another list than the rest, until
+    /// `mended_at`.
+    pub(crate) odd_founder: Option<MachineID>,
+    pub(crate) mended_at: Duration,
+    /// Whether only machine 1 offers to found the groups, and the other founders consent.
+    pub(crate) has_one_offer: bool,
+    /// Founding needs all machines at once, so some runs only begin their faults after that.
+    pub(crate) has_calm_start: bool,
+    pub(crate) state_bytes: usize,
+    pub(crate) command_bytes: usize,
+
+    /// The clients at each replica, how many commands each submits at once, and how long it rests.
+    pub(crate) clients: usize,
+    pub(crate) max_burst: usize,
+    pub(crate) think_time: Duration,
+    /// How likely it is that an `apply`, a read or a clone takes a while.
+    pub(crate) slow_code: f64,
+    /// How likely it is that a command from the new release is unknown to the old one.
+    pub(crate) new_commands: f64,
+    /// How many people change the members and the leader at the same time.
+    pub(crate) operators: usize,
+
+    pub(crate) latency: Duration,
+    pub(crate) fsync: Duration,
+    pub(crate) locks_per_preemption: u64,
+    /// How likely each of the library's limits is to be small.
+    pub(crate) small_limits: f64,
+
+    pub(crate) faults: Vec<Fault>,
+    pub(crate) fault_interval: Duration,
+    pub(crate) faults_end: Duration,
+}
+
+thread_local! {
+    static SCENARIO: OnceCell<Rc<Scenario>> = const { OnceCell::new() };
+    static IS_QUIET: Cell<bool> = const { Cell::new(false) };
+}
+
+pub(crate) fn scenario() -> Rc<Scenario> {
+    SCENARIO.with(|scenario| scenario.get().expect("it is drawn first").clone())
+}
+
+pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
+    use Situation::{ElectionStorm, ForeignStore, LargeRollingRestart, LargeWrites, SnapshotStorm};
+    let mut scenario = Scenario::usual();
+    // The first is always the same, and the others take as long as dozens of runs.
+    let left_out = [ForeignStore, ElectionStorm, SnapshotStorm, LargeRollingRestart, LargeWrites];
+    let situations = Situation::value_variants().iter().copied();
+    let drawn = maybe(any(situations.filter(|it| !left_out.contains(it))), 0.05);
+    if let Some(situation) = situation.or(drawn) {
+        scenario.prepare(situation);
+    }
+    if is_recorded {
+        scenario.is_recorded = true;
+        scenario.groups = 1;
+        scenario.has_stranger = false;
+        scenario.faults.retain(|fault| !matches!(fault, Fault::CopiedDisk | Fault::Clones));
+    }
+    SCENARIO.with(|cell| cell.set(Rc::new(scenario))).expect("each run has its own thread");
+}
+
+impl Scenario {
+    fn usual() -> Scenario {
+        let founders = one_of([1, 1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5]);
+        let heartbeat = Duration::from_millis(one_of([20, 50, 100]));
+        let election = 5 * heartbeat;
+        let mut config = Config::new((1..=founders).map(name_of));
+        let joining = one_of([Joining::AsNewMember, Joining::Replacing]);
+        config.joining = if chance(0.3) { joining } else { Joining::Never };
+        config.heartbeat_timeout = heartbeat;
+        config.election_timeout_range = (election, 2 * election);
+        config.snapshot_bytes = one_of([0, 2 << 10, 2 << 10, 8 << 10, 32 << 10, 1 << 20]);
+        config.catch_up_bytes = one_of([16 << 10, 64 << 10]);
+        config.comparison_interval = chance(0.7).then(|| election * one_of([1, 4, 20]));
+        config.call_timeout = election * one_of([1, 3, 8, 20]);
+        config.max_pending_bytes = one_of([256, 4 << 10, 64 << 20, 64 << 20]);
+        let share = one_of([0.1, 0.2, 0.4, 1.0]);
+        let faults = sample(Fault::value_variants().iter().copied(), share);
+        let groups = one_of([1, 1, 1, 1, 2, 3]);
+        let clients = within(1..=3);
+        let operators = one_of([0, 0, 1, 3]);
+        let can_grow = operators > 0 || config.joining != Joining::Never;
+        let has_calm_start = chance(0.6);
+        // It takes about this long to found a group.
+        let founding_time = 4 * election;
+        let faults_end = founding_time + election * one_of([5, 15, 30, 50]);
+        Scenario {
+            kind: one_of([
+                Kind::State,
+                Kind::State,
+                Kind::PlainStore,
+                Kind::DurableStore,
+                Kind::DurableStore,
+            ]),
+            situation: None,
+            is_recorded: false,
+            config,
+            founders,
+            groups,
+            spares: if can_grow { within(0..=2) } else { 0 },
+            has_stranger: chance(0.1),
+            odd_founder: (founders >= 2 && !has_calm_start && chance(0.5))
+                .then(|| within(1..=founders)),
+            mended_at: up_to(faults_end / 2).max(founding_time),
+            has_one_offer: has_calm_start && chance(0.3),
+            has_calm_start,
+            state_bytes: one_of([0, 0, 700, 5000, 20_000]),
+            command_bytes: one_of([0, 0, 300, 2000]),
+            clients,
+            max_burst: one_of([1, 3, 8]),
+            think_time: heartbeat * (groups * clients * founders * one_of([1, 2, 8])) as u32,
+            slow_code: one_of([0.0, 0.01, 0.1]),
+            new_commands: one_of([0.0, 0.01, 0.2]),
+            operators,
+            latency: up_to(heartbeat / 5),
+            fsync: up_to(heartbeat / (8 * groups) as u32),
+            locks_per_preemption: one_of([50, 1000, 1_000_000]),
+            small_limits: one_of([0.0, 0.3, 0.7]),
+            faults,
+            fault_interval: election * one_of([3, 8, 16]),
+            faults_end,
+        }
+    }
+
+    /// Three hosts with the default timeouts, little load, and no faults to begin with.
+    fn prepare(&mut self, situation: Situation) {
+        self.situation = Some(situation);
+        self.config = Config::new((1..=3).map(name_of));
+        self.config.snapshot_bytes = one_of([8 << 10, 1 << 20]);
+        self.founders = 3;
+        self.odd_founder = None;
+        self.groups = 1;
+        self.spares = 0;
+        self.has_stranger = false;
+        self.state_bytes = 700;
+        self.clients = 0;
+        self.new_commands = 0.0;
+        self.operators = 0;
+        self.latency = Duration::from_micros(200);
+        self.fsync = Duration::from_millis(1);
+        self.small_limits = 0.0;
+        self.faults.clear();
+        self.faults_end = Duration::ZERO;
+        match situation {
+            Situation::DistantReplica => {
+                self.spares = 1;
+                self.state_bytes = 400_000;
+                self.command_bytes = 2000;
+                self.clients = 1;
+                self.think_time = Duration::from_millis(40);
+                self.max_burst = 1;
+                self.config.snapshot_bytes = 8 << 10;
+                self.config.comparison_interval = None;
+            }
+            Situation::LargeWrites => self.command_bytes = 2 << 20,
+            Situation::SnapshotStorm => {
+                self.groups = 17;
+                self.spares = 1;
+                self.state_bytes = 1_000_000;
+                self.config.comparison_interval = None;
+            }
+            Situation::HungLeaderStore => {
+                self.kind = one_of([Kind::PlainStore, Kind::DurableStore])
+            }
+            Situation::CorruptSnapshot => self.spares = 1,
+            Situation::ForeignStore => {
+                self.kind = Kind::DurableStore;
+                self.groups = 2;
+            }
+            Situation::ElectionStorm => self.groups = 40,
+            Situation::RollingRestart => self.groups = 6,
+            Situation::LargeRollingRestart => self.groups = 100,
+            _ => {}
+        }
+    }
+
+    pub(crate) fn machines(&self) -> RangeInclusive<MachineID> {
+        1..=self.founders + self.spares
+    }
+
+    /// The shortest one, which is our unit for most times.
+    pub(crate) fn election_timeout(&self) -> Duration {
+        let (shortest, _) = self.config.election_timeout_range;
+        shortest
+    }
+}
+
+pub(crate) fn group_name(group: GroupID) -> String {
+    format!("g{group}")
+}
+
+/// Whether the clients are taking a break.
+pub(crate) fn is_quiet() -> bool {
+    IS_QUIET.get()
+}
+
+pub(crate) fn set_quiet(is_quiet: bool) {
+    IS_QUIET.set(is_quiet);
+}
+
+/// Whether faults may still begin.
+pub(crate) fn is_stormy() -> bool {
+    super::os::scheduler::now() < scenario().faults_end
+}

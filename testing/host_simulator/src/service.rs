@@ -1,0 +1,160 @@
+//! What we demand of a cluster once its faults are over. An operator repairs the members that have
+//! lost their data, and everything else has to happen by itself.
+
+use crate::logs;
+use crate::members::Change;
+use crate::os::scheduler::{self, MachineID, check, count, now, trace};
+use crate::os::{dice, disk};
+use crate::program::{self, group_dir};
+use crate::replicas::{self, is_intact, machine_of};
+use crate::scenario::{GroupID, scenario};
+use little_raft::{Membership, ReplicaID};
+use little_raft_cluster::config::Joining;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long a cluster may take to serve. A dead connection is noticed after 5 s, and a lost
+/// snapshot is sent again after up to 10 s.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Waits until `complaints` has none.
+pub(crate) fn expect(invariant: &'static str, mut complaints: impl FnMut() -> Vec<String>) {
+    let deadline = now() + RECOVERY_TIMEOUT;
+    loop {
+        let complaints = complaints();
+        if complaints.is_empty() {
+            return;
+        }
+        check!(now() < deadline, invariant, "{}", complaints.join(", "));
+        scheduler::sleep(scenario().config.heartbeat_timeout);
+    }
+}
+
+/// Waits until every group has only intact members, and those who should have joined or left have.
+pub(crate) fn expect_repair() {
+    // Each thread that is still repairing holds a clone.
+    let repairing = Rc::new(());
+    expect("a healthy quorum can be repaired", || {
+        let mut complaints = Vec::new();
+        for group in (0..scenario().groups).filter(|group| !is_lost(*group)) {
+            let Some(membership) = logs::with(group, |logs| logs.membership()) else {
+                complaints.push(format!("g{group} is not founded"));
+                continue;
+            };
+            let members = machines(group, membership.members());
+            for id in membership.members().into_iter().filter(|id| !is_intact(group, *id)) {
+                complaints.push(format!("g{group} still has the member {id}"));
+                repair(group, id, &members, &repairing);
+            }
+            for machine in scenario().machines() {
+                if should_join(group, machine, &membership) {
+                    complaints.push(format!("m{machine} has not joined g{group}"));
+                } else if should_end(group, machine, &members) {
+                    complaints.push(format!("m{machine} does not know that it has left g{group}"));
+                }
+            }
+        }
+        complaints
+    });
+}
+
+/// An operator can remove a healthy member just after another one was wiped, for example.
+pub(crate) fn is_lost(group: GroupID) -> bool {
+    let memberships = logs::with(group, |logs| logs.possible_memberships());
+    memberships.iter().any(|membership| !membership.reached_by_quorum(|id| is_intact(group, id)))
+}
+
+/// The machines of those replicas that are intact.
+pub(crate) fn machines(group: GroupID, ids: BTreeSet<ReplicaID>) -> BTreeSet<MachineID> {
+    let intact = ids.into_iter().filter(|id| is_intact(group, *id));
+    intact.filter_map(|id| machine_of(group, id)).collect()
+}
+
+fn repair(group: GroupID, id: ReplicaID, members: &BTreeSet<MachineID>, repairing: &Rc<()>) {
+    let Some(helper) = dice::any(members.iter().copied()) else { return };
+    if Rc::strong_count(repairing) == 1 {
+        let repairing = repairing.clone();
+        program::call(helper, group, "operator", move |client| {
+            if let Some(machine) = client.machine_of(id) {
+                count("repairs");
+                client.change(&Change::Add(machine));
+            }
+            drop(repairing);
+        });
+    }
+}
+
+fn should_join(group: GroupID, machine: MachineID, membership: &Membership) -> bool {
+    let folder = replicas::folder(group, machine);
+    let may_join = match scenario().config.joining {
+        Joining::Never => false,
+        Joining::AsNewMember => folder.former_ids.is_disjoint(&membership.members()),
+        _ => true,
+    };
+    let members = machines(group, membership.members());
+    let has_seed = members.first().is_some_and(|first| *first <= scenario().founders);
+    let is_voter = machines(group, membership.voters.clone()).contains(&machine);
+    may_join && (has_seed || members.contains(&machine)) && !is_voter
+}
+
+/// Whether the machine has a replica that was removed, and certainly knows a member to ask.
+fn should_end(group: GroupID, machine: MachineID, members: &BTreeSet<MachineID>) -> bool {
+    let folder = replicas::folder(group, machine);
+    let Some(id) = folder.id.filter(|_| folder.is_bound && !members.contains(&machine)) else {
+        return false;
+    };
+    let history = logs::with(group, |logs| logs.memberships_with(id));
+    let is_known = |member: &MachineID| {
+        let has_it =
+            |it: &BTreeSet<ReplicaID>| it.iter().any(|id| machine_of(group, *id) == Some(*member));
+        *member <= scenario().founders || history.iter().all(has_it)
+    };
+    members.iter().any(is_known)
+}
+
+/// Waits until all members but the faulty ones have served calls that began after this moment.
+pub(crate) fn expect_service(faulty: &BTreeSet<MachineID>) {
+    let mut served: BTreeMap<(GroupID, MachineID), Rc<Cell<bool>>> = BTreeMap::new();
+    expect("a healthy quorum serves", || {
+        let mut complaints = Vec::new();
+        for group in (0..scenario().groups).filter(|group| !is_lost(*group)) {
+            let membership = logs::with(group, |logs| logs.membership()).unwrap_or_default();
+            for id in &machines(group, membership.members()) - faulty {
+                let is_served = served.entry((group, id)).or_default();
+                if !is_served.get() {
+                    complaints
+                        .push(format!("m{id} of g{group} fails its calls or does not compact"));
+                    try_calls(id, group, is_served);
+                }
+            }
+        }
+        complaints
+    });
+    trace!("all healthy members serve");
+}
+
+fn try_calls(id: MachineID, group: GroupID, is_served: &Rc<Cell<bool>>) {
+    let is_still_trying = Rc::strong_count(is_served) > 1;
+    if !is_still_trying {
+        let is_served = is_served.clone();
+        program::call(id, group, "health check", move |client| {
+            is_served.set(client.is_served() && is_compact(id, group));
+        });
+    }
+}
+
+/// Whether a replica has a recent snapshot, and has deleted its older ones.
+fn is_compact(id: MachineID, group: GroupID) -> bool {
+    // The library counts at least 512 bytes for an entry. A few more arrive during a snapshot.
+    let scenario = scenario();
+    let is_leader = logs::with(group, |logs| logs.latest_leader()) == Some(id);
+    let for_laggards = if is_leader { scenario.config.catch_up_bytes } else { 0 };
+    let allowed =
+        (scenario.config.snapshot_bytes + scenario.state_bytes).max(for_laggards) / 512 + 20;
+    let persisted = logs::with(group, |logs| logs.persisted.get(&id).copied().unwrap_or_default());
+    let names = disk::with(id, |disk| disk.volume.list(&group_dir(group)));
+    let snapshots = names.iter().flatten().filter(|name| name.ends_with(".state")).count();
+    persisted.applied <= persisted.snapshot + allowed && snapshots <= 3
+}

@@ -1,0 +1,420 @@
+//! The troubles for which the library promises more than to recover sooner or later. Each begins
+//! with three healthy hosts that have the default timeouts, and checks the promised figure.
+
+use crate::audit;
+use crate::clients::AnyClient;
+use crate::history::{self, DURABLE};
+use crate::ledger::{FATAL_FROM, HANGS_ON};
+use crate::logs;
+use crate::members::Change;
+use crate::mistakes;
+use crate::nemesis::inject;
+use crate::os::scheduler::{self, MachineID, NEVER, check, count, now, trace};
+use crate::os::{dice, disk, network};
+use crate::program::{self, group_dir};
+use crate::scenario::{Fault, GroupID, Situation, scenario, set_quiet};
+use crate::service::{expect, expect_service};
+use little_raft::Term;
+use little_raft_cluster::health::Phase;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const IN_TIME: &str = "trouble costs what we promise";
+/// The machine that is no founder, if there is one.
+const SPARE: MachineID = 4;
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+pub(crate) fn play(situation: Situation) {
+    count("situations");
+    match situation {
+        Situation::SlowDisks => slow_disks(),
+        Situation::SlowLeaderDisk => slow_leader_disk(),
+        Situation::SlowLeaderLink => slow_leader_link(),
+        Situation::HungLeaderDisk => hung_leader_disk(),
+        Situation::HungFollowerDisk => hung_follower_disk(),
+        Situation::HungLeaderStore => hung_leader_store(),
+        Situation::CorruptSnapshot => corrupt_snapshot(),
+        Situation::ForeignStore => mistakes::swap_stores(),
+        Situation::LateRequests => late_requests(),
+        Situation::Failovers => failovers(),
+        Situation::Priority => priority(),
+        Situation::DistantReplica => distant_replica(),
+        Situation::LargeWrites => large_writes(),
+        Situation::FatalCommand => fatal_command(),
+        Situation::ElectionStorm => election_storm(),
+        Situation::SnapshotStorm => snapshot_storm(),
+        Situation::RollingRestart | Situation::LargeRollingRestart => rolling_restart(),
+    }
+}
+
+fn leader_of(group: GroupID) -> MachineID {
+    logs::with(group, |logs| logs.latest_leader()).expect("the group has served")
+}
+
+fn term_of(group: GroupID) -> Term {
+    logs::with(group, |logs| logs.last_committed().term)
+}
+
+fn any_follower() -> MachineID {
+    dice::any((1..=3).filter(|machine| *machine != leader_of(0))).expect("there are two")
+}
+
+fn set_fsyncs(time: Duration) {
+    scenario().machines().for_each(|machine| disk::with(machine, |disk| disk.fsync = time));
+}
+
+/// How long a call takes, including any attempts that fail.
+fn time_of(machine: MachineID, group: GroupID, call: fn(&dyn AnyClient) -> bool) -> Duration {
+    let began = now();
+    while program::ask(machine, group, call) != Some(true) {
+        check!(now() - began < seconds(45), IN_TIME, "m{machine} of g{group} fails its calls");
+        scheduler::sleep(millis(10));
+    }
+    now() - began
+}
+
+fn time_of_write(machine: MachineID) -> Duration {
+    time_of(machine, 0, |client| client.write_one())
+}
+
+fn keep_writing(machine: MachineID, time: Duration) {
+    let end = now() + time;
+    while now() < end {
+        time_of_write(machine);
+        scheduler::sleep(dice::up_to(seconds(1)));
+    }
+}
+
+fn make_leader_of_all(machine: MachineID) {
+    for group in 0..scenario().groups {
+        while leader_of(group) != machine {
+            program::ask(machine, group, move |client| client.change(&Change::Transfer(machine)));
+        }
+    }
+    scheduler::sleep(seconds(1));
+}
+
+fn wait_until_a_voter_can_be_spared(machine: MachineID) {
+    expect("a healthy quorum serves", || {
+        let can_spare = |group| program::ask(machine, group, |it| it.health().can_spare_a_voter);
+        let unready = (0..scenario().groups).find(|group| can_spare(*group) != Some(true));
+        Vec::from_iter(unready.map(|group| format!("g{group} is not ready at m{machine}")))
+    });
+}
+
+/// Every fsync takes about a second. The group keeps its leader, whether it is busy or idle, and
+/// elects another once that has died.
+fn slow_disks() {
+    set_fsyncs(seconds(1));
+    let follower = any_follower();
+    let keep_leader = || {
+        keep_writing(follower, seconds(5));
+        let term = term_of(0);
+        keep_writing(follower, seconds(30));
+        let health = program::ask(follower, 0, |client| client.health());
+        let is_serving = health.as_ref().is_some_and(|it| it.phase == Phase::Serving);
+        check!(is_serving, IN_TIME, "slow disks make a follower look like this: {health:?}");
+        scheduler::sleep(dice::up_to(seconds(60)));
+        keep_writing(follower, seconds(5));
+        check!(term_of(0) == term, IN_TIME, "slow disks have cost the leader of term {term}");
+    };
+    keep_leader();
+    let victim = dice::any([leader_of(0)].into_iter().filter(|it| *it != follower));
+    victim.into_iter().for_each(|victim| inject(Fault::Kill, victim, NEVER));
+    keep_leader();
+    set_fsyncs(millis(1));
+}
+
+/// Only the leader's fsyncs are slow, so it hands over. Although it has the highest priority, it
+/// does not get the leadership back.
+fn slow_leader_disk() {
+    scheduler::sleep(seconds(15));
+    let slow = leader_of(0);
+    let follower = any_follower();
+    let fsync = millis(dice::one_of([150, 300, 800]));
+    disk::with(slow, |disk| disk.fsync = fsync);
+    keep_writing(follower, seconds(20));
+    let pause = millis(dice::one_of([300, 10_000]));
+    for _ in 0..20 {
+        let time = time_of_write(follower);
+        check!(time < fsync / 2, IN_TIME, "a write takes {time:?} beside the slow disk of m{slow}");
+        scheduler::sleep(pause);
+    }
+}
+
+/// The leadership moves to a replica whose link to the third voter is slow, which the old leader
+/// cannot see. It comes back, and stays, although that replica has the highest priority.
+fn slow_leader_link() {
+    make_leader_of_all(1);
+    let lag = millis(dice::one_of([60, 150]));
+    for (from, to) in [(2, 3), (3, 2)] {
+        network::with(|wires| {
+            let link = wires.link(from, to);
+            link.lag = lag;
+            link.lags_until = NEVER;
+        });
+    }
+    make_leader_of_all(3);
+    scheduler::sleep(seconds(15));
+    for _ in 0..20 {
+        let time = time_of_write(2);
+        check!(time < lag, IN_TIME, "a write takes {time:?} at m2, while m{} leads", leader_of(0));
+        scheduler::sleep(seconds(3));
+    }
+}
+
+/// The leader's disk hangs, perhaps a while after all disks were slow.
+fn hung_leader_disk() {
+    if dice::chance(0.5) {
+        set_fsyncs(seconds(1));
+        keep_writing(any_follower(), seconds(5));
+        set_fsyncs(millis(1));
+        scheduler::sleep(dice::up_to(seconds(40)).max(seconds(5)));
+    }
+    let follower = any_follower();
+    let leader = leader_of(0);
+    inject(Fault::HungDisk, leader, NEVER);
+    for _ in 0..5 {
+        let time = time_of_write(follower);
+        check!(time <= seconds(3), IN_TIME, "a write has waited {time:?} for a hung disk");
+    }
+    // It counts as stuck after its own election timeout, which may still be stretched.
+    scheduler::sleep(16 * scenario().election_timeout());
+    let phase = program::ask(leader, 0, |client| client.health().phase);
+    check!(phase == Some(Phase::Stuck), IN_TIME, "m{leader} is {phase:?}");
+}
+
+/// In an idle group, a follower's disk hangs, and an operator wants to remove the other follower.
+fn hung_follower_disk() {
+    set_quiet(true);
+    scheduler::sleep(seconds(20));
+    let leader = leader_of(0);
+    let hung = any_follower();
+    let healthy = (1..=3).find(|it| ![leader, hung].contains(it)).expect("there are three");
+    inject(Fault::HungDisk, hung, NEVER);
+    if dice::chance(0.3) {
+        let has_passed = program::ask(healthy, 0, |client| client.passes_probe());
+        check!(has_passed == Some(false), IN_TIME, "a probe has missed the disk of m{hung}");
+    }
+    program::ask(leader, 0, move |client| client.change(&Change::Remove(healthy)));
+    expect_service(&[hung].into());
+}
+
+/// The leader's store hangs, while its heartbeats and its log go on.
+fn hung_leader_store() {
+    let leader = leader_of(0);
+    HANGS_ON.set(Some(leader));
+    let follower = any_follower();
+    keep_writing(follower, seconds(3));
+    let can_spare = program::ask(follower, 0, |client| client.health().can_spare_a_voter);
+    check!(can_spare == Some(false), IN_TIME, "m{leader} is behind, but counts as ready");
+    keep_writing(follower, seconds(27));
+    check!(leader_of(0) != leader, IN_TIME, "m{leader} still leads with a store that hangs");
+    HANGS_ON.set(None);
+    expect_service(&BTreeSet::new());
+}
+
+/// A bit flips in the snapshots of an idle leader, so it has to make a new one for a learner.
+fn corrupt_snapshot() {
+    let leader = leader_of(0);
+    let files = disk::with(leader, |disk| disk.volume.files(&group_dir(0)));
+    let flip_bits = || {
+        for (_, file) in files.iter().filter(|(path, _)| path.extension() == Some("state".as_ref()))
+        {
+            disk::with(leader, |disk| {
+                let bytes = disk.volume.bytes(*file);
+                let middle = bytes.len() / 2;
+                disk.volume.write(*file, middle, &[bytes[middle] ^ 1]);
+                disk.volume.finish_sync(*file, u64::MAX);
+            });
+        }
+    };
+    // The audits expect intact disks, so they have to wait until we have flipped the bits back.
+    disk::with(leader, |disk| disk.traps.clear());
+    flip_bits();
+    add_spare(0);
+    time_of(SPARE, 0, |client| client.read_one());
+    flip_bits();
+}
+
+/// Some of machine 2's packets only reach machine 1 once that has lost its office and won it back.
+fn late_requests() {
+    for _ in 0..8 {
+        make_leader_of_all(1);
+        let end = now() + seconds(8);
+        network::with(|wires| wires.link(2, 1).stalls_until = end);
+        program::ask(2, 0, |client| client.change(&Change::Transfer(3)));
+        make_leader_of_all(1);
+        scheduler::sleep_until(end + seconds(1));
+        check!(leader_of(0) == 1, IN_TIME, "a transfer was made twice");
+    }
+}
+
+/// Each fsync takes longer than the timer of an early election, and yet most take only one term.
+fn failovers() {
+    const ROUNDS: usize = 9;
+    set_fsyncs(millis(30));
+    let mut quick = 0;
+    for _ in 0..ROUNDS {
+        let follower = any_follower();
+        wait_until_a_voter_can_be_spared(follower);
+        let term = term_of(0);
+        inject(Fault::Kill, leader_of(0), now() + seconds(2));
+        let time = time_of_write(follower);
+        trace!("the failover has taken {time:?}, and {} terms", term_of(0) - term);
+        quick += usize::from(term_of(0) == term + 1);
+        scheduler::sleep(seconds(2));
+    }
+    check!(2 * quick > ROUNDS, IN_TIME, "only {quick} failovers have taken a single term");
+}
+
+/// Machine 3 has the highest priority. It leads unless it is down, or the operator wants another.
+fn priority() {
+    let expect_leader = |machine: MachineID| {
+        scheduler::sleep(seconds(15));
+        let term = term_of(0);
+        scheduler::sleep(seconds(25));
+        let is_settled = leader_of(0) == machine && term_of(0) == term;
+        check!(is_settled, IN_TIME, "m{} leads rather than m{machine}", leader_of(0));
+    };
+    expect_leader(3);
+    make_leader_of_all(1);
+    expect_leader(1);
+    inject(Fault::Kill, 1, now());
+    expect_leader(3);
+}
+
+fn throttle_links_to_spare(time_per_byte: Duration, lag: Duration) {
+    for founder in 1..=3 {
+        for (from, to) in [(founder, SPARE), (SPARE, founder)] {
+            network::with(|wires| {
+                let link = wires.link(from, to);
+                link.time_per_byte = time_per_byte;
+                link.slow_until = NEVER;
+                link.lag = lag;
+                link.lags_until = NEVER;
+            });
+        }
+    }
+}
+
+fn add_spare(group: GroupID) {
+    program::call(1, group, "operator", |client| client.change(&Change::AddLearner(SPARE)));
+}
+
+/// A new replica is 150 ms away, behind a link of 100 kB/s. Its snapshot takes longer than the log
+/// lasts, and it needs no second one.
+fn distant_replica() {
+    throttle_links_to_spare(Duration::from_micros(10), millis(150));
+    let term = term_of(0);
+    add_spare(0);
+    scheduler::sleep(seconds(30));
+    let time = time_of(SPARE, 0, |client| client.read_one());
+    check!(time < seconds(2), IN_TIME, "a read at the distant replica takes {time:?}");
+    let installed = logs::with(0, |logs| logs.installs.get(&SPARE).copied());
+    check!(installed == Some(1), IN_TIME, "it has installed {installed:?} snapshots");
+    check!(term_of(0) == term, IN_TIME, "it has caused an election");
+}
+
+/// The leader's links carry 500 kB/s, so its heartbeats wait behind an entry for up to 4 s.
+fn large_writes() {
+    make_leader_of_all(1);
+    let term = term_of(0);
+    let throttle_until = |end| {
+        for follower in [2, 3] {
+            network::with(|wires| {
+                let link = wires.link(1, follower);
+                link.time_per_byte = Duration::from_micros(2);
+                link.slow_until = end;
+            });
+        }
+    };
+    throttle_until(NEVER);
+    // The sizes are random, and we need a write that outlasts any election timeout.
+    while time_of_write(1) < seconds(2) {}
+    check!(term_of(0) == term, IN_TIME, "a large write has caused an election");
+    throttle_until(now());
+}
+
+/// A command kills every process that applies it. The group is recovered up to just before it.
+fn fatal_command() {
+    let acknowledged = history::with(0, |history| history.applied);
+    let fatal = history::with(0, |history| history.next_command());
+    FATAL_FROM.set(Some(fatal));
+    expect("a healthy quorum can be repaired", || {
+        program::call(dice::within(1..=3), 0, "client", |client| _ = client.write_one());
+        let applied = history::with(0, |history| history.applied);
+        let Some(state) = audit::recover_before_fatal_command() else {
+            return vec!["the replicas name no fatal command".into()];
+        };
+        check!(state.count == applied && applied >= acknowledged, DURABLE, "we recover {state:?}");
+        Vec::new()
+    });
+}
+
+/// Forty groups share disks that do 25 fsyncs a second, and all lose their leader at once.
+fn election_storm() {
+    make_leader_of_all(1);
+    set_fsyncs(millis(40));
+    let began = now();
+    inject(Fault::Kill, 1, NEVER);
+    for group in 0..scenario().groups {
+        time_of(3, group, |client| client.read_one());
+    }
+    check!(now() - began < seconds(25), IN_TIME, "the elections took {:?}", now() - began);
+    set_fsyncs(millis(1));
+}
+
+/// Sixteen groups send their snapshots through one link of 20 Mbit/s, while another is busy.
+fn snapshot_storm() {
+    make_leader_of_all(1);
+    add_spare(0);
+    time_of(SPARE, 0, |client| client.read_one());
+    throttle_links_to_spare(Duration::from_nanos(400), Duration::ZERO);
+    (1..scenario().groups).for_each(add_spare);
+    let end = now() + seconds(10);
+    scheduler::spawn("client", move || {
+        while now() < end {
+            program::call(1, 0, "client", |client| _ = client.write_one());
+            scheduler::sleep(millis(20));
+        }
+    });
+    while now() < end {
+        let time = time_of(SPARE, 0, |client| client.read_one());
+        check!(time < seconds(1), IN_TIME, "a read has waited {time:?} for other groups");
+        scheduler::sleep(millis(200));
+    }
+    expect_service(&BTreeSet::new());
+}
+
+/// Each host is restarted as soon as the one before it says that this is safe. Writes go on all the
+/// while, and afterwards the hosts share the leadership again.
+fn rolling_restart() {
+    for machine in 1..=3 {
+        let other = machine % 3 + 1;
+        inject(Fault::Shutdown, machine, now() + seconds(2));
+        scheduler::sleep(millis(200));
+        let time = time_of_write(other);
+        check!(time < seconds(3), IN_TIME, "a write has waited {time:?} for a restart");
+        let can_spare = program::ask(other, 0, |client| client.health().can_spare_a_voter);
+        check!(can_spare == Some(false), IN_TIME, "m{other} could spare a second voter");
+        wait_until_a_voter_can_be_spared(machine);
+    }
+    scheduler::sleep(seconds(50));
+    let groups = scenario().groups;
+    let terms = || (0..groups).map(term_of).sum::<Term>();
+    let earlier_terms = terms();
+    scheduler::sleep(seconds(10));
+    check!(terms() == earlier_terms, IN_TIME, "the leaders keep moving");
+    for machine in 1..=3 {
+        let led = (0..groups).filter(|group| leader_of(*group) == machine).count();
+        check!(100 * led <= 40 * groups, IN_TIME, "m{machine} leads {led} of {groups} groups");
+    }
+}

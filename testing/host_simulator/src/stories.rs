@@ -1,0 +1,199 @@
+//! The mistakes that are only survivable in the right setting, and the end of a group. Each story
+//! begins with a healthy cluster that has a single group, and ends the run.
+
+use crate::history::{self, FOLLOWS_LOG, MISTAKES};
+use crate::ledger::ROTS_ON;
+use crate::logs;
+use crate::mistakes::{self, Image};
+use crate::os;
+use crate::os::dice::{self, chance};
+use crate::os::network::{self, name_of};
+use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, trace};
+use crate::program::{self, CLUSTER};
+use crate::replicas::{self, Folder};
+use crate::scenario::{FIRST_CLONE, scenario, set_quiet};
+use crate::service::{expect, expect_repair, expect_service, machines};
+use little_raft_cluster::Error;
+use little_raft_cluster::config::Joining;
+use little_raft_cluster::error::{End, Waiting};
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Long enough to replace a dead connection, and for news to reach every member.
+const SETTLING_TIME: Duration = Duration::from_secs(7);
+
+pub(crate) fn tell_one() {
+    let Some(membership) = logs::with(0, |logs| logs.membership()) else { return };
+    let members = machines(0, membership.members());
+    let voters = machines(0, membership.voters.clone());
+    if scenario().founders == 1 && members.contains(&1) && members.len() > 1 {
+        wipe_lone_founder();
+    } else if voters.len() >= 3 && voters == members && is_comparison_reliable() && chance(0.7) {
+        diverge(&voters);
+    } else if voters.len() >= 3 && chance(0.7) {
+        roll_back(&voters);
+    } else {
+        dissolve(&members, &voters);
+    }
+}
+
+fn switch_off(machine: MachineID) {
+    program::with(machine, |machine| machine.off_until = NEVER);
+    scheduler::processes_on(machine).into_iter().for_each(os::kill);
+}
+
+fn switch_on(machine: MachineID) {
+    program::with(machine, |machine| machine.off_until = Time::ZERO);
+}
+
+/// Waits until the replicas on these machines have ended.
+fn expect_end(machines: &BTreeSet<MachineID>, end: End) {
+    expect(MISTAKES, || {
+        let running = machines.iter().filter(|it| program::with(**it, |it| it.end != Some(end)));
+        running.map(|machine| format!("m{machine} has not ended as {end:?}")).collect()
+    });
+}
+
+/// A voter gets an old copy of its disk back, and meets only one witness. That has been restarted
+/// since, and lacks the latest writes too. With three voters, the two would be a quorum.
+fn roll_back(voters: &BTreeSet<MachineID>) {
+    let victim = dice::any(voters.iter().copied()).expect("there are three");
+    let witness = dice::any(voters.iter().copied().filter(|it| *it != victim)).expect("or more");
+    let image = if chance(0.5) {
+        let image = Image::of(victim);
+        expect_service(&BTreeSet::new());
+        image
+    } else {
+        // This copy is made while its replica is stopped, and nobody writes until the witness goes.
+        set_quiet(true);
+        scheduler::sleep(SETTLING_TIME);
+        switch_off(victim);
+        scheduler::sleep(SETTLING_TIME);
+        let image = Image::of(victim);
+        switch_on(victim);
+        image
+    };
+    scheduler::sleep(SETTLING_TIME);
+    switch_off(witness);
+    set_quiet(false);
+    expect_service(&[witness].into());
+
+    trace!("m{victim} is rolled back, and only meets m{witness}");
+    count("rolled-back disks");
+    scenario().machines().for_each(switch_off);
+    image.put_on(victim, |folder| Folder { is_rolled_back: true, ..folder });
+    // After a few starts, the copy has counted further than the original ever did.
+    for _ in 0..dice::one_of([0, 3]) {
+        switch_on(victim);
+        scheduler::sleep(2 * scenario().election_timeout());
+        switch_off(victim);
+    }
+    [victim, witness].into_iter().for_each(switch_on);
+    expect_end(&[victim].into(), End::RolledBack);
+    scenario().machines().for_each(switch_on);
+    expect_repair();
+    expect_service(&BTreeSet::new());
+}
+
+/// With small queues, reports get lost, and the comparison is allowed to miss something then.
+fn is_comparison_reliable() -> bool {
+    scenario().config.comparison_interval.is_some() && scenario().small_limits == 0.0
+}
+
+/// The state of one voter, often the leader, goes wrong. Another may be so far behind that it needs
+/// a snapshot just then. With fewer than five voters, the rest are no quorum, and an operator has
+/// to step in.
+fn diverge(voters: &BTreeSet<MachineID>) {
+    count("diverged states");
+    let leader = dice::maybe(logs::with(0, |logs| logs.latest_leader()), 0.7);
+    let victim = leader.or(dice::any(voters.iter().copied())).expect("there are three");
+    let absent = dice::maybe(dice::any(voters.iter().copied().filter(|it| *it != victim)), 0.6);
+    if let Some(absent) = absent {
+        switch_off(absent);
+        scheduler::sleep(SETTLING_TIME);
+    }
+    trace!("the state of m{victim} diverges");
+    replicas::with(0, |replicas| replicas.folder(victim).is_rotten = true);
+    ROTS_ON.set(Some(victim));
+    while ROTS_ON.get().is_some() {
+        program::call(victim, 0, "client", |client| client.write_or_read());
+        scheduler::sleep(scenario().config.heartbeat_timeout);
+    }
+    if let Some(absent) = absent {
+        scheduler::sleep(dice::up_to(SETTLING_TIME));
+        switch_on(absent);
+    }
+    if absent.is_some() && voters.len() < 5 {
+        scheduler::sleep(SETTLING_TIME);
+        switch_off(victim);
+        return expect_service(&[victim].into());
+    }
+    expect_end(&[victim].into(), End::Diverged);
+    expect_repair();
+    expect_service(&BTreeSet::new());
+}
+
+/// The only founder is replaced by an empty machine with the same name and the same command.
+fn wipe_lone_founder() {
+    count("wiped lone founders");
+    switch_off(1);
+    network::with(|wires| wires.private_names.clear());
+    scheduler::sleep(SETTLING_TIME);
+    let take_name = || network::with(|wires| wires.stale_names.insert(1, (FIRST_CLONE, NEVER)));
+    let is_reached_early = chance(0.5);
+    let is_done = Rc::new(Cell::new(false));
+    mistakes::run_outsider(FIRST_CLONE, {
+        let is_done = is_done.clone();
+        move || {
+            let mut config = scenario().config.clone().founding();
+            config.joining = Joining::Never;
+            config.election_timeout_range = (SETTLING_TIME / 2, SETTLING_TIME / 2);
+            let (_host, replica) = mistakes::start(CLUSTER, &name_of(1), config)?;
+            if !is_reached_early {
+                scheduler::sleep(SETTLING_TIME);
+                check!(replica.read_stale(|_| ()).is_ok(), history::HEALTHY, "it has not founded");
+            }
+            take_name();
+            scheduler::sleep(2 * SETTLING_TIME);
+            let refusal = match is_reached_early {
+                true => Error::NotMember(Waiting::Wiped),
+                false => Error::Ended(End::Superseded),
+            };
+            let result = replica.read_stale(|_| ());
+            check!(result == Err(refusal), MISTAKES, "a wiped founder reads {result:?}");
+            is_done.set(true);
+            Ok(())
+        }
+    });
+    while !is_done.get() {
+        scheduler::sleep(SETTLING_TIME);
+    }
+}
+
+/// The group is dissolved under load, perhaps while a member is off. By the time that it comes
+/// back, the others have been restarted, and may have erased their folders.
+fn dissolve(members: &BTreeSet<MachineID>, voters: &BTreeSet<MachineID>) {
+    count("dissolved groups");
+    let can_be_absent = |machine: &MachineID| voters.len() >= 3 || !voters.contains(machine);
+    let absent = dice::any(members.iter().copied().filter(can_be_absent));
+    let present = members - &absent.into_iter().collect();
+    absent.into_iter().for_each(switch_off);
+    expect(MISTAKES, || {
+        if logs::with(0, |logs| logs.is_dissolved()) {
+            return Vec::new();
+        }
+        let caller = dice::any(present.iter().copied()).expect("a quorum is present");
+        program::call(caller, 0, "operator", |client| client.dissolve());
+        vec!["the group is not dissolved".into()]
+    });
+    expect_end(&present, End::Dissolved);
+    scheduler::sleep(dice::up_to(SETTLING_TIME));
+    present.iter().copied().for_each(os::cut_power);
+    absent.into_iter().for_each(switch_on);
+    expect_end(members, End::Dissolved);
+    let last = logs::with(0, |logs| logs.commands_up_to(usize::MAX));
+    let applied = history::with(0, |history| history.applied);
+    check!(applied <= last, FOLLOWS_LOG, "a command was applied after the dissolution");
+}

@@ -1,0 +1,170 @@
+//! Whole hosts in the simulator. `host_simulator --seed N` shows what happens in a seed that fails.
+
+use host_simulator::{Run, Situation};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Returns the kinds of events that have happened.
+fn pass(seeds: Range<u64>) -> BTreeSet<&'static str> {
+    let mut events = BTreeSet::new();
+    for seed in seeds {
+        let report = Run::new(seed).finish();
+        assert_eq!(report.violation, None, "seed {seed}");
+        events.extend(report.counts.keys());
+    }
+    events
+}
+
+#[test]
+fn hosts_keep_their_promises() {
+    let events = pass(0..25);
+    for event in ["writes", "reads", "changes", "installed snapshots", "power cuts", "audits"] {
+        assert!(events.contains(event), "there were no {event}");
+    }
+}
+
+#[test]
+#[ignore = "scripts/long-tests runs it"]
+fn hosts_keep_their_promises_under_rare_faults() {
+    let events = pass(25..150);
+    for event in [
+        "audits of damaged disks",
+        "bits flipped on the wire",
+        "cloned clusters",
+        "copied disks",
+        "dissolved groups",
+        "disks that were mounted over",
+        "errors: busy",
+        "errors: outdated",
+        "failed fsyncs",
+        "faults during recovery",
+        "lasting faults",
+        "lost folders",
+        "panics in apply",
+        "recoveries from a quorum",
+        "refusals for lack of descriptors",
+        "refusals for lack of space",
+        "repairs",
+        "rolled-back disks",
+        "stalled receivers",
+        "starts at a wrong address",
+        "threads that could not start",
+        "wiped disks",
+        "writes to a full disk",
+    ] {
+        assert!(events.contains(event), "there were no {event}");
+    }
+}
+
+#[test]
+fn a_seed_repeats_exactly_with_or_without_a_trace() {
+    // The first trace switches logging on for the whole process, so these have to run before it.
+    let untraced = [0, 1, 2].map(|seed| Run::new(seed).finish());
+    for (seed, untraced) in (0..).zip(untraced) {
+        let mut traced = Run::new(seed);
+        traced.is_traced = true;
+        let mut report = traced.finish();
+        assert!(report.trace.iter().any(|line| line.contains("is the leader for term")));
+        assert!(report == traced.finish(), "seed {seed}");
+        report.trace.clear();
+        assert_eq!(report, untraced);
+    }
+}
+
+/// The seeds draw the kind of store, the load and the details.
+fn survive(situation: Situation, seeds: u64) {
+    for seed in 0..seeds {
+        let mut run = Run::new(seed);
+        run.situation = Some(situation);
+        let report = run.finish();
+        assert_eq!(report.violation, None, "seed {seed}");
+        assert!(report.counts.contains_key("situations"));
+    }
+}
+
+#[test]
+fn a_group_whose_fsyncs_all_take_a_second_elects_a_leader_and_keeps_it() {
+    survive(Situation::SlowDisks, 3);
+}
+
+#[test]
+fn a_leader_whose_disk_alone_is_slow_hands_over() {
+    survive(Situation::SlowLeaderDisk, 3);
+}
+
+#[test]
+fn a_leaders_hung_disk_stops_writes_for_three_seconds_at_most() {
+    survive(Situation::HungLeaderDisk, 6);
+}
+
+#[test]
+fn a_removal_does_not_make_the_quorum_depend_on_a_hung_disk_even_in_an_idle_group() {
+    survive(Situation::HungFollowerDisk, 4);
+}
+
+#[test]
+fn a_leader_whose_store_hangs_is_replaced_within_half_a_minute() {
+    survive(Situation::HungLeaderStore, 2);
+}
+
+#[test]
+fn a_learner_joins_although_a_bit_has_flipped_in_the_leaders_snapshot() {
+    survive(Situation::CorruptSnapshot, 3);
+}
+
+#[test]
+fn a_replica_refuses_the_store_of_another_group() {
+    survive(Situation::ForeignStore, 1);
+}
+
+#[test]
+fn a_request_that_arrives_in_a_later_term_is_ignored() {
+    survive(Situation::LateRequests, 2);
+}
+
+#[test]
+fn a_failover_takes_one_term_even_if_a_vote_takes_longer_than_an_early_election() {
+    survive(Situation::Failovers, 2);
+}
+
+#[test]
+fn a_successor_with_a_slow_link_to_a_voter_hands_back() {
+    survive(Situation::SlowLeaderLink, 2);
+}
+
+#[test]
+fn the_leadership_goes_to_the_highest_priority_unless_the_operator_has_chosen() {
+    survive(Situation::Priority, 1);
+}
+
+#[test]
+fn a_distant_replica_joins_through_a_thin_link_with_one_snapshot_under_load() {
+    survive(Situation::DistantReplica, 2);
+}
+
+#[test]
+fn a_large_write_over_slow_links_costs_no_election() {
+    survive(Situation::LargeWrites, 1);
+}
+
+#[test]
+fn a_command_that_kills_every_process_is_named_and_left_out() {
+    survive(Situation::FatalCommand, 4);
+}
+
+#[test]
+#[ignore = "scripts/long-tests runs it"]
+fn forty_groups_on_slow_disks_all_elect_a_leader() {
+    survive(Situation::ElectionStorm, 1);
+}
+
+#[test]
+#[ignore = "scripts/long-tests runs it"]
+fn snapshots_do_not_hold_up_the_reads_of_another_group() {
+    survive(Situation::SnapshotStorm, 1);
+}
+
+#[test]
+fn a_minute_after_a_rolling_restart_the_hosts_lead_equally_many_groups() {
+    survive(Situation::RollingRestart, 2);
+}

@@ -1,0 +1,8 @@
+//! The simulator and the checkers that come with it.
+
+mod linearizability;
+mod record;
+mod simulation;
+mod storages;
+mod subjects;
+mod your_state_machine;
