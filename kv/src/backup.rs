@@ -101,6 +101,6 @@ impl BackupBuilder {
     pub fn finish(mut self) -> io::Result<()> {
         // This records the revision even if there were no keys.
         self.flush_keys()?;
-        little_raft_cluster::backup::write_backup(&self.file, &self.store)
+        little_raft_cluster::backup::write(&self.file, &self.store)
     }
 }

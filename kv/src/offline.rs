@@ -4,7 +4,7 @@ use crate::config::is_same_address;
 use crate::directory::{Directory, GROUP, parent_of};
 use crate::restore;
 use crate::store::{DurableStore, FILE, Store};
-use little_raft_cluster::backup::{Inspection, Recovery, recover_store, write_backup};
+use little_raft_cluster::backup::{self, Inspection, Recovery, recover_store};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -58,7 +58,9 @@ pub fn inspect_backup(path: &Path) -> io::Result<Contents> {
 pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
     let raft = Directory::at(dir)?.raft();
     let Some(replica) = little_raft_cluster::backup::inspect(raft, GROUP)? else { return Ok(None) };
-    if replica.last.index == 0 || replica.end == Some(little_raft_cluster::error::End::Diverged) {
+    if replica.last.index == 0
+        || replica.fenced == Some(little_raft_cluster::error::FenceReason::Diverged)
+    {
         return Ok(Some(NodeData { id: None, replica, contents: None }));
     }
     let mut recovery = Recovery::accepting_loss();
@@ -86,7 +88,7 @@ pub fn inspect_node(dir: &Path) -> io::Result<Option<NodeData>> {
 pub fn recover(dirs: &[PathBuf], recovery: Recovery, file: &Path) -> io::Result<Contents> {
     let scratch = TempDir::with_prefix_in("kv-recover-", parent_of(file))?;
     let recovered = rebuild(dirs, recovery, scratch.path())?;
-    write_backup(file, &recovered)?;
+    backup::write(file, &recovered)?;
     Ok(Contents::of(recovered.store()))
 }
 

@@ -5,7 +5,7 @@ use crate::config::Config;
 use crate::directory::Directory;
 use crate::snapshot;
 use crate::store::DurableStore;
-use little_raft_cluster::backup::restore_backup;
+use little_raft_cluster::backup;
 use little_raft_cluster::store::create_dir;
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -52,7 +52,7 @@ pub(crate) fn stage_etcd_db(
 /// Restores a backup into a new store in `dir`.
 pub(crate) fn load(backup: &Path, dir: &Path) -> io::Result<DurableStore> {
     let mut store = DurableStore::open(dir).map_err(io::Error::other)?;
-    restore_backup(backup, &mut store).map_err(|error| match error.kind() {
+    backup::restore(backup, &mut store).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => refusal(
             "it is corrupt, or is not a backup of this release or a snapshot in etcd's format"
                 .into(),

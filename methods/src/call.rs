@@ -1,13 +1,13 @@
 //! Carries out writes and reads. Each is a future that needs no runtime.
 
-use crate::board::Board;
 use crate::command::{Action, Command, Outcome};
 use crate::context::as_query;
 use crate::error::CallError;
 use crate::header::Header;
-use crate::keeper::TICK;
-use crate::machine::{Machine, failed_in};
+use crate::maintenance::TICK;
 use crate::service::Service;
+use crate::service_store::{ServiceStore, failed_in};
+use crate::shared::Shared;
 use crate::views;
 use little_raft_cluster::{Error, Handle, Index, Pending, STACK_BYTES};
 use std::fmt;
@@ -36,7 +36,7 @@ pub enum Consistency {
     /// It has every write that has returned anywhere before the read began. This needs a quorum.
     #[default]
     Linearizable,
-    /// It has the log up to this [index](Handle::index).
+    /// It has the log up to this [index](Handle::applied_index).
     AtLeast(Index),
     /// It is whatever this node has, which is never older than what that has shown before.
     Stale,
@@ -44,8 +44,8 @@ pub enum Consistency {
 
 /// A running replica, as its calls see it.
 pub(crate) struct Node<S: Service> {
-    pub(crate) handle: Arc<Handle<Machine<S>>>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) handle: Arc<Handle<ServiceStore<S>>>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) call_timeout: Duration,
 }
 
@@ -110,7 +110,7 @@ impl<S: Service> Node<S> {
                 match attempt.await? {
                     Outcome::TooEarly => {}
                     // The stamp before it has made some keys expire.
-                    Outcome::NoRoomForKey if node.board.summary.lock().has_room_for_keys => {}
+                    Outcome::NoRoomForKey if node.shared.summary.lock().has_room_for_keys => {}
                     outcome => return Ok(outcome),
                 }
                 node.wait_until_running(began).await?;
@@ -123,7 +123,7 @@ impl<S: Service> Node<S> {
     async fn wait_until_running(&self, call_began: Instant) -> Result<(), CallError> {
         let began = Instant::now();
         let look = || {
-            let header = self.board.header();
+            let header = self.shared.header();
             let reason = match &header.migration_error {
                 Some(error) if header.enabled.is_none() && header.version < S::VERSION => error,
                 _ if call_began.elapsed() < self.call_timeout => {
@@ -136,13 +136,14 @@ impl<S: Service> Node<S> {
             };
             Some(Err(CallError::NotDone(reason.into())))
         };
-        self.board.wait_for(look).await?
+        self.shared.wait_for(look).await?
     }
 
     pub(crate) fn read<R: Send + 'static>(
         self: &Arc<Self>, consistency: Consistency, query: Query<S, R>,
     ) -> Call<R> {
-        let permission = (consistency == Consistency::Linearizable).then(|| self.handle.catch_up());
+        let permission =
+            (consistency == Consistency::Linearizable).then(|| self.handle.read_barrier());
         Call::new(self.clone().run_read(consistency, permission, Arc::new(query)))
     }
 
@@ -158,7 +159,7 @@ impl<S: Service> Node<S> {
         let mut min_time = self.min_time(consistency);
         let mut is_blocking = false;
         loop {
-            let changes = self.board.summary.lock().changes;
+            let changes = self.shared.summary.lock().changes;
             let run = match self.run_once(&query, index, min_time).await {
                 // A blocking query outlasts an import or a long migration.
                 Err(Error::Timeout | Error::NotCurrent) if is_blocking => Run::Pending,
@@ -188,9 +189,9 @@ impl<S: Service> Node<S> {
     /// Waits until a blocking query should run again. It only fails if the replica stops.
     async fn wait_for_change(&self, changes: u64) -> Result<(), Error> {
         let ran_at = Instant::now();
-        let has_changed = || self.board.summary.lock().changes != changes;
+        let has_changed = || self.shared.summary.lock().changes != changes;
         let is_due = || has_changed() || ran_at.elapsed() >= RERUN_INTERVAL;
-        self.board.wait_for(|| is_due().then_some(())).await
+        self.shared.wait_for(|| is_due().then_some(())).await
     }
 
     /// The oldest cluster time that a read may see.
@@ -198,7 +199,7 @@ impl<S: Service> Node<S> {
         if consistency != Consistency::Linearizable {
             return 0;
         }
-        let stamp = self.board.clock.lock().stamp(Instant::now());
+        let stamp = self.shared.clock.lock().stamp(Instant::now());
         stamp.map_or(u64::MAX, |stamp| stamp.time.saturating_sub(MAX_TIME_LAG_MICROS))
     }
 
@@ -206,17 +207,16 @@ impl<S: Service> Node<S> {
     async fn run_once<R: Send + 'static>(
         &self, query: &Arc<Query<S, R>>, index: Index, min_time: u64,
     ) -> Result<Run<R>, Error> {
-        let on_state = |machine: &Machine<S>| {
-            machine
-                .show(|state, header| query.run_on(state, header, &self.board, min_time, || true))
+        let on_state = |store: &ServiceStore<S>| {
+            store.show(|state, header| query.run_on(state, header, &self.shared, min_time, || true))
         };
         let run = self.handle.read_at(index, on_state).await?;
         if !matches!(run, Run::Yielded) {
             return Ok(run);
         }
-        let has_room = || self.board.views.lock().try_begin(Instant::now()).then_some(());
-        self.board.wait_for(has_room).await?;
-        let slot = ViewSlot { board: self.board.clone() };
+        let has_room = || self.shared.views.lock().try_begin(Instant::now()).then_some(());
+        self.shared.wait_for(has_room).await?;
+        let slot = ViewSlot { shared: self.shared.clone() };
         let (sender, receiver) = oneshot::async_channel();
         let handle = self.handle.clone();
         let query = query.clone();
@@ -225,17 +225,17 @@ impl<S: Service> Node<S> {
         let watched = Arc::downgrade(&interest);
         let on_view = move || {
             // Taking a view needs a checkpoint, which is too slow for an async caller's thread.
-            let view = handle.read_stale(Machine::view);
+            let view = handle.read_stale(ServiceStore::view);
             drop(handle);
-            let board = slot.board.clone();
+            let shared = slot.shared.clone();
             let began = Instant::now();
             let must_yield = move || {
-                let is_wanted = watched.strong_count() > 0 && board.stop.get().is_none();
+                let is_wanted = watched.strong_count() > 0 && shared.stop.get().is_none();
                 !is_wanted || began.elapsed() > views::MAX_AGE
             };
             let run = view.map(|view| match view {
                 Ok((state, header)) => {
-                    query.run_on(&state, &header, &slot.board, min_time, must_yield)
+                    query.run_on(&state, &header, &slot.shared, min_time, must_yield)
                 }
                 Err(error) => Run::no_view(&error),
             });
@@ -247,17 +247,17 @@ impl<S: Service> Node<S> {
         }
         let run = receiver.await.unwrap_or(Ok(Run::Over(Err(CallError::Panicked))));
         drop(interest);
-        self.board.stop.get().map_or(run, |reason| Err(reason.clone()))
+        self.shared.stop.get().map_or(run, |reason| Err(reason.clone()))
     }
 }
 
 impl<S, R> Query<S, R> {
     fn run_on(
-        &self, state: &S, header: &Header, board: &Board, min_time: u64,
+        &self, state: &S, header: &Header, shared: &Shared, min_time: u64,
         must_yield: impl Fn() -> bool + 'static,
     ) -> Run<R> {
         let stopped = Run::Over(Err(Error::Stopped.into()));
-        if board.failure.get().is_some() {
+        if shared.failure.get().is_some() {
             return stopped;
         }
         let Some(program) = &header.enabled else { return Run::StateIsNew };
@@ -267,7 +267,7 @@ impl<S, R> Query<S, R> {
         let (result, signs) = as_query(must_yield, || header.context().run(|| (self.run)(state)));
         match result {
             Err(failure) => {
-                let _ = board
+                let _ = shared
                     .failure
                     .set(failed_in(self.method.unwrap_or("read"), failure).to_string());
                 stopped
@@ -289,12 +289,12 @@ impl<R> Run<R> {
 
 /// One of the places for a view, which is free again once this is dropped.
 struct ViewSlot {
-    board: Arc<Board>,
+    shared: Arc<Shared>,
 }
 
 impl Drop for ViewSlot {
     fn drop(&mut self) {
-        self.board.views.lock().end();
-        self.board.announce();
+        self.shared.views.lock().end();
+        self.shared.announce();
     }
 }

@@ -16,10 +16,10 @@
 
 use crate::call::Consistency;
 use crate::header::Header;
-use crate::machine::Machine;
 use crate::offline::{pack, scratch_beside, try_migration, try_migration_in, unpack};
 use crate::replicated::{Replicated, state_dir};
 use crate::service::Service;
+use crate::service_store::ServiceStore;
 use crate::state::Kind;
 use clap::{Args, FromArgMatches, Subcommand};
 use little_raft_admin::Admin;
@@ -177,15 +177,17 @@ fn carry_out<S: Service>(
 
 /// Opens a copy of a node's state, which lasts as long as `scratch`. `recover` applies entries that
 /// may not be committed, so the node could not use its state again.
-fn open_copy<S: Service>(dir: &Path, scratch: &mut Option<TempDir>) -> StoreResult<Machine<S>> {
+fn open_copy<S: Service>(
+    dir: &Path, scratch: &mut Option<TempDir>,
+) -> StoreResult<ServiceStore<S>> {
     let original = state_dir(dir, GROUP);
     if !original.try_exists()? {
-        return Ok(Machine::open(scratch.insert(TempDir::new()?))?);
+        return Ok(ServiceStore::open(scratch.insert(TempDir::new()?))?);
     }
     let copy = scratch.insert(scratch_beside(&original)?).path();
     copy_files(&original, copy)
         .map_err(|error| format!("cannot make a copy of {}: {error}", original.display()))?;
-    Ok(Machine::open(copy)?)
+    Ok(ServiceStore::open(copy)?)
 }
 
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
@@ -262,7 +264,7 @@ impl Options {
             config.snapshot_bytes = DURABLE_SNAPSHOT_BYTES;
         }
         if self.bootstrap {
-            config = config.founding();
+            config = config.bootstrapping();
         }
         if self.auto_join {
             config = config.replacing();
@@ -284,12 +286,12 @@ fn in_slot<S: Service>(slot: &Option<Replicated<S>>) -> StoreResult<&Replicated<
 
 impl<S: Service> Server<S> {
     fn start(&self, config: Config, backup: Option<&Path>) -> StoreResult<Replicated<S>> {
-        let machine = Machine::open(state_dir(self.admin.host().dir(), GROUP))?;
-        let start = |config, machine| match backup {
-            Some(backup) => self.admin.restore(GROUP, config, machine, backup),
-            None => self.admin.start(GROUP, config, machine),
+        let store = ServiceStore::open(state_dir(self.admin.host().dir(), GROUP))?;
+        let start = |config, store| match backup {
+            Some(backup) => self.admin.restore(GROUP, config, store, backup),
+            None => self.admin.start(GROUP, config, store),
         };
-        Ok(Replicated::start_with(config, machine, start)?)
+        Ok(Replicated::start_with(config, store, start)?)
     }
 
     fn replica(&self) -> StoreResult<Replicated<S>> {
@@ -303,7 +305,7 @@ impl<S: Service> Server<S> {
             if replica.handle().group_id().is_some() {
                 return Ok(replica.clone());
             }
-            if replica.board().stop.get().is_some() {
+            if replica.shared().stop.get().is_some() {
                 replica.wait_until_stopped()?;
             }
             drop(slot);
@@ -325,7 +327,7 @@ impl<S: Service> Server<S> {
             }
             Request::Version => {
                 let replica = self.replica()?;
-                replica.handle().catch_up().wait()?;
+                replica.handle().read_barrier().wait()?;
                 let text = format!("the cluster version is {}", replica.version());
                 match replica.migration_error() {
                     _ if replica.version() == S::VERSION => Ok(text),
@@ -359,14 +361,14 @@ impl<S: Service> Server<S> {
             try_migration_in::<S>(scratch.path(), backup).map_err(|error| {
                 format!("this program cannot use the backup {}: {error}", backup.display())
             })?;
-        } else if waiting.board().header() != Header::new(1) {
+        } else if waiting.shared().header() != Header::new(1) {
             let advice = "repeat that with --from, or empty its directory";
             return Err(format!("this node has data, such as that of a restore: {advice}").into());
         }
         // Another request may still be using it, so dropping it would not be enough.
         waiting.stop()?;
         *slot = None;
-        match self.start(self.config.clone().founding(), backup) {
+        match self.start(self.config.clone().bootstrapping(), backup) {
             Ok(replica) => *slot = Some(replica),
             Err(error) => {
                 *slot = Some(self.start(self.config.clone(), None)?);

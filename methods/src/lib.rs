@@ -11,8 +11,8 @@
 // 1. `context`, `state`, `service` and `error` are what a user's methods see and provide.
 // 2. `header`, `keys`, `records` and `command` are what we add to the state and to the log.
 // 3. `timers`, `migration`, `clock`, `upgrade` and `views` make decisions, and do no I/O.
-// 4. `machine` is the `Store`. It keeps its files in a `folder`, and reports to a `board`.
-// 5. `keeper` is the thread that publishes notes, and submits what the cluster does by itself.
+// 4. `store` is the `Store`. It keeps its files in a `folder`, and reports to a `shared`.
+// 5. `maintenance` is the thread that publishes notes, and submits what the cluster does by itself.
 // 6. `replicated` starts all that, and `call` carries out the user's calls.
 // 7. `offline`, `cli` and `check` are tools.
 
@@ -20,7 +20,6 @@
 #[cfg(test)]
 extern crate self as little_raft_methods;
 
-mod board;
 mod call;
 mod clock;
 mod command;
@@ -28,13 +27,14 @@ mod context;
 mod error;
 mod folder;
 mod header;
-mod keeper;
 mod keys;
-mod machine;
+mod maintenance;
 mod migration;
 mod records;
 mod replicated;
 mod service;
+mod service_store;
+mod shared;
 mod state;
 mod timers;
 mod upgrade;
@@ -51,10 +51,10 @@ pub use context::{OrStop, now, should_yield, term, version, yield_to_writes};
 pub use error::CallError;
 pub use little_raft_cluster::{Config, Error, Host, StoreResult};
 pub use little_raft_methods_macros::replicated;
-pub use machine::Machine;
 pub use replicated::Replicated;
 pub use service::Service;
-pub use state::{Durable, Exporter, Records};
+pub use service_store::ServiceStore;
+pub use state::{Durable, Records, WriteSnapshot};
 
 /// Lets you test your methods on a plain value, by setting what they would get from the cluster.
 pub mod testing {

@@ -4,13 +4,13 @@
 //! more likely to have room for a whole state than the system's.
 
 use crate::command::{Command, Outcome};
-use crate::machine::Machine;
 use crate::records::Own;
 use crate::service::Service;
+use crate::service_store::ServiceStore;
 use crate::state::Kind;
-use little_raft_cluster::backup::{restore_backup, write_backup};
+use little_raft_cluster::backup;
 use little_raft_cluster::store::sync_dir;
-use little_raft_cluster::{Export, STACK_BYTES, Store, StoreResult, Term};
+use little_raft_cluster::{STACK_BYTES, SnapshotWriter, Store, StoreResult, Term};
 use std::fs;
 use std::io::Read;
 use std::panic::resume_unwind;
@@ -41,10 +41,10 @@ pub(crate) fn try_migration_in<S: Service>(
     scratch: &Path, backup: &Path,
 ) -> StoreResult<MigrationTrial> {
     let run = || {
-        let mut machine = Machine::<S>::open(scratch)?;
-        restore_backup(backup, &mut machine)?;
+        let mut store = ServiceStore::<S>::open(scratch)?;
+        backup::restore(backup, &mut store)?;
         let began = Instant::now();
-        Ok(MigrationTrial { from_version: machine.migrate()?, duration: began.elapsed() })
+        Ok(MigrationTrial { from_version: store.migrate()?, duration: began.elapsed() })
     };
     thread::scope(|scope| {
         let thread = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, run)?;
@@ -69,7 +69,7 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> S
     }
     let scratch = scratch_beside(&file)?;
     let mut unpacker = Unpacker { file: scratch.path().join("unpacked"), unpack: S::Kind::unpack };
-    restore_backup(backup, &mut unpacker)?;
+    backup::restore(backup, &mut unpacker)?;
     fs::rename(unpacker.file, &file)?;
     Ok(file.parent().map_or(Ok(()), sync_dir)?)
 }
@@ -85,9 +85,9 @@ pub fn pack<S: Service>(file: impl AsRef<Path>, backup: impl AsRef<Path>) -> Sto
     let backup = backup.as_ref();
     refuse_to_overwrite(backup)?;
     let scratch = scratch_beside(backup)?;
-    let mut machine = Machine::<S>::open(&scratch)?;
-    machine.adopt(file).map_err(|error| format!("cannot use {}: {error}", file.display()))?;
-    Ok(write_backup(backup, &machine)?)
+    let mut store = ServiceStore::<S>::open(&scratch)?;
+    store.adopt(file).map_err(|error| format!("cannot use {}: {error}", file.display()))?;
+    Ok(backup::write(backup, &store)?)
 }
 
 /// Otherwise, swapping the two arguments of `pack` or `unpack` could destroy the input.
@@ -114,7 +114,7 @@ impl Store for Unpacker {
     type Command = Command;
     type Outcome = Outcome;
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         Own::read(from)?;
         (self.unpack)(from, &self.file)
     }
@@ -123,7 +123,7 @@ impl Store for Unpacker {
         Err("this store can only import".into())
     }
 
-    fn export(&self) -> StoreResult<Export> {
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         Err("this store can only import".into())
     }
 }

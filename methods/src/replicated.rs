@@ -4,10 +4,10 @@ use crate::call::{Call, Consistency, Node, Query};
 use crate::clock::TOLERANCE;
 use crate::command::{Action, Command, Outcome, Step};
 use crate::error::CallError;
-use crate::keeper::Keeper;
 use crate::keys::Key;
-use crate::machine::Machine;
+use crate::maintenance::Maintenance;
 use crate::service::{NoResult, Reply, Service};
+use crate::service_store::ServiceStore;
 use crate::state::Kind;
 use little_raft_cluster::backup::has_data;
 use little_raft_cluster::{Config, Error, Handle, Host, Term};
@@ -34,7 +34,7 @@ pub struct Replicated<S: Service> {
 
 struct Running<S: Service> {
     node: Arc<Node<S>>,
-    keeper: Option<JoinHandle<()>>,
+    maintenance: Option<JoinHandle<()>>,
 }
 
 /// Where a host with this directory keeps a group's durable state.
@@ -48,14 +48,12 @@ impl<S: Service> Replicated<S> {
     /// to delete.
     ///
     /// # Errors
-    /// As for [`Host::start`] and [`Machine::open`].
+    /// As for [`Host::start`] and [`ServiceStore::open`].
     pub fn start(host: &Host, group: &str, config: Config) -> io::Result<Replicated<S>> {
         // This refuses a malformed name before we make a path of it.
         has_data(host.dir(), group)?;
-        let machine = Machine::open(state_dir(host.dir(), group))?;
-        Replicated::start_with(config, machine, |config, machine| {
-            host.start(group, config, machine)
-        })
+        let store = ServiceStore::open(state_dir(host.dir(), group))?;
+        Replicated::start_with(config, store, |config, store| host.start(group, config, store))
     }
 
     /// Like [`start`](Self::start), but with a machine that you have opened, and perhaps restored.
@@ -64,21 +62,22 @@ impl<S: Service> Replicated<S> {
     ///
     /// # Errors
     /// Those of `start`, or if no thread can be started.
-    pub fn start_with<H: Into<Arc<Handle<Machine<S>>>>>(
-        config: Config, mut machine: Machine<S>,
-        start: impl FnOnce(Config, Machine<S>) -> io::Result<H>,
+    pub fn start_with<H: Into<Arc<Handle<ServiceStore<S>>>>>(
+        config: Config, mut store: ServiceStore<S>,
+        start: impl FnOnce(Config, ServiceStore<S>) -> io::Result<H>,
     ) -> io::Result<Replicated<S>> {
         // A state in memory is hashed as a whole, so its digest has no history.
-        let release = S::Kind::IS_DURABLE.then(|| config.release_hash::<Machine<S>>());
-        machine.set_release(release.unwrap_or_default());
-        let board = machine.board.clone();
-        let wall_clock = machine.wall_clock;
+        let release = S::Kind::IS_DURABLE.then(|| config.release_hash::<ServiceStore<S>>());
+        store.set_release(release.unwrap_or_default());
+        let shared = store.shared.clone();
+        let wall_clock = store.wall_clock;
         let call_timeout = config.call_timeout;
-        let handle = start(config, machine)?.into();
-        let keeper = Keeper::new(handle.clone(), board.clone(), wall_clock, release);
-        let keeper = thread::Builder::new().name("keeper".into()).spawn(|| keeper.run())?;
-        let node = Arc::new(Node { handle, board, call_timeout });
-        Ok(Replicated { running: Arc::new(Running { node, keeper: Some(keeper) }) })
+        let handle = start(config, store)?.into();
+        let maintenance = Maintenance::new(handle.clone(), shared.clone(), wall_clock, release);
+        let maintenance =
+            thread::Builder::new().name("keeper".into()).spawn(|| maintenance.run())?;
+        let node = Arc::new(Node { handle, shared, call_timeout });
+        Ok(Replicated { running: Arc::new(Running { node, maintenance: Some(maintenance) }) })
     }
 
     fn node(&self) -> &Arc<Node<S>> {
@@ -86,8 +85,8 @@ impl<S: Service> Replicated<S> {
     }
 
     #[cfg(all(feature = "cli", unix))]
-    pub(crate) fn board(&self) -> &crate::board::Board {
-        &self.node().board
+    pub(crate) fn shared(&self) -> &crate::shared::Shared {
+        &self.node().shared
     }
 
     /// Returns the type that `#[replicated]` has generated, which has your methods.
@@ -99,7 +98,7 @@ impl<S: Service> Replicated<S> {
     }
 
     /// The library's handle, for members, backups and health. Leave its notes and its stamps to us.
-    pub fn handle(&self) -> &Handle<Machine<S>> {
+    pub fn handle(&self) -> &Handle<ServiceStore<S>> {
         &self.node().handle
     }
 
@@ -130,18 +129,18 @@ impl<S: Service> Replicated<S> {
     /// fails if the replica stops.
     pub fn elected(&self) -> Call<Term> {
         let node = self.node().clone();
-        Call::new(async move { Ok(node.board.wait_for(|| node.leading_term()).await?) })
+        Call::new(async move { Ok(node.shared.wait_for(|| node.leading_term()).await?) })
     }
 
     /// The cluster version, as far as this node has applied the log.
     pub fn version(&self) -> u32 {
-        self.node().board.header().version
+        self.node().shared.header().version
     }
 
     /// Why the latest migration has failed, if it has. That is among the [warnings](Handle::health)
     /// too.
     pub fn migration_error(&self) -> Option<String> {
-        self.node().board.header().migration_error
+        self.node().shared.header().migration_error
     }
 
     /// Lets the cluster try a migration again that has failed, and resolves once it has this
@@ -152,19 +151,19 @@ impl<S: Service> Replicated<S> {
     pub fn migrate(&self) -> Call<()> {
         let node = self.node().clone();
         Call::new(async move {
-            node.handle.catch_up().await?;
-            let before = node.board.header();
+            node.handle.read_barrier().await?;
+            let before = node.shared.header();
             if before.migration_error.is_some() {
                 let reset = Action::Upgrade { after: before.steps, step: Step::Reset };
                 node.handle.submit(Command::new(&reset)).await?;
             }
             let look = || {
-                let header = node.board.header();
+                let header = node.shared.header();
                 let is_done = header.version == S::VERSION && header.enabled.is_some();
                 let failure = header.migration_error.map(|error| Err(CallError::Invalid(error)));
                 is_done.then_some(Ok(())).or(failure)
             };
-            node.board.wait_for(look).await?
+            node.shared.wait_for(look).await?
         })
     }
 
@@ -176,8 +175,8 @@ impl<S: Service> Replicated<S> {
         Call::new(async move {
             // This has the leader's time, and shows whether the clocks are known.
             node.write(|| Command::new(&Action::Tick)).await?;
-            let to = node.board.clock.lock().without_lead(Instant::now()).ok_or(Error::Timeout)?;
-            if node.board.header().time.saturating_sub(to.time) > TOLERANCE {
+            let to = node.shared.clock.lock().without_lead(Instant::now()).ok_or(Error::Timeout)?;
+            if node.shared.header().time.saturating_sub(to.time) > TOLERANCE {
                 node.write(move || Command::new(&Action::ResetTime(to))).await?;
             }
             Ok(())
@@ -200,14 +199,14 @@ impl<S: Service> Replicated<S> {
     /// [`or_stop`](crate::OrStop::or_stop).
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         self.handle().wait_until_stopped()?;
-        self.node().board.failure.get().map_or(Ok(()), |failure| Err(io::Error::other(&**failure)))
+        self.node().shared.failure.get().map_or(Ok(()), |failure| Err(io::Error::other(&**failure)))
     }
 }
 
 impl<S: Service> Node<S> {
     fn leading_term(&self) -> Option<Term> {
         let status = self.handle.status().filter(|it| it.leader == Some(self.handle.id()))?;
-        let header = self.board.header();
+        let header = self.shared.header();
         // Until the state is loaded, we don't know its base.
         header.enabled.is_some().then(|| header.term_base.saturating_add(status.term))
     }
@@ -223,9 +222,9 @@ impl<S: Service> Drop for Running<S> {
     fn drop(&mut self) {
         // If the replica has failed, that has been logged already.
         let _ = self.node.handle.stop();
-        if let Some(keeper) = self.keeper.take() {
-            keeper.thread().unpark();
-            let _ = keeper.join();
+        if let Some(maintenance) = self.maintenance.take() {
+            maintenance.thread().unpark();
+            let _ = maintenance.join();
         }
     }
 }
@@ -293,13 +292,13 @@ impl<S: Service> Caller<S> {
             return Err(CallError::Invalid(rule));
         }
         let node = self.replica.node();
-        let board = node.board.clone();
+        let shared = node.shared.clone();
         Ok(node.write(move || {
             let key = key.as_ref().map(|(text, lifetime)| Key {
                 text,
                 lifetime: lifetime.as_micros().try_into().unwrap_or(u64::MAX),
                 arguments: digest,
-                must_be_known: !board.summary.lock().has_room_for_keys,
+                must_be_known: !shared.summary.lock().has_room_for_keys,
             });
             Command::new(&Action::Call { method, arguments: &arguments, key })
         }))

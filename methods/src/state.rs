@@ -14,7 +14,7 @@ use std::path::Path;
 pub type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A function that writes out a view of a [`Durable`] state. It runs on another thread.
-pub type Exporter = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
+pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 
 /// A state that stores its own data in a directory, and so can be larger than memory. Mark its
 /// methods with `#[replicated(durable)]`. For SQLite, the package `little_raft_sqlite` implements
@@ -26,7 +26,7 @@ pub type Exporter = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 /// transaction open from each checkpoint to the next. After a failed fsync, a checkpoint may exist
 /// only in the page cache, so `open` must either discard it or write it again.
 ///
-/// If `open`, `records`, `checkpoint` or `import` fails, this node stops and nothing is lost. To
+/// If `open`, `records`, `checkpoint` or `restore` fails, this node stops and nothing is lost. To
 /// get the same effect in your own methods, use [`OrStop`](crate::OrStop), but only
 /// for errors that concern this machine.
 #[allow(clippy::missing_errors_doc)]
@@ -47,11 +47,11 @@ pub trait Durable: Sized + Send + 'static {
     /// Takes a consistent view of the state for a peer or a backup. This is called right after a
     /// checkpoint. The returned function streams the view, without the node's records, while the
     /// state keeps changing.
-    fn export(&self) -> StoreResult<Exporter>;
+    fn snapshot(&self) -> StoreResult<WriteSnapshot>;
 
-    /// Reads the output of [`export`](Self::export) into a new state. The node takes a checkpoint
+    /// Reads the output of [`snapshot`](Self::snapshot) into a new state. The node takes a checkpoint
     /// afterwards.
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()>;
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
 
     /// Discards all changes since the last checkpoint. You only need this if you have a migration,
     /// because one node does a trial run of it first, and then has to undo that.
@@ -82,7 +82,7 @@ pub trait Durable: Sized + Send + 'static {
         None
     }
 
-    /// Turns the output of [`export`](Self::export) into a new `file` that the store's own tools
+    /// Turns the output of [`snapshot`](Self::snapshot) into a new `file` that the store's own tools
     /// can open. This implements the `unpack` command.
     fn unpack(_export: &mut dyn Read, _file: &Path) -> StoreResult<()> {
         Err(NO_PLAIN_FILES.into())
@@ -112,7 +112,7 @@ pub trait Kind<S> {
     /// Makes a new state from an export.
     fn load(dir: &Path, from: &mut dyn Read, unchecked: &[&str]) -> StoreResult<S>;
 
-    fn export(state: &S) -> StoreResult<Exporter>;
+    fn snapshot(state: &S) -> StoreResult<WriteSnapshot>;
 
     fn view(state: &S) -> StoreResult<S>;
 
@@ -172,7 +172,7 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> Kind<S>
         decode(&bytes, unchecked).map_err(outdated)
     }
 
-    fn export(state: &S) -> StoreResult<Exporter> {
+    fn snapshot(state: &S) -> StoreResult<WriteSnapshot> {
         let state = state.clone();
         Ok(Box::new(move |to| Ok(to.write_all(&encode(&state)?)?)))
     }
@@ -208,12 +208,12 @@ impl<S: Durable> Kind<S> for OnDisk {
 
     fn load(dir: &Path, from: &mut dyn Read, _: &[&str]) -> StoreResult<S> {
         let mut state = S::open(dir)?;
-        state.import(from)?;
+        state.restore(from)?;
         Ok(state)
     }
 
-    fn export(state: &S) -> StoreResult<Exporter> {
-        state.export()
+    fn snapshot(state: &S) -> StoreResult<WriteSnapshot> {
+        state.snapshot()
     }
 
     fn view(state: &S) -> StoreResult<S> {

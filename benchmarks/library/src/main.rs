@@ -74,7 +74,7 @@ fn main() -> Result<()> {
         return Err("this program is started by `served`".into());
     };
     let host = Host::open_with(dir, "benchmark", address, Transport::tcp_at(listening))?;
-    let mut config = Config::new(founders).founding();
+    let mut config = Config::new(founders).bootstrapping();
     // The snapshot of a large state takes longer than the default.
     config.call_timeout = Duration::from_secs(100);
     let rows = state_bytes.parse::<usize>()? / VALUE_BYTES;

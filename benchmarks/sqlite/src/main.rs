@@ -31,7 +31,7 @@ impl Events {
 fn main() -> StoreResult<()> {
     // Not the temporary directory, which is often in memory.
     let dir = tempfile::tempdir_in(".")?;
-    let mut config = Config::new(ADDRESSES).founding();
+    let mut config = Config::new(ADDRESSES).bootstrapping();
     // As with `cli::main`.
     config.snapshot_bytes = 16 << 20;
     let mut nodes = Vec::new();

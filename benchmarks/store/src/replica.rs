@@ -19,7 +19,7 @@ pub(crate) fn run(dir: &Path, address: &str, seeds: &[String]) -> StoreResult<()
     fs::create_dir_all(dir)?;
     let host = Host::open(dir.join("raft"), "benchmark", address)?;
     let db = Db::open(&dir.join("texts.redb"))?;
-    let replica = &host.start("texts", Config::new(seeds).founding().joining(), db)?;
+    let replica = &host.start("texts", Config::new(seeds).bootstrapping().joining(), db)?;
     let is_resting = &AtomicBool::new(false);
     thread::scope(|scope| {
         let mut load = None;

@@ -26,7 +26,7 @@ fn each_show_has_a_group_of_its_own() -> Result<()> {
 
     let dir = tempfile::tempdir()?;
     let host = Host::open(&dir, "box-office", "127.0.0.1:0")?;
-    let config = Config::new([host.address()]).founding();
+    let config = Config::new([host.address()]).bootstrapping();
     let matinee = host.start("matinee", config.clone(), Show::new(0))?;
     let evening = host.start("evening", config, Show::new(80))?;
     assert_eq!(matinee.submit(buy("ann")).wait()?, None);
@@ -45,14 +45,15 @@ fn start_in_a_pod() -> Result<little_raft_cluster::Handle<Show>> {
     let address = format!("{}.office:7000", std::env::var("HOSTNAME")?);
     let host = Host::open_with("/data", "box-office", &address, Transport::tcp_at("0.0.0.0:7000"))?;
     let founders = (0..3).map(|number| format!("office-{number}.office:7000"));
-    let replica = host.start("show", Config::new(founders).founding().joining(), Show::new(80))?;
+    let replica =
+        host.start("show", Config::new(founders).bootstrapping().joining(), Show::new(80))?;
     Ok(replica)
 }
 
 #[test]
 fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Result<()> {
     use little_raft_cluster::State;
-    use little_raft_cluster::backup::{read_backup, read_backup_exactly, write_backup};
+    use little_raft_cluster::backup;
 
     #[derive(Clone, serde::Serialize, serde::Deserialize)]
     struct NextShow {
@@ -72,20 +73,20 @@ fn the_next_release_reads_the_data_of_this_one_and_can_be_rolled_back() -> Resul
 
     let dir = tempfile::tempdir()?;
     let old_backup = dir.path().join("backup");
-    write_backup(&old_backup, &Show::new(80))?;
+    backup::write(&old_backup, &Show::new(80))?;
 
-    let show = read_backup_exactly::<NextShow>(&old_backup)?;
+    let show = backup::read_exactly::<NextShow>(&old_backup)?;
     assert_eq!(show.capacity, 80);
 
-    write_backup(dir.path().join("next"), &show)?;
-    assert!(read_backup::<Show>(dir.path().join("next")).is_ok());
+    backup::write(dir.path().join("next"), &show)?;
+    assert!(backup::read::<Show>(dir.path().join("next")).is_ok());
     Ok(())
 }
 
 #[test]
 fn a_persistent_map_can_take_the_place_of_a_plain_one() -> Result<()> {
     use little_raft_cluster::State;
-    use little_raft_cluster::backup::{read_backup_exactly, write_backup};
+    use little_raft_cluster::backup;
     use little_raft_cluster::testing::TestCluster;
 
     #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -107,8 +108,8 @@ fn a_persistent_map_can_take_the_place_of_a_plain_one() -> Result<()> {
     let backup = dir.path().join("backup");
     let mut show = Show::new(80);
     show.apply(buy("ann"));
-    write_backup(&backup, &show)?;
-    let cluster = TestCluster::of(read_backup_exactly::<Stadium>(&backup)?, 3);
+    backup::write(&backup, &show)?;
+    let cluster = TestCluster::of(backup::read_exactly::<Stadium>(&backup)?, 3);
     cluster.submit("bo".into())?;
     assert_eq!(cluster.read(|stadium| stadium.sold.len())?, 2);
     Ok(())

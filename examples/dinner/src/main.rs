@@ -60,7 +60,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Starts a guest's replica. A dinner has no operator, so a guest who has lost its directory asks
 /// the others for its old place.
 fn seat<'a>(host: &Host, addresses: impl Iterator<Item = &'a str>) -> io::Result<Handle<Table>> {
-    host.start("table", Config::new(addresses).founding().replacing(), Table::default())
+    host.start("table", Config::new(addresses).bootstrapping().replacing(), Table::default())
 }
 
 /// Seats all guests in this process. Each suggests a place, and hears everybody's suggestions.

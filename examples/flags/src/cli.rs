@@ -31,7 +31,7 @@ pub(crate) fn main() -> ExitCode {
 #[tokio::main]
 async fn run(arguments: &[String]) -> Result<()> {
     let [dir, http, address, founders @ ..] = arguments else { return Err(USAGE.into()) };
-    let mut config = Config::new(founders).founding();
+    let mut config = Config::new(founders).bootstrapping();
     config.call_timeout = Duration::from_secs(5);
     config.snapshot_bytes = setting("SNAPSHOT_BYTES", config.snapshot_bytes)?;
     let host = Host::open(dir, "flags", address)?;

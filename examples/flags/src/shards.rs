@@ -2,7 +2,7 @@
 
 use crate::flags::{Change, Conflict, Flags};
 use futures_util::stream::{self, Stream};
-use little_raft_cluster::error::End;
+use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::{Config, Error, Handle, Host, State};
 use std::{io, sync::Arc};
 
@@ -48,6 +48,6 @@ pub(crate) fn watch(shard: Shard) -> impl Stream<Item = Flags> {
 pub(crate) async fn stopped(shard: Shard) -> io::Result<()> {
     let mut subscription = shard.subscribe();
     while subscription.changed().await.is_ok() {}
-    let is_removed = subscription.changed().await == Err(Error::Ended(End::Removed));
+    let is_removed = subscription.changed().await == Err(Error::Fenced(FenceReason::Removed));
     if is_removed { Ok(()) } else { shard.wait_until_stopped() }
 }

@@ -87,7 +87,8 @@ async fn serve(dir: PathBuf, address: &str, founders: Vec<String>) -> Result<(),
     let own = address.to_socket_addrs()?.next().ok_or("the host has no address")?;
     let host = Host::open_with(dir, "store", address, transport())?;
     // This blocks while the state loads, but we have nothing else to do until then.
-    let replica = Arc::new(host.start("main", Config::new(founders).founding(), Map::default())?);
+    let replica =
+        Arc::new(host.start("main", Config::new(founders).bootstrapping(), Map::default())?);
     let serving = Server::builder()
         .http2_keepalive_interval(Some(PATIENCE))
         .add_service(PeerServer::new(PeerService { host }))

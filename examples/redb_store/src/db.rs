@@ -1,5 +1,5 @@
 use crate::texts::{Command, TEXTS, execute};
-use little_raft_cluster::{Export, Position, Store, StoreResult, Term};
+use little_raft_cluster::{Position, SnapshotWriter, Store, StoreResult, Term};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use redb::{TableDefinition, WriteTransaction};
 use std::{io::Read, path::Path};
@@ -34,9 +34,9 @@ impl Store for Db {
         execute(self.changes.insert(changes), command, term)
     }
 
-    fn export(&self) -> StoreResult<Export> {
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         let frozen = self.database.begin_read()?.open_table(TEXTS)?;
-        Ok(Export::new(move |to| {
+        Ok(SnapshotWriter::new(move |to| {
             for row in frozen.iter()? {
                 let (key, text) = row?;
                 rmp_serde::encode::write(to, &Some((key.value(), text.value())))?;
@@ -45,7 +45,7 @@ impl Store for Db {
         }))
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut changes = self.take_changes()?;
         changes.delete_table(TEXTS)?;
         for count in 1_u64.. {

@@ -30,7 +30,8 @@ fn main() -> StoreResult<()> {
     fs::create_dir_all(dir)?;
     let host = Host::open(dir.join("raft"), "texts", address)?;
     let db = Db::open(&dir.join("texts.redb"))?;
-    let replica = Arc::new(host.start("texts", Config::new(seeds).founding().joining(), db)?);
+    let replica =
+        Arc::new(host.start("texts", Config::new(seeds).bootstrapping().joining(), db)?);
     let announcer = replica.clone();
     thread::spawn(move || announce_when_elected(&announcer));
     let server = replica.clone();

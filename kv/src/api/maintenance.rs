@@ -25,7 +25,7 @@ use crate::store::{Allowance, Span, Store, check_export_reserve};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use little_raft_cluster::health::{Phase, Progress, Task};
+use little_raft_cluster::health::{Phase, SnapshotProgress, SnapshotTask};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::io;
@@ -294,12 +294,12 @@ fn notes(node: &NodeStatus) -> Vec<String> {
     notes
 }
 
-fn describe(progress: &Progress) -> String {
+fn describe(progress: &SnapshotProgress) -> String {
     let task = match progress.task {
-        Task::Exporting => "writing a snapshot",
-        Task::Sending(_) => "sending a snapshot",
-        Task::Receiving => "receiving a snapshot",
-        Task::BackingUp => "writing a backup",
+        SnapshotTask::Writing => "writing a snapshot",
+        SnapshotTask::Sending(_) => "sending a snapshot",
+        SnapshotTask::Receiving => "receiving a snapshot",
+        SnapshotTask::BackingUp => "writing a backup",
         _ => "loading a snapshot",
     };
     let megabytes = |bytes: u64| bytes / 1_000_000;

@@ -579,7 +579,7 @@ mod tests {
         leader.store().export(&mut snapshot).unwrap();
         let mut follower = DurableStore::open(dirs[1].path()).unwrap();
         let seen = follower.store().history().end();
-        follower.import(&mut &snapshot[..]).unwrap();
+        follower.restore(&mut &snapshot[..]).unwrap();
         let store = follower.store();
 
         let revisions_from = |start| {

@@ -56,7 +56,7 @@ fn describe_node(node: &NodeData) -> String {
         format!("its log ends at index {} in term {}", replica.last.index, replica.last.term),
     ];
     lines.extend(node.contents.map(|contents| format!("it has {}", describe(contents))));
-    lines.extend(replica.end.map(|end| format!("it has stopped for good: {end:?}")));
+    lines.extend(replica.fenced.map(|reason| format!("it has stopped for good: {reason:?}")));
     lines.extend(replica.fatal_command.map(|command| format!("it has died in {command}")));
     lines.join("\n")
 }
@@ -66,7 +66,7 @@ fn node_json(node: &NodeData) -> Value {
     json!({
         "id": node.id, "raft": replica.address, "members": replica.members,
         "last_term": replica.last.term, "last_index": replica.last.index,
-        "commit_index": replica.commit, "end": replica.end, "fatal_command": replica.fatal_command,
+        "commit_index": replica.commit, "fenced": replica.fenced, "fatal_command": replica.fatal_command,
         "contents": node.contents.map(contents_json),
     })
 }

@@ -11,7 +11,7 @@ use crate::directory::{Directory, write_durably};
 use crate::etcd::{EtcdData, check_data};
 use crate::restore;
 use little_raft_cluster::config::Consent;
-use little_raft_cluster::error::Waiting;
+use little_raft_cluster::error::NotMemberReason;
 use little_raft_cluster::health::Phase;
 use std::io;
 use std::net::TcpListener;
@@ -142,7 +142,7 @@ impl Database {
         spawn_blocking(move || replica.start(offer)).await.map_err(io::Error::other)?
     }
 
-    async fn wait_for_consent(&self) -> Result<(), Waiting> {
+    async fn wait_for_consent(&self) -> Result<(), NotMemberReason> {
         // The library listens for an existing group for one election timeout.
         let (listening, _) = self.config.election_timeout;
         let deadline = Instant::now() + listening + PATIENCE;

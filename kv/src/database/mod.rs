@@ -5,7 +5,7 @@
 //! every change. For a linearizable read, we first ask the leader how far we have to catch up, and
 //! reads that arrive together share that request.
 //!
-//! * `replica` starts and stops the library's replica, and `founding` creates a cluster.
+//! * `replica` starts and stops the library's replica, and `bootstrapping` creates a cluster.
 //! * `writes` makes the calls, and `batches` decides which requests go together.
 //! * `status` translates what the library reports into kv's IDs and advice.
 //! * `members` changes the membership, and `notes` keeps the nodes informed about each other.
@@ -158,7 +158,7 @@ impl From<Error> for Failure {
         match error {
             Error::Timeout => Failure::NotDone(BEHIND.into()),
             Error::Stopped => Failure::Stopped,
-            Error::NotMember(_) | Error::Ended(_) | Error::NotCurrent => Failure::NotCurrent,
+            Error::NotMember(_) | Error::Fenced(_) | Error::NotCurrent => Failure::NotCurrent,
             error if error.is_definite() => Failure::NotDone(error.to_string()),
             _ => Failure::OutcomeUnknown,
         }
@@ -568,7 +568,7 @@ async fn complete_reads(database: Arc<Database>, mut reads: Batches<Reply<Arc<St
     while reads.gather().await {
         let began = Instant::now();
         // The store publishes its changes before the library lets a read see them.
-        let result = match database.replica.call(Handle::catch_up).await {
+        let result = match database.replica.call(Handle::read_barrier).await {
             Ok(()) => database.wait_for_store().await,
             Err(error) => Err(database.explain(error.into())),
         };

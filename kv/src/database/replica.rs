@@ -9,8 +9,8 @@ use crate::lock;
 use crate::metrics::Metrics;
 use crate::proto::kv::Call;
 use crate::store::{DurableStore, Store};
-use little_raft_cluster::config::{Consent, Founding, Joining};
-use little_raft_cluster::error::End;
+use little_raft_cluster::config::{Bootstrap, Consent, Joining};
+use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::store::create_dir;
 use little_raft_cluster::transport::{Tls, Traffic, Transport};
 use little_raft_cluster::{self as raft, Error, Handle, Host, Pending, Store as _};
@@ -31,7 +31,7 @@ const CATCH_UP_BYTES: usize = 32 << 20;
 /// which has to fit into the reserve too.
 const MAX_SNAPSHOT_BYTES: usize = 24 << 20;
 /// How soon after a change the nodes compare their digests, which costs one log entry.
-const COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
+const CONSISTENCY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REPLACE: &str = "start it with an empty data directory, and run `kv members add`";
 
 pub(super) struct Replica {
@@ -78,7 +78,7 @@ fn settings(config: &Config) -> raft::Config {
     if config.replicas.is_some() {
         settings.joining = Joining::Replacing;
     }
-    settings.heartbeat_timeout = config.heartbeat;
+    settings.heartbeat_interval = config.heartbeat;
     settings.election_timeout_range = config.election_timeout;
     settings.call_timeout = config.request_timeout;
     let memory = Budget::replication_share(config.limits.memory_bytes);
@@ -87,7 +87,7 @@ fn settings(config: &Config) -> raft::Config {
     settings.snapshot_bytes = (memory / 8 * 3).min(MAX_SNAPSHOT_BYTES);
     settings.max_pending_bytes = memory;
     settings.catch_up_bytes = CATCH_UP_BYTES;
-    settings.comparison_interval = Some(COMPARISON_INTERVAL);
+    settings.consistency_check_interval = Some(CONSISTENCY_CHECK_INTERVAL);
     // The cluster's version makes all releases behave the same.
     settings.release = Some("kv".into());
     settings
@@ -146,7 +146,8 @@ impl Replica {
         if let Some(offer) = offer {
             settings.seeds = offer.founders.iter().map(|address| dialable(address)).collect();
             restored = offer.restored;
-            settings.founding = if restored.is_some() { Founding::Restore } else { Founding::New };
+            settings.bootstrap =
+                if restored.is_some() { Bootstrap::Restore } else { Bootstrap::New };
         }
         let mut store = self.open_store(restored)?;
         store.serve(self.release, readers);
@@ -239,7 +240,7 @@ impl Replica {
             });
             if let Err(error) = accepted {
                 log::warn!("cannot accept a connection from a peer: {error}");
-                tokio::time::sleep(self.settings.heartbeat_timeout).await;
+                tokio::time::sleep(self.settings.heartbeat_interval).await;
             }
         }
     }
@@ -257,10 +258,12 @@ impl Replica {
         }
         let Err(error) = result else { return Ok(()) };
         let reason = match error.downcast::<Error>()? {
-            Error::Ended(End::Removed) => return Ok(()),
-            Error::Ended(End::RolledBack) => "its data directory is an old copy",
-            Error::Ended(End::Diverged) => "its data differs from that of the other nodes",
-            Error::Ended(End::Superseded) => "it has created a second cluster beside its old one",
+            Error::Fenced(FenceReason::Removed) => return Ok(()),
+            Error::Fenced(FenceReason::RolledBack) => "its data directory is an old copy",
+            Error::Fenced(FenceReason::Diverged) => "its data differs from that of the other nodes",
+            Error::Fenced(FenceReason::Superseded) => {
+                "it has created a second cluster beside its old one"
+            }
             other => return Err(io::Error::other(other)),
         };
         Err(io::Error::other(format!("{reason}; {REPLACE}")))

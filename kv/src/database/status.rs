@@ -7,8 +7,8 @@
 use crate::config::{NodeConfig, Url, id_at, is_same_address};
 use crate::database::Database;
 use crate::etcd::EtcdData;
-use little_raft_cluster::error::Waiting;
-use little_raft_cluster::health::{Health, Phase, Progress};
+use little_raft_cluster::error::NotMemberReason;
+use little_raft_cluster::health::{Health, Phase, SnapshotProgress};
 use little_raft_cluster::transport::Traffic;
 use little_raft_cluster::{Error, Handle, ReplicaID};
 use std::time::SystemTime;
@@ -48,7 +48,7 @@ pub struct Member {
     /// What it is doing, as far as the leader knows.
     pub phase: Phase,
     /// The snapshot that it is working on.
-    pub progress: Option<Progress>,
+    pub progress: Option<SnapshotProgress>,
 }
 
 impl NodeStatus {
@@ -149,7 +149,7 @@ impl Database {
     }
 
     /// Why the node is not a member yet, or `None` if it is or was one.
-    pub(super) fn waiting(&self) -> Option<Waiting> {
+    pub(super) fn waiting(&self) -> Option<NotMemberReason> {
         // A member's read could have to wait for the apply thread.
         let ask =
             |handle: &Handle<_>| handle.group_id().is_none().then(|| handle.read_stale(|_| ()));
@@ -191,23 +191,23 @@ impl Database {
         format!("kv members add {name} --id {id} --raft {raft}")
     }
 
-    fn explain_wait(&self, reason: &Waiting) -> String {
+    fn explain_wait(&self, reason: &NotMemberReason) -> String {
         let add = self.add_command();
         match reason {
-            Waiting::Joining => "is empty, and has asked the cluster to add it".into(),
-            Waiting::NotAdded { .. } | Waiting::EarlierGroup { .. } => {
+            NotMemberReason::Joining => "is empty, and has asked the cluster to add it".into(),
+            NotMemberReason::NotAdded { .. } | NotMemberReason::EarlierGroup { .. } => {
                 format!("is empty, and its cluster exists; run `{add}`")
             }
-            Waiting::Wiped | Waiting::Lost => format!(
+            NotMemberReason::Wiped | NotMemberReason::Lost => format!(
                 "is empty, but has had data before; start it with the right volume, or if that is \
                  lost, run `{add}`"
             ),
-            Waiting::Moved { from } => format!(
+            NotMemberReason::Moved { from } => format!(
                 "is not a member at this address, because its data belongs to the one at {from}; to \
                  move that member here, run `{add}`. If a quorum has new addresses, stop all nodes, \
                  and restore what `kv recover --quorum` makes of their data directories"
             ),
-            Waiting::NoOffer { .. } | Waiting::OtherFounders { .. } | Waiting::OtherState { .. } => {
+            NotMemberReason::NoOffer { .. } | NotMemberReason::OtherInitialMembers { .. } | NotMemberReason::OtherState { .. } => {
                 format!("is empty, and cannot create the cluster: {}", self.explain_obstacle(reason))
             }
             _ => "is empty, and is waiting for a cluster; if this is a new one, start all nodes, and \
@@ -217,7 +217,7 @@ impl Database {
     }
 
     /// Explains why an offer to create the cluster has not been accepted.
-    pub(super) fn explain_obstacle(&self, reason: &Waiting) -> String {
+    pub(super) fn explain_obstacle(&self, reason: &NotMemberReason) -> String {
         // Under etcd's flags, an ID is a hash that the operator has never seen.
         let name = |address: &String| match self.config.replaces_etcd {
             true => format!("the node at {address}"),
@@ -225,22 +225,22 @@ impl Database {
         };
         let names = |addresses: &[String]| Vec::from_iter(addresses.iter().map(name)).join(", ");
         match reason {
-            Waiting::NoAnswer { addresses } => format!(
+            NotMemberReason::NoAnswer { addresses } => format!(
                 "{} cannot be reached; start all founders, and check their Raft addresses",
                 names(addresses)
             ),
-            Waiting::NoOffer { addresses } => format!(
+            NotMemberReason::NoOffer { addresses } => format!(
                 "{} does not agree, and its log says why. Beside etcd's data, a node only accepts \
                  `kv bootstrap --from FILE`, and with data of its own, nothing",
                 names(addresses)
             ),
-            Waiting::OtherFounders { address, founders } => {
+            NotMemberReason::OtherInitialMembers { address, initial_members: founders } => {
                 format!("{} has other founders: {}", name(address), founders.join(", "))
             }
-            Waiting::OtherState { address } => {
+            NotMemberReason::OtherState { address } => {
                 format!("{} has other data; restore the same snapshot everywhere", name(address))
             }
-            Waiting::Founding => "the founders have not all agreed yet".into(),
+            NotMemberReason::Bootstrapping => "the founders have not all agreed yet".into(),
             _ => "the cluster exists already; use `kv members add`, or empty all nodes".into(),
         }
     }

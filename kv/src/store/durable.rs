@@ -25,7 +25,7 @@ use crate::store::index::Keys;
 use crate::store::{Error, Retention, Store, export, refuse};
 use bytes::Bytes;
 use little_raft_cluster::store::{CodecError, Encode, create_dir};
-use little_raft_cluster::{Export, Position, StoreResult, Term};
+use little_raft_cluster::{Position, SnapshotWriter, StoreResult, Term};
 use prost::Message;
 use std::io::{self, Read, Write};
 use std::mem::take;
@@ -278,17 +278,19 @@ impl little_raft_cluster::Store for DurableStore {
         Ok(self.position)
     }
 
-    fn export(&self) -> StoreResult<Export> {
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         self.store.check()?;
         let store = self.store.clone();
         if self.readers.is_none() {
-            return Ok(Export::new(move |to| store.export(to)));
+            return Ok(SnapshotWriter::new(move |to| store.export(to)));
         }
         let dir = self.disk.dir().to_path_buf();
-        Ok(Export::new(move |to| store.export(&mut Sparing { to, dir, unchecked_bytes: 0 })))
+        Ok(SnapshotWriter::new(move |to| {
+            store.export(&mut Sparing { to, dir, unchecked_bytes: 0 })
+        }))
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         // Until the next checkpoint, a crash leaves a new, empty store.
         self.disk.clear()?;
         self.store = load(&self.disk, empty_summary())?;
@@ -300,8 +302,8 @@ impl little_raft_cluster::Store for DurableStore {
         export::read(&mut self.store, &self.disk, from)
     }
 
-    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        self.import(from)?;
+    fn restore_backup(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        self.restore(from)?;
         self.store.is_restored = true;
         Ok(())
     }
@@ -405,7 +407,7 @@ mod tests {
         assert!(reader.value(reader.get(b"b").unwrap()).is_err());
         assert!(store.store().check().is_err());
         assert!(earlier.export(&mut Vec::new()).is_err());
-        assert!(store.export().is_err());
+        assert!(store.snapshot().is_err());
         assert!(checkpoint(&mut store).is_err());
     }
 
@@ -454,7 +456,7 @@ mod tests {
         let key = export.windows(3).position(|field| field == b"\x1a\x01a").unwrap();
         export[key + 2] = b'd';
         let other = TempDir::new().unwrap();
-        assert!(DurableStore::open(other.path()).unwrap().import(&mut &export[..]).is_err());
+        assert!(DurableStore::open(other.path()).unwrap().restore(&mut &export[..]).is_err());
     }
 
     fn store_with(dir: &TempDir, value: &'static str) -> DurableStore {
@@ -489,7 +491,7 @@ mod tests {
         store_with(&dir, "brown fox").store().export(&mut export).unwrap();
         let import = |export: &[u8]| {
             let other = TempDir::new().unwrap();
-            DurableStore::open(other.path()).unwrap().import(&mut &*export)
+            DurableStore::open(other.path()).unwrap().restore(&mut &*export)
         };
         import(&export).unwrap();
         let value = export.windows(9).position(|bytes| bytes == b"brown fox").unwrap();
@@ -505,7 +507,7 @@ mod tests {
         let mut store = store_with(&dirs[1], "old");
         checkpoint(&mut store).unwrap();
         let old = store.store().clone();
-        store.import(&mut &export[..]).unwrap();
+        store.restore(&mut &export[..]).unwrap();
         assert!(old.value(old.get(b"a").unwrap()).is_err());
         assert!(old.damage().is_none() && !store.disk.is_suspect());
         let new = store.store();

@@ -185,7 +185,7 @@ async fn a_node_serves_stops_and_fails_although_nobody_reads_its_log() {
     assert_eq!(cluster.wait(0), Some(0));
 
     // The node logs a line before it finds this damage.
-    std::fs::write(cluster.dir.path().join("data/node1/raft/groups/kv/seat"), "damaged").unwrap();
+    std::fs::write(cluster.dir.path().join("data/node1/raft/groups/kv/meta"), "damaged").unwrap();
     cluster.spawn_after(0, &fill_pipe);
     assert_eq!(cluster.wait(0), Some(1));
 }

@@ -142,7 +142,7 @@ fn the_log_the_store_and_the_export_of_every_release_give_the_same_state() {
         assert_eq!(replayed.store().revision(), 8);
         let expected = content(&mut replayed);
 
-        imported.import(&mut File::open(fixture.path().join("export")).unwrap()).unwrap();
+        imported.restore(&mut File::open(fixture.path().join("export")).unwrap()).unwrap();
         assert_eq!(content(&mut imported), expected);
 
         let mut opened = DurableStore::open(fixture.path()).unwrap();

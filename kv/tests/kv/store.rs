@@ -42,7 +42,7 @@ impl Replica {
 
     fn imported(mut export: &[u8]) -> StoreResult<Replica> {
         let mut new = Replica::new();
-        new.durable.import(&mut export)?;
+        new.durable.restore(&mut export)?;
         new.checkpoint();
         Ok(new)
     }
@@ -79,7 +79,7 @@ impl Replica {
         Replica { durable: DurableStore::open(dir.path()).unwrap(), dir }
     }
 
-    fn export(&self) -> Vec<u8> {
+    fn snapshot(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.durable.store().export(&mut bytes).unwrap();
         bytes
@@ -216,7 +216,7 @@ fn the_store_behaves_like_a_map_and_remembers_each_revision() {
                 past.push(map.clone());
             }
             match random.below(20) {
-                0 => store = Replica::imported(&store.export()).unwrap(),
+                0 => store = Replica::imported(&store.snapshot()).unwrap(),
                 1 | 2 => store.checkpoint(),
                 3 => {
                     store.checkpoint();
@@ -420,10 +420,10 @@ fn an_export_and_a_checkpoint_have_everything() {
 
     let size = store.size_with_history();
     let revisions = [0, 3, 4, 5, 6].map(|revision| read(&mut store, revision));
-    let bytes = store.export();
+    let bytes = store.snapshot();
     store.checkpoint();
     for mut loaded in [Replica::imported(&bytes).unwrap().reopened(), store.reopened()] {
-        assert_eq!((loaded.export(), loaded.size_with_history()), (bytes.clone(), size));
+        assert_eq!((loaded.snapshot(), loaded.size_with_history()), (bytes.clone(), size));
         assert_eq!([0, 3, 4, 5, 6].map(|revision| read(&mut loaded, revision)), revisions);
         assert!(read(&mut loaded, 3).unwrap_err().contains("compacted"));
         let again = act(&mut loaded, Action::AddRole("reader".into()));
@@ -456,14 +456,14 @@ fn what_was_flushed_or_compacted_after_the_latest_checkpoint_does_not_count() {
         at(second(time), || put(&mut store, "a", &megabyte(time)));
     }
     store.checkpoint();
-    let checkpointed = store.export();
+    let checkpointed = store.snapshot();
     for time in 20..45 {
         at(second(time), || {
             put(&mut store, "a", &megabyte(time));
             compact(&mut store, time as i64 + 2);
         });
     }
-    assert!(store.reopened().export() == checkpointed);
+    assert!(store.reopened().snapshot() == checkpointed);
 }
 
 #[test]
@@ -555,7 +555,7 @@ fn a_large_delete_is_whole_at_every_stage_of_being_written() {
     let expected = |key| format!("3 a{key:05} Some(b\"{key}\") None");
     assert!(deletions.into_iter().eq((2000..16_000).map(expected)));
     // An import replays the deletions one by one.
-    assert!(history_of(&Replica::imported(&store.export()).unwrap(), 0) == history_of(&store, 0));
+    assert!(history_of(&Replica::imported(&store.snapshot()).unwrap(), 0) == history_of(&store, 0));
 
     // Each put writes another slice. The second one is lost in a crash, along with its slice.
     for round in 0..8 {
@@ -792,7 +792,7 @@ fn the_store_is_deterministic() {
             }
             since_checkpoint.push((time, command));
             match random.below(20) {
-                0 => importing.durable.import(&mut &steady.export()[..]).unwrap(),
+                0 => importing.durable.restore(&mut &steady.snapshot()[..]).unwrap(),
                 1 | 2 => {
                     crashing.checkpoint();
                     since_checkpoint.clear();
@@ -885,8 +885,8 @@ fn each_restore_starts_beyond_the_previous_one_whichever_backup_it_uses() {
         at((1_800_000_000 + 60 * minute) * 1000, || put(&mut store, "a", "1"));
         store
     };
-    let older = Replica::new().export();
-    let newer = restore(&older, 0).export();
+    let older = Replica::new().snapshot();
+    let newer = restore(&older, 0).snapshot();
     let revisions =
         [restore(&newer, 1), restore(&newer, 2), restore(&older, 3)].map(|it| it.revision());
     assert!(revisions.is_sorted_by(|earlier, later| earlier + 1_000_000 < *later), "{revisions:?}");
@@ -897,7 +897,7 @@ fn each_restore_starts_beyond_the_previous_one_whichever_backup_it_uses() {
 fn a_restored_store_repeats_no_revisions() {
     let mut store = Replica::new();
     put(&mut store, "a", "1");
-    let mut restored = Replica::restored(&store.export());
+    let mut restored = Replica::restored(&store.snapshot());
     for _ in 0..1000 {
         put(&mut store, "b", "lost");
     }
@@ -909,7 +909,7 @@ fn a_restored_store_repeats_no_revisions() {
 
 #[test]
 fn an_export_of_another_format_version_is_refused() {
-    let mut export = Replica::new().export();
+    let mut export = Replica::new().snapshot();
     // Skip the summary's length and the tag of its first field.
     export[5] += 1;
     let error = Replica::imported(&export).err().unwrap();
@@ -946,7 +946,7 @@ fn the_smallest_disk_limits_keys_and_history_until_keys_are_deleted() {
     assert!(store.size_with_history() <= 3 << 20);
     put(&mut store, "b", &megabyte(0));
     put(&mut store, "c", &megabyte(0));
-    let mut store = Replica::imported(&store.export()).unwrap().reopened();
+    let mut store = Replica::imported(&store.snapshot()).unwrap().reopened();
     assert!(!put_bytes(&mut store, b"d".to_vec(), Bytes::new()));
     assert_eq!(store.alarms(), [3].into());
     transact(&mut store, vec![delete_op("c")]).unwrap();
@@ -1071,7 +1071,7 @@ fn roles_are_refused_before_they_outgrow_an_export() {
     let mut add = |letter| act(&mut store, Action::AddRole(megabyte(letter)));
     let added = (0..26).take_while(|letter| matches!(add(*letter), CommandResult::Done(_)));
     assert_eq!(added.count(), 15);
-    Replica::imported(&store.export()).unwrap();
+    Replica::imported(&store.snapshot()).unwrap();
 }
 
 #[test]

@@ -7,7 +7,9 @@ use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as CommandResult;
 use kv::proto::kv::{Call, Command};
 use kv::store::{DurableStore, RELEASE, Retention};
-use little_raft_cluster::{Config, Export, Handle, Host, Position, Store, StoreResult, Term};
+use little_raft_cluster::{
+    Config, Handle, Host, Position, SnapshotWriter, Store, StoreResult, Term,
+};
 use prost::Message;
 use std::io::Read;
 use tempfile::TempDir;
@@ -67,12 +69,12 @@ impl Store for Careless {
         self.inner.apply(call, term)
     }
 
-    fn export(&self) -> StoreResult<Export> {
-        self.inner.export()
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
+        self.inner.snapshot()
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        self.inner.import(from)
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        self.inner.restore(from)
     }
 
     fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
@@ -92,7 +94,7 @@ impl Store for Careless {
 fn an_old_node_stops_at_an_action_that_it_does_not_know_and_catches_up_when_upgraded() {
     let dir = TempDir::new().unwrap();
     let addresses = [(); 3].map(|()| free_address());
-    let mut config = Config::new(&addresses).founding();
+    let mut config = Config::new(&addresses).bootstrapping();
     config.call_timeout = crate::common::TIMEOUT;
     let path = |kind: &str, index: usize| dir.path().join(format!("{kind}{index}"));
     let hosts = [0, 1, 2].map(|it| Host::open(path("raft", it), "test", &addresses[it]).unwrap());
@@ -102,7 +104,7 @@ fn an_old_node_stops_at_an_action_that_it_does_not_know_and_catches_up_when_upgr
     };
     let new = [0, 1].map(start_new);
     let old = hosts[2].start("kv", config.clone(), open(2)).unwrap();
-    old.catch_up().wait().unwrap();
+    old.read_barrier().wait().unwrap();
 
     let retention = Retention { milliseconds: Retention::ANY_AGE, quota_bytes: 1 << 20 };
     let call = Call::batch(vec![Bytes::from_static(&NEW_ACTION)], retention);

@@ -2,7 +2,7 @@
 
 use indicatif::{DecimalBytes, ProgressBar, ProgressStyle};
 use little_raft_cluster::backup::Inspection;
-use little_raft_cluster::health::{Health, Member, Progress, Task};
+use little_raft_cluster::health::{Health, MemberHealth, SnapshotProgress, SnapshotTask};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -53,19 +53,19 @@ impl Drop for Bar {
     }
 }
 
-pub(crate) fn name_of(task: Task) -> &'static str {
+pub(crate) fn name_of(task: SnapshotTask) -> &'static str {
     match task {
-        Task::Exporting => "writing a snapshot",
-        Task::Sending(_) => "sending a snapshot",
-        Task::Receiving => "receiving a snapshot",
-        Task::Verifying => "verifying a snapshot",
-        Task::Importing => "importing a snapshot",
-        Task::BackingUp => "writing a backup",
+        SnapshotTask::Writing => "writing a snapshot",
+        SnapshotTask::Sending(_) => "sending a snapshot",
+        SnapshotTask::Receiving => "receiving a snapshot",
+        SnapshotTask::Verifying => "verifying a snapshot",
+        SnapshotTask::Restoring => "importing a snapshot",
+        SnapshotTask::BackingUp => "writing a backup",
         _ => "working",
     }
 }
 
-fn describe_progress(progress: &Progress) -> String {
+fn describe_progress(progress: &SnapshotProgress) -> String {
     let total = progress.total.map(|total| format!(" of {}", DecimalBytes(total)));
     let done = DecimalBytes(progress.bytes);
     format!("{}: {done}{}", name_of(progress.task), total.unwrap_or_default())
@@ -99,7 +99,7 @@ pub(crate) fn describe_health(group: &str, health: &Health) -> String {
     lines.join("\n")
 }
 
-fn cells(member: &Member, health: &Health) -> [String; 6] {
+fn cells(member: &MemberHealth, health: &Health) -> [String; 6] {
     let role = match member.is_voter {
         true if health.leader.as_ref() == Some(&member.address) => "leader",
         true => "voter",
@@ -124,7 +124,7 @@ pub(crate) fn describe_inspection(group: &str, found: &Inspection) -> String {
         format!("  last entry: term {}, index {}; commit {commit} or more", last.term, last.index),
         format!("  snapshot: {}", DecimalBytes(found.snapshot_bytes)),
     ];
-    lines.extend(found.end.map(|end| format!("  {end}")));
+    lines.extend(found.fenced.map(|reason| format!("  {reason}")));
     lines
         .extend(found.fatal_command.map(|command| format!("  it died while it applied {command}")));
     lines.join("\n")

@@ -2,8 +2,7 @@
 
 use crate::display::{Bar, Report, describe_inspection};
 use crate::folder::{Folder, has_data};
-use little_raft_cluster::backup::write_backup;
-use little_raft_cluster::backup::{Recovery, list_groups, recover_store, verify_backup};
+use little_raft_cluster::backup::{self, Recovery, list_groups, recover_store};
 use little_raft_cluster::{Store, StoreResult};
 use rustix::process::geteuid;
 use serde_json::{Map, json};
@@ -16,7 +15,7 @@ use std::path::{Path, PathBuf};
 pub(crate) fn restore(dir: &Path, group: &str, backup: &Path) -> StoreResult<Report> {
     check_restorable(dir, group).map_err(|reason| format!("{} {reason}", dir.display()))?;
     let bar = Bar::new("verifying the backup".into());
-    verify_backup(backup)?;
+    backup::verify(backup)?;
     let original = File::open(backup)?;
     bar.show("copying the backup".into(), Some((0, Some(original.metadata()?.len()))));
     let stage = || Folder::create(dir)?.stage_backup(group, bar.inner.wrap_read(original));
@@ -56,14 +55,14 @@ pub(crate) fn recover<S: Store>(
     let bar = Bar::new("applying the log".into());
     let recovered = recover_store(dirs, &group, recovery, open)?;
     bar.show("writing the backup".into(), None);
-    write_backup(backup, &recovered.state)?;
+    backup::write(backup, &recovered.state)?;
     Ok(Report::done(format!("wrote {}", backup.display())))
 }
 
 pub(crate) fn inspect(path: &Path, group: Option<&str>) -> StoreResult<Report> {
     let _bar = Bar::new(format!("verifying {}", path.display()));
     if !path.is_dir() {
-        verify_backup(path)?;
+        backup::verify(path)?;
         return Ok(Report::done(format!("{} is an intact backup", path.display())));
     }
     let mut lines = Vec::new();

@@ -4,7 +4,7 @@ use crate::display::{Bar, Report, describe_health, headline, name_of};
 use crate::folder::Folder;
 use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
 use little_raft_cluster::StoreResult;
-use little_raft_cluster::health::{Health, Member, Phase, Task};
+use little_raft_cluster::health::{Health, MemberHealth, Phase, SnapshotTask};
 use serde::Serialize;
 use serde_json::json;
 use std::io::{self, ErrorKind};
@@ -195,14 +195,14 @@ fn report(healths: &Healths, describe: fn(&str, &Health) -> String, is_success: 
     Report { text: lines.join("\n"), json: json!(healths), is_success }
 }
 
-fn voters(health: &Health) -> impl Iterator<Item = &Member> {
+fn voters(health: &Health) -> impl Iterator<Item = &MemberHealth> {
     health.members.iter().filter(|member| member.is_voter)
 }
 
 /// Whether waiting would not make the group any safer.
 fn is_complete(health: &Health) -> bool {
     health.phase == Phase::Serving
-        && voters(health).all(Member::is_ready)
+        && voters(health).all(MemberHealth::is_ready)
         && (health.can_spare_a_voter || voters(health).count() < 3)
 }
 
@@ -215,20 +215,21 @@ fn ready(healths: &Healths) -> Report {
 }
 
 /// While a member is being replaced, it is the learner that runs at its address.
-fn member_at<'a>(health: &'a Health, address: Option<&str>) -> Option<&'a Member> {
-    let is_there = |it: &&Member| address.is_some_and(|text| it.address.eq_ignore_ascii_case(text));
+fn member_at<'a>(health: &'a Health, address: Option<&str>) -> Option<&'a MemberHealth> {
+    let is_there =
+        |it: &&MemberHealth| address.is_some_and(|text| it.address.eq_ignore_ascii_case(text));
     health.members.iter().filter(is_there).min_by_key(|member| member.is_voter)
 }
 
 fn show_progress(bar: &Bar, group: &str, health: &Health, address: Option<&str>) {
     let member = member_at(health, address);
-    let backup = health.progress.iter().find(|it| it.task == Task::BackingUp).copied();
+    let backup = health.progress.iter().find(|it| it.task == SnapshotTask::BackingUp).copied();
     match (member.map_or(backup, |member| member.progress), member) {
         (Some(progress), _) => {
             let message = format!("{group}: {}", name_of(progress.task));
             bar.show(message, Some((progress.bytes, progress.total)));
         }
-        (None, Some(Member { address, phase, applied, .. })) => {
+        (None, Some(MemberHealth { address, phase, applied, .. })) => {
             let commit = health.commit;
             bar.show(format!("{group}: {address} is {phase}, at {applied} of {commit}"), None);
         }

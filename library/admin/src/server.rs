@@ -3,8 +3,8 @@
 use crate::folder::{Folder, has_data};
 use crate::gauges::Gauges;
 use crate::protocol::{Action, Healths, NOT_RUNNING, Request, Response, receive, send};
-use little_raft_cluster::backup::{inspect, list_groups, restore_backup};
-use little_raft_cluster::config::Founding;
+use little_raft_cluster::backup::{self, inspect, list_groups};
+use little_raft_cluster::config::Bootstrap;
 use little_raft_cluster::health::{Health, Phase};
 use little_raft_cluster::{Config, Error, Handle, Host, Store, StoreResult};
 use serde::de::DeserializeOwned;
@@ -108,7 +108,7 @@ impl Admin {
     /// the commands that would change all groups.
     ///
     /// # Errors
-    /// As for [`Host::start`] and [`restore_backup`]. It also fails if it would found this group
+    /// As for [`Host::start`] and [`backup::restore`]. It also fails if it would found this group
     /// without a backup while another one waits to be restored, because the operator has then most
     /// likely mistyped its name, or forgotten it.
     pub fn start<S: Store>(
@@ -117,7 +117,7 @@ impl Admin {
         let backup = self.shared.folder.backup(group);
         let is_restoring = backup.try_exists()?;
         if is_restoring {
-            match restore_backup(&backup, &mut store) {
+            match backup::restore(&backup, &mut store) {
                 Ok(()) => config = config.restoring(),
                 // We may have been stopped just after the founding.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -132,7 +132,7 @@ impl Admin {
                     return Err(io::Error::new(error.kind(), text));
                 }
             }
-        } else if config.founding != Founding::Never {
+        } else if config.bootstrap != Bootstrap::Never {
             self.shared.check_not_forgotten(group)?;
         }
         self.start_replica(group, config, store, is_restoring)
@@ -143,7 +143,7 @@ impl Admin {
     /// this.
     ///
     /// # Errors
-    /// If the group has data here, or as for [`restore_backup`] and [`Host::start`]. Unless it is
+    /// If the group has data here, or as for [`backup::restore`] and [`Host::start`]. Unless it is
     /// the start that fails, we keep no copy.
     pub fn restore<S: Store>(
         &self, group: &str, config: Config, mut store: S, backup: &Path,
@@ -152,7 +152,7 @@ impl Admin {
             let text = format!("{group} has data here, and a restore never replaces any");
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
-        restore_backup(backup, &mut store)?;
+        backup::restore(backup, &mut store)?;
         self.shared.folder.stage_backup(group, fs::File::open(backup)?)?;
         self.start_replica(group, config.restoring(), store, true)
     }

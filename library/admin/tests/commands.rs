@@ -50,7 +50,7 @@ impl Machines {
     fn new(founders: usize, others: usize) -> Machines {
         let addresses =
             Vec::from_iter((0..founders + others).map(|_| test_support::free_address()));
-        let config = Config::new(&addresses[..founders]).founding();
+        let config = Config::new(&addresses[..founders]).bootstrapping();
         Machines { parent: TempDir::new().unwrap(), addresses, config }
     }
 
@@ -217,7 +217,7 @@ fn a_backup_replaces_no_other_file() {
     let backup = machines.path("backup");
     let program = machines.start(0);
     program.replica.submit(42).wait().unwrap();
-    for name in ["manifest", "groups/main/seat", "admin/socket"] {
+    for name in ["manifest", "groups/main/meta", "admin/socket"] {
         assert!(machines.fail(0, &format!("backup {dir}/{name}")).contains("no backup"));
     }
     machines.run(0, &format!("backup {backup}"));
@@ -237,10 +237,7 @@ fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
         for _ in 0..8 {
             scope.spawn(|| {
                 machines.run(0, &format!("backup {backup}"));
-                assert_eq!(
-                    little_raft_cluster::backup::read_backup::<Sum>(&backup).unwrap().value,
-                    42
-                );
+                assert_eq!(little_raft_cluster::backup::read::<Sum>(&backup).unwrap().value, 42);
             });
         }
     });
@@ -250,7 +247,7 @@ fn overlapping_backups_to_one_path_each_put_a_whole_file_in_place() {
 fn a_restore_that_would_be_ignored_is_refused() {
     let machines = Machines::new(2, 0);
     let backup = machines.path("backup");
-    little_raft_cluster::backup::write_backup(&backup, &Sum { value: 42 }).unwrap();
+    little_raft_cluster::backup::write(&backup, &Sum { value: 42 }).unwrap();
     let restore = format!("restore {backup} --group main");
     let waiting = machines.start(0);
     assert!(machines.fail(0, &restore).contains("stop its program"));
@@ -298,7 +295,7 @@ fn a_fatal_command_is_named_and_left_out_but_not_those_before_it_in_its_entry() 
     assert!(is_warning_of_a_death(&program.replica));
     drop(program);
     machines.run(0, &recover);
-    assert_eq!(little_raft_cluster::backup::read_backup::<Sum>(&backup).unwrap().value, 1);
+    assert_eq!(little_raft_cluster::backup::read::<Sum>(&backup).unwrap().value, 1);
 }
 
 /// A release that dies in a command which [`Sum`] survives.

@@ -1,12 +1,12 @@
 //! A ready-made [`Cluster`] for users of the core's two traits. A `State` needs none of this file.
 //!
-//! A packet is a [`Header`], followed by one of the core's messages, encoded by name.
+//! A packet is a [`EndpointHeader`], followed by one of the core's messages, encoded by name.
 
 use crate::api::address::Address;
 use crate::protocol::packet::Packet;
-use crate::transport::inbox::{Notice, Received};
-use crate::transport::mailbox::LocalReplica;
-use crate::transport::sender::{Dropped, Messenger};
+use crate::transport::inbox::{PeerEvent, Received};
+use crate::transport::mailbox::Mailbox;
+use crate::transport::sender::{Dropped, PacketSender};
 use crossbeam_channel::Receiver;
 use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Status, Term};
 use little_raft_codec::{decode, encode};
@@ -21,7 +21,7 @@ use std::time::Duration;
 const MAGIC: u8 = 0xff;
 
 #[derive(Serialize, Deserialize)]
-struct Header {
+struct EndpointHeader {
     magic: u8,
     /// The message's term, which we need even if we cannot decode the message.
     term: Term,
@@ -36,7 +36,7 @@ struct Header {
 /// use std::sync::{Arc, Mutex};
 ///
 /// let endpoint = ChannelNetwork::default().endpoint(1);
-/// // Keep this, to watch and stop the replica.
+/// // Keep this, to watch and stop the mailbox.
 /// let control = endpoint.control();
 /// // Pass these to `Replica::start` and `Replica::new`.
 /// let recv_msg = endpoint.notifications();
@@ -46,9 +46,9 @@ struct Header {
 /// It only carries messages and hints. To change the members or transfer the leadership, wrap it in
 /// a `Cluster` of your own that also implements `get_pending_requests`.
 pub struct Endpoint {
-    pub(crate) messenger: Messenger,
+    pub(crate) sender: PacketSender,
     /// As in `Packet`.
-    founding: u64,
+    group_id: u64,
     /// The user's unchecked fields, with their paths from the top of a message.
     unchecked_fields: Vec<String>,
     /// A leader that sent us something that our types cannot hold, and its term.
@@ -64,12 +64,12 @@ pub struct Endpoint {
 /// Lets other threads watch and stop the replica that uses an [`Endpoint`].
 #[derive(Clone)]
 pub struct Control {
-    replica: Arc<LocalReplica>,
+    mailbox: Arc<Mailbox>,
 }
 
 impl Endpoint {
-    pub(crate) fn new(messenger: Messenger, founding: u64) -> Endpoint {
-        Endpoint { messenger, founding, unchecked_fields: Vec::new(), unreadable_leader: None }
+    pub(crate) fn new(sender: PacketSender, group_id: u64) -> Endpoint {
+        Endpoint { sender, group_id, unchecked_fields: Vec::new(), unreadable_leader: None }
     }
 
     /// Names the fields that you have removed or converted on purpose, as in
@@ -85,23 +85,23 @@ impl Endpoint {
     /// Sets the replica's shortest election timeout, which [`Control::status`] needs to tell
     /// whether it is stuck. The default is 500 ms.
     pub fn with_election_timeout(self, shortest: Duration) -> Endpoint {
-        self.messenger.replica.status.set_election_timeout(shortest);
+        self.sender.mailbox.status.set_election_timeout(shortest);
         self
     }
 
     /// The id of the replica that this endpoint belongs to.
     pub fn id(&self) -> ReplicaID {
-        self.messenger.replica.id
+        self.sender.mailbox.id
     }
 
     /// The channel to pass as `recv_msg` to [`Replica::start`](little_raft::Replica::start).
     pub fn notifications(&self) -> Receiver<()> {
-        self.messenger.replica.recv_msg.clone()
+        self.sender.mailbox.recv_msg.clone()
     }
 
     /// Returns a [`Control`] for this endpoint's replica.
     pub fn control(&self) -> Control {
-        Control { replica: self.messenger.replica.clone() }
+        Control { mailbox: self.sender.mailbox.clone() }
     }
 
     /// Returns the message in a packet, unless we have to ignore it.
@@ -109,13 +109,15 @@ impl Endpoint {
     where
         Message<T, D>: Serialize + DeserializeOwned,
     {
-        let Received { from, founding, bytes } = packet;
-        let logger = &self.messenger.replica.logger;
-        let Ok((Header { magic: MAGIC, term }, message)) = postcard::take_from_bytes(&bytes) else {
+        let Received { from, group_id, bytes } = packet;
+        let logger = &self.sender.mailbox.logger;
+        let Ok((EndpointHeader { magic: MAGIC, term }, message)) =
+            postcard::take_from_bytes(&bytes)
+        else {
             logger.warn(&format!("ignores replica {from}, which runs another program"));
             return None;
         };
-        if founding != self.founding {
+        if group_id != self.group_id {
             let advice = "replace the one that is wrong";
             logger.warn(&format!("ignores {from}, which has other founders: {advice}"));
             return None;
@@ -140,12 +142,12 @@ impl Endpoint {
     }
 }
 
-fn pack<T, D>(founding: u64, message: &Message<T, D>) -> Result<Packet, Box<dyn Error>>
+fn pack<T, D>(group_id: u64, message: &Message<T, D>) -> Result<Packet, Box<dyn Error>>
 where
     Message<T, D>: Serialize + DeserializeOwned,
 {
-    let header = postcard::to_stdvec(&Header { magic: MAGIC, term: message.term })?;
-    Ok(Packet::new(founding, [header, encode(message)?].concat()))
+    let header = postcard::to_stdvec(&EndpointHeader { magic: MAGIC, term: message.term })?;
+    Ok(Packet::new(group_id, [header, encode(message)?].concat()))
 }
 
 impl<T, D> Cluster<T, D> for Endpoint
@@ -154,12 +156,12 @@ where
     D: Serialize + DeserializeOwned,
 {
     fn send_message(&mut self, to_id: ReplicaID, message: Message<T, D>) {
-        let replica = self.messenger.replica.clone();
+        let mailbox = self.sender.mailbox.clone();
         let size_of = |entry: &Entry<T>| encode(entry).map_or(0, |bytes| bytes.len());
-        let founding = self.founding;
-        self.messenger.send_message(&Address::of(to_id), message, size_of, |part| {
-            pack(founding, &part).map_err(|error| {
-                replica.logger.warn(&format!("cannot send a transition or a snapshot: {error}"));
+        let group_id = self.group_id;
+        self.sender.send_message(&Address::of(to_id), message, size_of, |part| {
+            pack(group_id, &part).map_err(|error| {
+                mailbox.logger.warn(&format!("cannot send a transition or a snapshot: {error}"));
                 Dropped
             })
         });
@@ -167,32 +169,32 @@ where
 
     fn receive_messages(&mut self) -> Vec<Message<T, D>> {
         let mut messages = Vec::new();
-        for packet in self.messenger.receive_packets() {
+        for packet in self.sender.receive_packets() {
             messages.extend(self.unpack(packet));
         }
         messages
     }
 
     fn halt(&self) -> bool {
-        self.messenger.replica.should_halt()
+        self.sender.mailbox.should_halt()
     }
 
     fn register_leader(&mut self, _leader_id: Option<ReplicaID>) {}
 
     fn register_status(&mut self, status: Status) {
-        self.messenger.replica.status.publish(status, system::now());
+        self.sender.mailbox.status.publish(status, system::now());
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {
-        let to_hint = |notice: Notice| Some(notice.hint(notice.about.as_id()?));
-        self.messenger.take_notices().into_iter().filter_map(to_hint).collect()
+        let to_hint = |event: PeerEvent| Some(event.hint(event.about.as_id()?));
+        self.sender.take_events().into_iter().filter_map(to_hint).collect()
     }
 }
 
 impl Control {
     /// Tells the replica to stop at the end of its current iteration.
     pub fn halt(&self) {
-        self.replica.halt();
+        self.mailbox.halt();
     }
 
     /// The replica's latest status, or `None` if it has not reported one yet or has stopped.
@@ -200,7 +202,7 @@ impl Control {
     /// A replica that has been stuck for an election timeout, for example on its disk, may have
     /// been replaced. Its status then shows a follower without a leader.
     pub fn status(&self) -> Option<Status> {
-        self.replica.status.get()
+        self.mailbox.status.get()
     }
 }
 
@@ -213,6 +215,6 @@ impl fmt::Debug for Endpoint {
 impl fmt::Debug for Control {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Control");
-        fields.field("id", &self.replica.id).field("status", &self.status()).finish_non_exhaustive()
+        fields.field("id", &self.mailbox.id).field("status", &self.status()).finish_non_exhaustive()
     }
 }

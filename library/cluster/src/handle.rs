@@ -8,7 +8,7 @@ use crate::api::health::{Health, Note};
 use crate::api::pending::Pending;
 use crate::api::store::Store;
 use crate::api::subscription::Subscription;
-use crate::backup::file::write_export;
+use crate::backup::file::write_from;
 use crate::calls::Calls;
 use crate::endpoint::Endpoint;
 use crate::monitor::notes::MAX_NOTE_BYTES;
@@ -18,7 +18,7 @@ use crate::protocol::message::Change;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::replica::start::{Resources, start};
-use crate::storage::replica_storage::{AnyStorage, Home, seat_for_test};
+use crate::storage::replica_storage::{AnyStorage, ReplicaStorage, meta_for_test};
 use little_raft::{Index, ReplicaID, Status, Storage};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
@@ -53,7 +53,7 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 ///
 /// let host = Host::open(&dir, "example", "127.0.0.1:0")?;
 /// // `Sum` is the `State` from the front page.
-/// let replica = host.start("main", Config::new([host.address()]).founding(), Sum::default())?;
+/// let replica = host.start("main", Config::new([host.address()]).bootstrapping(), Sum::default())?;
 /// assert_eq!(replica.submit(42).wait()?, 42);
 /// assert_eq!(replica.read(|sum| sum.value).wait()?, 42);
 /// replica.stop()?;
@@ -86,7 +86,7 @@ impl<S: Store> Handle<S> {
     /// Starts a replica, and returns once it has loaded its storage.
     pub(crate) fn new(config: Config, resources: Resources, initial_state: S) -> io::Result<Self> {
         let handle = Handle { shared: start(config, resources, initial_state)? };
-        handle.shared.replica.status.wait_while_loading();
+        handle.shared.mailbox.status.wait_while_loading();
         let has_failed = handle.status().is_none() && handle.shared.stop_reason() == Error::Stopped;
         if has_failed {
             handle.wait_until_stopped()?;
@@ -101,11 +101,13 @@ impl<S: Store> Handle<S> {
         storage: impl Storage<Transition, SnapshotData> + 'static, initial_state: S,
     ) -> io::Result<Handle<S>> {
         let mut storage: AnyStorage = Box::new(storage);
-        let seat = seat_for_test(endpoint.id(), &config.check()?, &mut storage, &initial_state)?;
-        let home =
-            Home::Memory { seat: Arc::new(Mutex::new(seat.clone())), storage: Some(storage) };
+        let meta = meta_for_test(endpoint.id(), &config.check()?, &mut storage, &initial_state)?;
+        let storage = ReplicaStorage::Memory {
+            meta: Arc::new(Mutex::new(meta.clone())),
+            log_storage: Some(storage),
+        };
         let resources =
-            Resources { messenger: endpoint.messenger, home, seat, host: HostLoad::default() };
+            Resources { sender: endpoint.sender, storage, meta, host: HostLoad::default() };
         Handle::new(config, resources, initial_state)
     }
 
@@ -152,7 +154,7 @@ impl<S: Store> Handle<S> {
     pub fn read<R, F: FnOnce(&S) -> R>(&self, read: F) -> PendingRead<S, F> {
         PendingRead {
             shared: self.shared.clone(),
-            stage: ReadStage::Permission(self.catch_up()),
+            stage: ReadStage::Permission(self.read_barrier()),
             read: Some(read),
         }
     }
@@ -163,7 +165,7 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// The call is always safe to repeat.
-    pub fn catch_up(&self) -> Pending<()> {
+    pub fn read_barrier(&self) -> Pending<()> {
         self.call(|calls, deadline| {
             calls.admit_use_of_state()?;
             calls.reads.begin(deadline)
@@ -181,7 +183,7 @@ impl<S: Store> Handle<S> {
     }
 
     /// Reads the local state once that has got as far as `index`, without asking anybody. If a
-    /// client remembers the [`index`](Self::index) after each of its calls, it always sees its own
+    /// client remembers the [`applied_index`](Self::applied_index) after each of its calls, it always sees its own
     /// writes and never an older state, whichever replica it turns to.
     ///
     /// # Errors
@@ -200,7 +202,7 @@ impl<S: Store> Handle<S> {
 
     /// An index of the log that covers all that this replica has returned so far, from writes and
     /// from reads. It only means something within this group, and not in one that was restored.
-    pub fn index(&self) -> Index {
+    pub fn applied_index(&self) -> Index {
         self.shared.state.shown()
     }
 
@@ -212,7 +214,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// [`Error::NotCurrent`] during an import, and after a start until it has caught up, which may
     /// take a leader;
-    /// [`Error::NotMember`], [`Error::Ended`], [`Error::Outdated`], [`Error::Stopped`] if the
+    /// [`Error::NotMember`], [`Error::Fenced`], [`Error::Outdated`], [`Error::Stopped`] if the
     /// replica stopped in the middle of applying, and [`Error::Timeout`] if `apply` hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let state = self.shared.state.read(self.shared.config.deadline())?;
@@ -248,7 +250,7 @@ impl<S: Store> Handle<S> {
     }
 
     /// Removes the voter or learner at `address`. If it is the leader, it hands over to another
-    /// voter first. It [ends](crate::error::End) as soon as it finds out, even if it is off right now.
+    /// voter first. It [ends](crate::error::FenceReason) as soon as it finds out, even if it is off right now.
     ///
     /// # Errors
     /// [`Error::UnknownAddress`]; [`Error::NoQuorum`] if too few voters would be left, or
@@ -294,12 +296,12 @@ impl<S: Store> Handle<S> {
         self.change(Ok(Change::Probe))
     }
 
-    /// **Deletes the group.** Every member [ends](crate::error::End), even one that is off right now, but
+    /// **Deletes the group.** Every member [ends](crate::error::FenceReason), even one that is off right now, but
     /// keeps its data until you [erase](crate::Host::erase) it. Then the name can be used again.
     ///
     /// # Errors
     /// After [`Error::OutcomeUnknown`], repeat the call. If the first one has worked after all, you
-    /// get [`Error::Ended`].
+    /// get [`Error::Fenced`].
     pub fn dissolve(&self) -> Pending<()> {
         self.change(Ok(Change::Dissolve))
     }
@@ -323,11 +325,11 @@ impl<S: Store> Handle<S> {
     /// one path must not overlap.
     ///
     /// # Errors
-    /// As for [`write_backup`](crate::backup::write_backup). If the replica cannot be [read](Self::read),
+    /// As for [`backup::write`](crate::backup::write). If the replica cannot be [read](Self::read),
     /// the error [contains](io::Error::downcast) that [`Error`].
     pub fn write_backup(&self, file: impl AsRef<Path>) -> io::Result<()> {
-        let export = self.read(S::export).wait().map_err(io::Error::other)?.map_err(to_io)?;
-        write_export(file.as_ref(), export, &self.shared.replica.meters)
+        let writer = self.read(S::snapshot).wait().map_err(io::Error::other)?.map_err(to_io)?;
+        write_from(file.as_ref(), writer, &self.shared.mailbox.meters)
     }
 
     /// Tells an operator how this replica and its group are doing. It asks nobody, so it also
@@ -340,7 +342,7 @@ impl<S: Store> Handle<S> {
     /// seconds. Call this for as long as the problem lasts, because the same text is only logged
     /// once in that time. It follows the name of the replica, as in "has a clock that is off".
     pub fn warn(&self, text: &str) {
-        self.shared.replica.logger.warn(text);
+        self.shared.mailbox.logger.warn(text);
     }
 
     /// From now on, calls `observe` with the duration of each write to the log, including its
@@ -361,7 +363,7 @@ impl<S: Store> Handle<S> {
             return Err(Error::TooLarge);
         }
         self.shared.notes.lock().publish(note.into(), system::now());
-        self.shared.replica.wake();
+        self.shared.mailbox.wake();
         Ok(())
     }
 
@@ -396,7 +398,7 @@ impl<S: Store> Handle<S> {
 
     /// The ID by which a [`Status`] refers to this replica. A host draws it at random.
     pub fn id(&self) -> ReplicaID {
-        self.shared.replica.id
+        self.shared.mailbox.id
     }
 
     /// The number that tells this founding of the group from any other, such as its restore. It is
@@ -407,7 +409,7 @@ impl<S: Store> Handle<S> {
 
     /// The address of this replica's host.
     pub fn address(&self) -> &str {
-        self.shared.replica.address.as_str()
+        self.shared.mailbox.address.as_str()
     }
 
     /// The address of each voter and learner in the latest [`Status`]. It is empty until this replica
@@ -425,15 +427,15 @@ impl<S: Store> Handle<S> {
     /// been stuck for an election timeout, for example on its disk, this shows a follower without a
     /// leader. For people, [`health`](Self::health) is more useful.
     pub fn status(&self) -> Option<Status> {
-        self.shared.replica.status.get()
+        self.shared.mailbox.status.get()
     }
 
     /// Blocks until the replica's status meets a condition, and returns that status.
     ///
     /// # Errors
-    /// [`Error::Timeout`], [`Error::Stopped`] or [`Error::Ended`].
+    /// [`Error::Timeout`], [`Error::Stopped`] or [`Error::Fenced`].
     pub fn wait_for(&self, condition: impl Fn(&Status) -> bool) -> Result<Status, Error> {
-        let result = self.shared.replica.status.wait_for(self.shared.config.deadline(), condition);
+        let result = self.shared.mailbox.status.wait_for(self.shared.config.deadline(), condition);
         result.map_err(
             |error| if error == Error::Stopped { self.shared.stop_reason() } else { error },
         )
@@ -444,7 +446,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// The same as for [`wait_until_stopped`](Self::wait_until_stopped).
     pub fn stop(&self) -> io::Result<()> {
-        self.shared.replica.halt();
+        self.shared.mailbox.halt();
         self.wait_until_stopped()
     }
 
@@ -454,13 +456,13 @@ impl<S: Store> Handle<S> {
     ///
     /// # Errors
     /// If the replica stopped by itself, because its disk or its store failed or panicked. The same
-    /// error was logged when it happened. If it has come to an [`End`](crate::error::End), the error
-    /// [contains](io::Error::downcast) an [`Error::Ended`].
+    /// error was logged when it happened. If it has come to an [`FenceReason`](crate::error::FenceReason), the error
+    /// [contains](io::Error::downcast) an [`Error::Fenced`].
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         match (self.shared.ending.wait(), self.shared.stop_reason()) {
             (Err(error), _) => Err(io::Error::new(error.kind(), error.to_string())),
             (Ok(()), Error::Stopped) => Ok(()),
-            (Ok(()), end) => Err(io::Error::other(end)),
+            (Ok(()), reason) => Err(io::Error::other(reason)),
         }
     }
 }

@@ -7,9 +7,9 @@ use crate::handle::Handle;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::meta::GroupID;
 use crate::replica::start::Resources;
-use crate::storage::data_dir::Directory;
-use crate::storage::group_dir::Folder;
-use crate::storage::replica_storage::Home;
+use crate::storage::data_dir::DataDir;
+use crate::storage::group_dir::GroupDir;
+use crate::storage::replica_storage::ReplicaStorage;
 use crate::storage::space::check_descriptors;
 use crate::transport::tcp::transport::Transport;
 use crate::transport::tcp::{TcpNetwork, Traffic};
@@ -41,7 +41,7 @@ const MAX_NAME_BYTES: usize = 64;
 /// # let dir = tempfile::tempdir()?;
 ///
 /// let host = Host::open(&dir, "orchard", "127.0.0.1:0")?;
-/// let config = Config::new([host.address()]).founding();
+/// let config = Config::new([host.address()]).bootstrapping();
 /// let apples = host.start("apples", config.clone(), Sum::default())?;
 /// let pears = host.start("pears", config, Sum::default())?;
 /// assert_eq!(apples.submit(3).wait()?, 3);
@@ -59,7 +59,7 @@ const MAX_NAME_BYTES: usize = 64;
 #[derive(Clone, Debug)]
 pub struct Host {
     network: TcpNetwork,
-    directory: Arc<Directory>,
+    data_dir: Arc<DataDir>,
     load: HostLoad,
 }
 
@@ -102,21 +102,21 @@ impl Host {
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
         let address = Address::parse(address)?;
-        let directory = Arc::new(Directory::open(dir.as_ref(), cluster)?);
+        let data_dir = Arc::new(DataDir::open(dir.as_ref(), cluster)?);
         let network = TcpNetwork::for_host(cluster, address, transport)?;
-        for GroupID(founding) in directory.manifest().tombstones {
-            network.add_tombstone(founding);
+        for GroupID(group_id) in data_dir.manifest().tombstones {
+            network.add_tombstone(group_id);
         }
-        Ok(Host { network, directory, load: HostLoad::default() })
+        Ok(Host { network, data_dir, load: HostLoad::default() })
     }
 
     /// Starts this process's replica of a group, and returns once it has loaded its log. A name has
     /// 1 to 64 lowercase letters, digits, hyphens and underscores.
     ///
     /// Use the same call at the first start and at every later one. A replica that has its data
-    /// simply resumes. Any other one waits until it has [founded](Config::founding) the group or
+    /// simply resumes. Any other one waits until it has [founded](Config::bootstrapping) the group or
     /// was [added](Handle::add_voter), and meanwhile its log and [its errors](crate::error::Waiting) say
-    /// what is missing. If the replica has come to an [`End`](crate::error::End), you still get a handle,
+    /// what is missing. If the replica has come to an [`FenceReason`](crate::error::FenceReason), you still get a handle,
     /// whose calls say so.
     ///
     /// `initial_state` is what a new group starts with, for example the content of a backup. It
@@ -134,12 +134,12 @@ impl Host {
         &self, group: &str, config: Config, initial_state: S,
     ) -> io::Result<Handle<S>> {
         config.check()?;
-        let folder = self.reserve(group)?;
-        check_descriptors(self.directory.groups_in_use())?;
-        let seat = folder.open()?;
-        let messenger = self.network.attach(group, seat.id_at(self.network.own_address()))?;
+        let group_dir = self.reserve(group)?;
+        check_descriptors(self.data_dir.groups_in_use())?;
+        let meta = group_dir.open()?;
+        let sender = self.network.attach(group, meta.id_at(self.network.own_address()))?;
         let host = self.load.clone();
-        let resources = Resources { messenger, home: Home::Disk(folder), seat, host };
+        let resources = Resources { sender, storage: ReplicaStorage::Disk(group_dir), meta, host };
         Handle::new(config, resources, initial_state)
     }
 
@@ -154,9 +154,9 @@ impl Host {
         self.reserve(group)?.erase()
     }
 
-    fn reserve(&self, group: &str) -> io::Result<Folder> {
+    fn reserve(&self, group: &str) -> io::Result<GroupDir> {
         check_group_name(group)?;
-        Folder::reserve(&self.directory, group)
+        GroupDir::reserve(&self.data_dir, group)
     }
 
     /// The address by which the others know this host. If you asked for port 0, it has the real one.
@@ -167,7 +167,7 @@ impl Host {
     /// The absolute path of the data directory. We never touch the folders `admin` and `state` in
     /// it, which are for an operator's tools and for your stores.
     pub fn dir(&self) -> &Path {
-        &self.directory.path
+        &self.data_dir.path
     }
 
     /// The traffic with each peer, by its address. We forget a peer that is neither reachable nor

@@ -36,7 +36,7 @@ mod util;
 pub use api::config::Config;
 pub use api::error::{Error, StoreError, StoreResult};
 pub use api::pending::Pending;
-pub use api::snapshot_writer::Export;
+pub use api::snapshot_writer::SnapshotWriter;
 pub use api::state::State;
 pub use api::store::{Position, Store};
 pub use api::subscription::Subscription;
@@ -46,18 +46,18 @@ pub use little_raft::{Index, ReplicaID, Term};
 
 /// The choices in a [`Config`].
 pub mod config {
-    pub use crate::api::config::{Consent, Founding, Joining};
+    pub use crate::api::config::{Bootstrap, Consent, Joining};
 }
 
 /// The reasons that an [`Error`] can carry.
 pub mod error {
-    pub use crate::api::error::{End, Waiting};
+    pub use crate::api::error::{FenceReason, NotMemberReason};
 }
 
 /// What a [`Handle`] reports about its replica and its group.
 pub mod health {
-    pub use crate::api::health::{Health, Member, Note, Phase};
-    pub use crate::api::progress::{Progress, Task};
+    pub use crate::api::health::{Health, MemberHealth, Note, Phase};
+    pub use crate::api::progress::{SnapshotProgress, SnapshotTask};
     pub use crate::api::subscription::{PendingUpdate, Update};
     pub use little_raft::{LogId, Role, Status};
 }

@@ -36,10 +36,10 @@ pub use rusqlite::{self, Row, named_params, params};
 pub mod macros {
     pub use crate::database::{Outcome, Savepoint};
     pub use crate::store::{
-        adopt, checkpoint, checksums, digest, engine, export, import, migrate, open, open_with,
-        records, roll_back, unpack, view,
+        adopt, checkpoint, checksums, digest, engine, migrate, open, open_with, records, restore,
+        roll_back, snapshot, unpack, view,
     };
-    pub use little_raft_methods::{Durable, Exporter, Records, StoreResult};
+    pub use little_raft_methods::{Durable, Records, StoreResult, WriteSnapshot};
 }
 
 /// Implements `Durable` for a struct whose only field is `db`. Any other field would be neither
@@ -50,7 +50,7 @@ macro_rules! durable {
     ($state:ty, $migrations:expr, $extend:expr) => {
         const _: () = {
             use ::std::{io::Read, path::Path, vec::Vec};
-            use $crate::macros::{self as store, Durable, Exporter, Records, StoreResult};
+            use $crate::macros::{self as store, Durable, Records, StoreResult, WriteSnapshot};
 
             assert!(!$migrations.is_empty(), "list at least one migration");
 
@@ -67,12 +67,12 @@ macro_rules! durable {
                     store::checkpoint(&mut self.db, changed, gone)
                 }
 
-                fn export(&self) -> StoreResult<Exporter> {
-                    store::export(&self.db)
+                fn snapshot(&self) -> StoreResult<WriteSnapshot> {
+                    store::snapshot(&self.db)
                 }
 
-                fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-                    store::import(&mut self.db, from)
+                fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+                    store::restore(&mut self.db, from)
                 }
 
                 fn roll_back(&mut self) -> StoreResult<()> {

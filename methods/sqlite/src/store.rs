@@ -14,7 +14,7 @@ use crate::sandbox::Sandbox;
 use crate::scrub::Pages;
 use crate::{acceptance, native, schema, wal};
 use little_raft_methods::macros::migration_target;
-use little_raft_methods::{Exporter, Records, StoreResult};
+use little_raft_methods::{Records, StoreResult, WriteSnapshot};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use std::fs::{self, File};
@@ -380,7 +380,7 @@ pub fn checkpoint(
 
 /// The export is a SQLite file. SQLite can only copy pages to another database, so they take a
 /// detour through a temporary file.
-pub fn export(database: &Database) -> StoreResult<Exporter> {
+pub fn snapshot(database: &Database) -> StoreResult<WriteSnapshot> {
     let snapshot = database.snapshot()?;
     // We open all files now, because the node may delete the directory before the export has run.
     let file = tempfile::Builder::new().prefix(EXPORT_PREFIX).tempfile_in(database.dir()?)?;
@@ -433,7 +433,7 @@ fn check_structure(connection: &Connection) -> StoreResult<()> {
 }
 
 /// Replaces the database by an export.
-pub fn import(database: &mut Database, from: &mut dyn Read) -> StoreResult<()> {
+pub fn restore(database: &mut Database, from: &mut dyn Read) -> StoreResult<()> {
     database.replace_file(|path| Ok(write_durably(path, from)?))?;
     if !database.has_own_tables()? {
         return Err("it is not the export of a replicated SQLite database".into());

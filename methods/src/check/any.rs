@@ -6,10 +6,10 @@ use super::methods::AllMethods;
 use crate::command::{Action, Command, Outcome};
 use crate::context::microseconds;
 use crate::header::Program;
-use crate::machine::Machine;
 use crate::migration::{Verdict, migrate, migrate_on_trial};
 use crate::service::{NoResult, Reply, Service};
-use crate::state::{Exporter, Kind, Records};
+use crate::service_store::ServiceStore;
+use crate::state::{Kind, Records, WriteSnapshot};
 use crate::timers::try_timers;
 use little_raft_cluster::{Store, StoreResult};
 use std::any::type_name;
@@ -20,7 +20,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use tempfile::TempDir;
 
-/// Applies an action to a real [`Machine`].
+/// Applies an action to a real [`ServiceStore`].
 pub(crate) type Apply = Box<dyn FnMut(&Action<'_>) -> StoreResult<Outcome>>;
 
 /// A service under test.
@@ -49,7 +49,7 @@ pub(crate) trait AnyState {
     /// See [`try_timers`].
     fn call_timers(&mut self, known: &[&'static str]) -> Result<Vec<&'static str>, String>;
     /// Takes a checkpoint first.
-    fn export(&self) -> StoreResult<Exporter>;
+    fn snapshot(&self) -> StoreResult<WriteSnapshot>;
     fn describe(&self) -> String;
     fn digest(&self) -> Option<u64>;
     fn checkpoint(&self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()>;
@@ -93,8 +93,8 @@ impl<S: Service> AnyService for Check<S> {
     }
 
     fn open_machine(&self, dir: &Path) -> io::Result<Apply> {
-        let mut machine = Machine::<S>::open(dir)?;
-        Ok(Box::new(move |action| machine.apply(Command::new(action), 1)))
+        let mut store = ServiceStore::<S>::open(dir)?;
+        Ok(Box::new(move |action| store.apply(Command::new(action), 1)))
     }
 }
 
@@ -142,9 +142,9 @@ impl<S: Service> AnyState for Held<S> {
         try_timers(self.state.get_mut(), known)
     }
 
-    fn export(&self) -> StoreResult<Exporter> {
+    fn snapshot(&self) -> StoreResult<WriteSnapshot> {
         self.checkpoint(&Records::new(), &[])?;
-        S::Kind::export(&self.state.borrow())
+        S::Kind::snapshot(&self.state.borrow())
     }
 
     fn describe(&self) -> String {

@@ -225,7 +225,7 @@ impl<'s> Instance<'s> {
         let undisturbed = self.service.is_durable().then(|| self.written());
         let mut bytes = Vec::new();
         let mut serialize = || {
-            let write = self.state.export()?;
+            let write = self.state.snapshot()?;
             // While the captured state is written, the original goes on changing. A store shows
             // that to another reader only after its next checkpoint.
             if let Some(Step::Call { call, time }) = next.first() {
@@ -266,7 +266,7 @@ impl<'s> Instance<'s> {
     /// The state as in a snapshot. Empty if it cannot be serialized.
     fn written(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let _ = caught(|| self.state.export()?(&mut bytes));
+        let _ = caught(|| self.state.snapshot()?(&mut bytes));
         bytes
     }
 

@@ -22,12 +22,12 @@ arguments or the data, so every node would stop at it, and would stop again afte
 Return it to the caller instead.";
 
 const LATE_EXPORT_ADVICE: &str = "\
-`Durable::export` must take its view of the store before it returns, because the function that it
+`Durable::snapshot` must take its view of the store before it returns, because the function that it
 returns runs later, on another thread. A node that imports this export would apply the call twice.";
 
 const EXPORT_ADVICE: &str = "\
 A node imports an export when it is new or has fallen far behind, and backups are exports too.
-`Durable::import` must restore everything that the methods depend on. Look for
+`Durable::restore` must restore everything that the methods depend on. Look for
 - keys or IDs that the export leaves out, and that the import assigns again;
 - one of the store's own counters, such as the next ID;
 - a table that the export forgets, or a field that is kept outside the store.";
@@ -103,7 +103,7 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
         Defect::Panics => format!("`{failing}` panics."),
         Defect::MigrationFails => format!("`{name}` cannot be migrated."),
         Defect::StopsNodes => format!("`{failing}` stops every node."),
-        Defect::LateExport => format!("`{name}::export` takes its view too late."),
+        Defect::LateExport => format!("`{name}::snapshot` takes its view too late."),
         Defect::StaysDue => format!("`{name}` has a timer that stays due."),
         Defect::UnreadableArguments => {
             format!("`{failing}` cannot be called: nodes cannot read its arguments.")

@@ -565,7 +565,7 @@ fn a_migration_that_fails_on_old_data_is_found() {
 macro_rules! sums {
     ($module:ident, $($option:tt)*) => {
         mod $module {
-            use little_raft_methods::{Durable, Exporter, Records, StoreResult, replicated};
+            use little_raft_methods::{Durable, WriteSnapshot, Records, StoreResult, replicated};
             use std::io::Read;
             use std::path::{Path, PathBuf};
 
@@ -603,12 +603,12 @@ macro_rules! sums {
                     Ok(std::fs::write(&self.file, bytes)?)
                 }
 
-                fn export(&self) -> StoreResult<Exporter> {
+                fn snapshot(&self) -> StoreResult<WriteSnapshot> {
                     let bytes = self.sum.to_le_bytes();
                     Ok(Box::new(move |to| Ok(to.write_all(&bytes)?)))
                 }
 
-                fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+                fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
                     let mut bytes = [0; 8];
                     from.read_exact(&mut bytes)?;
                     self.sum = u64::from_le_bytes(bytes);

@@ -85,7 +85,7 @@ impl Log {
 #[test]
 fn any_node_answers_and_its_reads_write_nothing_to_the_log() {
     let mut cluster = Cluster::new(3);
-    cluster.config.comparison_interval = None;
+    cluster.config.consistency_check_interval = None;
     let nodes = cluster.start_all::<Log, 3>();
     for (count, node) in (1..).zip(&nodes) {
         assert_eq!(node.client().add("line").wait(), Ok(count));
@@ -127,7 +127,7 @@ fn a_node_without_a_quorum_answers_only_stale_reads() {
     wait_for("the write", || once.add("line").wait().ok());
     drop(other);
     assert_eq!(node.client().count().wait(), Err(CallError::Replica(Error::Timeout)));
-    for consistency in [Consistency::Stale, Consistency::AtLeast(node.handle().index())] {
+    for consistency in [Consistency::Stale, Consistency::AtLeast(node.handle().applied_index())] {
         assert_eq!(node.client().with_consistency(consistency).count().wait(), Ok(1));
     }
 }

@@ -4,8 +4,8 @@ use crate::support::{Cluster, wait_for, wait_for_warning};
 use crate::with_redb::Notes;
 use little_raft_cluster::Store;
 use little_raft_methods::check::check;
-use little_raft_methods::{Consistency, Machine, yield_to_writes};
-use little_raft_methods::{Durable, Exporter, OrStop, Records, StoreResult, cli, replicated};
+use little_raft_methods::{Consistency, ServiceStore, yield_to_writes};
+use little_raft_methods::{Durable, OrStop, Records, StoreResult, WriteSnapshot, cli, replicated};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
@@ -75,7 +75,7 @@ fn a_slow_query_that_gets_no_view_fails_and_stops_nothing() {
 #[test]
 fn only_the_owner_can_enter_the_folder_of_a_state() {
     let dir = tempfile::tempdir().unwrap();
-    Machine::<Notes>::open(dir.path().join("state")).unwrap();
+    ServiceStore::<Notes>::open(dir.path().join("state")).unwrap();
     assert_eq!(fs::metadata(dir.path().join("state")).unwrap().mode() & 0o077, 0);
 }
 
@@ -150,15 +150,15 @@ macro_rules! variant {
             fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()> {
                 self.notes().checkpoint(changed, removed)
             }
-            fn export(&self) -> StoreResult<Exporter> {
+            fn snapshot(&self) -> StoreResult<WriteSnapshot> {
                 if !$exports_late {
-                    return self.notes().export();
+                    return self.notes().snapshot();
                 }
                 let notes = self.notes.clone();
-                Ok(Box::new(move |to| notes.lock().unwrap().export()?(to)))
+                Ok(Box::new(move |to| notes.lock().unwrap().snapshot()?(to)))
             }
-            fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-                self.notes().import(from)
+            fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+                self.notes().restore(from)
             }
             fn engine() -> Option<&'static str> {
                 Some($engine)
@@ -251,7 +251,7 @@ fn the_check_finds_a_commit_between_checkpoints_and_a_write_without_mut() {
 #[test]
 fn the_check_finds_a_late_export_and_an_or_stop_for_an_error_of_the_data() {
     let text = finding(|| check::<ExportsLate>(0..1));
-    assert!(text.contains("`ExportsLate::export` takes its view too late"), "{text}");
+    assert!(text.contains("`ExportsLate::snapshot` takes its view too late"), "{text}");
     let text = finding(|| check::<StopsAtData>(0..1));
     assert!(text.contains("`StopsAtData::remove` stops every node"), "{text}");
     assert!(text.contains("there is no note"), "{text}");

@@ -2,9 +2,9 @@
 
 #![allow(dead_code)] // No test binary needs all of it.
 
-use little_raft_cluster::backup::restore_backup;
+use little_raft_cluster::backup;
 use little_raft_cluster::transport::Transport;
-use little_raft_methods::{Config, Host, Machine, Replicated, Service};
+use little_raft_methods::{Config, Host, Replicated, Service, ServiceStore};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -22,9 +22,9 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(count: usize) -> Cluster {
-        let mut config = Config::new((0..count).map(|_| free_address())).founding();
+        let mut config = Config::new((0..count).map(|_| free_address())).bootstrapping();
         config.call_timeout = PATIENCE;
-        config.comparison_interval = Some(Duration::from_millis(500));
+        config.consistency_check_interval = Some(Duration::from_millis(500));
         // Both releases of a test are in the same executable.
         config.release = Some("test".into());
         Cluster { dir: TempDir::new().unwrap(), config }
@@ -43,10 +43,10 @@ impl Cluster {
     }
 
     pub fn start_with<S: Service>(
-        &self, id: usize, adjust: impl FnOnce(Machine<S>) -> Machine<S>,
+        &self, id: usize, adjust: impl FnOnce(ServiceStore<S>) -> ServiceStore<S>,
     ) -> Replicated<S> {
         let host = Host::open(self.path(id), "test", &self.config.seeds[id]).unwrap();
-        let machine = adjust(Machine::open(host.dir().join("state/main")).unwrap());
+        let machine = adjust(ServiceStore::open(host.dir().join("state/main")).unwrap());
         let start = |config, machine| host.start("main", config, machine);
         Replicated::start_with(self.config.clone(), machine, start).unwrap()
     }
@@ -56,7 +56,7 @@ impl Cluster {
         let mut cluster = Cluster::new(1);
         cluster.config = cluster.config.restoring();
         let node = cluster.start_with(0, |mut machine| {
-            restore_backup(backup, &mut machine).unwrap();
+            backup::restore(backup, &mut machine).unwrap();
             machine
         });
         (cluster, node)
@@ -68,11 +68,11 @@ impl Cluster {
 pub fn start_for_fixtures<S: Service>(dir: &Path, backup: Option<&Path>) -> Replicated<S> {
     let transport = Transport::tcp_at("127.0.0.1:0");
     let host = Host::open_with(dir, "fixtures", "node:7000", transport).unwrap();
-    let mut machine = Machine::open(dir.join("state")).unwrap();
-    let mut config = Config::new(["node:7000"]).founding();
+    let mut machine = ServiceStore::open(dir.join("state")).unwrap();
+    let mut config = Config::new(["node:7000"]).bootstrapping();
     config.call_timeout = PATIENCE;
     if let Some(backup) = backup {
-        restore_backup(backup, &mut machine).unwrap();
+        backup::restore(backup, &mut machine).unwrap();
         config = config.restoring();
     }
     let machine = machine.with_clock(|| UNIX_EPOCH + Duration::from_secs(1_800_000_000));

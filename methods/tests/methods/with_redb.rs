@@ -1,6 +1,6 @@
 //! A durable state in redb.
 
-use little_raft_methods::{Durable, Exporter, OrStop, Records, StoreResult, replicated};
+use little_raft_methods::{Durable, OrStop, Records, StoreResult, WriteSnapshot, replicated};
 use redb::{Database, ReadableDatabase, ReadableTable};
 use redb::{Table, TableDefinition, WriteTransaction};
 use std::io::Read;
@@ -84,7 +84,7 @@ impl Durable for Notes {
         Ok(())
     }
 
-    fn export(&self) -> StoreResult<Exporter> {
+    fn snapshot(&self) -> StoreResult<WriteSnapshot> {
         // This must happen now. By the time the function below runs, there are later checkpoints.
         let view = self.database.begin_read()?;
         Ok(Box::new(move |to| {
@@ -97,7 +97,7 @@ impl Durable for Notes {
         }))
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut notes = self.transaction()?.open_table(NOTES)?;
         // The notes arrive in their order, and a cursor appends them much faster than `insert`.
         let mut end = notes.upper_bound_mut(Bound::<u64>::Unbounded)?;

@@ -19,7 +19,7 @@ use crate::program::{self, CLUSTER, group_dir};
 use crate::replicas::{self, Folder};
 use crate::scenario::{DATA, GroupID, STRANGER, group_name, scenario};
 use little_raft_cluster::backup::Recovery;
-use little_raft_cluster::error::Waiting;
+use little_raft_cluster::error::NotMemberReason;
 use little_raft_cluster::{Error, Host};
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -111,9 +111,9 @@ fn gather(
     for (machine, dir) in machines.iter().zip(&dirs) {
         let original = disk::with(*machine, |disk| copy_of(&disk.volume));
         let copy = Path::new(dir).join("groups").join(group_name(group));
-        volume.import(&original, &group_dir(group), &copy).expect("the volume is empty");
+        volume.restore(&original, &group_dir(group), &copy).expect("the volume is empty");
         let copy = store_dir(Path::new(dir), group);
-        volume.import(&original, &store_dir(Path::new(DATA), group), &copy).expect("so is this");
+        volume.restore(&original, &store_dir(Path::new(DATA), group), &copy).expect("so is this");
     }
     (volume, dirs)
 }
@@ -196,13 +196,13 @@ impl Audit {
         let is_refused = result.is_err_and(|error| error.kind() == ErrorKind::InvalidInput);
         check!(is_refused, MISTAKES, "{typo:?} was taken for the name of a group");
         // As a lone founder, it would start an empty group if it did not miss its data.
-        let mut config = scenario().config.clone().founding();
+        let mut config = scenario().config.clone().bootstrapping();
         config.seeds = vec![address];
         let handle = host.start(&group_name(self.group), config, open()?)?;
         let client = Client::new(handle, self.group, self.is_new);
         let result = client.read_stale(0);
         if self.folder.is_bound && self.folder.id != Some(client.handle.id()) {
-            let is_noticed = is_damaged && result == Err(Error::NotMember(Waiting::Lost));
+            let is_noticed = is_damaged && result == Err(Error::NotMember(NotMemberReason::Lost));
             check!(is_noticed, DURABLE, "a replica has lost its identity, and reads {result:?}");
         }
         Ok(())

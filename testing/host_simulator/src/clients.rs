@@ -186,7 +186,7 @@ impl<S: Release> Client<S> {
     }
 
     fn set_bookmark(&self, commands: usize) {
-        let bookmark = (commands, self.handle.index());
+        let bookmark = (commands, self.handle.applied_index());
         history::with(self.group, |history| history.bookmark = history.bookmark.max(bookmark));
     }
 

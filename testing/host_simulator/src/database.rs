@@ -9,11 +9,11 @@ use crate::os::scheduler::{self, check, count, is_alive, machine};
 use crate::replica_loop::APPLY_PANICS_ON;
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
 use little_raft::Term;
-use little_raft_cluster::backup::{Recovered, Recovery, recover_store, restore_backup};
+use little_raft_cluster::backup::{self, Recovered, Recovery, recover_store};
 use little_raft_cluster::storage::write_atomically;
 use little_raft_cluster::store::create_dir;
 use little_raft_cluster::store::outdated;
-use little_raft_cluster::{Export, Position, State, Store, StoreResult};
+use little_raft_cluster::{Position, SnapshotWriter, State, Store, StoreResult};
 use little_raft_codec::structure::{mix, mix_bytes};
 use little_raft_codec::{decode, encode};
 use little_raft_system::files;
@@ -105,20 +105,20 @@ impl Store for Database {
         Ok(State::apply(&mut self.state, command))
     }
 
-    fn export(&self) -> StoreResult<Export> {
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         let frozen = self.state.clone();
         // A founder exports whatever it was given, before it commits anything.
         if self.position.is_some() && is_alive() && scenario().machines().contains(&machine()) {
             history::with(self.group, |history| history.check_state(frozen.summary()));
         }
-        Ok(Export::new(move |to| {
+        Ok(SnapshotWriter::new(move |to| {
             count("exports");
             dawdle();
             Ok(to.write_all(&encode(&frozen)?)?)
         }))
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         count("imports");
         self.state = New::with(Ledger::wrong(self.group));
         if chance(0.5) {
@@ -175,7 +175,7 @@ impl Release for Database {
 
     fn read_backup(file: &str, group: GroupID, is_new: bool) -> io::Result<Database> {
         let mut database = Database::in_memory(Ledger::wrong(group), is_new);
-        restore_backup(file, &mut database).map(|()| database)
+        backup::restore(file, &mut database).map(|()| database)
     }
 
     fn recover(

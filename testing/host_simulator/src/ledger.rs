@@ -6,7 +6,7 @@ use crate::os::scheduler::{self, MachineID, NEVER, ThreadID, check, count, is_al
 use crate::os::{self, dice};
 use crate::scenario::{GroupID, STRANGER, group_name, is_stormy, scenario};
 use little_raft_cluster::State;
-use little_raft_cluster::backup::{Recovered, Recovery, read_backup, recover};
+use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::io;
@@ -193,7 +193,7 @@ impl Release for Old {
     }
 
     fn read_backup(file: &str, _: GroupID, _: bool) -> io::Result<Old> {
-        read_backup(file)
+        backup::read(file)
     }
 
     fn recover(
@@ -241,7 +241,7 @@ impl Release for New {
     }
 
     fn read_backup(file: &str, _: GroupID, _: bool) -> io::Result<New> {
-        read_backup(file)
+        backup::read(file)
     }
 
     fn recover(

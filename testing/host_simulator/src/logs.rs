@@ -30,7 +30,7 @@ pub(crate) struct Logs {
     /// Each committed membership that differs from the one before it.
     pub(crate) memberships: Vec<CommittedMembership>,
     /// The membership of the first snapshot.
-    founders: Option<Arc<Membership>>,
+    initial_members: Option<Arc<Membership>>,
     pub(crate) leaders: BTreeMap<Term, Leader>,
     pub(crate) persisted: BTreeMap<MachineID, Persisted>,
     /// How many commands each machine's store had when it was opened, if it keeps its position.
@@ -116,7 +116,7 @@ impl Logs {
     pub(crate) fn possible_memberships(&self) -> Vec<Arc<Membership>> {
         let later = self.entries.range(self.last_committed()..);
         let later = later.filter_map(|(_, entry)| entry.membership.clone());
-        later.chain(self.membership().or(self.founders.clone())).collect()
+        later.chain(self.membership().or(self.initial_members.clone())).collect()
     }
 
     /// The members of each committed membership that has this replica.
@@ -165,12 +165,12 @@ impl Logs {
         check!(is_recent, DONE, "the snapshot at {snapshot:?} has fewer than {floor} commands");
     }
 
-    fn check_founders(&mut self, founders: &Arc<Membership>) {
+    fn check_founders(&mut self, initial_members: &Arc<Membership>) {
         let scenario = scenario();
-        let first = self.founders.get_or_insert(founders.clone());
-        check!(first == founders, MISTAKES, "the group was founded a second time");
+        let first = self.initial_members.get_or_insert(initial_members.clone());
+        check!(first == initial_members, MISTAKES, "the group was founded a second time");
         let is_mended = scenario.odd_founder.is_none() || now() >= scenario.mended_at;
-        let is_complete = founders.voters.len() == scenario.founders;
+        let is_complete = initial_members.voters.len() == scenario.initial_members;
         check!(is_mended && is_complete, MISTAKES, "founders that differ have founded the group");
     }
 

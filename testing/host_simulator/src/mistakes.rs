@@ -61,7 +61,9 @@ impl Image {
 fn is_expendable(victim: MachineID, group: GroupID) -> bool {
     let Some(membership) = logs::with(group, |logs| logs.membership()) else {
         // The first machine may have the only copy of the initial state.
-        return victim != 1 && scenario().founders > 2 && scheduler::counted("wiped disks") == 0;
+        return victim != 1
+            && scenario().initial_members > 2
+            && scheduler::counted("wiped disks") == 0;
     };
     membership.reached_by_quorum(|id| {
         replicas::is_intact(group, id) && replicas::machine_of(group, id) != Some(victim)
@@ -158,7 +160,7 @@ pub(crate) fn start_clones(until: Time) {
         config.seeds = seeds.clone();
         run_outsider(FIRST_CLONE + original, move || {
             let result = for_release!(true, run_clone(&name, config, until))?;
-            let is_out = matches!(result, Err(Error::NotMember(_) | Error::Ended(_)));
+            let is_out = matches!(result, Err(Error::NotMember(_) | Error::Fenced(_)));
             check!(is_out || keeps_names, MISTAKES, "a copy at a new address reads {result:?}");
             Ok(())
         });
@@ -215,7 +217,7 @@ pub(crate) fn start_stranger() {
             "nobody has asked it to found"
         );
         drop(replica);
-        let mut replica = host.start(&group_name(0), config.founding(), wrong_state())?;
+        let mut replica = host.start(&group_name(0), config.bootstrapping(), wrong_state())?;
         if replica.wait_for(|status| status.leader.is_some()).is_ok() {
             count("strangers");
         }
@@ -225,7 +227,7 @@ pub(crate) fn start_stranger() {
             replica = host.start(&group_name(0), scenario().config.clone(), wrong_state())?;
             scheduler::sleep(dice::up_to(8 * scenario().election_timeout()));
             let result = replica.read_stale(|_| ());
-            check!(!matches!(result, Err(Error::Ended(_))), MISTAKES, "a stranger: {result:?}");
+            check!(!matches!(result, Err(Error::Fenced(_))), MISTAKES, "a stranger: {result:?}");
         }
         Ok(())
     });

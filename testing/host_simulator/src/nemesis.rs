@@ -21,7 +21,7 @@ pub(crate) fn run() {
     let scenario = scenario();
     let is_founded = |group| logs::with(group, |logs| logs.membership()).is_some();
     while scenario.has_calm_start && is_stormy() && !(0..scenario.groups).all(is_founded) {
-        scheduler::sleep(scenario.config.heartbeat_timeout);
+        scheduler::sleep(scenario.config.heartbeat_interval);
     }
     // A machine has only one first start, which a random fault would seldom hit.
     for machine in scenario.machines() {
@@ -64,7 +64,7 @@ fn await_victim() -> MachineID {
         logs.scene = None;
     });
     scheduler::park(now() + dice::up_to(scenario().fault_interval));
-    scheduler::sleep(dice::up_to(scenario().config.heartbeat_timeout));
+    scheduler::sleep(dice::up_to(scenario().config.heartbeat_interval));
     let favourite = logs::with(group, |logs| logs.scene.or(logs.latest_leader()));
     dice::maybe(favourite, 0.5).unwrap_or_else(|| dice::within(scenario().machines()))
 }

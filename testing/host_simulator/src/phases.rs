@@ -33,7 +33,7 @@ pub(crate) fn run() {
         Some(situation) => situations::play(situation),
         _ if scenario.is_recorded => {}
         // Few runs have a lone founder that has grown, so those should not miss their story.
-        _ if scenario.founders == 1 && scenario.spares > 0 && scenario.groups == 1 => {
+        _ if scenario.initial_members == 1 && scenario.spares > 0 && scenario.groups == 1 => {
             after_settling(stories::tell_one);
         }
         _ if chance(0.25) => after_settling(harm_minority_for_good),

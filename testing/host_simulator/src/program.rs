@@ -11,8 +11,8 @@ use crate::os::{self, scheduler::machine};
 use crate::scenario::{DATA, GroupID, STRANGER, Situation, group_name, is_stormy, scenario};
 use crate::{logs, replicas};
 use little_raft::ReplicaID;
-use little_raft_cluster::config::{Consent, Founding, Joining};
-use little_raft_cluster::error::End;
+use little_raft_cluster::config::{Bootstrap, Consent, Joining};
+use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::{Config, Error, Host};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub(crate) struct Machine {
     /// Until then, it starts with the wrong address.
     pub(crate) mistyped_until: Time,
     /// The last end that one of its replicas has come to.
-    pub(crate) end: Option<End>,
+    pub(crate) end: Option<FenceReason>,
     pub(crate) is_shutting_down: bool,
     clients: BTreeMap<GroupID, Weak<dyn AnyClient>>,
 }
@@ -70,7 +70,7 @@ pub(crate) fn ask<R: 'static>(
         scheduler::unpark_at(asker, now());
     });
     while Rc::strong_count(&answer) > 1 {
-        scheduler::park(now() + scenario().config.heartbeat_timeout);
+        scheduler::park(now() + scenario().config.heartbeat_interval);
     }
     answer.take()
 }
@@ -159,14 +159,14 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     // If all founders were blank and willing, nothing could tell them from a new cluster.
     let is_founded = logs::with(group, |logs| logs.membership()).is_some();
     let is_dissolved = logs::with(group, |logs| logs.is_dissolved());
-    let has_witness = (1..=scenario.founders).any(|other| other != id && is_bound(other));
+    let has_witness = (1..=scenario.initial_members).any(|other| other != id && is_bound(other));
     if !is_founded || (has_witness && !is_dissolved) {
-        config = config.founding();
+        config = config.bootstrapping();
     }
     // Nothing keeps a replica from consenting, so an operator only allows that for the first time.
     let only_consents = scenario.has_one_offer && id != 1 && !is_founded;
     if only_consents {
-        config.founding = Founding::Never;
+        config.bootstrap = Bootstrap::Never;
         config.consent = Consent::ToAny;
     }
     if is_mistyped {
@@ -175,12 +175,13 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     let is_odd = scenario.odd_founder == Some(id) && now() < scenario.mended_at;
     if is_odd && chance(0.5) {
         // It leaves somebody out, or lists one too many.
-        let other = if scenario.founders > 2 { id % scenario.founders + 1 } else { STRANGER };
+        let other =
+            if scenario.initial_members > 2 { id % scenario.initial_members + 1 } else { STRANGER };
         config.seeds = vec![name_of(id), name_of(other)];
         return (config, Ledger::initial(group));
     }
     // The initial state must only matter while the group is being founded.
-    let is_wrong = is_odd || only_consents || is_bound(id) || id > scenario.founders;
+    let is_wrong = is_odd || only_consents || is_bound(id) || id > scenario.initial_members;
     (config, if is_wrong { Ledger::wrong(group) } else { Ledger::initial(group) })
 }
 
@@ -228,7 +229,7 @@ fn run_replica<S: Release>(
     client.is_retired.set(true);
     scheduler::watch(NEVER, || !client.is_backing_up.get());
     match result.map_err(io::Error::downcast) {
-        Err(Ok(Error::Ended(end))) => {
+        Err(Ok(Error::Fenced(end))) => {
             if is_alive() {
                 on_end(host, group, client.handle.id(), end)
             } else {
@@ -241,16 +242,16 @@ fn run_replica<S: Release>(
 }
 
 /// Checks that a replica had reason to end, and erases it sooner or later.
-fn on_end(host: &Host, group: GroupID, id: ReplicaID, end: End) -> io::Result<()> {
+fn on_end(host: &Host, group: GroupID, id: ReplicaID, end: FenceReason) -> io::Result<()> {
     trace!("has ended in g{group}: {end:?}");
     count("ended replicas");
     let folder = replicas::folder(group, machine());
     let mut ids = folder.former_ids.iter().chain(&folder.id).chain([&id]);
     let has_reason = logs::with(group, |logs| match end {
-        End::Removed => ids.any(|id| logs.was_removed(*id)),
-        End::Dissolved => logs.is_dissolved(),
-        End::RolledBack => folder.is_rolled_back,
-        End::Diverged => folder.is_rotten,
+        FenceReason::Removed => ids.any(|id| logs.was_removed(*id)),
+        FenceReason::Dissolved => logs.is_dissolved(),
+        FenceReason::RolledBack => folder.is_rolled_back,
+        FenceReason::Diverged => folder.is_rotten,
         _ => false,
     });
     check!(has_reason, HEALTHY, "replica {id} has ended as {end:?}");

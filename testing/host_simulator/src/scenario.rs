@@ -127,7 +127,7 @@ pub(crate) struct Scenario {
     /// Its seeds are the founders. Each machine decides by itself whether it offers to found.
     pub(crate) config: Config,
     /// The machines from 1 up to this one found the groups.
-    pub(crate) founders: usize,
+    pub(crate) initial_members: usize,
     pub(crate) groups: usize,
     /// How many machines wait to be added.
     pub(crate) spares: usize,
@@ -195,17 +195,17 @@ pub(crate) fn draw(situation: Option<Situation>, is_recorded: bool) {
 
 impl Scenario {
     fn usual() -> Scenario {
-        let founders = one_of([1, 1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5]);
+        let initial_members = one_of([1, 1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5]);
         let heartbeat = Duration::from_millis(one_of([20, 50, 100]));
         let election = 5 * heartbeat;
-        let mut config = Config::new((1..=founders).map(name_of));
+        let mut config = Config::new((1..=initial_members).map(name_of));
         let joining = one_of([Joining::AsNewMember, Joining::Replacing]);
         config.joining = if chance(0.3) { joining } else { Joining::Never };
-        config.heartbeat_timeout = heartbeat;
+        config.heartbeat_interval = heartbeat;
         config.election_timeout_range = (election, 2 * election);
         config.snapshot_bytes = one_of([0, 2 << 10, 2 << 10, 8 << 10, 32 << 10, 1 << 20]);
         config.catch_up_bytes = one_of([16 << 10, 64 << 10]);
-        config.comparison_interval = chance(0.7).then(|| election * one_of([1, 4, 20]));
+        config.consistency_check_interval = chance(0.7).then(|| election * one_of([1, 4, 20]));
         config.call_timeout = election * one_of([1, 3, 8, 20]);
         config.max_pending_bytes = one_of([256, 4 << 10, 64 << 20, 64 << 20]);
         let share = one_of([0.1, 0.2, 0.4, 1.0]);
@@ -229,12 +229,12 @@ impl Scenario {
             situation: None,
             is_recorded: false,
             config,
-            founders,
+            initial_members,
             groups,
             spares: if can_grow { within(0..=2) } else { 0 },
             has_stranger: chance(0.1),
-            odd_founder: (founders >= 2 && !has_calm_start && chance(0.5))
-                .then(|| within(1..=founders)),
+            odd_founder: (initial_members >= 2 && !has_calm_start && chance(0.5))
+                .then(|| within(1..=initial_members)),
             mended_at: up_to(faults_end / 2).max(founding_time),
             has_one_offer: has_calm_start && chance(0.3),
             has_calm_start,
@@ -242,7 +242,7 @@ impl Scenario {
             command_bytes: one_of([0, 0, 300, 2000]),
             clients,
             max_burst: one_of([1, 3, 8]),
-            think_time: heartbeat * (groups * clients * founders * one_of([1, 2, 8])) as u32,
+            think_time: heartbeat * (groups * clients * initial_members * one_of([1, 2, 8])) as u32,
             slow_code: one_of([0.0, 0.01, 0.1]),
             new_commands: one_of([0.0, 0.01, 0.2]),
             operators,
@@ -261,7 +261,7 @@ impl Scenario {
         self.situation = Some(situation);
         self.config = Config::new((1..=3).map(name_of));
         self.config.snapshot_bytes = one_of([8 << 10, 1 << 20]);
-        self.founders = 3;
+        self.initial_members = 3;
         self.odd_founder = None;
         self.groups = 1;
         self.spares = 0;
@@ -284,14 +284,14 @@ impl Scenario {
                 self.think_time = Duration::from_millis(40);
                 self.max_burst = 1;
                 self.config.snapshot_bytes = 8 << 10;
-                self.config.comparison_interval = None;
+                self.config.consistency_check_interval = None;
             }
             Situation::LargeWrites => self.command_bytes = 2 << 20,
             Situation::SnapshotStorm => {
                 self.groups = 17;
                 self.spares = 1;
                 self.state_bytes = 1_000_000;
-                self.config.comparison_interval = None;
+                self.config.consistency_check_interval = None;
             }
             Situation::HungLeaderStore => {
                 self.kind = one_of([Kind::PlainStore, Kind::DurableStore])
@@ -309,7 +309,7 @@ impl Scenario {
     }
 
     pub(crate) fn machines(&self) -> RangeInclusive<MachineID> {
-        1..=self.founders + self.spares
+        1..=self.initial_members + self.spares
     }
 
     /// The shortest one, which is our unit for most times.

@@ -28,7 +28,7 @@ pub(crate) fn expect(invariant: &'static str, mut complaints: impl FnMut() -> Ve
             return;
         }
         check!(now() < deadline, invariant, "{}", complaints.join(", "));
-        scheduler::sleep(scenario().config.heartbeat_timeout);
+        scheduler::sleep(scenario().config.heartbeat_interval);
     }
 }
 
@@ -94,7 +94,7 @@ fn should_join(group: GroupID, machine: MachineID, membership: &Membership) -> b
         _ => true,
     };
     let members = machines(group, membership.members());
-    let has_seed = members.first().is_some_and(|first| *first <= scenario().founders);
+    let has_seed = members.first().is_some_and(|first| *first <= scenario().initial_members);
     let is_voter = machines(group, membership.voters.clone()).contains(&machine);
     may_join && (has_seed || members.contains(&machine)) && !is_voter
 }
@@ -109,7 +109,7 @@ fn should_end(group: GroupID, machine: MachineID, members: &BTreeSet<MachineID>)
     let is_known = |member: &MachineID| {
         let has_it =
             |it: &BTreeSet<ReplicaID>| it.iter().any(|id| machine_of(group, *id) == Some(*member));
-        *member <= scenario().founders || history.iter().all(has_it)
+        *member <= scenario().initial_members || history.iter().all(has_it)
     };
     members.iter().any(is_known)
 }

@@ -15,7 +15,7 @@ use crate::scenario::{FIRST_CLONE, scenario, set_quiet};
 use crate::service::{expect, expect_repair, expect_service, machines};
 use little_raft_cluster::Error;
 use little_raft_cluster::config::Joining;
-use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ pub(crate) fn tell_one() {
     let Some(membership) = logs::with(0, |logs| logs.membership()) else { return };
     let members = machines(0, membership.members());
     let voters = machines(0, membership.voters.clone());
-    if scenario().founders == 1 && members.contains(&1) && members.len() > 1 {
+    if scenario().initial_members == 1 && members.contains(&1) && members.len() > 1 {
         wipe_lone_founder();
     } else if voters.len() >= 3 && voters == members && is_comparison_reliable() && chance(0.7) {
         diverge(&voters);
@@ -49,7 +49,7 @@ fn switch_on(machine: MachineID) {
 }
 
 /// Waits until the replicas on these machines have ended.
-fn expect_end(machines: &BTreeSet<MachineID>, end: End) {
+fn expect_end(machines: &BTreeSet<MachineID>, end: FenceReason) {
     expect(MISTAKES, || {
         let running = machines.iter().filter(|it| program::with(**it, |it| it.end != Some(end)));
         running.map(|machine| format!("m{machine} has not ended as {end:?}")).collect()
@@ -91,7 +91,7 @@ fn roll_back(voters: &BTreeSet<MachineID>) {
         switch_off(victim);
     }
     [victim, witness].into_iter().for_each(switch_on);
-    expect_end(&[victim].into(), End::RolledBack);
+    expect_end(&[victim].into(), FenceReason::RolledBack);
     scenario().machines().for_each(switch_on);
     expect_repair();
     expect_service(&BTreeSet::new());
@@ -99,7 +99,7 @@ fn roll_back(voters: &BTreeSet<MachineID>) {
 
 /// With small queues, reports get lost, and the comparison is allowed to miss something then.
 fn is_comparison_reliable() -> bool {
-    scenario().config.comparison_interval.is_some() && scenario().small_limits == 0.0
+    scenario().config.consistency_check_interval.is_some() && scenario().small_limits == 0.0
 }
 
 /// The state of one voter, often the leader, goes wrong. Another may be so far behind that it needs
@@ -119,7 +119,7 @@ fn diverge(voters: &BTreeSet<MachineID>) {
     ROTS_ON.set(Some(victim));
     while ROTS_ON.get().is_some() {
         program::call(victim, 0, "client", |client| client.write_or_read());
-        scheduler::sleep(scenario().config.heartbeat_timeout);
+        scheduler::sleep(scenario().config.heartbeat_interval);
     }
     if let Some(absent) = absent {
         scheduler::sleep(dice::up_to(SETTLING_TIME));
@@ -130,7 +130,7 @@ fn diverge(voters: &BTreeSet<MachineID>) {
         switch_off(victim);
         return expect_service(&[victim].into());
     }
-    expect_end(&[victim].into(), End::Diverged);
+    expect_end(&[victim].into(), FenceReason::Diverged);
     expect_repair();
     expect_service(&BTreeSet::new());
 }
@@ -147,7 +147,7 @@ fn wipe_lone_founder() {
     mistakes::run_outsider(FIRST_CLONE, {
         let is_done = is_done.clone();
         move || {
-            let mut config = scenario().config.clone().founding();
+            let mut config = scenario().config.clone().bootstrapping();
             config.joining = Joining::Never;
             config.election_timeout_range = (SETTLING_TIME / 2, SETTLING_TIME / 2);
             let (_host, replica) = mistakes::start(CLUSTER, &name_of(1), config)?;
@@ -158,8 +158,8 @@ fn wipe_lone_founder() {
             take_name();
             scheduler::sleep(2 * SETTLING_TIME);
             let refusal = match is_reached_early {
-                true => Error::NotMember(Waiting::Wiped),
-                false => Error::Ended(End::Superseded),
+                true => Error::NotMember(NotMemberReason::Wiped),
+                false => Error::Fenced(FenceReason::Superseded),
             };
             let result = replica.read_stale(|_| ());
             check!(result == Err(refusal), MISTAKES, "a wiped founder reads {result:?}");
@@ -188,11 +188,11 @@ fn dissolve(members: &BTreeSet<MachineID>, voters: &BTreeSet<MachineID>) {
         program::call(caller, 0, "operator", |client| client.dissolve());
         vec!["the group is not dissolved".into()]
     });
-    expect_end(&present, End::Dissolved);
+    expect_end(&present, FenceReason::Dissolved);
     scheduler::sleep(dice::up_to(SETTLING_TIME));
     present.iter().copied().for_each(os::cut_power);
     absent.into_iter().for_each(switch_on);
-    expect_end(members, End::Dissolved);
+    expect_end(members, FenceReason::Dissolved);
     let last = logs::with(0, |logs| logs.commands_up_to(usize::MAX));
     let applied = history::with(0, |history| history.applied);
     check!(applied <= last, FOLLOWS_LOG, "a command was applied after the dissolution");

@@ -86,7 +86,7 @@ impl Simulator for System {
         LOCKS_LEFT.set(dice::within(0..2 * scenario().locks_per_preemption));
         if is_stormy() {
             count("preemptions");
-            scheduler::preempt(dice::up_to(dice::up_to(scenario().config.heartbeat_timeout)));
+            scheduler::preempt(dice::up_to(dice::up_to(scenario().config.heartbeat_interval)));
         }
     }
 

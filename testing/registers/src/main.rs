@@ -100,7 +100,7 @@ fn open(dir: &path::Path) -> io::Result<Machine<Registers>> {
 
 fn run(dir: &str, http: &str, address: &str, founders: &[&str]) -> io::Result<ExitCode> {
     let admin = Admin::open(Host::open(dir, "registers", address)?)?;
-    let mut config = Config::new(founders).founding();
+    let mut config = Config::new(founders).bootstrapping();
     config.call_timeout = TIMEOUT;
     config.snapshot_bytes = LOG_BYTES;
     config.catch_up_bytes = LOG_BYTES;

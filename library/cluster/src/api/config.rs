@@ -16,7 +16,7 @@ const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// use std::time::Duration;
 ///
 /// // These three found the group. Any other host with the same settings asks them to add it.
-/// let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).founding().joining();
+/// let mut config = Config::new(["db-0:7000", "db-1:7000", "db-2:7000"]).bootstrapping().joining();
 /// config.call_timeout = Duration::from_secs(5);
 /// ```
 #[derive(Clone, Debug)]
@@ -28,14 +28,14 @@ pub struct Config {
     /// out of date.
     pub seeds: Vec<String>,
     /// Whether a replica without data offers to found the group. Default: never.
-    pub founding: Founding,
+    pub bootstrap: Bootstrap,
     /// Whether a replica without data agrees to be a founder with somebody else's initial state.
     /// Default: never.
     pub consent: Consent,
     /// Whether a replica asks to be made a voter. Default: never.
     pub joining: Joining,
     /// The time between two heartbeats. Default: 100 ms.
-    pub heartbeat_timeout: Duration,
+    pub heartbeat_interval: Duration,
     /// The shortest and the longest election timeout. They must be much longer than a round trip.
     /// While disks are slow, a replica stretches them by itself, up to 16 times. Default: 500 ms
     /// and 1 s.
@@ -56,10 +56,10 @@ pub struct Config {
     pub catch_up_bytes: usize,
     /// How long after a change the replicas compare their states, or `None` if they should not. A
     /// state that takes long to hash is compared less often. A replica that differs from a quorum
-    /// [ends](crate::error::End::Diverged). If no quorum agrees, they all warn, and nobody is sent a
+    /// [ends](crate::error::FenceReason::Diverged). If no quorum agrees, they all warn, and nobody is sent a
     /// snapshot. A [`Store`](crate::Store) is only compared if it has a
     /// [digest](crate::Store::digest). Default: 5 s.
-    pub comparison_interval: Option<Duration>,
+    pub consistency_check_interval: Option<Duration>,
     /// Replicas only compare their states if they run the same release. By default, that means the
     /// same executable file. Name the release yourself if you build for several platforms, or if
     /// your code is in a shared library.
@@ -75,10 +75,10 @@ pub struct Config {
 /// is among the [seeds](Config::seeds).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Founding {
+pub enum Bootstrap {
     /// It waits to be added.
     Never,
-    /// See [`Config::founding()`].
+    /// See [`Config::bootstrapping`].
     New,
     /// See [`Config::restoring`].
     Restore,
@@ -88,7 +88,7 @@ pub enum Founding {
 /// lists it. It then gets that founder's initial state.
 ///
 /// This lets an operator create or restore a group with a command to just one of its hosts, which
-/// starts its replica again with [`founding`](Config::founding()) or
+/// starts its replica again with [`bootstrapping`](Config::bootstrapping) or
 /// [`restoring`](Config::restoring). It still takes all founders, without data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -119,15 +119,15 @@ impl Config {
     pub fn new(seeds: impl IntoIterator<Item = impl AsRef<str>>) -> Config {
         Config {
             seeds: seeds.into_iter().map(|seed| seed.as_ref().into()).collect(),
-            founding: Founding::Never,
+            bootstrap: Bootstrap::Never,
             consent: Consent::Never,
             joining: Joining::Never,
-            heartbeat_timeout: Duration::from_millis(100),
+            heartbeat_interval: Duration::from_millis(100),
             election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
             leader_priority: 0,
             snapshot_bytes: 1 << 20,
             catch_up_bytes: 512 << 20,
-            comparison_interval: Some(Duration::from_secs(5)),
+            consistency_check_interval: Some(Duration::from_secs(5)),
             release: None,
             call_timeout: Duration::from_secs(10),
             max_pending_bytes: 64 << 20,
@@ -139,21 +139,21 @@ impl Config {
     ///
     /// You can leave this on for good. It only founds a second group if every founder has lost its
     /// whole directory, and none of them has heard from the old group since it was started. With a
-    /// single founder, that takes only one lost disk, so see [`End::Superseded`](crate::error::End).
+    /// single founder, that takes only one lost disk, so see [`FenceReason::Superseded`](crate::error::FenceReason).
     #[must_use]
-    pub fn founding(self) -> Config {
-        Config { founding: Founding::New, ..self }
+    pub fn bootstrapping(self) -> Config {
+        Config { bootstrap: Bootstrap::New, ..self }
     }
 
-    /// Like [`founding`](Self::founding()), but on purpose in the place of an earlier group, whose
+    /// Like [`bootstrapping`](Self::bootstrapping), but on purpose in the place of an earlier group, whose
     /// members we ignore from now on. Keep those off, or your clients may find two groups. A replica
     /// that still has data keeps it, so [erase](crate::Host::erase) that first.
     ///
-    /// Go back to `founding` afterwards. Otherwise a lone founder that loses its disk restores the
+    /// Go back to `bootstrapping` afterwards. Otherwise a lone founder that loses its disk restores the
     /// old backup again, and nothing stops it.
     #[must_use]
     pub fn restoring(self) -> Config {
-        Config { founding: Founding::Restore, ..self }
+        Config { bootstrap: Bootstrap::Restore, ..self }
     }
 
     /// Asks to be made a voter whenever this replica is not one yet, unless it would have to replace
@@ -177,13 +177,13 @@ impl Config {
     /// is busy.
     pub fn for_tests(voters: usize) -> Config {
         Config {
-            heartbeat_timeout: Duration::from_millis(20),
+            heartbeat_interval: Duration::from_millis(20),
             election_timeout_range: (Duration::from_millis(200), Duration::from_millis(400)),
             snapshot_bytes: 2 << 10,
             catch_up_bytes: 8 << 10,
-            comparison_interval: Some(Duration::from_millis(200)),
+            consistency_check_interval: Some(Duration::from_millis(200)),
             call_timeout: Duration::from_secs(30),
-            ..Config::new((1..=voters).map(|id| id.to_string())).founding()
+            ..Config::new((1..=voters).map(|id| id.to_string())).bootstrapping()
         }
     }
 
@@ -191,7 +191,7 @@ impl Config {
     /// once we are a member, which may be long after the start.
     pub(crate) fn check(&self) -> io::Result<BTreeSet<Address>> {
         let (shortest, longest) = self.election_timeout_range;
-        let heartbeat = self.heartbeat_timeout;
+        let heartbeat = self.heartbeat_interval;
         if heartbeat.is_zero() || heartbeat >= shortest || shortest > longest {
             let text =
                 "the timeouts must satisfy 0 < heartbeat < shortest ≤ longest election timeout";

@@ -29,9 +29,9 @@ pub enum Error {
     /// [`Config::max_pending_bytes`](crate::Config::max_pending_bytes).
     Busy,
     /// This replica is not a member of the group yet, for this reason.
-    NotMember(Waiting),
+    NotMember(NotMemberReason),
     /// This replica has stopped for good, for this reason.
-    Ended(End),
+    Fenced(FenceReason),
     /// This replica is importing a snapshot, or has just started and has yet to catch up with what
     /// it may have shown before.
     NotCurrent,
@@ -71,9 +71,9 @@ pub enum Error {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs)] // The variants explain their fields.
-pub enum Waiting {
+pub enum NotMemberReason {
     /// Nothing stands in the way of the founding so far.
-    Founding,
+    Bootstrapping,
     /// The group exists, and we have asked to be added.
     Joining,
     /// We need an answer from these addresses.
@@ -83,7 +83,7 @@ pub enum Waiting {
     /// None of the seeds has the group, and we are no founder.
     NoGroup,
     /// The founder at `address` has this other list of founders.
-    OtherFounders { address: String, founders: Vec<String> },
+    OtherInitialMembers { address: String, initial_members: Vec<String> },
     /// The founder at `address` has another initial state.
     OtherState { address: String },
     /// The group exists, as this member says, and nobody has added us.
@@ -103,7 +103,7 @@ pub enum Waiting {
 /// until you [erase](crate::Host::erase) it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum End {
+pub enum FenceReason {
     /// It was removed from the group, or replaced.
     Removed,
     /// The group was [dissolved](crate::Handle::dissolve).
@@ -115,17 +115,22 @@ pub enum End {
     /// group anyway, start it once with [`Config::restoring`](crate::Config::restoring).
     Superseded,
     /// Its state differs from that of a quorum; see
-    /// [`Config::comparison_interval`](crate::Config::comparison_interval).
+    /// [`Config::consistency_check_interval`](crate::Config::consistency_check_interval).
     Diverged,
 }
 
-impl Waiting {
+impl NotMemberReason {
     /// Whether only an operator can end this wait, so that there is no point in retrying a call.
     pub fn needs_operator(&self) -> bool {
-        use Waiting::{EarlierGroup, Founding, Joining, NoAnswer, NoGroup, NoOffer};
+        use NotMemberReason::{Bootstrapping, EarlierGroup, Joining, NoAnswer, NoGroup, NoOffer};
         !matches!(
             self,
-            Founding | Joining | NoAnswer { .. } | NoOffer { .. } | NoGroup | EarlierGroup { .. }
+            Bootstrapping
+                | Joining
+                | NoAnswer { .. }
+                | NoOffer { .. }
+                | NoGroup
+                | EarlierGroup { .. }
         )
     }
 }
@@ -157,7 +162,7 @@ impl fmt::Display for Error {
             Error::NotMember(reason) => {
                 return write!(f, "this replica is not a member yet: {reason}");
             }
-            Error::Ended(end) => return end.fmt(f),
+            Error::Fenced(reason) => return reason.fmt(f),
             Error::NotCurrent => {
                 "this replica is still catching up: try again soon, or ask another one"
             }
@@ -190,7 +195,7 @@ impl fmt::Display for Error {
             }
             Error::OtherGroup => {
                 "the replica at this address belongs to another founding of the group: check the \
-                 address, or erase that replica and start it without `Config::founding`"
+                 address, or erase that replica and start it without `Config::bootstrapping`"
             }
             Error::NotVoter => "the leadership can only be transferred to a voter",
             Error::TransferFailed => {
@@ -203,59 +208,59 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-impl fmt::Display for Waiting {
+impl fmt::Display for NotMemberReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Waiting::Founding => f.write_str("the group is about to be founded"),
-            Waiting::Joining => {
+            NotMemberReason::Bootstrapping => f.write_str("the group is about to be founded"),
+            NotMemberReason::Joining => {
                 f.write_str("it has asked to be added: check that the group has a leader")
             }
-            Waiting::NoAnswer { addresses } => write!(
+            NotMemberReason::NoAnswer { addresses } => write!(
                 f,
                 "it needs an answer from {}: start the group there, or correct the addresses",
                 addresses.join(", ")
             ),
-            Waiting::NoOffer { addresses } => write!(
+            NotMemberReason::NoOffer { addresses } => write!(
                 f,
                 "there is no offer to found the group from {}: see the log there, and erase any \
                  data that a restore is meant to replace",
                 addresses.join(", ")
             ),
-            Waiting::NoGroup => f.write_str(
+            NotMemberReason::NoGroup => f.write_str(
                 "none of its seeds has the group: to create that, one of the seeds needs your \
-                 program's `bootstrap` command, or else all of them need `Config::founding`",
+                 program's `bootstrap` command, or else all of them need `Config::bootstrapping`",
             ),
-            Waiting::OtherFounders { address, founders } => write!(
+            NotMemberReason::OtherInitialMembers { address, initial_members } => write!(
                 f,
                 "{address} has another list of founders ({}): restart the one that is wrong with \
                  the right list",
-                founders.join(", ")
+                initial_members.join(", ")
             ),
-            Waiting::OtherState { address } => write!(
+            NotMemberReason::OtherState { address } => write!(
                 f,
                 "{address} has another initial state: give all founders the same backup and the \
                  same release, and keep times and random numbers out of that state"
             ),
-            Waiting::NotAdded { member } => write!(
+            NotMemberReason::NotAdded { member } => write!(
                 f,
                 "the group exists at {member}: call `add_voter` there with this replica's address"
             ),
-            Waiting::Wiped => f.write_str(
+            NotMemberReason::Wiped => f.write_str(
                 "the group has a member at this address, but its data is not here: restart it \
                  with the right volume. If the data is lost, call `add_voter` at another member, or \
                  `recover` if no quorum is left",
             ),
-            Waiting::EarlierGroup { member } => write!(
+            NotMemberReason::EarlierGroup { member } => write!(
                 f,
                 "{member} has had this group: restart the replicas with the right volumes. To found \
                  a new one anyway, erase the old one everywhere, and then restart this replica"
             ),
-            Waiting::Lost => f.write_str(
+            NotMemberReason::Lost => f.write_str(
                 "the group's folder is missing from its directory: put it back and restart, or call \
                  `add_voter` at another member. To found the group again, call `Host::erase` \
                  first, and use a new store",
             ),
-            Waiting::Moved { from } => write!(
+            NotMemberReason::Moved { from } => write!(
                 f,
                 "its data belongs to the member at {from}: start it with that address, or move that \
                  member here by calling `add_voter` at another one. If the only replica or a quorum \
@@ -266,26 +271,26 @@ impl fmt::Display for Waiting {
     }
 }
 
-impl fmt::Display for End {
+impl fmt::Display for FenceReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            End::Removed => {
+            FenceReason::Removed => {
                 "this replica was removed from the group: ask a member. To add it again, erase it, \
                  and start it with a member among its seeds"
             }
-            End::Dissolved => "the group was dissolved: erase this replica",
-            End::RolledBack => {
+            FenceReason::Dissolved => "the group was dissolved: erase this replica",
+            FenceReason::RolledBack => {
                 "this replica's directory is an old copy, and may lack writes that it has \
                  acknowledged: put the current one back, or erase it and call `add_voter` at \
                  another member"
             }
-            End::Superseded => {
+            FenceReason::Superseded => {
                 "this replica founded a new group, but an earlier one still has a member at its \
                  address: stop any replicas that have joined it. Then put its old directory back, or \
                  erase it and call `add_voter` in the earlier group. To keep the new group \
                  instead, start it once with `Config::restoring`"
             }
-            End::Diverged => {
+            FenceReason::Diverged => {
                 "this replica's state differs from that of a quorum, although they have applied \
                  the same commands. Look for an `apply` that is not deterministic, for a type \
                  that behaves differently after it was loaded, or for damaged data. Then erase \

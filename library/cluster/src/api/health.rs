@@ -1,6 +1,6 @@
 //! What a replica tells its operator.
 
-use super::progress::Progress;
+use super::progress::SnapshotProgress;
 use little_raft::{Index, ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -31,13 +31,13 @@ pub struct Health {
     pub applied: Index,
     /// The voters and learners as the leader saw them a moment ago, in the order of their
     /// addresses. Without a leader, their phase is [`Unknown`](Phase::Unknown).
-    pub members: Vec<Member>,
-    /// Whether any one voter may go down, because the [ready](Member::is_ready) ones would still be
+    pub members: Vec<MemberHealth>,
+    /// Whether any one voter may go down, because the [ready](MemberHealth::is_ready) ones would still be
     /// a quorum. It is false during a membership change, and with fewer than three voters. For
     /// an idle group, see also [`Handle::probe_voters`](crate::Handle::probe_voters).
     pub can_spare_a_voter: bool,
     /// The snapshots and backups that this replica is working on.
-    pub progress: Vec<Progress>,
+    pub progress: Vec<SnapshotProgress>,
     /// How long the latest write to its log took, including the fsync.
     pub write_time: Duration,
     /// The free space on the disk with its directory, in bytes. `None` if we cannot tell.
@@ -47,7 +47,7 @@ pub struct Health {
 /// One voter or learner in a [`Health`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Member {
+pub struct MemberHealth {
     /// Its ID. While a member is being replaced, two IDs can have the same address.
     pub id: ReplicaID,
     /// The address of its host.
@@ -61,7 +61,7 @@ pub struct Member {
     /// The index up to which it has applied the log.
     pub applied: Index,
     /// A snapshot or a backup that it is working on.
-    pub progress: Option<Progress>,
+    pub progress: Option<SnapshotProgress>,
 }
 
 /// What a replica is doing.
@@ -69,7 +69,7 @@ pub struct Member {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Phase {
-    /// It is [not a member](crate::error::Waiting), and waits for other founders or for an operator.
+    /// It is [not a member](crate::error::NotMemberReason), and waits for other founders or for an operator.
     Waiting,
     /// It has asked to be added or has been added, and has none of the group's data yet.
     Joining,
@@ -85,7 +85,7 @@ pub enum Phase {
     Outdated,
     /// It was removed from the group.
     Removed,
-    /// It was stopped, has failed, or has come to another [`End`](crate::error::End).
+    /// It was stopped, has failed, or has come to another [`FenceReason`](crate::error::FenceReason).
     Stopped,
     /// The leader does not hear from this member. It may be down, cut off, or stuck on its disk.
     Unreachable,
@@ -94,15 +94,15 @@ pub enum Phase {
     Unknown,
 }
 
-impl Member {
+impl MemberHealth {
     /// Whether the group can count on this member, because it is [serving](Phase::Serving).
     pub fn is_ready(&self) -> bool {
         self.phase == Phase::Serving
     }
 
-    pub(crate) fn unknown(id: ReplicaID, address: String, is_voter: bool) -> Member {
+    pub(crate) fn unknown(id: ReplicaID, address: String, is_voter: bool) -> MemberHealth {
         let phase = Phase::Unknown;
-        Member { id, address, is_voter, phase, stored: 0, applied: 0, progress: None }
+        MemberHealth { id, address, is_voter, phase, stored: 0, applied: 0, progress: None }
     }
 }
 

@@ -13,9 +13,9 @@ use std::sync::{Arc, Weak};
 /// How far a replica has got with a snapshot or a backup; see [`Health`](crate::health::Health).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Progress {
+pub struct SnapshotProgress {
     /// What it is doing.
-    pub task: Task,
+    pub task: SnapshotTask,
     /// How many bytes are done.
     pub bytes: u64,
     /// How many bytes there are. An export does not know that in advance.
@@ -26,9 +26,9 @@ pub struct Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Task {
+pub enum SnapshotTask {
     /// It is writing its store to a snapshot.
-    Exporting,
+    Writing,
     /// It is sending a snapshot to this member.
     Sending(ReplicaID),
     /// It is receiving a snapshot from the leader.
@@ -36,7 +36,7 @@ pub enum Task {
     /// It is reading a snapshot to check its checksum.
     Verifying,
     /// It is replacing its data with a snapshot.
-    Importing,
+    Restoring,
     /// It is writing its store to a backup.
     BackingUp,
 }
@@ -55,13 +55,13 @@ pub(crate) struct Meter {
 }
 
 struct Reading {
-    task: Task,
+    task: SnapshotTask,
     bytes: AtomicU64,
     total: Option<u64>,
 }
 
 impl Meters {
-    pub(crate) fn start(&self, task: Task, total: Option<u64>) -> Meter {
+    pub(crate) fn start(&self, task: SnapshotTask, total: Option<u64>) -> Meter {
         let reading = Arc::new(Reading { task, bytes: AtomicU64::new(0), total });
         let mut running = self.running.lock();
         running.retain(|other| other.strong_count() > 0);
@@ -69,11 +69,15 @@ impl Meters {
         Meter { reading, is_cancelled: self.is_cancelled.clone() }
     }
 
-    pub(crate) fn read(&self) -> Vec<Progress> {
+    pub(crate) fn read(&self) -> Vec<SnapshotProgress> {
         let running = self.running.lock();
         let readings = running.iter().filter_map(Weak::upgrade);
         readings
-            .map(|it| Progress { task: it.task, bytes: it.bytes.load(Relaxed), total: it.total })
+            .map(|it| SnapshotProgress {
+                task: it.task,
+                bytes: it.bytes.load(Relaxed),
+                total: it.total,
+            })
             .collect()
     }
 

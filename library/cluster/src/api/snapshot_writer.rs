@@ -11,17 +11,17 @@ use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
 /// Stores read and write a few bytes at a time, so a file needs a buffer. Its size is arbitrary.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
-/// What [`Store::export`](crate::Store::export) returns: a view of the data that no longer changes,
+/// What [`Store::snapshot`](crate::Store::snapshot) returns: a view of the data that no longer changes,
 /// and the code that writes it.
 ///
 /// ```
 /// # let rows = std::sync::Arc::new(vec![String::new()]);
 /// let frozen = rows.clone();
-/// let export = little_raft_cluster::Export::new(move |to| {
+/// let writer = little_raft_cluster::SnapshotWriter::new(move |to| {
 ///     Ok(frozen.iter().try_for_each(|row| writeln!(to, "{row}"))?)
 /// });
 /// ```
-pub struct Export {
+pub struct SnapshotWriter {
     content: Content,
 }
 
@@ -37,9 +37,9 @@ enum Content {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Encoder {
     /// Needs little memory, but fails with [`ErrorKind::Unsupported`] for a few unusual types.
-    Frugal,
+    Streaming,
     /// Handles those too.
-    Thorough,
+    Buffered,
 }
 
 /// Where an export goes.
@@ -50,15 +50,17 @@ impl<T: Read + Write + Seek> Medium for T {}
 /// Names what a state would lose by being loaded again, although it can be written.
 pub(crate) type Loss = little_raft_codec::Error;
 
-impl Export {
+impl SnapshotWriter {
     /// `write` is called at most once, on another thread. Its writer is buffered, and fails if the
     /// replica stops. We add the checksum.
-    pub fn new(write: impl FnOnce(&mut dyn Write) -> StoreResult<()> + Send + 'static) -> Export {
-        Export { content: Content::Stream(Box::new(write)) }
+    pub fn new(
+        write: impl FnOnce(&mut dyn Write) -> StoreResult<()> + Send + 'static,
+    ) -> SnapshotWriter {
+        SnapshotWriter { content: Content::Stream(Box::new(write)) }
     }
 
-    pub(crate) fn of_value(state: impl State) -> Export {
-        Export { content: Content::Value(Box::new(state)) }
+    pub(crate) fn of_value(state: impl State) -> SnapshotWriter {
+        SnapshotWriter { content: Content::Value(Box::new(state)) }
     }
 
     /// Writes the data from the current position on.
@@ -114,7 +116,7 @@ trait Value: Send {
 
 impl<S: State> Value for S {
     fn write(self: Box<S>, mut to: &mut dyn Medium, encoder: Encoder) -> io::Result<Option<Loss>> {
-        if encoder == Encoder::Frugal {
+        if encoder == Encoder::Streaming {
             // If it is the medium that has failed, `Metered` reports that error instead of ours.
             let unsupported = |error| io::Error::new(ErrorKind::Unsupported, error);
             return encode_and_drop(*self, &mut to).map(|()| None).map_err(unsupported);
@@ -155,7 +157,7 @@ impl Write for Fingerprint {
     }
 }
 
-impl fmt::Debug for Export {
+impl fmt::Debug for SnapshotWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Export").finish_non_exhaustive()
     }

@@ -6,7 +6,7 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// All your data must be inside the value, and its clones must not share any that changes. For an
 /// object with files, channels or skipped fields, implement [`Store`](crate::Store) instead.
-/// Replicas [compare](crate::Config::comparison_interval) their states, and one that differs from a
+/// Replicas [compare](crate::Config::consistency_check_interval) their states, and one that differs from a
 /// quorum ends.
 ///
 /// A snapshot begins with a clone of the value, and the replica cannot apply anything until that
@@ -38,7 +38,7 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// Replicas that run different releases are not compared, so they don't notice if a new one reads
 /// the same names but other values, for example after an upgrade of a dependency. Test that with
-/// [`read_backup_exactly`](crate::backup::read_backup_exactly). Even that misses swapped parts of a tuple,
+/// [`backup::read_exactly`](crate::backup::read_exactly). Even that misses swapped parts of a tuple,
 /// and a change of order, as when a list becomes a set.
 ///
 /// What a command does must never change, because old and new replicas apply the same log. So only

@@ -2,7 +2,7 @@
 
 use super::command::Encode;
 use super::error::{Error, StoreError, StoreResult, to_io};
-use super::snapshot_writer::Export;
+use super::snapshot_writer::SnapshotWriter;
 use super::state::State;
 use little_raft::{LogId, ReplicaID, Term};
 use little_raft_codec::decode;
@@ -17,7 +17,7 @@ use std::io::{self, ErrorKind, Read};
 ///
 /// ```
 /// use little_raft_cluster::testing::TestCluster;
-/// use little_raft_cluster::{Export, Store, StoreResult, Term};
+/// use little_raft_cluster::{SnapshotWriter, Store, StoreResult, Term};
 /// use std::io::Read;
 /// use std::sync::mpsc::{Sender, channel};
 ///
@@ -33,12 +33,12 @@ use std::io::{self, ErrorKind, Read};
 ///         Ok(self.value)
 ///     }
 ///
-///     fn export(&self) -> StoreResult<Export> {
+///     fn snapshot(&self) -> StoreResult<SnapshotWriter> {
 ///         let value = self.value;
-///         Ok(Export::new(move |to| Ok(to.write_all(&value.to_le_bytes())?)))
+///         Ok(SnapshotWriter::new(move |to| Ok(to.write_all(&value.to_le_bytes())?)))
 ///     }
 ///
-///     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+///     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
 ///         let mut bytes = [0; 8];
 ///         from.read_exact(&mut bytes)?;
 ///         self.value = u64::from_le_bytes(bytes);
@@ -103,18 +103,18 @@ pub trait Store: Send + Sync + 'static {
     /// was [committed](Self::commit), even without `sync`.
     ///
     /// Every release that runs in your group has to be able to import the result.
-    fn export(&self) -> StoreResult<Export>;
+    fn snapshot(&self) -> StoreResult<SnapshotWriter>;
 
     /// Replaces **all** data with that of an export, which has passed its checksum. You may do that
     /// in several transactions. If it is interrupted, nobody sees the store until another import
     /// has succeeded.
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()>;
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
 
-    /// Like [`import`](Self::import), but for [`restore_backup`](crate::backup::restore_backup). Override
+    /// Like [`restore`](Self::restore), but for [`backup::restore`](crate::backup::restore). Override
     /// it if a new group needs more than the old data, such as a higher revision. All founders have
     /// to arrive at the same result.
-    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        self.import(from)
+    fn restore_backup(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        self.restore(from)
     }
 
     /// Stores `position` atomically with all changes since the previous call. We call this after
@@ -137,7 +137,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// A hash of the data, which must be the same for stores that have applied the same commands,
     /// whether or not they have been imported on the way. While it is `None`, this replica is not
-    /// [compared](crate::Config::comparison_interval) with the others.
+    /// [compared](crate::Config::consistency_check_interval) with the others.
     ///
     /// Commands wait while this runs, so a large store should keep a running hash, such as the sum
     /// of the hashes of its rows. Founders compare this too. Without it, they only check that their
@@ -160,11 +160,11 @@ impl<S: State> Store for S {
         Ok(State::apply(self, command))
     }
 
-    fn export(&self) -> StoreResult<Export> {
-        Ok(Export::of_value(self.clone()))
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
+        Ok(SnapshotWriter::of_value(self.clone()))
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
         *self = decode(&bytes, <S as State>::UNCHECKED_FIELDS).map_err(outdated)?;
@@ -172,7 +172,7 @@ impl<S: State> Store for S {
     }
 }
 
-/// The error for [`Store::apply`] or [`Store::import`] if a later release has written something
+/// The error for [`Store::apply`] or [`Store::restore`] if a later release has written something
 /// that this one does not understand. Rather than stop, the replica becomes
 /// [outdated](Error::Outdated): it refuses calls, but still stores the log and votes.
 pub fn outdated(reason: impl Display) -> StoreError {
@@ -196,11 +196,11 @@ pub(crate) struct Owner {
 }
 
 /// Takes the store's position away first, so that nobody can resume an import that was interrupted.
-pub(crate) fn import_into(
+pub(crate) fn restore_into(
     store: &mut impl Store, owner: Owner, from: &mut dyn Read,
 ) -> io::Result<()> {
     store.commit(Position { owner, last: LogId::default() }, true).map_err(to_io)?;
-    store.import(from).map_err(to_io)
+    store.restore(from).map_err(to_io)
 }
 
 /// Fails if an import or a restore has left the store with only a part of its data.

@@ -108,7 +108,7 @@ fn unlock_and_wake(mut latest: MutexGuard<'_, Latest>) {
 impl Subscription {
     /// Resolves with the latest update, as soon as that differs from the one that it returned last.
     /// The first call resolves right away. Updates in between are skipped, and there is no timeout.
-    /// Once the replica has stopped, the result is [`Error::Stopped`] or [`Error::Ended`].
+    /// Once the replica has stopped, the result is [`Error::Stopped`] or [`Error::Fenced`].
     pub fn changed(&mut self) -> PendingUpdate<'_> {
         PendingUpdate { subscription: self }
     }
@@ -124,7 +124,7 @@ impl PendingUpdate<'_> {
     /// Blocks this thread until there is an update.
     ///
     /// # Errors
-    /// [`Error::Stopped`] or [`Error::Ended`].
+    /// [`Error::Stopped`] or [`Error::Fenced`].
     pub fn wait(self) -> Result<Update, Error> {
         block_on(self)
     }

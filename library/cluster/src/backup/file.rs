@@ -1,11 +1,11 @@
 //! Gets a state out of a group, so that it can become the initial state of a new one.
 
 use crate::api::error::to_io;
-use crate::api::progress::{Meters, Task};
-use crate::api::snapshot_writer::{Encoder, Export};
+use crate::api::progress::{Meters, SnapshotTask};
+use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
 use crate::api::store::{Position, Store, check_complete, position_of};
-use crate::protocol::snapshot::{SnapshotData, export_to_file};
+use crate::protocol::snapshot::{SnapshotData, write_to_file};
 use crate::storage::files::write_atomically;
 use crate::storage::format::{read_header, strip_format_line};
 use crate::storage::paced::Paced;
@@ -24,7 +24,7 @@ const MAGIC: &str = "little_raft_cluster backup";
 /// use [`Handle::write_backup`](crate::Handle::write_backup).
 ///
 /// ```
-/// use little_raft_cluster::backup::{read_backup, write_backup};
+/// use little_raft_cluster::backup;
 /// use little_raft_cluster::testing::TestCluster;
 /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 /// # struct Sum { value: i64 }
@@ -36,8 +36,8 @@ const MAGIC: &str = "little_raft_cluster backup";
 /// # let dir = tempfile::tempdir()?;
 /// # let file = dir.path().join("backup");
 ///
-/// write_backup(&file, &Sum { value: 40 })?;
-/// let restored = TestCluster::of(read_backup::<Sum>(&file)?, 3);
+/// backup::write(&file, &Sum { value: 40 })?;
+/// let restored = TestCluster::of(backup::read::<Sum>(&file)?, 3);
 /// assert_eq!(restored.submit(2)?, 42);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -47,20 +47,20 @@ const MAGIC: &str = "little_raft_cluster backup";
 /// position shows that its import was interrupted. Rather than fill a disk that a log may need, it
 /// fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny disk. It
 /// fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
-pub fn write_backup<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
+pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
     check_complete(store)?;
-    write_export(file.as_ref(), store.export().map_err(to_io)?, &Meters::default())
+    write_from(file.as_ref(), store.snapshot().map_err(to_io)?, &Meters::default())
 }
 
-pub(crate) fn write_export(path: &Path, export: Export, meters: &Meters) -> io::Result<()> {
+pub(crate) fn write_from(path: &Path, writer: SnapshotWriter, meters: &Meters) -> io::Result<()> {
     let path = absolute(path)?;
     check_replaceable(&path).map_err(|error| explain(error, "write", &path))?;
-    let meter = meters.start(Task::BackingUp, None);
+    let meter = meters.start(SnapshotTask::BackingUp, None);
     let written = write_atomically(&path, |file, _| {
         writeln!(file, "{MAGIC} 1")?;
         with_large_stack(|| {
             let check = || path.parent().map_or(Ok(()), check_room);
-            export_to_file(export, Encoder::Thorough, meter, &mut Paced::new(file, &check))
+            write_to_file(writer, Encoder::Buffered, meter, &mut Paced::new(file, &check))
         })?
     });
     written.map(drop).map_err(|error| explain(error, "write", &path))
@@ -87,39 +87,42 @@ fn check_replaceable(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or any error of the disk.
-pub fn verify_backup(file: impl AsRef<Path>) -> io::Result<()> {
+pub fn verify(file: impl AsRef<Path>) -> io::Result<()> {
     read_verified(file.as_ref(), |_| Ok(()))
 }
 
-/// Verifies a backup, and then streams it into a new store with [`Store::restore`]. Do that for
+/// Verifies a backup, and then streams it into a new store with [`Store::restore_backup`]. Do that for
 /// every founder, and start each with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, and [`ErrorKind::AlreadyExists`] if the store
 /// has a position in some group's log. Both leave it untouched. After an error of the store itself,
 /// don't use it until another restore has succeeded.
-pub fn restore_backup<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()> {
+pub fn restore<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()> {
     if position_of(store)?.is_some_and(|position| position != Position::RESTORING) {
         let text = "this store belongs to a replica: restore the backup into a new one";
         return Err(io::Error::new(ErrorKind::AlreadyExists, text));
     }
     read_verified(file.as_ref(), |from| {
-        store.commit(Position::RESTORING, true).and_then(|()| store.restore(from)).map_err(to_io)
+        store
+            .commit(Position::RESTORING, true)
+            .and_then(|()| store.restore_backup(from))
+            .map_err(to_io)
     })?;
     store.commit(Position::NOWHERE, true).map_err(to_io)
 }
 
-/// Reads what [`write_backup`] has written. To restore it, give it to every founder as the initial
+/// Reads what [`write`] has written. To restore it, give it to every founder as the initial
 /// state, along with [`Config::restoring`](crate::Config::restoring).
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
-pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
+pub fn read<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     let path = file.as_ref();
     read_verified(path, |from| read_state(from, decode, path))
 }
 
-/// Like [`read_backup`], but also checks that each field has the content that was written. Use it in
+/// Like [`read`], but also checks that each field has the content that was written. Use it in
 /// a test, on a backup of your previous release, to see whether this one reads it the same way.
 ///
 /// Replicas only check names. So they would not notice that a number has become less precise, or that
@@ -129,9 +132,9 @@ pub fn read_backup<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 /// field that only one of the two releases leaves out with `skip_serializing_if`.
 ///
 /// # Errors
-/// As for [`read_backup`], or [`ErrorKind::InvalidData`] with the name of a field that has changed.
+/// As for [`read`], or [`ErrorKind::InvalidData`] with the name of a field that has changed.
 /// That may be harmless, as with a decimal "-0.00" that comes back as "0.00".
-pub fn read_backup_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
+pub fn read_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
     let path = file.as_ref();
     read_verified(path, |from| read_state(from, decode_exactly, path))
 }
@@ -151,7 +154,7 @@ fn read_verified<R: Send>(
             format!("{path} is damaged, or is no backup that this release knows: use another one");
         io::Error::new(ErrorKind::InvalidData, text)
     })?;
-    with_large_stack(|| data.import(&Meters::default(), "use another backup", read))?
+    with_large_stack(|| data.restore(&Meters::default(), "use another backup", read))?
 }
 
 type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::Error>;

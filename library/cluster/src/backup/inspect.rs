@@ -2,11 +2,11 @@
 
 use super::recover::Survivor;
 use crate::api::address::check_group_name;
-use crate::api::error::End;
+use crate::api::error::FenceReason;
 use crate::api::progress::Meters;
 use crate::storage::crash_marker::CommandPlace;
 use crate::storage::files::list_dir;
-use crate::storage::group_dir::{folder_path, read_seat};
+use crate::storage::group_dir::{group_path, read_meta};
 use little_raft::{Index, LogId, Membership};
 use serde::Serialize;
 use std::io::{self, ErrorKind};
@@ -19,7 +19,7 @@ pub struct Inspection {
     /// The address that the replica has in its group.
     pub address: String,
     /// Why it has stopped for good, if it has.
-    pub end: Option<End>,
+    pub fenced: Option<FenceReason>,
     /// The addresses of the voters and learners in the latest membership of its log.
     pub members: Vec<String>,
     /// The last entry of its log. When you compare replicas, the one whose last entry is greatest
@@ -55,8 +55,8 @@ pub fn list_groups(dir: impl AsRef<Path>) -> io::Result<Vec<String>> {
 /// another. Any other error means that there are files which we cannot read.
 pub fn has_data(dir: impl AsRef<Path>, group: &str) -> io::Result<bool> {
     check_group_name(group)?;
-    let seat = read_seat(&folder_path(dir.as_ref(), group), group)?;
-    Ok(seat.is_some_and(|seat| seat.binding().is_some()))
+    let meta = read_meta(&group_path(dir.as_ref(), group), group)?;
+    Ok(meta.is_some_and(|meta| meta.member_meta().is_some()))
 }
 
 /// Verifies the checksums of a stopped replica's log and snapshot, and describes it. Returns `None`
@@ -71,19 +71,19 @@ pub fn inspect(dir: impl AsRef<Path>, group: &str) -> io::Result<Option<Inspecti
     let mut snapshot_bytes = 0;
     if survivor.last.index > 0 {
         let snapshot = survivor.snapshot()?;
-        snapshot.data.import(&Meters::default(), "replace this replica", |_| Ok(()))?;
+        snapshot.data.restore(&Meters::default(), "replace this replica", |_| Ok(()))?;
         snapshot_bytes = snapshot.data.size;
     }
     let ids = survivor.membership().map(Membership::members).unwrap_or_default();
-    let addresses = ids.iter().filter_map(|id| survivor.binding.addresses.get(id));
+    let addresses = ids.iter().filter_map(|id| survivor.member_meta.addresses.get(id));
     let mut members = Vec::from_iter(addresses.map(ToString::to_string));
     members.sort();
     Ok(Some(Inspection {
-        address: survivor.binding.address.to_string(),
-        end: survivor.binding.end,
+        address: survivor.member_meta.address.to_string(),
+        fenced: survivor.member_meta.fenced,
         members,
         last: survivor.last,
-        commit: survivor.note.applied.index,
+        commit: survivor.applied_record.applied.index,
         snapshot_bytes,
         fatal_command: survivor.fatal_command,
     }))

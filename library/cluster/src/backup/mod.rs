@@ -5,6 +5,6 @@ pub(crate) mod inspect;
 pub(crate) mod recover;
 
 pub use crate::storage::crash_marker::CommandPlace;
-pub use file::{read_backup, read_backup_exactly, restore_backup, verify_backup, write_backup};
+pub use file::{read, read_exactly, restore, verify, write};
 pub use inspect::{Inspection, has_data, inspect, list_groups};
 pub use recover::{Recovered, Recovery, recover, recover_store};

@@ -6,16 +6,16 @@
 use super::file::{read_state, unreadable};
 use crate::api::address::check_group_name;
 use crate::api::command::Encode;
-use crate::api::error::{End, StoreResult, to_io};
+use crate::api::error::{FenceReason, StoreResult, to_io};
 use crate::api::progress::Meters;
 use crate::api::state::State;
-use crate::api::store::{Owner, Position, Store, import_into, position_of};
+use crate::api::store::{Owner, Position, Store, position_of, restore_into};
 use crate::protocol::entry::{Transition, last_entry};
-use crate::protocol::meta::{Binding, Seat};
+use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
-use crate::storage::applied::{AppliedNote, AppliedRecord};
-use crate::storage::crash_marker::{CommandPlace, Journal};
-use crate::storage::group_dir::{GroupDir, folder_path, read_seat};
+use crate::storage::applied::{AppliedFile, AppliedRecord};
+use crate::storage::crash_marker::{CommandPlace, CrashMarker};
+use crate::storage::group_dir::{LogDir, group_path, read_meta};
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::storage::wal::identity::check_owner;
 use crate::storage::wal::log::Wal;
@@ -72,12 +72,12 @@ impl Recovery {
 pub(super) struct Survivor {
     /// The host's directory, as the user has named it.
     host_dir: PathBuf,
-    pub(super) binding: Binding,
-    dir: GroupDir,
+    pub(super) member_meta: MemberMeta,
+    dir: LogDir,
     /// `None` if it has not received anything yet.
     log: Option<LogUpdate<Transition, ()>>,
     pub(super) last: LogId,
-    pub(super) note: AppliedRecord,
+    pub(super) applied_record: AppliedRecord,
     pub(super) fatal_command: Option<CommandPlace>,
 }
 
@@ -93,7 +93,7 @@ pub(super) struct Survivor {
 ///
 /// # Errors
 /// * [`ErrorKind::InvalidInput`] if the directories don't meet the demands of `recovery`, belong to
-///   different groups, or include a replica that has [diverged](End::Diverged).
+///   different groups, or include a replica that has [diverged](FenceReason::Diverged).
 /// * [`ErrorKind::NotFound`] if one of them lacks the group, or none has a state.
 /// * [`ErrorKind::ResourceBusy`] if a replica is running.
 /// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
@@ -126,13 +126,13 @@ fn read_survivors(
     let mut survivors: Vec<Survivor> = Vec::new();
     for dir in dirs {
         let Some(survivor) = Survivor::read(dir.as_ref(), group)? else { continue };
-        if survivor.binding.end == Some(End::Diverged) {
-            let folder = survivor.dir.path.display();
-            let text = format!("the state in {folder} has diverged: leave it out");
+        if survivor.member_meta.fenced == Some(FenceReason::Diverged) {
+            let group_dir = survivor.dir.path.display();
+            let text = format!("the state in {group_dir} has diverged: leave it out");
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
         if let Some(first) = survivors.first()
-            && first.binding.group != survivor.binding.group
+            && first.member_meta.group != survivor.member_meta.group
         {
             let text = format!(
                 "{} and {} come from different foundings of the group: leave one of them out",
@@ -166,7 +166,8 @@ fn find_fatal_command(
     }
     // Once the others die at each start, the last replica may never learn that it is committed.
     let is_not_past = |survivor: &Survivor, fatal: CommandPlace| {
-        survivor.note.survived < fatal.index && survivor.fatal_command.is_none_or(|it| it == fatal)
+        survivor.applied_record.survived < fatal.index
+            && survivor.fatal_command.is_none_or(|it| it == fatal)
     };
     if let Some(fatal) = survivors.iter().find_map(|survivor| survivor.fatal_command)
         && survivors.iter().all(|survivor| is_not_past(survivor, fatal))
@@ -175,7 +176,7 @@ fn find_fatal_command(
     }
     let findings = Vec::from_iter(survivors.iter().map(|survivor| {
         let named = survivor.fatal_command.map_or("none".into(), |command| command.to_string());
-        let survived = survivor.note.survived;
+        let survived = survivor.applied_record.survived;
         format!("{} names {named}, and has survived entry {survived}", survivor.host_dir.display())
     }));
     let text = format!(
@@ -191,17 +192,20 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
     let Some(membership) = newest.membership() else { return Ok(()) };
     // A directory that was rolled back cannot vouch for what its replica has acknowledged.
     let is_present = |id| {
-        survivors.iter().any(|Survivor { binding, last, .. }| {
-            let mut marks = survivors.iter().filter_map(|witness| witness.note.marks.get(&id));
-            let is_current = marks.all(|mark| binding.lineage.covers(*mark, last.index));
-            binding.id == id && binding.end != Some(End::RolledBack) && is_current
+        survivors.iter().any(|Survivor { member_meta, last, .. }| {
+            let mut marks =
+                survivors.iter().filter_map(|detector| detector.applied_record.marks.get(&id));
+            let is_current = marks.all(|mark| member_meta.incarnations.covers(*mark, last.index));
+            member_meta.id == id
+                && member_meta.fenced != Some(FenceReason::RolledBack)
+                && is_current
         })
     };
     if membership.reached_by_quorum(is_present) {
         return Ok(());
     }
     let missing = membership.all_voters().into_iter().filter(|id| !is_present(*id));
-    let missing = missing.filter_map(|id| newest.binding.addresses.get(&id));
+    let missing = missing.filter_map(|id| newest.member_meta.addresses.get(&id));
     let text = format!(
         "these directories are no quorum, so they may lack acknowledged writes: add a current one \
          from {:?}, or accept the loss",
@@ -213,26 +217,26 @@ fn check_quorum(newest: &Survivor, survivors: &[Survivor]) -> io::Result<()> {
 impl Survivor {
     /// `None` if the folder is blank.
     pub(super) fn read(dir: &Path, group: &str) -> io::Result<Option<Survivor>> {
-        let folder = &folder_path(dir, group);
+        let group_dir = &group_path(dir, group);
         // If we skipped a path that is only mistyped, we might skip the newest log.
-        let seat = read_seat(folder, group)?.ok_or_else(|| no_state(folder.display()))?;
-        let Seat::Bound(binding) = seat else { return Ok(None) };
+        let meta = read_meta(group_dir, group)?.ok_or_else(|| no_state(group_dir.display()))?;
+        let ReplicaMeta::Initialized(member_meta) = meta else { return Ok(None) };
         let host_dir = dir.into();
-        let dir = GroupDir::new(folder.into(), &binding);
-        check_owner(folder, dir.identity)?;
-        let log = Wal::<Transition, ()>::read(folder)?;
+        let dir = LogDir::new(group_dir.into(), &member_meta);
+        check_owner(group_dir, dir.identity)?;
+        let log = Wal::<Transition, ()>::read(group_dir)?;
         let last = log.as_ref().map(last_entry).unwrap_or_default();
-        let note = AppliedNote::read(folder);
-        if note.applied > last {
+        let applied_record = AppliedFile::read(group_dir);
+        if applied_record.applied > last {
             let text = format!(
                 "{} has lost the end of its log: use another replica, or delete the file `applied` \
                  there to recover what is left",
-                folder.display()
+                group_dir.display()
             );
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        let fatal_command = Journal::read(folder);
-        Ok(Some(Survivor { host_dir, binding, dir, log, last, note, fatal_command }))
+        let fatal_command = CrashMarker::read(group_dir);
+        Ok(Some(Survivor { host_dir, member_meta, dir, log, last, applied_record, fatal_command }))
     }
 
     /// The latest membership in the log, committed or not (§6).
@@ -251,8 +255,8 @@ impl Survivor {
         snapshot.ok_or_else(|| no_state(self.dir.path.display()))
     }
 
-    fn import<R>(
-        &self, data: &SnapshotData, import: impl FnOnce(&mut dyn Read) -> io::Result<R>,
+    fn restore<R>(
+        &self, data: &SnapshotData, restore: impl FnOnce(&mut dyn Read) -> io::Result<R>,
     ) -> io::Result<R> {
         if !data.has_bytes() {
             let text = format!(
@@ -262,13 +266,14 @@ impl Survivor {
             );
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        data.import(&Meters::default(), "use another replica", import)
+        data.restore(&Meters::default(), "use another replica", restore)
     }
 
     fn rebuild_state<S: State>(&self, fatal: Option<CommandPlace>) -> io::Result<Recovered<S>> {
         let snapshot = self.snapshot()?;
         with_large_stack(|| {
-            let state = self.import(&snapshot.data, |it| read_state(it, decode, &self.dir.path))?;
+            let state =
+                self.restore(&snapshot.data, |it| read_state(it, decode, &self.dir.path))?;
             self.apply_after(snapshot.last(), fatal, state)
         })?
     }
@@ -279,11 +284,11 @@ impl Survivor {
         let snapshot = self.snapshot()?;
         let mut store = open(&self.host_dir).map_err(to_io)?;
         let position = position_of(&store)?;
-        if position.is_some_and(|it| it.owner.group != self.binding.owner().group) {
+        if position.is_some_and(|it| it.owner.group != self.member_meta.owner().group) {
             let text = format!("the store of {} belongs to another group", self.host_dir.display());
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
-        let owners = [self.binding.owner(), self.recovery_owner()];
+        let owners = [self.member_meta.owner(), self.recovery_owner()];
         let position = position.filter(|it| owners.contains(&it.owner));
         if position.is_some_and(|it| it.last > self.last) {
             let dir = self.host_dir.display();
@@ -295,8 +300,8 @@ impl Survivor {
                 self.apply_after(position.last, fatal, store)
             }
             _ => {
-                self.import(&snapshot.data, |from| {
-                    import_into(&mut store, self.recovery_owner(), from)
+                self.restore(&snapshot.data, |from| {
+                    restore_into(&mut store, self.recovery_owner(), from)
                 })?;
                 self.apply_after(snapshot.last(), fatal, store)
             }
@@ -306,7 +311,7 @@ impl Survivor {
     /// We apply entries that may not be committed, so the old replica must not take the result for
     /// its own.
     fn recovery_owner(&self) -> Owner {
-        let own = self.binding.owner();
+        let own = self.member_meta.owner();
         Owner { replica: !own.replica, ..own }
     }
 

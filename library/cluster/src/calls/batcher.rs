@@ -26,7 +26,7 @@ const NEGLIGIBLE: usize = 2;
 const ENOUGH: usize = 100;
 
 #[derive(Default)]
-pub(crate) struct Pacer {
+pub(crate) struct Batcher {
     /// How many transitions we have proposed and not applied yet.
     in_flight: usize,
     /// When we offered the entry that the core is writing, if a hold should follow that write.
@@ -36,7 +36,7 @@ pub(crate) struct Pacer {
     expected: usize,
 }
 
-impl Pacer {
+impl Batcher {
     /// If we must not propose now, returns when we may at the latest.
     pub(crate) fn holds_until(&self, now: Instant) -> Option<Instant> {
         self.hold_until.filter(|until| now < *until)
@@ -99,61 +99,61 @@ mod tests {
 
     const FSYNC: Duration = Duration::from_millis(50);
 
-    fn after_an_entry(has_backlog: bool) -> (Pacer, Instant) {
+    fn after_an_entry(has_backlog: bool) -> (Batcher, Instant) {
         let began = Instant::now();
-        let mut pacer = Pacer::default();
-        pacer.on_offered(began, has_backlog);
-        pacer.on_appended();
-        pacer.on_appended();
-        pacer.on_persisted(began + FSYNC);
-        (pacer, began + FSYNC)
+        let mut batcher = Batcher::default();
+        batcher.on_offered(began, has_backlog);
+        batcher.on_appended();
+        batcher.on_appended();
+        batcher.on_persisted(began + FSYNC);
+        (batcher, began + FSYNC)
     }
 
     #[test]
     fn the_next_entry_waits_until_all_of_the_previous_one_is_applied() {
-        let (mut pacer, now) = after_an_entry(false);
-        pacer.on_applied();
-        assert!(pacer.holds_until(now).is_some());
-        pacer.on_applied();
-        assert_eq!(pacer.holds_until(now), None);
+        let (mut batcher, now) = after_an_entry(false);
+        batcher.on_applied();
+        assert!(batcher.holds_until(now).is_some());
+        batcher.on_applied();
+        assert_eq!(batcher.holds_until(now), None);
     }
 
     #[test]
     fn a_distant_quorum_holds_it_up_for_one_fsync_at_most() {
-        let (pacer, now) = after_an_entry(false);
-        assert_eq!(pacer.holds_until(now), Some(now + FSYNC));
-        assert_eq!(pacer.holds_until(now + FSYNC), None);
+        let (batcher, now) = after_an_entry(false);
+        assert_eq!(batcher.holds_until(now), Some(now + FSYNC));
+        assert_eq!(batcher.holds_until(now + FSYNC), None);
     }
 
-    fn after_sixteen_callers(write_time: Duration) -> (Pacer, Instant) {
+    fn after_sixteen_callers(write_time: Duration) -> (Batcher, Instant) {
         let began = Instant::now();
-        let mut pacer = Pacer::default();
-        pacer.on_offered(began, false);
-        (0..16).for_each(|_| pacer.on_appended());
-        pacer.on_persisted(began + write_time);
-        (0..16).for_each(|_| pacer.on_applied());
-        (pacer, began + write_time)
+        let mut batcher = Batcher::default();
+        batcher.on_offered(began, false);
+        (0..16).for_each(|_| batcher.on_appended());
+        batcher.on_persisted(began + write_time);
+        (0..16).for_each(|_| batcher.on_applied());
+        (batcher, began + write_time)
     }
 
     #[test]
     fn the_first_caller_to_come_back_waits_for_the_others_once() {
-        let (mut pacer, now) = after_sixteen_callers(FSYNC);
-        assert!(pacer.lingers(1, now));
-        assert_eq!(pacer.holds_until(now), Some(now + LINGER));
-        assert!(!pacer.lingers(1, now + LINGER));
+        let (mut batcher, now) = after_sixteen_callers(FSYNC);
+        assert!(batcher.lingers(1, now));
+        assert_eq!(batcher.holds_until(now), Some(now + LINGER));
+        assert!(!batcher.lingers(1, now + LINGER));
     }
 
     #[test]
     fn nobody_waits_if_all_are_back_or_if_writes_are_cheap() {
-        let (mut pacer, now) = after_sixteen_callers(FSYNC);
-        assert!(!pacer.lingers(15, now));
-        let (mut pacer, now) = after_sixteen_callers(MIN_WRITE_TIME / 2);
-        assert!(!pacer.lingers(1, now));
+        let (mut batcher, now) = after_sixteen_callers(FSYNC);
+        assert!(!batcher.lingers(15, now));
+        let (mut batcher, now) = after_sixteen_callers(MIN_WRITE_TIME / 2);
+        assert!(!batcher.lingers(1, now));
     }
 
     #[test]
     fn a_backlog_is_not_held_up() {
-        let (pacer, now) = after_an_entry(true);
-        assert_eq!(pacer.holds_until(now), None);
+        let (batcher, now) = after_an_entry(true);
+        assert_eq!(batcher.holds_until(now), None);
     }
 }

@@ -7,10 +7,10 @@
 
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::error::{End, Error};
+use crate::api::error::{Error, FenceReason};
 use crate::api::pending::{Pending, Promise, Wakers, promise};
-use crate::protocol::discovery::{Ask, Newcomer};
-use crate::protocol::message::{Change, ChangeError, ChangeID, Envelope, Leadership, Output};
+use crate::protocol::discovery::{DiscoveryRequest, Newcomer};
+use crate::protocol::message::{Change, ChangeError, ChangeID, Leadership, Output, PeerMessage};
 use little_raft::Term;
 use little_raft_system as system;
 use little_raft_system::Limit;
@@ -62,7 +62,7 @@ impl Changes {
         Changes {
             waiting: Vec::new(),
             next_id: ChangeID { incarnation: system::random(), number: 0 },
-            ask_interval: config.heartbeat_timeout / 4,
+            ask_interval: config.heartbeat_interval / 4,
             patience: config.shortest_election_timeout(),
         }
     }
@@ -112,17 +112,22 @@ impl Changes {
     }
 
     /// The addresses that we should ask now, each with its question.
-    pub(crate) fn take_inquiries(&mut self, now: Instant) -> Vec<(Address, Ask)> {
-        let mut inquiries = Vec::new();
+    pub(crate) fn take_discovery_requests(
+        &mut self, now: Instant,
+    ) -> Vec<(Address, DiscoveryRequest)> {
+        let mut requests = Vec::new();
         for call in &mut self.waiting {
             if let Goal::Find { address, nonce, asked_at } = &mut call.goal
                 && asked_at.is_none_or(|at| now - at >= self.ask_interval)
             {
                 *asked_at = Some(now);
-                inquiries.push((address.clone(), Ask { nonce: *nonce, ..Ask::default() }));
+                requests.push((
+                    address.clone(),
+                    DiscoveryRequest { nonce: *nonce, ..DiscoveryRequest::default() },
+                ));
             }
         }
-        inquiries
+        requests
     }
 
     /// The inquiry with this nonce has found a replica that can be added, or one that cannot.
@@ -152,7 +157,7 @@ impl Changes {
             if call.asked_at.is_none_or(|at| now - at >= self.ask_interval) {
                 call.asked_at = Some(now);
                 let change = change.clone();
-                output.send(leader, Envelope::Change { id: call.id, oldest, term, change });
+                output.send(leader, PeerMessage::Change { id: call.id, oldest, term, change });
             }
         }
     }
@@ -205,7 +210,7 @@ impl Changes {
     /// The error `Ended(Dissolved)` is just what a call for the dissolution has been waiting for.
     pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
         for call in self.waiting.drain(..) {
-            if *error == Error::Ended(End::Dissolved) && call.wants(&Change::Dissolve) {
+            if *error == Error::Fenced(FenceReason::Dissolved) && call.wants(&Change::Dissolve) {
                 call.promise.resolve(Ok(()), wakers);
             } else {
                 call.give_up(error.clone(), wakers);

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 #[derive(Default)]
-pub(crate) struct Notices {
+pub(crate) struct CommitNotifier {
     /// The followers whose commands are on their way, and the latest `Append` to each since then.
     waiting: BTreeMap<ReplicaID, Option<Sent>>,
 }
@@ -24,7 +24,7 @@ struct Sent {
     sent_at: Duration,
 }
 
-impl Notices {
+impl CommitNotifier {
     pub(crate) fn on_forward(&mut self, from: ReplicaID) {
         self.waiting.entry(from).or_default();
     }
@@ -72,29 +72,29 @@ mod tests {
         Body::Append { prev, entries: Vec::new(), commit, sent_at: Duration::from_secs(1) }
     }
 
-    fn receivers(notices: &mut Notices, commit: Index) -> Vec<ReplicaID> {
-        notices.take_due(commit, false).into_iter().map(|(to, _)| to).collect()
+    fn receivers(events: &mut CommitNotifier, commit: Index) -> Vec<ReplicaID> {
+        events.take_due(commit, false).into_iter().map(|(to, _)| to).collect()
     }
 
     #[test]
     fn only_the_follower_that_has_forwarded_hears_of_the_commit_and_only_once() {
-        let mut notices = Notices::default();
-        notices.on_forward(2);
+        let mut events = CommitNotifier::default();
+        events.on_forward(2);
         for follower in [2, 3] {
-            notices.on_outgoing(follower, &append(5, 4));
+            events.on_outgoing(follower, &append(5, 4));
         }
-        assert!(receivers(&mut notices, 4).is_empty());
-        assert_eq!(receivers(&mut notices, 5), [2]);
-        notices.on_outgoing(2, &append(6, 5));
-        assert!(receivers(&mut notices, 6).is_empty());
+        assert!(receivers(&mut events, 4).is_empty());
+        assert_eq!(receivers(&mut events, 5), [2]);
+        events.on_outgoing(2, &append(6, 5));
+        assert!(receivers(&mut events, 6).is_empty());
     }
 
     #[test]
     fn a_busy_leader_sends_no_extra_message() {
-        let mut notices = Notices::default();
-        notices.on_forward(2);
-        notices.on_outgoing(2, &append(5, 4));
-        notices.on_outgoing(2, &append(6, 5));
-        assert!(receivers(&mut notices, 5).is_empty());
+        let mut events = CommitNotifier::default();
+        events.on_forward(2);
+        events.on_outgoing(2, &append(5, 4));
+        events.on_outgoing(2, &append(6, 5));
+        assert!(receivers(&mut events, 5).is_empty());
     }
 }

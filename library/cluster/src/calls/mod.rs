@@ -5,13 +5,13 @@
 //! are the same replica. So a call at the leader and a call at a follower take the same path, and
 //! neither cares whether envelopes get lost or repeated.
 //!
-//! Read `envelope`, then this table row by row, and then the rest of this file.
+//! Read `peer_message`, then this table row by row, and then the rest of this file.
 //!
 //! | call                             | the caller's side | the leader's side |
 //! | -------------------------------- | ----------------- | ----------------- |
 //! | a write                          | `writes`          | `proposals`       |
 //! | a read                           | `reads`           | the core          |
-//! | a change of members or of leader | `changes`         | `steps`           |
+//! | a change of members or of leader | `changes`         | `reconfigurer`           |
 //! | a snapshot                       | `snapshots`       | none              |
 
 pub(crate) mod batcher;
@@ -26,7 +26,7 @@ mod tests;
 pub(crate) mod writes;
 
 use crate::api::config::Config;
-use crate::api::error::{End, Error};
+use crate::api::error::{Error, FenceReason};
 use crate::api::pending::Wakers;
 use changes::Changes;
 use reads::Reads;
@@ -51,7 +51,7 @@ pub(crate) enum Admission {
     /// Its state is of no use, for this reason. Changes don't need the state.
     OnlyChanges(Error),
     /// It takes none, but still expects the answers to its changes.
-    Ended(End),
+    Fenced(FenceReason),
     /// It takes none, for this reason.
     Nothing(Error),
 }
@@ -78,7 +78,7 @@ impl<O> Calls<O> {
     pub(crate) fn admit_change(&self) -> Result<(), Error> {
         match &self.admission {
             Admission::All | Admission::Soon(_) | Admission::OnlyChanges(_) => Ok(()),
-            Admission::Ended(end) => Err(Error::Ended(*end)),
+            Admission::Fenced(reason) => Err(Error::Fenced(*reason)),
             Admission::Nothing(reason) => Err(reason.clone()),
         }
     }

@@ -2,7 +2,7 @@
 //! *proposals*, which are the transitions that wait to enter its log. The queue lasts for one term.
 
 use crate::protocol::entry::{StreamID, Transition};
-use crate::protocol::message::{Envelope, Forward, Gap, Output};
+use crate::protocol::message::{Forward, Gap, Output, PeerMessage};
 use crate::protocol::packet::BATCH_BYTES;
 use bytes::Bytes;
 use little_raft::{ReplicaID, Term};
@@ -50,7 +50,8 @@ impl Proposals {
         }
         let expected = self.streams.get(&stream).copied().unwrap_or(0);
         if position > expected {
-            return output.send(from, Envelope::Gap(Gap { stream, attempt, position: expected }));
+            return output
+                .send(from, PeerMessage::Gap(Gap { stream, attempt, position: expected }));
         }
         MAX_PROPOSAL_BYTES.assert_room(|| self.queue.iter().map(Transition::size).sum());
         let repeated = expected - position;

@@ -10,7 +10,7 @@
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
-use crate::protocol::message::{Envelope, Leadership, Output, ReadRequestID};
+use crate::protocol::message::{Leadership, Output, PeerMessage, ReadRequestID};
 use little_raft::Index;
 use little_raft_system as system;
 use std::collections::{BTreeMap, VecDeque};
@@ -53,7 +53,7 @@ impl Reads {
             asked: None,
             applied: 0,
             max_reads: config.max_pending_bytes.div_ceil(READ_BYTES),
-            retry_interval: config.heartbeat_timeout,
+            retry_interval: config.heartbeat_interval,
         }
     }
 
@@ -93,7 +93,7 @@ impl Reads {
         let has_asked = newest.request < self.next_request.number;
         let expects_answer = has_asked && self.asked.is_some_and(is_recent);
         if newest.index.is_none() && !expects_answer {
-            output.send(leadership.leader, Envelope::ReadRequest(self.next_request));
+            output.send(leadership.leader, PeerMessage::ReadRequest(self.next_request));
             self.next_request.number += 1;
             self.asked = Some((leadership, now));
         }

@@ -4,15 +4,15 @@
 use crate::api::address::Address;
 use crate::api::health::Phase;
 use crate::protocol::entry::Transition;
-use crate::protocol::message::{Change, ChangeError, ChangeID, Envelope, Output};
+use crate::protocol::message::{Change, ChangeError, ChangeID, Output, PeerMessage};
 use crate::protocol::meta::Addresses;
-use crate::protocol::stats::Overview;
+use crate::protocol::stats::GroupHealth;
 use little_raft::{Index, Membership, Progress, RejectionReason, ReplicaID, Request, Role, Status};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 
 #[derive(Default)]
-pub(crate) struct Steps {
+pub(crate) struct Reconfigurer {
     /// By the incarnation of the replica that asks.
     sessions: HashMap<u64, Session>,
     /// The changes that callers have asked for since the last status.
@@ -29,7 +29,7 @@ pub(crate) struct Steps {
 pub(crate) struct ChangeRequest {
     pub(crate) caller: ReplicaID,
     pub(crate) id: ChangeID,
-    /// As in [`Envelope::Change`].
+    /// As in [`PeerMessage::Change`].
     pub(crate) oldest: u64,
     pub(crate) change: Change,
 }
@@ -75,7 +75,7 @@ enum Step {
     Finish(Result<(), ChangeError>),
 }
 
-impl Steps {
+impl Reconfigurer {
     /// Treat the request like a read: first let the core confirm that we still lead, and then call
     /// this. Otherwise we could answer from a membership that is out of date.
     pub(crate) fn on_change_request(&mut self, asked: ChangeRequest) {
@@ -85,18 +85,19 @@ impl Steps {
     /// Takes the next step of the changes that were asked for. The core handles one request at a
     /// time, so once we have one, the remaining callers have to ask again.
     pub(crate) fn on_status(
-        &mut self, status: &Status, addresses: &Addresses, overview: &Overview, output: &mut Output,
+        &mut self, status: &Status, addresses: &Addresses, group_health: &GroupHealth,
+        output: &mut Output,
     ) {
         for asked in take(&mut self.change_requests) {
             if self.request.is_none() {
-                self.take_step(asked, status, addresses, overview, output);
+                self.take_step(asked, status, addresses, group_health, output);
             }
         }
     }
 
     fn take_step(
         &mut self, asked: ChangeRequest, status: &Status, addresses: &Addresses,
-        overview: &Overview, output: &mut Output,
+        group_health: &GroupHealth, output: &mut Output,
     ) {
         let ChangeRequest { caller, id, oldest, change } = asked;
         let session = self.sessions.entry(id.incarnation).or_default();
@@ -108,7 +109,7 @@ impl Steps {
         }
         let new = Record { caller, first_commit: status.commit, probe: None, stage: Stage::Begun };
         let record = session.records.entry(id.number).or_insert(new);
-        match next_step(&change, record, status, addresses, overview) {
+        match next_step(&change, record, status, addresses, group_health) {
             Step::Wait => {}
             Step::Probe => {
                 record.probe = Some(status.commit + 1);
@@ -168,13 +169,14 @@ impl Steps {
     fn finish(&mut self, id: ChangeID, result: Result<(), ChangeError>, output: &mut Output) {
         if let Some(record) = self.record(id) {
             record.stage = Stage::Finished(result);
-            output.send(record.caller, Envelope::Changed { id, result });
+            output.send(record.caller, PeerMessage::Changed { id, result });
         }
     }
 }
 
 fn next_step(
-    change: &Change, record: &Record, status: &Status, addresses: &Addresses, overview: &Overview,
+    change: &Change, record: &Record, status: &Status, addresses: &Addresses,
+    group_health: &GroupHealth,
 ) -> Step {
     if let Stage::Finished(result) = record.stage {
         return Step::Finish(result);
@@ -210,7 +212,7 @@ fn next_step(
         {
             return Step::Finish(Err(ChangeError::Removed));
         }
-        Change::Add(new) if !new.is_bound => {
+        Change::Add(new) if !new.is_initialized => {
             wanted.learners.retain(|id| !new.replaces(*id, addresses));
             wanted.learners.insert(new.id);
         }
@@ -246,7 +248,7 @@ fn next_step(
     if !wanted.voters.difference(&current.voters).all(has_caught_up) {
         return Step::Wait;
     }
-    step_to_members(wanted, record, status, peers, overview)
+    step_to_members(wanted, record, status, peers, group_health)
 }
 
 /// We are not among the `peers`. We only commit what we have written ourselves.
@@ -287,7 +289,7 @@ fn step_to_leader(voter: Option<ReplicaID>, stage: Stage, status: &Status) -> St
 
 fn step_to_members(
     wanted: Membership, record: &Record, status: &Status, peers: &BTreeMap<ReplicaID, Progress>,
-    overview: &Overview,
+    group_health: &GroupHealth,
 ) -> Step {
     if wanted == *status.membership {
         return Step::Finish(Ok(()));
@@ -295,7 +297,7 @@ fn step_to_members(
     // The core goes by the number of entries that a voter lacks, but a snapshot can take minutes.
     let is_available = |id| {
         let awaits_snapshot = peers.get(&id).is_some_and(|it| it.snapshot_sent_at.is_some());
-        !awaits_snapshot && overview.phase_of(id) != Phase::Unreachable
+        !awaits_snapshot && group_health.phase_of(id) != Phase::Unreachable
     };
     if !wanted.reached_by_quorum(is_available) {
         return Step::Finish(Err(ChangeError::NoQuorum));

@@ -4,7 +4,7 @@
 use super::changes::Changes;
 use super::proposals::Proposals;
 use super::reads::Reads;
-use super::reconfigure::{ChangeRequest, Steps};
+use super::reconfigure::{ChangeRequest, Reconfigurer};
 use super::writes::Writes;
 use crate::api::address::Address;
 use crate::api::config::Config;
@@ -13,7 +13,7 @@ use crate::api::pending::{Pending, Wakers};
 use crate::protocol::discovery::Newcomer;
 use crate::protocol::entry::Transition;
 use crate::protocol::message::ReadRequestID;
-use crate::protocol::message::{Change, ChangeError, ChangeID, Envelope, Leadership, Output};
+use crate::protocol::message::{Change, ChangeError, ChangeID, Leadership, Output, PeerMessage};
 use crate::protocol::meta::Addresses;
 use little_raft::{ReplicaID, Term};
 use little_raft_sans_io::Protocol;
@@ -33,7 +33,7 @@ fn config() -> Config {
 
 fn newcomer(id: ReplicaID) -> Newcomer {
     let address = Address::of(id);
-    Newcomer { id, address, former_ids: Vec::new(), is_bound: false, may_replace: true }
+    Newcomer { id, address, former_ids: Vec::new(), is_initialized: false, may_replace: true }
 }
 
 fn result_of<V>(pending: &mut Pending<V>) -> Option<Result<V, Error>> {
@@ -52,7 +52,7 @@ struct World {
     /// The term whose leader the follower has last heard from.
     known_term: Term,
     applied: usize,
-    in_flight: Vec<Envelope>,
+    in_flight: Vec<PeerMessage>,
     leader: Proposals,
     /// The leader's log, with one transition in each entry.
     log: Vec<(Term, Transition)>,
@@ -91,10 +91,10 @@ impl World {
                 self.writes.send(leadership, self.now, &mut output);
             }
             1 | 2 if !self.in_flight.is_empty() => match self.in_flight.remove(0) {
-                Envelope::Forward(forward) => {
+                PeerMessage::Forward(forward) => {
                     self.leader.on_forward(FOLLOWER, forward, &mut output)
                 }
-                Envelope::Gap(gap) => {
+                PeerMessage::Gap(gap) => {
                     self.writes.on_gap(gap, &mut output);
                 }
                 other => panic!("{other:?}"),
@@ -109,7 +109,7 @@ impl World {
             4 => self.known_term = self.leader.term(),
             _ => self.apply(&mut output.wakers),
         }
-        self.in_flight.extend(output.envelopes.into_iter().map(|(_, envelope)| envelope));
+        self.in_flight.extend(output.messages.into_iter().map(|(_, peer_message)| peer_message));
     }
 
     fn apply(&mut self, wakers: &mut Wakers) {
@@ -128,9 +128,9 @@ impl World {
             return;
         }
         let position = self.random.random_range(0..self.in_flight.len());
-        let envelope = self.in_flight.remove(position);
+        let peer_message = self.in_flight.remove(position);
         for _ in 0..self.random.random_range(0..3) {
-            self.in_flight.push(envelope.clone());
+            self.in_flight.push(peer_message.clone());
         }
     }
 
@@ -230,7 +230,7 @@ fn no_commands_are_added_to_a_backlog_that_is_longer_than_the_timeout() {
 fn ask(reads: &mut Reads, now: Instant) -> Option<ReadRequestID> {
     let mut output = Output::default();
     reads.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
-    let Some((_, Envelope::ReadRequest(request))) = output.envelopes.pop() else { return None };
+    let Some((_, PeerMessage::ReadRequest(request))) = output.messages.pop() else { return None };
     Some(request)
 }
 
@@ -263,7 +263,7 @@ fn a_read_request_is_sent_again_if_its_answer_does_not_come() {
     let _read = reads.begin(now + TIMEOUT);
     assert!(ask(&mut reads, now).is_some());
     assert!(ask(&mut reads, now).is_none());
-    assert!(ask(&mut reads, now + config.heartbeat_timeout).is_some());
+    assert!(ask(&mut reads, now + config.heartbeat_interval).is_some());
 }
 
 #[test]
@@ -275,8 +275,10 @@ fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
     changes.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
     changes.send(Leadership { leader: LEADER, term: 2 }, now + TIMEOUT, &mut output);
     let results = [Err(ChangeError::NotVoter), Ok(())];
-    for ((_, envelope), result) in output.envelopes.into_iter().zip(results) {
-        let Envelope::Change { id, .. } = envelope else { panic!("it only asks for changes") };
+    for ((_, peer_message), result) in output.messages.into_iter().zip(results) {
+        let PeerMessage::Change { id, .. } = peer_message else {
+            panic!("it only asks for changes")
+        };
         changes.on_result(id, result, now + TIMEOUT, &mut Wakers::default());
     }
     assert_eq!(result_of(&mut pending), Some(Ok(())));
@@ -293,7 +295,7 @@ fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
             now += TIMEOUT;
             changes.send(Leadership { leader: LEADER, term }, now, &mut output);
         }
-        let Some((_, Envelope::Change { id, .. })) = output.envelopes.pop() else {
+        let Some((_, PeerMessage::Change { id, .. })) = output.messages.pop() else {
             panic!("it asks for the change")
         };
         changes.on_result(id, Err(ChangeError::Removed), now, &mut Wakers::default());
@@ -306,7 +308,7 @@ fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
 fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
     let mut raft = Protocol::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
     let addresses = Addresses::from([LEADER, 4].map(|id| (id, Address::of(id))));
-    let mut steps = Steps::default();
+    let mut reconfigurer = Reconfigurer::default();
     let mut output = Output::default();
     for (number, oldest, change) in changes {
         while raft.status().leader.is_none() || raft.status().is_changing {
@@ -314,10 +316,10 @@ fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
             raft.persisted();
         }
         let id = ChangeID { incarnation: 7, number };
-        steps.on_change_request(ChangeRequest { caller: FOLLOWER, id, oldest, change });
-        steps.on_status(&raft.status(), &addresses, &Default::default(), &mut output);
-        if let Some(request) = steps.request() {
-            steps.on_request_result(raft.request(request), &mut output);
+        reconfigurer.on_change_request(ChangeRequest { caller: FOLLOWER, id, oldest, change });
+        reconfigurer.on_status(&raft.status(), &addresses, &Default::default(), &mut output);
+        if let Some(request) = reconfigurer.request() {
+            reconfigurer.on_request_result(raft.request(request), &mut output);
         }
     }
     assert!(raft.status().membership.learners.is_empty());
@@ -329,7 +331,7 @@ fn a_caller_that_asks_again_does_not_bring_back_a_removed_member() {
     let add = [(1, 1, Change::Add(newcomer(4)))];
     let removals = (2..5000).map(|number| (number, 1, Change::Remove(Address::of(4))));
     let output = ask_leader(add.clone().into_iter().chain(removals).chain(add));
-    let Some((_, Envelope::Changed { id, result })) = output.envelopes.last() else {
+    let Some((_, PeerMessage::Changed { id, result })) = output.messages.last() else {
         panic!("it only answers changes")
     };
     assert_eq!((id.number, *result), (1, Ok(())));
@@ -342,5 +344,5 @@ fn a_late_envelope_for_a_forgotten_change_is_ignored() {
         (2, 2, Change::Remove(Address::of(4))),
         (1, 1, Change::Add(newcomer(4))),
     ]);
-    assert!(output.envelopes.is_empty());
+    assert!(output.messages.is_empty());
 }

@@ -19,7 +19,7 @@ use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
 use crate::protocol::entry::{StreamID, queued_size};
-use crate::protocol::message::{Envelope, Forward, Gap, Leadership, Output};
+use crate::protocol::message::{Forward, Gap, Leadership, Output, PeerMessage};
 use crate::protocol::packet::BATCH_BYTES;
 use bytes::Bytes;
 use little_raft::Term;
@@ -76,7 +76,7 @@ impl<O> Writes<O> {
             stream: None,
             applied_term: 0,
             max_bytes: config.max_pending_bytes,
-            probe_interval: config.heartbeat_timeout,
+            probe_interval: config.heartbeat_interval,
         }
     }
 
@@ -245,7 +245,7 @@ impl<O> Stream<O> {
             let count = commands.len() as u64;
             let forward =
                 Forward { term, stream: self.id, attempt: self.attempt, position, commands };
-            output.send(leader, Envelope::Forward(forward));
+            output.send(leader, PeerMessage::Forward(forward));
             position += count;
         };
         let mut commands = Vec::new();

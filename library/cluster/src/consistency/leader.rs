@@ -6,7 +6,7 @@
 //! waiting may be the missing voter. It is enough that no voter has contradicted another lately.
 //! Not even a learner gets our state during a dispute, because it would soon be a voter.
 
-use crate::protocol::entry::{Digest, RoundID, Transition, Verdict};
+use crate::protocol::entry::{CheckResult, Digest, RoundID, Transition};
 use crate::protocol::message::Report;
 use crate::protocol::meta::ORIGIN;
 use little_raft::{Index, Membership, ReplicaID};
@@ -22,7 +22,7 @@ const REST_FACTOR: u32 = 50;
 /// good.
 const DISPUTE_ROUNDS: u32 = 10;
 
-pub(crate) struct Tally {
+pub(crate) struct ConsistencyCheck {
     own_id: ReplicaID,
     /// The least time between two rounds that replicas ask for.
     interval: Duration,
@@ -41,7 +41,7 @@ pub(crate) struct Tally {
 
 struct Round {
     id: RoundID,
-    /// Its `Compare` comes after this index.
+    /// Its `ComputeHash` comes after this index.
     after: Index,
     stage: Stage,
     reports: BTreeMap<ReplicaID, Option<Digest>>,
@@ -63,9 +63,11 @@ enum Stage {
     Agreed,
 }
 
-impl Tally {
-    pub(crate) fn new(own_id: ReplicaID, interval: Duration, patience: Duration) -> Tally {
-        Tally {
+impl ConsistencyCheck {
+    pub(crate) fn new(
+        own_id: ReplicaID, interval: Duration, patience: Duration,
+    ) -> ConsistencyCheck {
+        ConsistencyCheck {
             own_id,
             interval,
             patience,
@@ -83,8 +85,8 @@ impl Tally {
         self.is_requested = true;
     }
 
-    /// Call this for each `Compare` that is committed.
-    pub(crate) fn on_compare(&mut self, id: RoundID) {
+    /// Call this for each `ComputeHash` that is committed.
+    pub(crate) fn on_compute_hash(&mut self, id: RoundID) {
         if let Some(round) = self.round.as_mut().filter(|round| round.id == id) {
             round.stage = Stage::Committed;
         }
@@ -113,8 +115,8 @@ impl Tally {
     pub(crate) fn poll(
         &mut self, membership: &Membership, applied: Index, is_urgent: bool, now: Instant,
     ) -> Option<Transition> {
-        if let Some(verdict) = self.conclude(membership, applied, now) {
-            return Some(Transition::Verdict(verdict));
+        if let Some(result) = self.conclude(membership, applied, now) {
+            return Some(Transition::VerifyHash(result));
         }
         let is_over =
             |round: &Round| matches!(round.stage, Stage::Overdue | Stage::Disputed | Stage::Agreed);
@@ -130,12 +132,12 @@ impl Tally {
         self.round = Some(Round { id, after: applied, stage, reports: BTreeMap::new() });
         self.is_requested = false;
         self.rests_until = now.checked_add(self.interval);
-        Some(Transition::Compare(id))
+        Some(Transition::ComputeHash(id))
     }
 
     fn conclude(
         &mut self, membership: &Membership, applied: Index, now: Instant,
-    ) -> Option<Verdict> {
+    ) -> Option<CheckResult> {
         let round = self.round.as_mut()?;
         let after = round.after;
         let deadline = match round.stage {
@@ -154,11 +156,11 @@ impl Tally {
         if let Some(agreed) = round.agreement(membership) {
             round.stage = Stage::Agreed;
             self.disputed_at = None;
-            let verdict = Verdict::Agreed(round.id, agreed);
+            let result = CheckResult::Agreed(round.id, agreed);
             if !round.digest_of(self.own_id).is_some_and(|own| own.contradicts(agreed)) {
                 self.clear(after, now);
             }
-            return Some(verdict);
+            return Some(result);
         }
         let voters = membership.all_voters();
         let is_complete = voters.iter().all(|id| round.reports.contains_key(id));
@@ -169,7 +171,7 @@ impl Tally {
         if digests.iter().any(|one| digests.iter().any(|other| one.contradicts(*other))) {
             round.stage = Stage::Disputed;
             self.disputed_at = Some(now);
-            return Some(Verdict::Disputed);
+            return Some(CheckResult::Disputed);
         }
         round.stage = Stage::Overdue;
         self.clear(after, now);
@@ -206,7 +208,7 @@ mod tests {
 
     /// Replica 1 leads the voters 1 to 3, and has a snapshot waiting.
     struct Leader {
-        tally: Tally,
+        consistency_check: ConsistencyCheck,
         membership: Membership,
         now: Instant,
     }
@@ -216,73 +218,79 @@ mod tests {
             let mut membership = Membership::default();
             membership.voters.extend(1..=3);
             Leader {
-                tally: Tally::new(1, Duration::MAX, PATIENCE),
+                consistency_check: ConsistencyCheck::new(1, Duration::MAX, PATIENCE),
                 membership,
                 now: Instant::now(),
             }
         }
 
         fn poll(&mut self) -> Option<Transition> {
-            self.tally.poll(&self.membership, SNAPSHOT, true, self.now)
+            self.consistency_check.poll(&self.membership, SNAPSHOT, true, self.now)
         }
 
         /// Runs a round in which the first replicas report these states. Returns its verdict.
-        fn run_round(&mut self, states: &[u64]) -> Option<Verdict> {
+        fn run_round(&mut self, states: &[u64]) -> Option<CheckResult> {
             self.now += PATIENCE;
-            let Some(Transition::Compare(round)) = self.poll() else { panic!("no round begins") };
-            self.tally.on_compare(round);
+            let Some(Transition::ComputeHash(round)) = self.poll() else {
+                panic!("no round begins")
+            };
+            self.consistency_check.on_compute_hash(round);
             for (from, state) in (1..).zip(states) {
                 let digest = Some(Digest { release: 0, state: *state });
-                self.tally.on_report(
+                self.consistency_check.on_report(
                     from,
                     Report { round, digest, cost: Duration::ZERO },
                     self.now,
                 );
             }
             self.now += PATIENCE * DISPUTE_ROUNDS / 2;
-            let Transition::Verdict(verdict) =
-                self.tally.poll(&self.membership, SNAPSHOT, false, self.now)?
+            let Transition::VerifyHash(result) =
+                self.consistency_check.poll(&self.membership, SNAPSHOT, false, self.now)?
             else {
                 panic!("another round begins")
             };
-            Some(verdict)
+            Some(result)
         }
     }
 
     #[test]
     fn a_leader_that_is_outvoted_clears_nothing() {
         let mut leader = Leader::new();
-        assert!(matches!(leader.run_round(&[5, 6, 6]), Some(Verdict::Agreed(..))));
-        assert!(!leader.tally.is_cleared(SNAPSHOT));
+        assert!(matches!(leader.run_round(&[5, 6, 6]), Some(CheckResult::Agreed(..))));
+        assert!(!leader.consistency_check.is_cleared(SNAPSHOT));
     }
 
     #[test]
     fn a_dispute_outlasts_a_missing_report_but_not_a_voter_that_is_gone() {
         let mut leader = Leader::new();
-        assert_eq!(leader.run_round(&[5, 6]), Some(Verdict::Disputed));
+        assert_eq!(leader.run_round(&[5, 6]), Some(CheckResult::Disputed));
         assert_eq!(leader.run_round(&[5]), None);
-        assert!(!leader.tally.is_cleared(SNAPSHOT));
+        assert!(!leader.consistency_check.is_cleared(SNAPSHOT));
         for _ in 0..DISPUTE_ROUNDS {
             leader.run_round(&[5]);
         }
-        assert!(leader.tally.is_cleared(SNAPSHOT));
+        assert!(leader.consistency_check.is_cleared(SNAPSHOT));
     }
 
     #[test]
     fn a_late_report_still_makes_a_dispute() {
         let mut leader = Leader::new();
         assert_eq!(leader.run_round(&[5]), None);
-        let round = leader.tally.round.as_ref().unwrap().id;
+        let round = leader.consistency_check.round.as_ref().unwrap().id;
         let digest = Some(Digest { release: 0, state: 6 });
-        leader.tally.on_report(2, Report { round, digest, cost: Duration::ZERO }, leader.now);
-        assert!(matches!(leader.poll(), Some(Transition::Verdict(Verdict::Disputed))));
+        leader.consistency_check.on_report(
+            2,
+            Report { round, digest, cost: Duration::ZERO },
+            leader.now,
+        );
+        assert!(matches!(leader.poll(), Some(Transition::VerifyHash(CheckResult::Disputed))));
     }
 
     #[test]
     fn a_quorum_ends_a_dispute_at_once() {
         let mut leader = Leader::new();
         leader.run_round(&[5, 6]);
-        assert!(matches!(leader.run_round(&[5, 6, 5]), Some(Verdict::Agreed(..))));
-        assert!(leader.tally.is_cleared(SNAPSHOT));
+        assert!(matches!(leader.run_round(&[5, 6, 5]), Some(CheckResult::Agreed(..))));
+        assert!(leader.consistency_check.is_cleared(SNAPSHOT));
     }
 }

@@ -25,7 +25,7 @@ impl Config {
 /// Call this at a start. An upgrade may replace the executable while we run, and only on Linux can
 /// we still read the old one then.
 pub(crate) fn pin_release<S>(config: &Config) {
-    if !cfg!(target_os = "linux") && config.comparison_interval.is_some() {
+    if !cfg!(target_os = "linux") && config.consistency_check_interval.is_some() {
         config.release_hash::<S>();
     }
 }

@@ -3,28 +3,28 @@
 //! differently once it has been loaded from a snapshot.
 //!
 //! ```text
-//!  log:   command  Compare  command  command  Verdict  command
+//!  log:   command  ComputeHash  command  command  CheckResult  command
 //!                     │                          ▲
 //!                     └── each replica reports its digest to the leader,
 //!                         which logs the one that a quorum of voters has
 //! ```
 //!
-//! One `Compare` and what follows from it is a *round*. A replica that had another digest than the
+//! One `ComputeHash` and what follows from it is a *round*. A replica that had another digest than the
 //! verdict ends. That includes the leader. A false alarm would cost a healthy replica, so digests
 //! only count if they come from the same release, and nobody ends unless a quorum agrees.
 //!
 //! This can only ever end a minority. A leader gives no verdict on a round once it has begun the
 //! next, so a replica that is outvoted ends before it could report again and outvote another.
 //!
-//! This file has every replica's part, and `tally` has the leader's.
+//! This file has every replica's part, and `consistency_check` has the leader's.
 
-use crate::protocol::entry::{Digest, RoundID, Verdict};
+use crate::protocol::entry::{CheckResult, Digest, RoundID};
 use crate::protocol::message::Report;
 use std::time::{Duration, Instant};
 
 /// Asks for rounds while our state has changes that were never compared, and checks our digests
 /// against the verdicts.
-pub(crate) struct Divergence {
+pub(crate) struct DigestVerifier {
     /// `None` if we take no part.
     interval: Option<Duration>,
     /// In how many rounds in a row the store had no digest. Each of them doubles the interval.
@@ -37,9 +37,9 @@ pub(crate) struct Divergence {
     agreed: Option<(RoundID, Digest)>,
 }
 
-impl Divergence {
-    pub(crate) fn new(interval: Option<Duration>) -> Divergence {
-        Divergence { interval, abstentions: 0, ask_at: None, own: None, agreed: None }
+impl DigestVerifier {
+    pub(crate) fn new(interval: Option<Duration>) -> DigestVerifier {
+        DigestVerifier { interval, abstentions: 0, ask_at: None, own: None, agreed: None }
     }
 
     /// Call this when the state has been changed or loaded.
@@ -50,8 +50,8 @@ impl Divergence {
         }
     }
 
-    /// Call this for each `Compare` that is committed.
-    pub(crate) fn on_compare(&mut self) {
+    /// Call this for each `ComputeHash` that is committed.
+    pub(crate) fn on_compute_hash(&mut self) {
         self.ask_at = None;
     }
 
@@ -80,11 +80,11 @@ impl Divergence {
         }
     }
 
-    pub(crate) fn on_verdict(&mut self, verdict: Verdict, now: Instant) {
-        match verdict {
-            Verdict::Agreed(round, digest) => self.agreed = Some((round, digest)),
+    pub(crate) fn on_check_result(&mut self, result: CheckResult, now: Instant) {
+        match result {
+            CheckResult::Agreed(round, digest) => self.agreed = Some((round, digest)),
             // Another round may have a quorum, and otherwise it repeats the warning.
-            Verdict::Disputed => self.on_change(now),
+            CheckResult::Disputed => self.on_change(now),
         }
     }
 
@@ -103,13 +103,13 @@ mod tests {
     #[test]
     fn a_store_without_a_digest_asks_for_rounds_less_and_less_often() {
         let interval = Duration::from_secs(1);
-        let mut divergence = Divergence::new(Some(interval));
+        let mut verifier = DigestVerifier::new(Some(interval));
         let now = Instant::now();
         for factor in [1, 2, 4] {
-            divergence.on_change(now);
-            assert!(!divergence.take_request(now + interval * factor / 2));
-            assert!(divergence.take_request(now + interval * factor));
-            divergence.abstain();
+            verifier.on_change(now);
+            assert!(!verifier.take_request(now + interval * factor / 2));
+            assert!(verifier.take_request(now + interval * factor));
+            verifier.abstain();
         }
     }
 }

@@ -13,22 +13,24 @@
 
 use crate::api::address::Address;
 use crate::api::config::{Config, Consent, Joining};
-use crate::api::error::Waiting;
-use crate::protocol::discovery::{Answer, Ask, Header, Newcomer, Offer, Presence};
-use crate::protocol::meta::{Addresses, Binding, GroupID, Marks, View};
-use crate::protocol::stats::Vitals;
+use crate::api::error::NotMemberReason;
+use crate::protocol::discovery::{
+    BootstrapOffer, DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence,
+};
+use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMarks, MemberMeta};
+use crate::protocol::stats::PeerStats;
 use little_raft::ReplicaID;
 use little_raft_system as system;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-pub(crate) struct Applicant {
+pub(crate) struct Joiner {
     own: Newcomer,
     /// If we have moved here with our data, who we were before.
-    previous: Option<Binding>,
+    previous: Option<MemberMeta>,
     seeds: BTreeSet<Address>,
     /// Set if our configuration asks us to found the group.
-    offer: Option<Offer>,
+    offer: Option<BootstrapOffer>,
     is_restore: bool,
     consent: Consent,
     /// Whether our host remembers that we had data.
@@ -45,29 +47,29 @@ pub(crate) struct Applicant {
     /// mounts the wrong volumes.
     existing: BTreeMap<GroupID, Address>,
     /// How the offer of somebody who counts us as a founder differed from ours, and when.
-    dissent: Option<(Waiting, Instant)>,
+    dissent: Option<(NotMemberReason, Instant)>,
 }
 
 /// The latest that we know about an address.
 enum Heard {
-    Applicant { id: ReplicaID, offer: Option<Offer>, at: Instant },
+    Joiner { id: ReplicaID, offer: Option<BootstrapOffer>, at: Instant },
     Consenting { id: ReplicaID, at: Instant },
-    Bound { group: GroupID, view: View },
+    Member { group: GroupID, committed: CommittedMembership },
 }
 
 pub(crate) enum Decision {
-    Wait(Waiting),
-    Bind(Binding),
+    Wait(NotMemberReason),
+    Join(MemberMeta),
     /// Bind, once the log holds the initial state.
-    Found(Binding),
+    Bootstrap(MemberMeta),
 }
 
-impl Applicant {
+impl Joiner {
     /// `offer` is set if we are blank, and `config` makes us a founder.
     pub(crate) fn new(
-        id: ReplicaID, address: Address, previous: Option<Binding>, config: &Config,
-        seeds: BTreeSet<Address>, offer: Option<Offer>, is_lost: bool,
-    ) -> Applicant {
+        id: ReplicaID, address: Address, previous: Option<MemberMeta>, config: &Config,
+        seeds: BTreeSet<Address>, offer: Option<BootstrapOffer>, is_lost: bool,
+    ) -> Joiner {
         let mut former_ids = Vec::new();
         if let Some(previous) = &previous {
             former_ids.extend(previous.former_ids.iter().chain([&previous.id]));
@@ -76,8 +78,8 @@ impl Applicant {
         let (shortest, longest) = config.election_timeout_range;
         let is_restore = offer.as_ref().is_some_and(|offer| offer.is_restore);
         let consent = if previous.is_none() { config.consent } else { Consent::Never };
-        Applicant {
-            own: Newcomer { id, address, former_ids, is_bound: false, may_replace },
+        Joiner {
+            own: Newcomer { id, address, former_ids, is_initialized: false, may_replace },
             previous,
             seeds,
             is_restore,
@@ -96,13 +98,13 @@ impl Applicant {
     }
 
     pub(crate) fn header(&self) -> Header {
-        let vitals = Vitals::default();
+        let stats = PeerStats::default();
         Header {
             from: self.own.id,
             to: None,
-            marks: Marks::new(),
+            marks: HighWaterMarks::new(),
             addresses: Addresses::new(),
-            vitals,
+            stats,
         }
     }
 
@@ -119,19 +121,25 @@ impl Applicant {
 
     pub(crate) fn on_dissolved(&mut self, dissolved: GroupID) {
         self.existing.remove(&dissolved);
-        self.heard.retain(|_, it| !matches!(it, Heard::Bound { group, .. } if *group == dissolved));
+        self.heard
+            .retain(|_, it| !matches!(it, Heard::Member { group, .. } if *group == dissolved));
     }
 
-    pub(crate) fn ask(&self) -> Ask {
-        let application = self.wants_to_join.then(|| self.own.clone());
-        Ask { nonce: self.nonce, application, offer: self.offer.clone() }
+    pub(crate) fn request(&self) -> DiscoveryRequest {
+        let join = self.wants_to_join.then(|| self.own.clone());
+        DiscoveryRequest { nonce: self.nonce, join, offer: self.offer.clone() }
     }
 
-    pub(crate) fn on_ask(&mut self, from: &Address, ask: &Ask, now: Instant) -> Answer {
-        let other = ask.offer.as_ref().filter(|offer| offer.founders.contains(&self.own.address));
+    pub(crate) fn on_request(
+        &mut self, from: &Address, request: &DiscoveryRequest, now: Instant,
+    ) -> DiscoveryResponse {
+        let other = request
+            .offer
+            .as_ref()
+            .filter(|offer| offer.initial_members.contains(&self.own.address));
         // The offers of our own founders are in their answers.
         if let Some((own, other)) = self.offer.as_ref().zip(other)
-            && !own.founders.contains(from)
+            && !own.initial_members.contains(from)
             && let Err(difference) = compare(own, other, from.to_string())
         {
             self.dissent = Some((difference, now));
@@ -140,12 +148,16 @@ impl Applicant {
             Presence::Consenting
         } else {
             let offer = if self.objection(now).is_none() { self.offer.clone() } else { None };
-            Presence::Applicant { offer }
+            Presence::Joiner { offer }
         };
-        Answer { nonce: ask.nonce, former_ids: self.own.former_ids.clone(), presence }
+        DiscoveryResponse {
+            nonce: request.nonce,
+            former_ids: self.own.former_ids.clone(),
+            presence,
+        }
     }
 
-    fn consents_to(&self, other: &Offer) -> bool {
+    fn consents_to(&self, other: &BootstrapOffer) -> bool {
         if other.is_restore {
             return self.consent != Consent::Never && !self.is_restore;
         }
@@ -153,113 +165,123 @@ impl Applicant {
     }
 
     /// Call this for each packet.
-    pub(crate) fn on_header(&mut self, from: &Address, founding: u64, header: &Header) {
+    pub(crate) fn on_header(&mut self, from: &Address, group_id: u64, header: &Header) {
         let Some(expected) = header.to else { return };
         // Whoever restores a backup knows that there was an earlier group.
         if !self.is_restore || expected == self.own.id {
-            self.existing.insert(GroupID(founding), from.clone());
+            self.existing.insert(GroupID(group_id), from.clone());
         }
     }
 
-    pub(crate) fn on_answer(
-        &mut self, from: Address, founding: u64, header: &Header, answer: Answer, now: Instant,
+    pub(crate) fn on_response(
+        &mut self, from: Address, group_id: u64, header: &Header, response: DiscoveryResponse,
+        now: Instant,
     ) {
-        if answer.nonce != self.nonce {
+        if response.nonce != self.nonce {
             return;
         }
-        let heard = match answer.presence {
-            Presence::Applicant { offer } => Heard::Applicant { id: header.from, offer, at: now },
+        let heard = match response.presence {
+            Presence::Joiner { offer } => Heard::Joiner { id: header.from, offer, at: now },
             Presence::Consenting => Heard::Consenting { id: header.from, at: now },
-            Presence::Bound(view) => Heard::Bound { group: GroupID(founding), view },
+            Presence::Member(committed) => Heard::Member { group: GroupID(group_id), committed },
         };
-        if let Heard::Bound { group, .. } = &heard {
+        if let Heard::Member { group, .. } = &heard {
             self.existing.insert(*group, from.clone());
         }
         self.heard.insert(from, heard);
     }
 
     pub(crate) fn decide(&self, now: Instant) -> Decision {
-        if let Some((_, group, view)) =
-            self.views().find(|(_, _, view)| view.members.contains_key(&self.own.id))
+        if let Some((_, group, committed)) = self
+            .memberships()
+            .find(|(_, _, committed)| committed.members.contains_key(&self.own.id))
         {
-            return Decision::Bind(self.bind(group, view.clone()));
+            return Decision::Join(self.bind(group, committed.clone()));
         }
-        let newest = self.views().max_by_key(|(_, _, view)| view.index);
-        if let Some((address, _, view)) = newest {
-            return Decision::Wait(self.reason_outside(address, view));
+        let newest = self.memberships().max_by_key(|(_, _, committed)| committed.index);
+        if let Some((address, _, committed)) = newest {
+            return Decision::Wait(self.reason_outside(address, committed));
         }
         if let Some(previous) = &self.previous {
-            return Decision::Wait(Waiting::Moved { from: previous.address.to_string() });
+            return Decision::Wait(NotMemberReason::Moved { from: previous.address.to_string() });
         }
         let Some(offer) = &self.offer else { return Decision::Wait(self.reason_without_offer()) };
-        match self.collect_founders(offer, now) {
-            Ok(founders) => {
-                let is_lone_founder = founders.len() == 1 && !self.is_restore;
-                let binding = self.bind(GroupID::draw(), View::of_founders(founders));
-                Decision::Found(Binding { is_lone_founder, ..binding })
+        match self.collect_initial_members(offer, now) {
+            Ok(initial_members) => {
+                let bootstrapped_alone = initial_members.len() == 1 && !self.is_restore;
+                let member_meta =
+                    self.bind(GroupID::draw(), CommittedMembership::initial(initial_members));
+                Decision::Bootstrap(MemberMeta { bootstrapped_alone, ..member_meta })
             }
             Err(reason) => Decision::Wait(reason),
         }
     }
 
     /// The views of the groups to which we could bind, each with the address that it came from.
-    fn views(&self) -> impl Iterator<Item = (&Address, GroupID, &View)> {
+    fn memberships(&self) -> impl Iterator<Item = (&Address, GroupID, &CommittedMembership)> {
         self.heard.iter().filter_map(|(address, heard)| {
-            let Heard::Bound { group, view } = heard else { return None };
+            let Heard::Member { group, committed } = heard else { return None };
             let fits_our_log = self.previous.as_ref().is_none_or(|own| own.group == *group);
-            fits_our_log.then_some((address, *group, view))
+            fits_our_log.then_some((address, *group, committed))
         })
     }
 
-    fn bind(&self, group: GroupID, view: View) -> Binding {
-        let mut binding = Binding::new(group, self.own.id, self.own.address.clone(), view);
-        binding.former_ids = self.own.former_ids.clone();
+    fn bind(&self, group: GroupID, committed: CommittedMembership) -> MemberMeta {
+        let mut member_meta =
+            MemberMeta::new(group, self.own.id, self.own.address.clone(), committed);
+        member_meta.former_ids = self.own.former_ids.clone();
         if let Some(previous) = &self.previous {
-            binding.addresses.extend(previous.addresses.clone());
+            member_meta.addresses.extend(previous.addresses.clone());
         }
-        binding
+        member_meta
     }
 
     /// Why we wait, if the group exists and has not added us.
-    fn reason_outside(&self, member: &Address, view: &View) -> Waiting {
-        let ids = || view.members.keys().copied();
-        if self.wants_to_join && !self.own.is_blocked_by(ids(), &view.members) {
-            Waiting::Joining
+    fn reason_outside(&self, member: &Address, committed: &CommittedMembership) -> NotMemberReason {
+        let ids = || committed.members.keys().copied();
+        if self.wants_to_join && !self.own.is_blocked_by(ids(), &committed.members) {
+            NotMemberReason::Joining
         } else if let Some(previous) = &self.previous {
-            Waiting::Moved { from: previous.address.to_string() }
-        } else if ids().any(|id| self.own.replaces(id, &view.members)) {
-            Waiting::Wiped
+            NotMemberReason::Moved { from: previous.address.to_string() }
+        } else if ids().any(|id| self.own.replaces(id, &committed.members)) {
+            NotMemberReason::Wiped
         } else if self.is_restore {
-            Waiting::NoOffer { addresses: vec![member.to_string()] }
+            NotMemberReason::NoOffer { addresses: vec![member.to_string()] }
         } else {
-            Waiting::NotAdded { member: member.to_string() }
+            NotMemberReason::NotAdded { member: member.to_string() }
         }
     }
 
-    fn reason_without_offer(&self) -> Waiting {
+    fn reason_without_offer(&self) -> NotMemberReason {
         let silent = self
             .whom_to_ask()
             .into_iter()
-            .filter(|address| !matches!(self.heard.get(address), Some(Heard::Applicant { .. })));
+            .filter(|address| !matches!(self.heard.get(address), Some(Heard::Joiner { .. })));
         let addresses = Vec::from_iter(silent.map(Address::to_string));
-        if addresses.is_empty() { Waiting::NoGroup } else { Waiting::NoAnswer { addresses } }
+        if addresses.is_empty() {
+            NotMemberReason::NoGroup
+        } else {
+            NotMemberReason::NoAnswer { addresses }
+        }
     }
 
     /// Why we must not found the group yet, whatever the other founders say.
-    fn objection(&self, now: Instant) -> Option<Waiting> {
+    fn objection(&self, now: Instant) -> Option<NotMemberReason> {
         if self.is_lost && !self.is_restore {
-            return Some(Waiting::Lost);
+            return Some(NotMemberReason::Lost);
         }
         if !self.is_restore
             && let Some(member) = self.existing.values().next()
         {
-            return Some(Waiting::EarlierGroup { member: member.to_string() });
+            return Some(NotMemberReason::EarlierGroup { member: member.to_string() });
         }
-        (now < self.listens_until).then_some(Waiting::Founding)
+        (now < self.listens_until).then_some(NotMemberReason::Bootstrapping)
     }
 
     /// Returns all founders, if they agree and it is up to us to go ahead.
-    fn collect_founders(&self, own: &Offer, now: Instant) -> Result<Addresses, Waiting> {
+    fn collect_initial_members(
+        &self, own: &BootstrapOffer, now: Instant,
+    ) -> Result<Addresses, NotMemberReason> {
         if let Some(objection) = self.objection(now) {
             return Err(objection);
         }
@@ -268,48 +290,50 @@ impl Applicant {
         {
             return Err(difference.clone());
         }
-        let mut founders = Addresses::from([(self.own.id, self.own.address.clone())]);
+        let mut initial_members = Addresses::from([(self.own.id, self.own.address.clone())]);
         let mut silent = Vec::new();
         let mut unwilling = Vec::new();
         let mut is_first = true;
-        for address in own.founders.iter().filter(|address| **address != self.own.address) {
+        for address in own.initial_members.iter().filter(|address| **address != self.own.address) {
             let name = address.to_string();
             match self.heard.get(address) {
-                Some(Heard::Applicant { id, offer, at }) if now - *at < self.answer_lifetime => {
+                Some(Heard::Joiner { id, offer, at }) if now - *at < self.answer_lifetime => {
                     let Some(offer) = offer else {
                         unwilling.push(name);
                         continue;
                     };
                     compare(own, offer, name)?;
-                    founders.insert(*id, address.clone());
+                    initial_members.insert(*id, address.clone());
                     is_first &= self.own.address < *address;
                 }
                 Some(Heard::Consenting { id, at }) if now - *at < self.answer_lifetime => {
-                    founders.insert(*id, address.clone());
+                    initial_members.insert(*id, address.clone());
                 }
                 _ => silent.push(name),
             }
         }
         if !silent.is_empty() {
-            Err(Waiting::NoAnswer { addresses: silent })
+            Err(NotMemberReason::NoAnswer { addresses: silent })
         } else if !unwilling.is_empty() {
-            Err(Waiting::NoOffer { addresses: unwilling })
+            Err(NotMemberReason::NoOffer { addresses: unwilling })
         } else if !is_first {
-            Err(Waiting::Founding)
+            Err(NotMemberReason::Bootstrapping)
         } else {
-            Ok(founders)
+            Ok(initial_members)
         }
     }
 }
 
 /// Names the difference between our offer and that of the founder at `address`.
-fn compare(own: &Offer, other: &Offer, address: String) -> Result<(), Waiting> {
-    if other.founders != own.founders {
-        let founders = other.founders.iter().map(Address::to_string).collect();
-        return Err(Waiting::OtherFounders { address, founders });
+fn compare(
+    own: &BootstrapOffer, other: &BootstrapOffer, address: String,
+) -> Result<(), NotMemberReason> {
+    if other.initial_members != own.initial_members {
+        let initial_members = other.initial_members.iter().map(Address::to_string).collect();
+        return Err(NotMemberReason::OtherInitialMembers { address, initial_members });
     }
     if other.digest != own.digest {
-        return Err(Waiting::OtherState { address });
+        return Err(NotMemberReason::OtherState { address });
     }
     Ok(())
 }

@@ -1,17 +1,17 @@
 //! A replica that belongs to a group: which packets it may act on, where its peers are, and whether
-//! it has come to an [`End`].
+//! it has come to an [`FenceReason`].
 //!
 //! Nobody keeps calling a member that was removed, and it may have been off at the time. So it is
 //! the replica that has to find out. Whenever it has no leader, it asks its seeds and the members
 //! for their views.
 
-use super::rollback::Witness;
+use super::rollback::RollbackDetector;
 use crate::api::address::Address;
 use crate::api::config::{Config, Joining};
-use crate::api::error::End;
-use crate::protocol::discovery::{Answer, Ask, Header, Newcomer, Presence};
-use crate::protocol::meta::{Addresses, Binding, GroupID, Marks, View};
-use crate::protocol::stats::Vitals;
+use crate::api::error::FenceReason;
+use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
+use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMarks, MemberMeta};
+use crate::protocol::stats::PeerStats;
 use little_raft::{Body, LogId, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
 use std::collections::btree_map::Entry;
@@ -19,25 +19,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
-pub(crate) struct Bound {
-    binding: Binding,
-    /// Whether `binding` has changed since it was last taken to be stored.
+pub(crate) struct LocalMember {
+    member_meta: MemberMeta,
+    /// Whether `member_meta` has changed since it was last taken to be stored.
     has_changed: bool,
     seeds: BTreeSet<Address>,
     joining: Joining,
     nonce: u64,
-    witness: Witness,
+    detector: RollbackDetector,
     /// The latest view that we know, from our own log or from an answer.
-    view: View,
-    /// The membership from which we have built `view`, so that we need not do that each time.
-    view_source: Option<Arc<Membership>>,
+    committed: CommittedMembership,
+    /// The membership from which we have built `committed`, so that we need not do that each time.
+    committed_source: Option<Arc<Membership>>,
     /// The latest membership in our log.
     membership: Arc<Membership>,
 }
 
 /// Whom a packet comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sender {
+pub(crate) enum Origin {
     /// A replica of our group that means us.
     Peer,
     /// A replica of another group with our name, which expects one of its members at our address.
@@ -46,16 +46,20 @@ pub(crate) enum Sender {
     Stranger,
 }
 
-impl Bound {
-    /// `binding` must be durable, along with our new incarnation.
+impl LocalMember {
+    /// `member_meta` must be durable, along with our new incarnation.
     pub(crate) fn new(
-        binding: Binding, config: &Config, seeds: BTreeSet<Address>, marks: Marks,
-    ) -> Bound {
-        Bound {
-            view: binding.admission.clone(),
-            view_source: None,
-            witness: Witness::new(binding.id, binding.lineage.current(), marks),
-            binding,
+        member_meta: MemberMeta, config: &Config, seeds: BTreeSet<Address>, marks: HighWaterMarks,
+    ) -> LocalMember {
+        LocalMember {
+            committed: member_meta.joined_in.clone(),
+            committed_source: None,
+            detector: RollbackDetector::new(
+                member_meta.id,
+                member_meta.incarnations.current(),
+                marks,
+            ),
+            member_meta,
             has_changed: false,
             seeds,
             joining: config.joining,
@@ -65,35 +69,35 @@ impl Bound {
     }
 
     pub(crate) fn group(&self) -> GroupID {
-        self.binding.group
+        self.member_meta.group
     }
 
     pub(crate) fn addresses(&self) -> &Addresses {
-        &self.binding.addresses
+        &self.member_meta.addresses
     }
 
-    pub(crate) fn marks(&self) -> &Marks {
-        self.witness.marks()
+    pub(crate) fn marks(&self) -> &HighWaterMarks {
+        self.detector.marks()
     }
 
-    pub(crate) fn end(&self) -> Option<End> {
-        self.binding.end
+    pub(crate) fn fenced(&self) -> Option<FenceReason> {
+        self.member_meta.fenced
     }
 
     /// Returns the binding if it has to be stored.
-    pub(crate) fn take_change(&mut self) -> Option<Binding> {
-        take(&mut self.has_changed).then(|| self.binding.clone())
+    pub(crate) fn take_change(&mut self) -> Option<MemberMeta> {
+        take(&mut self.has_changed).then(|| self.member_meta.clone())
     }
 
-    pub(crate) fn finish(&mut self, end: End) {
-        if self.binding.end.is_none() {
-            self.binding.end = Some(end);
+    pub(crate) fn fence(&mut self, reason: FenceReason) {
+        if self.member_meta.fenced.is_none() {
+            self.member_meta.fenced = Some(reason);
             self.has_changed = true;
         }
     }
 
     pub(crate) fn learn_address(&mut self, id: ReplicaID, address: &Address) {
-        if let Entry::Vacant(entry) = self.binding.addresses.entry(id) {
+        if let Entry::Vacant(entry) = self.member_meta.addresses.entry(id) {
             entry.insert(address.clone());
             self.has_changed = true;
         }
@@ -107,130 +111,138 @@ impl Bound {
     /// Call this before you send a message from the core.
     pub(crate) fn on_sending<T, D>(&mut self, body: &Body<T, D>) {
         if !matches!(body, Body::RequestVote { .. } | Body::Vote { .. } | Body::NewerTerm) {
-            self.witness.on_replication();
+            self.detector.on_replication();
         }
     }
 
     /// `members` are those of the memberships in the envelope.
     pub(crate) fn header(
-        &self, to: Option<ReplicaID>, members: BTreeSet<ReplicaID>, vitals: Vitals,
+        &self, to: Option<ReplicaID>, members: BTreeSet<ReplicaID>, stats: PeerStats,
     ) -> Header {
         let marks = self.marks().clone();
-        Header { from: self.binding.id, to, marks, addresses: self.locate(members), vitals }
+        Header { from: self.member_meta.id, to, marks, addresses: self.locate(members), stats }
     }
 
     /// Call this for each packet, before you act on it. `last` is the end of our log.
     pub(crate) fn on_header(
-        &mut self, from: &Address, founding: u64, header: &Header, last: LogId,
-    ) -> Sender {
-        if GroupID(founding) != self.binding.group {
-            return if header.to.is_some() { Sender::Rival } else { Sender::Stranger };
+        &mut self, from: &Address, group_id: u64, header: &Header, last: LogId,
+    ) -> Origin {
+        if GroupID(group_id) != self.member_meta.group {
+            return if header.to.is_some() { Origin::Rival } else { Origin::Stranger };
         }
-        let own = header.marks.get(&self.binding.id);
-        if own.is_some_and(|mark| !self.binding.lineage.covers(*mark, last.index)) {
-            self.finish(End::RolledBack);
+        let own = header.marks.get(&self.member_meta.id);
+        if own.is_some_and(|mark| !self.member_meta.incarnations.covers(*mark, last.index)) {
+            self.fence(FenceReason::RolledBack);
         }
-        self.witness.on_marks(&header.marks);
-        if header.to != Some(self.binding.id) {
-            return Sender::Stranger;
+        self.detector.on_marks(&header.marks);
+        if header.to != Some(self.member_meta.id) {
+            return Origin::Stranger;
         }
         self.learn_address(header.from, from);
         for (id, address) in &header.addresses {
             self.learn_address(*id, address);
         }
-        Sender::Peer
+        Origin::Peer
     }
 
     /// Nobody could stop a lone founder from founding a second group after its disk was wiped, so
     /// it yields to an older one. With several founders, that is more likely to be left over.
     pub(crate) fn yields_to(&self, rival: GroupID) -> bool {
-        self.binding.is_lone_founder && rival < self.binding.group
+        self.member_meta.bootstrapped_alone && rival < self.member_meta.group
     }
 
     /// Call this when our log is durable up to `last`, and applied up to an entry of `applied_term`.
     pub(crate) fn on_status(&mut self, status: &Status, applied_term: Term, last: LogId) {
-        self.witness.on_status(status);
+        self.detector.on_status(status);
         self.membership.clone_from(&status.membership);
-        if !status.is_changing && status.commit >= self.view.index {
-            self.view.index = status.commit;
-            self.view.term = applied_term;
-            if !self.view_source.as_ref().is_some_and(|it| Arc::ptr_eq(it, &status.membership)) {
-                self.view.members = self.locate(status.membership.members());
-                self.view_source = Some(status.membership.clone());
+        if !status.is_changing && status.commit >= self.committed.index {
+            self.committed.index = status.commit;
+            self.committed.term = applied_term;
+            if !self.committed_source.as_ref().is_some_and(|it| Arc::ptr_eq(it, &status.membership))
+            {
+                self.committed.members = self.locate(status.membership.members());
+                self.committed_source = Some(status.membership.clone());
             }
         }
-        // `view` is never older than our admission. If our log goes beyond it, we may have been
+        // `committed` is never older than our admission. If our log goes beyond it, we may have been
         // added again, so we wait for a newer one.
-        let is_conclusive = LogId { term: self.view.term, index: self.view.index } >= last;
-        if is_conclusive && !self.view.members.contains_key(&self.binding.id) {
-            self.finish(End::Removed);
+        let is_conclusive =
+            LogId { term: self.committed.term, index: self.committed.index } >= last;
+        if is_conclusive && !self.committed.members.contains_key(&self.member_meta.id) {
+            self.fence(FenceReason::Removed);
         }
     }
 
     /// How many members have restarted, and have yet to answer us.
     pub(crate) fn unverified_count(&self) -> usize {
-        self.witness.unverified().count()
+        self.detector.unverified().count()
     }
 
     /// Each address, with the member that we expect there.
     pub(crate) fn whom_to_ask(&self, has_leader: bool) -> BTreeMap<Address, Option<ReplicaID>> {
         if has_leader {
-            let restarted = self.locate(self.witness.unverified());
+            let restarted = self.locate(self.detector.unverified());
             return restarted.into_iter().map(|(id, address)| (address, Some(id))).collect();
         }
         let mut targets = BTreeMap::from_iter(self.seeds.iter().map(|seed| (seed.clone(), None)));
         let members = self.locate(self.membership.members());
-        for (id, address) in self.view.members.iter().chain(&members) {
+        for (id, address) in self.committed.members.iter().chain(&members) {
             targets.insert(address.clone(), Some(*id));
         }
-        targets.remove(&self.binding.address);
+        targets.remove(&self.member_meta.address);
         targets
     }
 
-    pub(crate) fn ask(&self) -> Ask {
-        Ask { nonce: self.nonce, ..Ask::default() }
+    pub(crate) fn request(&self) -> DiscoveryRequest {
+        DiscoveryRequest { nonce: self.nonce, ..DiscoveryRequest::default() }
     }
 
-    pub(crate) fn answer(&self, ask: &Ask) -> Answer {
-        let former_ids = self.binding.former_ids.clone();
-        Answer { nonce: ask.nonce, former_ids, presence: Presence::Bound(self.view.clone()) }
+    pub(crate) fn response(&self, request: &DiscoveryRequest) -> DiscoveryResponse {
+        let former_ids = self.member_meta.former_ids.clone();
+        DiscoveryResponse {
+            nonce: request.nonce,
+            former_ids,
+            presence: Presence::Member(self.committed.clone()),
+        }
     }
 
     /// Call this with each answer from a bound replica of our group.
-    pub(crate) fn on_answer(&mut self, header: &Header, view: &View) {
+    pub(crate) fn on_response(&mut self, header: &Header, committed: &CommittedMembership) {
         if let Some(mark) = header.marks.get(&header.from) {
-            self.witness.on_verified(header.from, *mark);
+            self.detector.on_verified(header.from, *mark);
         }
-        if (view.index, view.term) > (self.view.index, self.view.term) {
-            self.view = view.clone();
-            self.view_source = None;
-            for (id, address) in &view.members {
+        if (committed.index, committed.term) > (self.committed.index, self.committed.term) {
+            self.committed = committed.clone();
+            self.committed_source = None;
+            for (id, address) in &committed.members {
                 self.learn_address(*id, address);
             }
         }
     }
 
-    /// Whether we should ask the leader to add an applicant. `founding` is that of its packet.
-    pub(crate) fn supports(&self, applicant: &Newcomer, founding: u64) -> bool {
-        let members = &self.view.members;
-        self.could_admit(founding)
-            && !members.contains_key(&applicant.id)
-            && !applicant.is_blocked_by(members.keys().copied(), members)
+    /// Whether we should ask the leader to add an applicant. `bootstrapping` is that of its packet.
+    pub(crate) fn supports(&self, joiner: &Newcomer, group_id: u64) -> bool {
+        let members = &self.committed.members;
+        self.could_admit(group_id)
+            && !members.contains_key(&joiner.id)
+            && !joiner.is_blocked_by(members.keys().copied(), members)
     }
 
     /// Whether a replica whose packets have this founding is blank, or has our group's data.
-    pub(crate) fn could_admit(&self, founding: u64) -> bool {
-        founding == 0 || GroupID(founding) == self.binding.group
+    pub(crate) fn could_admit(&self, group_id: u64) -> bool {
+        group_id == 0 || GroupID(group_id) == self.member_meta.group
     }
 
     /// If we are a learner that wants a vote, returns whom the leader has to promote.
     pub(crate) fn promotion(&self) -> Option<Newcomer> {
-        if self.joining == Joining::Never || !self.membership.learners.contains(&self.binding.id) {
+        if self.joining == Joining::Never
+            || !self.membership.learners.contains(&self.member_meta.id)
+        {
             return None;
         }
-        let Binding { id, address, former_ids, .. } = self.binding.clone();
+        let MemberMeta { id, address, former_ids, .. } = self.member_meta.clone();
         let may_replace = self.joining == Joining::Replacing;
-        let own = Newcomer { id, address, former_ids, is_bound: true, may_replace };
+        let own = Newcomer { id, address, former_ids, is_initialized: true, may_replace };
         (!own.is_blocked_by(self.membership.members(), self.addresses())).then_some(own)
     }
 }

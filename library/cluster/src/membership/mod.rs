@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!                    founds the group, or is added            removed, dissolved, ...
-//!     applicant ─────────────────────────────────► bound ─────────────────────────────► ended
+//!     joiner ─────────────────────────────────► local ─────────────────────────────► ended
 //!       ▲   ▲                                        │                                    │
 //!       │   └────────── starts at another address ───┘                                    │
 //!       └─────────────────────────────── is erased ───────────────────────────────────────┘
@@ -17,7 +17,7 @@
 //! A *bound* replica only hears packets with its group's random ID, so two foundings never mix.
 //! What is left is an old copy at the original's own address, which only its peers can expose.
 //!
-//! Read `seat`, `inquiry`, `applicant`, `marks` and `bound`. `Identity.tla` in the repository has
+//! Read `meta`, `inquiry`, `joiner`, `marks` and `local`. `Identity.tla` in the repository has
 //! the same rules as a model.
 
 pub(crate) mod joiner;

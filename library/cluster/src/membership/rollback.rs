@@ -5,7 +5,7 @@
 //!
 //! Each start of a replica is an *incarnation*, and its seat lists them, each with how long the log
 //! was afterwards. A member's *mark* says that in a certain incarnation, it held the log up to a
-//! certain committed index. Committed entries are never removed (§5.4), so its [`Lineage`] has to
+//! certain committed index. Committed entries are never removed (§5.4), so its [`IncarnationHistory`] has to
 //! cover that for all time. A copy's does not, however long it has been running on its own:
 //!
 //! ```text
@@ -15,37 +15,42 @@
 //!
 //! Every packet carries all marks. So even a follower is a *witness* for another follower, and the
 //! copy ends at the first packet from a witness. But the copy's own packets must not make a witness
-//! forget. So we only move a mark on to a new incarnation once that has answered an `Ask` of ours,
+//! forget. So we only move a mark on to a new incarnation once that has answered an `DiscoveryRequest` of ours,
 //! which shows that it has seen the old mark and is still running.
 //!
 //! An incarnation only has a mark once it takes part in replication. Until then it has acknowledged
 //! nothing, so if it is a copy that was started by mistake, the original may still come back.
 
-use crate::protocol::meta::{Incarnation, Mark, Marks};
+use crate::protocol::meta::MAX_EARLIER;
+use crate::protocol::meta::{HighWaterMark, HighWaterMarks, Incarnation, IncarnationHistory};
 use little_raft::{Index, ReplicaID, Role, Status};
 use std::collections::BTreeMap;
 
 /// What one replica remembers about all members, including itself.
-pub(crate) struct Witness {
+pub(crate) struct RollbackDetector {
     own: ReplicaID,
     incarnation: Incarnation,
-    marks: Marks,
+    marks: HighWaterMarks,
     /// The members of which we have heard that they are in a new incarnation, with its number.
     unverified: BTreeMap<ReplicaID, usize>,
 }
 
-impl Witness {
-    pub(crate) fn new(own: ReplicaID, incarnation: Incarnation, mut marks: Marks) -> Witness {
+impl RollbackDetector {
+    pub(crate) fn new(
+        own: ReplicaID, incarnation: Incarnation, mut marks: HighWaterMarks,
+    ) -> RollbackDetector {
         marks.remove(&own);
-        Witness { own, incarnation, marks, unverified: BTreeMap::new() }
+        RollbackDetector { own, incarnation, marks, unverified: BTreeMap::new() }
     }
 
     /// Call this before we send or acknowledge any part of the log.
     pub(crate) fn on_replication(&mut self) {
-        self.marks.entry(self.own).or_insert(Mark { incarnation: self.incarnation, index: 0 });
+        self.marks
+            .entry(self.own)
+            .or_insert(HighWaterMark { incarnation: self.incarnation, index: 0 });
     }
 
-    pub(crate) fn marks(&self) -> &Marks {
+    pub(crate) fn marks(&self) -> &HighWaterMarks {
         &self.marks
     }
 
@@ -55,7 +60,7 @@ impl Witness {
     }
 
     /// Call this with the marks in each packet of our group.
-    pub(crate) fn on_marks(&mut self, heard: &Marks) {
+    pub(crate) fn on_marks(&mut self, heard: &HighWaterMarks) {
         for (id, heard) in heard.iter().filter(|(id, _)| **id != self.own) {
             let known = self.marks.entry(*id).or_insert(*heard);
             if known.incarnation == heard.incarnation {
@@ -67,8 +72,8 @@ impl Witness {
         }
     }
 
-    /// A member with this mark has answered an `Ask` of ours.
-    pub(crate) fn on_verified(&mut self, id: ReplicaID, mark: Mark) {
+    /// A member with this mark has answered an `DiscoveryRequest` of ours.
+    pub(crate) fn on_verified(&mut self, id: ReplicaID, mark: HighWaterMark) {
         let number = mark.incarnation.number;
         if let Some(known) = self.marks.get_mut(&id).filter(|it| it.incarnation.number < number) {
             *known = mark;
@@ -107,39 +112,40 @@ impl Witness {
 mod tests {
     use super::*;
 
-    fn mark(number: usize, index: Index) -> Mark {
-        Mark { incarnation: Incarnation { number, nonce: 7 }, index }
+    fn mark(number: usize, index: Index) -> HighWaterMark {
+        HighWaterMark { incarnation: Incarnation { number, nonce: 7 }, index }
     }
 
     #[test]
     fn a_witness_keeps_its_mark_until_the_new_incarnation_has_answered() {
-        let mut witness = Witness::new(1, Incarnation::default(), [(2, mark(1, 50))].into());
-        witness.on_marks(&[(2, mark(4, 10))].into());
-        assert_eq!(witness.marks()[&2], mark(1, 50));
-        assert_eq!(Vec::from_iter(witness.unverified()), [2]);
+        let mut detector =
+            RollbackDetector::new(1, Incarnation::default(), [(2, mark(1, 50))].into());
+        detector.on_marks(&[(2, mark(4, 10))].into());
+        assert_eq!(detector.marks()[&2], mark(1, 50));
+        assert_eq!(Vec::from_iter(detector.unverified()), [2]);
 
-        witness.on_verified(2, mark(4, 60));
-        assert_eq!(witness.marks()[&2], mark(4, 60));
-        assert_eq!(witness.unverified().count(), 0);
+        detector.on_verified(2, mark(4, 60));
+        assert_eq!(detector.marks()[&2], mark(4, 60));
+        assert_eq!(detector.unverified().count(), 0);
     }
 
     #[test]
     fn restarts_never_make_a_replica_look_like_a_copy() {
-        let mut lineage = Lineage::default();
-        let mark = Mark { incarnation: lineage.current(), index: 50 };
+        let mut incarnations = IncarnationHistory::default();
+        let mark = HighWaterMark { incarnation: incarnations.current(), index: 50 };
         for _ in 0..MAX_EARLIER + 10 {
-            lineage.restart(50);
-            assert!(lineage.covers(mark, 50));
+            incarnations.restart(50);
+            assert!(incarnations.covers(mark, 50));
         }
     }
 
     #[test]
     fn hundreds_of_restarts_do_not_hide_a_copy() {
-        let mut original = Lineage::default();
+        let mut original = IncarnationHistory::default();
         let mut copy = original.clone();
-        let in_same_run = Mark { incarnation: original.current(), index: 50 };
+        let in_same_run = HighWaterMark { incarnation: original.current(), index: 50 };
         original.restart(50);
-        let in_next_run = Mark { incarnation: original.current(), index: 50 };
+        let in_next_run = HighWaterMark { incarnation: original.current(), index: 50 };
         for last in 10..500 {
             copy.restart(last);
             assert!(!copy.covers(in_same_run, last));

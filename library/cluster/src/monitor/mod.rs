@@ -1,11 +1,11 @@
 //! How replicas are doing, and what follows from that. Nothing in here blocks, except for
 //! `release`.
 //!
-//! `status` is what an operator sees. Replicas tell each other their `vitals`, from which each
-//! derives its `timeouts`. The leader also makes an `overview` of them, and uses that to decide on
+//! `status` is what an operator sees. Replicas tell each other their `stats`, from which each
+//! derives its `timeouts`. The leader also makes an `group_health` of them, and uses that to decide on
 //! the `placement` of the leadership.
 //!
-//! `divergence` and `tally` find a replica whose state differs, for which they need `release`.
+//! `verifier` and `consistency_check` find a replica whose state differs, for which they need `release`.
 //! `notes` are for the user's program.
 
 pub(crate) mod group_health;

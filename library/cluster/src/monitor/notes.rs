@@ -2,7 +2,7 @@
 //! they cost no fsync and need no quorum.
 
 use crate::api::health::Note;
-use crate::protocol::message::{Posting, Version};
+use crate::protocol::message::{NoteUpdate, NoteVersion};
 use bytes::Bytes;
 use little_raft::ReplicaID;
 use little_raft_system as system;
@@ -14,41 +14,41 @@ pub(crate) const MAX_NOTE_BYTES: usize = 4096;
 
 pub(crate) struct Notes {
     own_id: ReplicaID,
-    next_version: Version,
+    next_version: NoteVersion,
     /// The latest posting of each member, including ours, with the time at which we got it.
-    latest: BTreeMap<ReplicaID, (Posting, Instant)>,
+    latest: BTreeMap<ReplicaID, (NoteUpdate, Instant)>,
     /// When we send our own note next. `None` if we have none.
     send_at: Option<Instant>,
 }
 
 impl Notes {
     pub(crate) fn new(own_id: ReplicaID) -> Notes {
-        let next_version = Version { incarnation: system::random(), number: 0 };
+        let next_version = NoteVersion { incarnation: system::random(), number: 0 };
         Notes { own_id, next_version, latest: BTreeMap::new(), send_at: None }
     }
 
     pub(crate) fn publish(&mut self, bytes: Bytes, now: Instant) {
-        let posting = Posting { version: self.next_version, age: Duration::ZERO, bytes };
+        let update = NoteUpdate { version: self.next_version, age: Duration::ZERO, bytes };
         self.next_version.number += 1;
-        self.latest.insert(self.own_id, (posting, now));
+        self.latest.insert(self.own_id, (update, now));
         self.send_at = Some(now);
     }
 
     /// Returns our note if it is new, or if we have not sent it for `interval`.
-    pub(crate) fn take_due(&mut self, now: Instant, interval: Duration) -> Option<Posting> {
+    pub(crate) fn take_due(&mut self, now: Instant, interval: Duration) -> Option<NoteUpdate> {
         self.send_at.take_if(|at| now >= *at)?;
         self.send_at = Some(now + interval);
-        let (posting, published_at) = self.latest.get(&self.own_id)?;
-        Some(Posting { age: now - *published_at, ..posting.clone() })
+        let (update, published_at) = self.latest.get(&self.own_id)?;
+        Some(NoteUpdate { age: now - *published_at, ..update.clone() })
     }
 
-    pub(crate) fn on_posting(&mut self, from: ReplicaID, posting: Posting, now: Instant) {
-        let Version { incarnation, number } = posting.version;
+    pub(crate) fn on_update(&mut self, from: ReplicaID, update: NoteUpdate, now: Instant) {
+        let NoteVersion { incarnation, number } = update.version;
         let is_known = self.latest.get(&from).is_some_and(|(known, _)| {
             known.version.incarnation == incarnation && known.version.number >= number
         });
-        if !is_known && from != self.own_id && posting.bytes.len() <= MAX_NOTE_BYTES {
-            self.latest.insert(from, (posting, now));
+        if !is_known && from != self.own_id && update.bytes.len() <= MAX_NOTE_BYTES {
+            self.latest.insert(from, (update, now));
         }
     }
 
@@ -57,9 +57,9 @@ impl Notes {
         &mut self, members: &BTreeSet<ReplicaID>, now: Instant,
     ) -> BTreeMap<ReplicaID, Note> {
         self.latest.retain(|id, _| members.contains(id) || *id == self.own_id);
-        let note = |(posting, got_at): &(Posting, Instant)| Note {
-            bytes: posting.bytes.to_vec(),
-            age: posting.age.saturating_add(now - *got_at),
+        let note = |(update, got_at): &(NoteUpdate, Instant)| Note {
+            bytes: update.bytes.to_vec(),
+            age: update.age.saturating_add(now - *got_at),
         };
         self.latest.iter().map(|(id, latest)| (*id, note(latest))).collect()
     }

@@ -2,7 +2,7 @@
 //! no packets of their own. A leader has recent ones of all members, and a candidate of all voters
 //! that have answered it.
 
-use crate::protocol::stats::Vitals;
+use crate::protocol::stats::PeerStats;
 use little_raft::{Membership, ReplicaID};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 
 /// The latest vitals of each peer.
 #[derive(Default)]
-pub(crate) struct PeerVitals {
+pub(crate) struct StatsByPeer {
     latest: BTreeMap<ReplicaID, Reading>,
 }
 
 struct Reading {
-    vitals: Vitals,
+    stats: PeerStats,
     heard_at: Instant,
 }
 
-impl PeerVitals {
-    pub(crate) fn insert(&mut self, from: ReplicaID, vitals: Vitals, now: Instant) {
-        self.latest.insert(from, Reading { vitals, heard_at: now });
+impl StatsByPeer {
+    pub(crate) fn insert(&mut self, from: ReplicaID, stats: PeerStats, now: Instant) {
+        self.latest.insert(from, Reading { stats, heard_at: now });
     }
 
     /// A long packet from or to this peer holds up its next vitals, but shows that it is alive.
@@ -38,21 +38,21 @@ impl PeerVitals {
         self.latest.retain(|_, reading| now - reading.heard_at < max_silence);
     }
 
-    pub(crate) fn get(&self, id: ReplicaID) -> Option<Vitals> {
-        Some(self.latest.get(&id)?.vitals)
+    pub(crate) fn get(&self, id: ReplicaID) -> Option<PeerStats> {
+        Some(self.latest.get(&id)?.stats)
     }
 
     /// How long the fastest quorum needs for a write. We cannot count on a voter that we don't hear
     /// from, so we take it to be as slow as the slowest that we know.
     pub(crate) fn write_time_of_quorum(
         &self, membership: &Membership, own_id: ReplicaID, own_time: Duration,
-        time_in: &dyn Fn(&Vitals) -> Duration,
+        time_in: &dyn Fn(&PeerStats) -> Duration,
     ) -> Duration {
-        let known = self.latest.values().map(|reading| time_in(&reading.vitals));
+        let known = self.latest.values().map(|reading| time_in(&reading.stats));
         let slowest = known.fold(own_time, Duration::max);
         let time_of = |id| match self.get(id) {
             _ if id == own_id => own_time,
-            Some(vitals) => time_in(&vitals),
+            Some(stats) => time_in(&stats),
             None => slowest,
         };
         let Reverse(time) = membership.reached_by_quorum(|id| Reverse(time_of(id)));

@@ -16,7 +16,7 @@
 //! every attempt that fails.
 
 use crate::api::config::Config;
-use crate::protocol::stats::Vitals;
+use crate::protocol::stats::PeerStats;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
 use std::cmp::Reverse;
@@ -40,7 +40,7 @@ const FAR_FRACTION: u32 = 100;
 const MEMORY_IN_COOL_DOWNS: u32 = 3;
 /// The same for a reach. It takes two moves to find out whether a link has recovered, so we rarely
 /// try. By default, this is ten minutes.
-const REACH_MEMORY_IN_COOL_DOWNS: u32 = 60;
+const RTT_MEMORY_IN_COOL_DOWNS: u32 = 60;
 /// How many slow writes in a row are more than a hiccup. The value is arbitrary.
 const MAX_SLOW_WRITES: u32 = 8;
 /// The counts that we hear are up to a heartbeat old. So a host makes at most one move for balance
@@ -72,18 +72,18 @@ pub(crate) struct Placement {
     /// The shortest round trip to each voter in this term. Longer ones only show that it was busy.
     round_trips: BTreeMap<ReplicaID, Duration>,
     /// Since when we have been unwell, while some other voter was ready.
-    unwell_since: Option<Instant>,
+    unhealthy_since: Option<Instant>,
 }
 
 /// How things stand at the leader.
 pub(crate) struct Situation {
-    pub(crate) own: Vitals,
+    pub(crate) own: PeerStats,
     /// The other voters that are ready.
     pub(crate) candidates: Vec<Candidate>,
     /// Whether we have written to our log since the previous call.
     pub(crate) has_written: bool,
     /// Whether we are not ready, or cannot make the export that a follower needs.
-    pub(crate) is_unwell: bool,
+    pub(crate) is_unhealthy: bool,
     /// Whether only our health may move us, because the operator has chosen us, or because a move
     /// would disturb a change of members or a follower that is catching up.
     pub(crate) should_stay: bool,
@@ -91,7 +91,7 @@ pub(crate) struct Situation {
 
 pub(crate) struct Candidate {
     pub(crate) id: ReplicaID,
-    pub(crate) vitals: Vitals,
+    pub(crate) stats: PeerStats,
     /// How long its latest response took.
     pub(crate) round_trip: Duration,
 }
@@ -100,7 +100,7 @@ pub(crate) struct Candidate {
 pub(crate) enum Reason {
     SlowDisk,
     SlowLink,
-    Unwell,
+    Unhealthy,
     Priority,
     Balance,
 }
@@ -130,17 +130,17 @@ impl Placement {
             cool_down,
             noticeable: config.shortest_election_timeout() / NOTICEABLE_FRACTION,
             far: config.shortest_election_timeout() / FAR_FRACTION,
-            move_interval: config.heartbeat_timeout * HEARTBEATS_PER_MOVE,
+            move_interval: config.heartbeat_interval * HEARTBEATS_PER_MOVE,
             attempts: 0,
             quiet_until: now + cool_down,
             slow_writes: 0,
             round_trips: BTreeMap::new(),
-            unwell_since: None,
+            unhealthy_since: None,
         }
     }
 
     /// Takes the latest round trip to each voter that we hear from, and returns our reach.
-    pub(crate) fn measure_reach(
+    pub(crate) fn measure_max_rtt(
         &mut self, mut latest: BTreeMap<ReplicaID, Duration>,
     ) -> Option<Duration> {
         for (id, time) in &mut latest {
@@ -156,28 +156,27 @@ impl Placement {
     ) -> Option<(ReplicaID, Reason)> {
         let own = &situation.own;
         let best = situation.candidates.iter().max_by_key(|candidate| {
-            let vitals = &candidate.vitals;
-            let is_fast = !self.is_worse(vitals, own);
+            let stats = &candidate.stats;
+            let is_fast = !self.is_worse(stats, own);
             let is_near = !self.is_far(candidate, situation);
-            (is_fast, vitals.leader_priority, is_near, Reverse(vitals.groups_led))
+            (is_fast, stats.leader_priority, is_near, Reverse(stats.groups_led))
         });
-        let time_of = |it: &&Candidate| self.write_time_in(&it.vitals).unwrap_or(Duration::MAX);
+        let time_of = |it: &&Candidate| self.write_time_in(&it.stats).unwrap_or(Duration::MAX);
         let fastest = situation.candidates.iter().min_by_key(time_of);
         if situation.has_written {
-            let is_known = |it: &&Candidate| self.write_time_in(&it.vitals).is_some();
-            let is_slow =
-                fastest.filter(is_known).is_some_and(|it| self.is_slower(own, &it.vitals));
+            let is_known = |it: &&Candidate| self.write_time_in(&it.stats).is_some();
+            let is_slow = fastest.filter(is_known).is_some_and(|it| self.is_slower(own, &it.stats));
             self.slow_writes = if is_slow { self.slow_writes.saturating_add(1) } else { 0 };
         }
-        let is_worse = situation.is_unwell && best.is_some();
-        self.unwell_since = is_worse.then(|| self.unwell_since.unwrap_or(now));
+        let is_worse = situation.is_unhealthy && best.is_some();
+        self.unhealthy_since = is_worse.then(|| self.unhealthy_since.unwrap_or(now));
         if now < self.quiet_until {
             return None;
         }
         let choice = if self.slow_writes >= MAX_SLOW_WRITES {
             (fastest?.id, Reason::SlowDisk)
-        } else if self.unwell_since.is_some_and(|since| now - since >= self.cool_down) {
-            (best?.id, Reason::Unwell)
+        } else if self.unhealthy_since.is_some_and(|since| now - since >= self.cool_down) {
+            (best?.id, Reason::Unhealthy)
         } else if let Some(nearer) = situation.candidates.iter().find(|it| self.is_nearer(it, own))
         {
             (nearer.id, Reason::SlowLink)
@@ -193,7 +192,7 @@ impl Placement {
         &self, candidate: &Candidate, situation: &Situation, now: Instant,
     ) -> Option<Reason> {
         let own = &situation.own;
-        let other = &candidate.vitals;
+        let other = &candidate.stats;
         if situation.should_stay || self.is_worse(other, own) {
             return None;
         }
@@ -215,29 +214,29 @@ impl Placement {
 
     /// Whether a candidate has reached all voters much sooner than we do. If it is slow to answer
     /// us now, its own link may be the one that has gone bad since.
-    fn is_nearer(&self, candidate: &Candidate, own: &Vitals) -> bool {
-        let reaches = self.reach_in(own).zip(self.reach_in(&candidate.vitals));
-        !self.is_slower(&candidate.vitals, own)
-            && reaches.is_some_and(|(own, its)| self.exceeds(own, its.max(candidate.round_trip)))
+    fn is_nearer(&self, candidate: &Candidate, own: &PeerStats) -> bool {
+        let rtts = self.max_rtt_in(own).zip(self.max_rtt_in(&candidate.stats));
+        !self.is_slower(&candidate.stats, own)
+            && rtts.is_some_and(|(own, its)| self.exceeds(own, its.max(candidate.round_trip)))
     }
 
     /// Whether `one` has a much slower disk or a much longer reach.
-    fn is_worse(&self, one: &Vitals, other: &Vitals) -> bool {
-        let reaches = self.reach_in(one).zip(self.reach_in(other));
-        self.is_slower(one, other) || reaches.is_some_and(|(one, other)| self.exceeds(one, other))
+    fn is_worse(&self, one: &PeerStats, other: &PeerStats) -> bool {
+        let rtts = self.max_rtt_in(one).zip(self.max_rtt_in(other));
+        self.is_slower(one, other) || rtts.is_some_and(|(one, other)| self.exceeds(one, other))
     }
 
-    fn reach_in(&self, vitals: &Vitals) -> Option<Duration> {
-        let reach = vitals.reach?;
-        (reach.age < self.cool_down * REACH_MEMORY_IN_COOL_DOWNS).then_some(reach.time)
+    fn max_rtt_in(&self, stats: &PeerStats) -> Option<Duration> {
+        let max_rtt = stats.max_rtt?;
+        (max_rtt.age < self.cool_down * RTT_MEMORY_IN_COOL_DOWNS).then_some(max_rtt.time)
     }
 
-    fn write_time_in(&self, vitals: &Vitals) -> Option<Duration> {
-        let write = vitals.latest_write?;
+    fn write_time_in(&self, stats: &PeerStats) -> Option<Duration> {
+        let write = stats.latest_write?;
         (write.age < self.cool_down * MEMORY_IN_COOL_DOWNS).then_some(write.time)
     }
 
-    fn is_slower(&self, one: &Vitals, other: &Vitals) -> bool {
+    fn is_slower(&self, one: &PeerStats, other: &PeerStats) -> bool {
         let [one, other] = [one, other].map(|it| self.write_time_in(it).unwrap_or_default());
         self.exceeds(one, other)
     }
@@ -262,16 +261,16 @@ mod tests {
         let elected_at = Instant::now();
         let mut placement = Placement::new(HostLoad::default(), &Config::for_tests(2), elected_at);
         let cool_down = placement.cool_down;
-        let other = Candidate { id: 2, vitals: Vitals::default(), round_trip: Duration::ZERO };
+        let other = Candidate { id: 2, stats: PeerStats::default(), round_trip: Duration::ZERO };
         let situation = Situation {
-            own: Vitals::default(),
+            own: PeerStats::default(),
             candidates: vec![other],
             has_written: false,
-            is_unwell: true,
+            is_unhealthy: true,
             should_stay: true,
         };
         for cool_downs in 0..20 {
-            let expected = [1, 3, 7, 15].contains(&cool_downs).then_some((2, Reason::Unwell));
+            let expected = [1, 3, 7, 15].contains(&cool_downs).then_some((2, Reason::Unhealthy));
             assert_eq!(placement.choose(&situation, elected_at + cool_down * cool_downs), expected);
         }
     }

@@ -12,7 +12,7 @@
 //! A leader or a candidate has to wait for a quorum, so it goes by the quorum's disks as well.
 
 use crate::api::config::Config;
-use crate::protocol::stats::{Measurement, Vitals};
+use crate::protocol::stats::{Measurement, PeerStats};
 use little_raft::Hint;
 use std::time::Duration;
 
@@ -51,9 +51,9 @@ impl Timeouts {
     /// How long a replica's writes take. One only counts for as long as the timeout that it has
     /// caused. If the next is slow again, we find out before our timer can fire, because we are
     /// busy with that write too.
-    pub(crate) fn write_time_in(&self, vitals: &Vitals) -> Duration {
+    pub(crate) fn write_time_in(&self, stats: &PeerStats) -> Duration {
         let is_recent = |it: &Measurement| it.age < self.longest * self.factor_for(it.time);
-        vitals.latest_write.filter(is_recent).map_or(Duration::ZERO, |write| write.time)
+        stats.latest_write.filter(is_recent).map_or(Duration::ZERO, |write| write.time)
     }
 
     /// Adapts to writes that take this long, and returns whether that has changed anything.

@@ -1,8 +1,8 @@
 //! How replicas find out about each other. Anybody may *ask* any address who is there, and every
 //! running replica answers, whichever group it belongs to.
 
-use super::meta::{Addresses, Marks, View};
-use super::stats::Vitals;
+use super::meta::{Addresses, CommittedMembership, HighWaterMarks};
+use super::stats::PeerStats;
 use crate::api::address::Address;
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
@@ -14,45 +14,45 @@ pub(crate) struct Header {
     pub(crate) from: ReplicaID,
     /// The member that the sender expects at our address, if it expects one.
     pub(crate) to: Option<ReplicaID>,
-    pub(crate) marks: Marks,
+    pub(crate) marks: HighWaterMarks,
     /// The addresses for the memberships in the envelope.
     pub(crate) addresses: Addresses,
-    pub(crate) vitals: Vitals,
+    pub(crate) stats: PeerStats,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Ask {
+pub(crate) struct DiscoveryRequest {
     /// Random, so that we never take an old answer for a new one.
     pub(crate) nonce: u64,
     /// Set if the sender wants to be added.
-    pub(crate) application: Option<Newcomer>,
+    pub(crate) join: Option<Newcomer>,
     /// Set if it wants to found the group.
-    pub(crate) offer: Option<Offer>,
+    pub(crate) offer: Option<BootstrapOffer>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Answer {
+pub(crate) struct DiscoveryResponse {
     pub(crate) nonce: u64,
-    /// As in `Binding`.
+    /// As in `MemberMeta`.
     pub(crate) former_ids: Vec<ReplicaID>,
     pub(crate) presence: Presence,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Presence {
-    Applicant {
-        offer: Option<Offer>,
+    Joiner {
+        offer: Option<BootstrapOffer>,
     },
     /// With the latest view that it knows.
-    Bound(View),
+    Member(CommittedMembership),
     /// An applicant that agrees to the offer in the question.
     Consenting,
 }
 
 /// The terms on which a blank replica is willing to found the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Offer {
-    pub(crate) founders: BTreeSet<Address>,
+pub(crate) struct BootstrapOffer {
+    pub(crate) initial_members: BTreeSet<Address>,
     /// A hash of the initial state. Its bytes would not do, because two equal `HashMap`s are
     /// encoded in different orders.
     pub(crate) digest: u64,
@@ -64,10 +64,10 @@ pub(crate) struct Offer {
 pub(crate) struct Newcomer {
     pub(crate) id: ReplicaID,
     pub(crate) address: Address,
-    /// As in `Binding`.
+    /// As in `MemberMeta`.
     pub(crate) former_ids: Vec<ReplicaID>,
     /// Whether it has been admitted before. If so, and it is no member now, it was removed.
-    pub(crate) is_bound: bool,
+    pub(crate) is_initialized: bool,
     pub(crate) may_replace: bool,
 }
 

@@ -26,9 +26,9 @@ pub enum Transition {
         command: Bytes,
     },
     /// Asks every replica for a digest of its state.
-    Compare(RoundID),
+    ComputeHash(RoundID),
     /// What has come of that.
-    Verdict(Verdict),
+    VerifyHash(CheckResult),
 }
 
 /// A *stream* is the sequence of commands that one replica sends to the leader of one term. Its ID
@@ -86,10 +86,10 @@ pub(crate) fn contains<D>(log: &LogUpdate<Transition, D>, id: LogId) -> bool {
 }
 
 /// The last entry of a stored log that is more than a part of a comparison, or else its base.
-pub(crate) fn last_entry_before_comparisons<D>(log: &LogUpdate<Transition, D>) -> LogId {
-    let is_comparison =
-        |it: &Transition| matches!(it, Transition::Compare(_) | Transition::Verdict(_));
-    let offset = log.entries.iter().rposition(|entry| !entry.transitions.iter().all(is_comparison));
+pub(crate) fn last_entry_before_checks<D>(log: &LogUpdate<Transition, D>) -> LogId {
+    let is_check =
+        |it: &Transition| matches!(it, Transition::ComputeHash(_) | Transition::VerifyHash(_));
+    let offset = log.entries.iter().rposition(|entry| !entry.transitions.iter().all(is_check));
     offset.map_or(log.base, |offset| LogId {
         term: log.entries[offset].term,
         index: log.first + offset,
@@ -106,7 +106,7 @@ pub(crate) fn last_entry<D>(log: &LogUpdate<Transition, D>) -> LogId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundID(#[serde(with = "postcard::fixint::le")] pub(crate) u64);
 
-/// A replica's state at the end of the entry with a `Compare`.
+/// A replica's state at the end of the entry with a `ComputeHash`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
     pub(crate) release: u64,
@@ -115,7 +115,7 @@ pub struct Digest {
 
 /// The result of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum CheckResult {
     /// A quorum of voters has this digest.
     Agreed(RoundID, Digest),
     /// Voters differ, and no quorum agrees.

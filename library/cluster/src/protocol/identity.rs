@@ -68,7 +68,7 @@ impl FromStr for ClusterID {
 /// use little_raft_cluster::storage::{ClusterID, Identity};
 ///
 /// let cluster = ClusterID::random();
-/// let founders = [1, 2, 3].map(|replica| Identity { cluster, replica });
+/// let initial_members = [1, 2, 3].map(|replica| Identity { cluster, replica });
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Identity {

@@ -1,11 +1,11 @@
 //! What the replicas of a group say to each other. A packet is a [`Header`] and one envelope, in
 //! postcard.
 
-use super::discovery::{Answer, Ask, Header, Newcomer};
+use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{Digest, RoundID, StreamID, Transition};
 use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
-use super::stats::Overview;
+use super::stats::GroupHealth;
 use crate::api::address::Address;
 use crate::api::pending::Wakers;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ pub(crate) type RaftMessage = Message<Transition, SnapshotData>;
 pub(crate) type RaftBody = Body<Transition, SnapshotData>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Envelope {
+pub(crate) enum PeerMessage {
     /// A message from one core to another.
     Raft(RaftMessage),
     /// Asks the leader to append commands to its log.
@@ -36,9 +36,9 @@ pub(crate) enum Envelope {
     /// The leader's answer to a `Change`, once there is nothing more that it can do.
     Changed { id: ChangeID, result: Result<(), ChangeError> },
     /// Asks who is at an address.
-    Ask(Ask),
-    /// The answer to an `Ask`, with the leader that its sender hears from.
-    Answer { answer: Answer, leadership: Option<Leadership> },
+    DiscoveryRequest(DiscoveryRequest),
+    /// The answer to an `DiscoveryRequest`, with the leader that its sender hears from.
+    DiscoveryResponse { response: DiscoveryResponse, leadership: Option<Leadership> },
     /// Asks the leader for a part of the snapshot that it has announced.
     Fetch(Fetch),
     /// The leader's answer to a `Fetch`.
@@ -46,13 +46,13 @@ pub(crate) enum Envelope {
     /// Tells the leader that its snapshot does not match its checksum.
     Corrupt(SnapshotID),
     /// Asks the leader to let the replicas compare their states.
-    Uncompared,
+    CheckRequest,
     /// The sender's digest for such a comparison.
     Report(Report),
     /// The sender's latest note.
-    Note(Posting),
+    Note(NoteUpdate),
     /// How the members are doing, according to the leader of `term`.
-    Overview { term: Term, overview: Overview },
+    GroupHealth { term: Term, group_health: GroupHealth },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -131,34 +131,34 @@ pub(crate) struct Leadership {
 /// What the logic wants done: envelopes to send, and callers to wake.
 #[derive(Default)]
 pub(crate) struct Output {
-    pub(crate) envelopes: Vec<(ReplicaID, Envelope)>,
+    pub(crate) messages: Vec<(ReplicaID, PeerMessage)>,
     pub(crate) wakers: Wakers,
 }
 
 impl Output {
-    pub(crate) fn send(&mut self, to: ReplicaID, envelope: Envelope) {
-        self.envelopes.push((to, envelope));
+    pub(crate) fn send(&mut self, to: ReplicaID, peer_message: PeerMessage) {
+        self.messages.push((to, peer_message));
     }
 }
 
-impl Envelope {
-    pub(crate) fn into_packet(self, founding: u64, header: &Header) -> io::Result<Packet> {
-        Ok(Packet::new(founding, encode_sized(&(header, &self))?))
+impl PeerMessage {
+    pub(crate) fn into_packet(self, group_id: u64, header: &Header) -> io::Result<Packet> {
+        Ok(Packet::new(group_id, encode_sized(&(header, &self))?))
     }
 
     /// Fails with a description of what was wrong with the packet.
-    pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, Envelope), &'static str> {
-        let decoded = postcard::take_from_bytes::<(Header, Envelope)>(&packet);
-        let ((header, mut envelope), rest) =
+    pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, PeerMessage), &'static str> {
+        let decoded = postcard::take_from_bytes::<(Header, PeerMessage)>(&packet);
+        let ((header, mut peer_message), rest) =
             decoded.map_err(|_| "a packet from another kind of program")?;
-        if let Envelope::Chunk(chunk) = &mut envelope {
+        if let PeerMessage::Chunk(chunk) = &mut peer_message {
             chunk.bytes = packet.slice_ref(rest);
         }
-        Ok((header, envelope))
+        Ok((header, peer_message))
     }
 }
 
-/// A replica's answer to a `Compare`. It has no digest if it cannot take part right now.
+/// A replica's answer to a `ComputeHash`. It has no digest if it cannot take part right now.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) round: RoundID,
@@ -170,14 +170,14 @@ pub(crate) struct Report {
 
 /// A note on the network.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Posting {
-    pub(crate) version: Version,
+pub(crate) struct NoteUpdate {
+    pub(crate) version: NoteVersion,
     pub(crate) age: Duration,
     pub(crate) bytes: Bytes,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Version {
+pub(crate) struct NoteVersion {
     /// Each start of a replica draws a new one, because `number` begins at 0 again.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,

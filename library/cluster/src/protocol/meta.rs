@@ -1,7 +1,7 @@
 //! A *seat* is what a folder knows about who it is. Each change is durable before we act on it.
 
 use crate::api::address::Address;
-use crate::api::error::End;
+use crate::api::error::FenceReason;
 use crate::api::store::Owner;
 use little_raft::{Index, LogId, ReplicaID};
 use little_raft_system as system;
@@ -25,34 +25,34 @@ pub(crate) struct GroupID(pub(crate) u64);
 pub(crate) type Addresses = BTreeMap<ReplicaID, Address>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Seat {
+pub(crate) enum ReplicaMeta {
     /// A founder has to keep its ID across a restart, and `salt` determines that.
-    Blank {
+    Uninitialized {
         salt: u64,
     },
-    Bound(Binding),
+    Initialized(MemberMeta),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Binding {
+pub(crate) struct MemberMeta {
     pub(crate) group: GroupID,
     pub(crate) id: ReplicaID,
     pub(crate) address: Address,
     /// The IDs that this folder has had at other addresses, oldest first.
     pub(crate) former_ids: Vec<ReplicaID>,
     /// The view in which we found our ID.
-    pub(crate) admission: View,
+    pub(crate) joined_in: CommittedMembership,
     /// Covers every membership in our log. Otherwise we might not reach a quorum after a restart.
     pub(crate) addresses: Addresses,
-    pub(crate) lineage: Lineage,
+    pub(crate) incarnations: IncarnationHistory,
     /// Whether we founded the group without anybody's consent, and not as a restore.
-    pub(crate) is_lone_founder: bool,
-    pub(crate) end: Option<End>,
+    pub(crate) bootstrapped_alone: bool,
+    pub(crate) fenced: Option<FenceReason>,
 }
 
 /// A membership that is committed and not joint.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct View {
+pub(crate) struct CommittedMembership {
     /// An index at which it was in effect.
     pub(crate) index: Index,
     /// The term of that entry, or of an earlier one.
@@ -75,15 +75,15 @@ pub(crate) fn founding_of(group: Option<GroupID>) -> u64 {
     group.map_or(0, |GroupID(number)| number)
 }
 
-impl Seat {
-    pub(crate) fn blank() -> Seat {
-        Seat::Blank { salt: system::random() }
+impl ReplicaMeta {
+    pub(crate) fn uninitialized() -> ReplicaMeta {
+        ReplicaMeta::Uninitialized { salt: system::random() }
     }
 
-    pub(crate) fn binding(&self) -> Option<&Binding> {
+    pub(crate) fn member_meta(&self) -> Option<&MemberMeta> {
         match self {
-            Seat::Blank { .. } => None,
-            Seat::Bound(binding) => Some(binding),
+            ReplicaMeta::Uninitialized { .. } => None,
+            ReplicaMeta::Initialized(member_meta) => Some(member_meta),
         }
     }
 
@@ -91,11 +91,13 @@ impl Seat {
     /// start at the wrong one leaves no trace.
     pub(crate) fn id_at(&self, address: &Address) -> ReplicaID {
         let bits = match self {
-            Seat::Bound(binding) if binding.address == *address => return binding.id,
+            ReplicaMeta::Initialized(member_meta) if member_meta.address == *address => {
+                return member_meta.id;
+            }
             // If somebody copies the folder here a second time, that must be yet another replica.
-            Seat::Bound(_) => system::random(),
+            ReplicaMeta::Initialized(_) => system::random(),
             // Several machines may have been cloned from one image with a blank folder.
-            Seat::Blank { salt } => {
+            ReplicaMeta::Uninitialized { salt } => {
                 salt ^ u64::from(crc32fast::hash(address.canonical().as_bytes()))
             }
         };
@@ -103,18 +105,20 @@ impl Seat {
     }
 }
 
-impl Binding {
-    pub(crate) fn new(group: GroupID, id: ReplicaID, address: Address, admission: View) -> Binding {
-        Binding {
+impl MemberMeta {
+    pub(crate) fn new(
+        group: GroupID, id: ReplicaID, address: Address, joined_in: CommittedMembership,
+    ) -> MemberMeta {
+        MemberMeta {
             group,
             id,
             address,
             former_ids: Vec::new(),
-            addresses: admission.members.clone(),
-            admission,
-            lineage: Lineage::default(),
-            is_lone_founder: false,
-            end: None,
+            addresses: joined_in.members.clone(),
+            joined_in,
+            incarnations: IncarnationHistory::default(),
+            bootstrapped_alone: false,
+            fenced: None,
         }
     }
 
@@ -128,15 +132,15 @@ impl Binding {
     }
 }
 
-impl View {
-    pub(crate) fn of_founders(members: Addresses) -> View {
-        View { index: ORIGIN.index, term: ORIGIN.term, members }
+impl CommittedMembership {
+    pub(crate) fn initial(members: Addresses) -> CommittedMembership {
+        CommittedMembership { index: ORIGIN.index, term: ORIGIN.term, members }
     }
 }
 
 /// How many earlier incarnations a seat keeps, so that a crash loop cannot make it grow without end.
 /// We have to believe a mark that is older than these. The value is arbitrary.
-const MAX_EARLIER: usize = 1000;
+pub(crate) const MAX_EARLIER: usize = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Incarnation {
@@ -146,28 +150,28 @@ pub(crate) struct Incarnation {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mark {
+pub(crate) struct HighWaterMark {
     pub(crate) incarnation: Incarnation,
     pub(crate) index: Index,
 }
 
-pub(crate) type Marks = BTreeMap<ReplicaID, Mark>;
+pub(crate) type HighWaterMarks = BTreeMap<ReplicaID, HighWaterMark>;
 
 /// The incarnations of one replica.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Lineage {
+pub(crate) struct IncarnationHistory {
     current: Incarnation,
     /// Oldest first, each with the end of the log that it left behind.
-    earlier: VecDeque<Mark>,
+    earlier: VecDeque<HighWaterMark>,
 }
 
-impl Lineage {
+impl IncarnationHistory {
     /// Begins the next incarnation, whose log ends at `last`.
     pub(crate) fn restart(&mut self, last: Index) {
         if self.earlier.len() >= MAX_EARLIER {
             self.earlier.pop_front();
         }
-        self.earlier.push_back(Mark { incarnation: self.current, index: last });
+        self.earlier.push_back(HighWaterMark { incarnation: self.current, index: last });
         let number = self.current.number + 1;
         self.current = Incarnation { number, nonce: system::random() as u32 };
     }
@@ -177,12 +181,14 @@ impl Lineage {
     }
 
     /// Whether this replica, whose log now ends at `last`, is the one that a mark is about.
-    pub(crate) fn covers(&self, mark: Mark, last: Index) -> bool {
+    pub(crate) fn covers(&self, mark: HighWaterMark, last: Index) -> bool {
         if mark.incarnation == self.current {
             return mark.index <= last;
         }
-        let is_forgotten = |oldest: &Mark| mark.incarnation.number < oldest.incarnation.number;
-        let has_held = |own: &Mark| own.incarnation == mark.incarnation && mark.index <= own.index;
+        let is_forgotten =
+            |oldest: &HighWaterMark| mark.incarnation.number < oldest.incarnation.number;
+        let has_held =
+            |own: &HighWaterMark| own.incarnation == mark.incarnation && mark.index <= own.index;
         self.earlier.front().is_some_and(is_forgotten) || self.earlier.iter().rev().any(has_held)
     }
 }

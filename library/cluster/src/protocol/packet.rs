@@ -19,21 +19,21 @@ pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + (2 << 20);
 pub(crate) struct Packet {
     /// Tells groups of the same name apart. It is the group's ID or, for an `Endpoint`, a checksum
     /// of its founders.
-    pub(crate) founding: u64,
+    pub(crate) group_id: u64,
     /// How many bytes have not been read yet.
     remaining: usize,
     reader: Box<dyn Read + Send>,
 }
 
 impl Packet {
-    pub(crate) fn new(founding: u64, bytes: Vec<u8>) -> Packet {
-        Packet { founding, remaining: bytes.len(), reader: Box::new(Cursor::new(bytes)) }
+    pub(crate) fn new(group_id: u64, bytes: Vec<u8>) -> Packet {
+        Packet { group_id, remaining: bytes.len(), reader: Box::new(Cursor::new(bytes)) }
     }
 
     /// Appends the `size` bytes of `tail`.
     pub(crate) fn followed_by(self, tail: Box<dyn Read + Send>, size: usize) -> Packet {
         let reader = Box::new(self.reader.chain(tail));
-        Packet { founding: self.founding, remaining: self.remaining + size, reader }
+        Packet { group_id: self.group_id, remaining: self.remaining + size, reader }
     }
 
     pub(crate) fn remaining(&self) -> usize {

@@ -8,8 +8,8 @@
 //! * A store that keeps its own position needs no export to compact the log. Such a snapshot is a
 //!   *checkpoint*, and only says that the store is durable up to there.
 
-use crate::api::progress::{Meter, Metered, Meters, Task};
-use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Export, Loss, Medium};
+use crate::api::progress::{Meter, Metered, Meters, SnapshotTask};
+use crate::api::snapshot_writer::{BUFFER_BYTES, Encoder, Loss, Medium, SnapshotWriter};
 use bytes::Bytes;
 use little_raft::{LogId, Snapshot};
 use little_raft_system::files::File;
@@ -108,19 +108,19 @@ impl SnapshotData {
         }
     }
 
-    /// Verifies the checksum, and only then lets `import` read the bytes. `advice` says what to do
+    /// Verifies the checksum, and only then lets `restore` read the bytes. `advice` says what to do
     /// about a corrupt file.
-    pub(crate) fn import<R>(
-        &self, meters: &Meters, advice: &str, import: impl FnOnce(&mut dyn Read) -> io::Result<R>,
+    pub(crate) fn restore<R>(
+        &self, meters: &Meters, advice: &str, restore: impl FnOnce(&mut dyn Read) -> io::Result<R>,
     ) -> io::Result<R> {
         if let Some(Location::File(FileTail { shared, .. })) = &self.location {
-            let found = self.read(meters.start(Task::Verifying, Some(self.size)), hash)?;
+            let found = self.read(meters.start(SnapshotTask::Verifying, Some(self.size)), hash)?;
             if found.finalize() != self.checksum {
                 let text = format!("{} is corrupt: {advice}", shared.path.display());
                 return Err(io::Error::new(ErrorKind::InvalidData, text));
             }
         }
-        self.read(meters.start(Task::Importing, Some(self.size)), import)
+        self.read(meters.start(SnapshotTask::Restoring, Some(self.size)), restore)
     }
 
     fn read<R>(
@@ -133,24 +133,24 @@ impl SnapshotData {
 }
 
 /// Writes an export to memory.
-pub(crate) fn export_to_memory(
-    export: Export, encoder: Encoder, meter: Meter,
+pub(crate) fn write_to_memory(
+    writer: SnapshotWriter, encoder: Encoder, meter: Meter,
 ) -> io::Result<(SnapshotData, Option<Loss>)> {
     let mut memory = Cursor::new(Vec::new());
     let mut metered = Metered::new(&mut memory, meter);
-    let result = export.write(&mut metered, encoder);
+    let result = writer.write(&mut metered, encoder);
     let loss = metered.finish(result)?;
     Ok((SnapshotData::in_memory(memory.into_inner()), loss))
 }
 
 /// Writes an export and its checksum from the current position on. We hash what the file returns
 /// afterwards, because an encoder may seek and write again.
-pub(crate) fn export_to_file(
-    export: Export, encoder: Encoder, meter: Meter, file: &mut dyn Medium,
+pub(crate) fn write_to_file(
+    writer: SnapshotWriter, encoder: Encoder, meter: Meter, file: &mut dyn Medium,
 ) -> io::Result<Option<Loss>> {
     let start = file.stream_position()?;
     let mut file = Metered::new(file, meter);
-    let result = export.write(&mut file, encoder).and_then(|loss| {
+    let result = writer.write(&mut file, encoder).and_then(|loss| {
         file.seek(SeekFrom::Start(start))?;
         let checksum = hash(&mut file)?.finalize();
         file.write_all(&checksum.to_le_bytes())?;

@@ -1,20 +1,20 @@
 //! What replicas tell each other about how they are doing.
 
-use crate::api::health::{Member, Phase};
-use crate::api::progress::Progress;
+use crate::api::health::{MemberHealth, Phase};
+use crate::api::progress::SnapshotProgress;
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Vitals {
+pub(crate) struct PeerStats {
     pub(crate) phase: Phase,
     pub(crate) applied: Index,
-    pub(crate) progress: Option<Progress>,
+    pub(crate) progress: Option<SnapshotProgress>,
     /// How long the latest write to its log took.
     pub(crate) latest_write: Option<Measurement>,
     /// The round trip to the furthest voter when it last led. Only a leader can measure that.
-    pub(crate) reach: Option<Measurement>,
+    pub(crate) max_rtt: Option<Measurement>,
     /// As in `Config`.
     pub(crate) leader_priority: i32,
     /// How many groups its host leads.
@@ -30,14 +30,14 @@ pub(crate) struct Measurement {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Overview {
+pub(crate) struct GroupHealth {
     /// These two are as in `Health`.
-    pub(crate) members: Vec<Member>,
+    pub(crate) members: Vec<MemberHealth>,
     pub(crate) can_spare_a_voter: bool,
 }
 
-impl Overview {
-    pub(crate) fn member(&self, id: ReplicaID) -> Option<&Member> {
+impl GroupHealth {
+    pub(crate) fn member(&self, id: ReplicaID) -> Option<&MemberHealth> {
         self.members.iter().find(|member| member.id == id)
     }
 
@@ -46,8 +46,8 @@ impl Overview {
     }
 
     /// Whether the two only differ in how far the members have got.
-    pub(crate) fn resembles(&self, other: &Overview) -> bool {
-        let outline = |member: &Member| (member.id, member.is_voter, member.phase);
+    pub(crate) fn resembles(&self, other: &GroupHealth) -> bool {
+        let outline = |member: &MemberHealth| (member.id, member.is_voter, member.phase);
         self.can_spare_a_voter == other.can_spare_a_voter
             && self.members.iter().map(outline).eq(other.members.iter().map(outline))
     }

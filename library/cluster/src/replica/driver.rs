@@ -4,23 +4,23 @@
 //! [`Driver::handle_events`] and [`Driver::begin_work`]. Both only look at how things stand, so it
 //! does no harm to run them at any other time.
 
-use super::apply::applier::{Event, Machine};
-use super::apply::snapshot_policy::Snapshotter;
-use super::apply::worker::{Applier, Work};
-use super::message_bus::Gate;
+use super::apply::applier::{Applier, Event};
+use super::apply::snapshot_policy::SnapshotPolicy;
+use super::apply::worker::{ApplyWorker, Work};
+use super::message_bus::MessageBus;
 use super::router::Router;
 use super::shared::Shared;
-use crate::api::error::End;
+use crate::api::error::FenceReason;
 use crate::api::store::{Owner, Store};
 use crate::api::subscription::Update;
-use crate::consistency::replica::Divergence;
-use crate::protocol::entry::{Transition, Verdict, contains, entry_size};
-use crate::protocol::message::{Envelope, Output, RaftMessage};
+use crate::consistency::replica::DigestVerifier;
+use crate::protocol::entry::{CheckResult, Transition, contains, entry_size};
+use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::SnapshotData;
-use crate::snapshot::sender::{Offer, Uploads};
-use crate::storage::applied::AppliedNote;
-use crate::storage::crash_marker::Journal;
+use crate::snapshot::sender::{OfferedSnapshot, SnapshotSender};
+use crate::storage::applied::AppliedFile;
+use crate::storage::crash_marker::CrashMarker;
 use crate::storage::snapshot_files::SnapshotFiles;
 use crossbeam_channel::{Receiver, unbounded};
 use little_raft::TransitionAbandonedReason::NotLeader;
@@ -35,47 +35,49 @@ use std::time::{Duration, Instant};
 
 pub(super) struct Driver<S: Store> {
     shared: Arc<Shared<S>>,
-    applier: Applier<S>,
+    worker: ApplyWorker<S>,
     events: Receiver<Event>,
     /// The last entry that the applier has got. For the core, that is the last applied one.
     queued: LogId,
     /// Whether the core has paused in the middle of the entry after it.
     is_in_entry: bool,
-    /// Whether the state needs a comparison that `divergence` does not know of yet.
+    /// Whether the state needs a comparison that `verifier` does not know of yet.
     has_changed: bool,
     /// Whether the core has given us [`Transition::Dissolve`]. The applier gets nothing from then
     /// on.
     is_dissolved: bool,
-    snapshotter: Snapshotter<S>,
+    snapshot_policy: SnapshotPolicy<S>,
     /// A snapshot that the core has yet to take from us.
     finished: Option<Snapshot<SnapshotData>>,
-    divergence: Divergence,
-    note: Option<AppliedNote>,
+    verifier: DigestVerifier,
+    applied_file: Option<AppliedFile>,
     router: Router<S>,
 }
 
 impl<S: Store> Driver<S> {
     /// `last` is the last entry that we may have shown. Only a replica on disk has `files`, a
-    /// `note` and a `journal`.
+    /// `applied_file` and a `crash_marker`.
     pub(super) fn new(
-        shared: Arc<Shared<S>>, gate: Gate<S>, owner: Owner, last: LogId,
-        files: Option<SnapshotFiles>, note: Option<AppliedNote>, journal: Option<Journal>,
+        shared: Arc<Shared<S>>, bus: MessageBus<S>, owner: Owner, last: LogId,
+        files: Option<SnapshotFiles>, applied_file: Option<AppliedFile>,
+        crash_marker: Option<CrashMarker>,
     ) -> io::Result<Driver<S>> {
         let (send_event, events) = unbounded();
         *shared.group_id.lock() = Some(owner.group);
-        let machine = Machine::new(shared.clone(), files.clone(), owner, last, journal, send_event);
+        let applier =
+            Applier::new(shared.clone(), files.clone(), owner, last, crash_marker, send_event);
         Ok(Driver {
-            applier: Applier::start(&shared, machine)?,
+            worker: ApplyWorker::start(&shared, applier)?,
             events,
             queued: LogId::default(),
             is_in_entry: false,
             has_changed: false,
             is_dissolved: false,
-            snapshotter: Snapshotter::new(shared.clone()),
+            snapshot_policy: SnapshotPolicy::new(shared.clone()),
             finished: None,
-            divergence: Divergence::new(shared.config.comparison_interval),
-            note,
-            router: Router::new(shared.clone(), gate, files),
+            verifier: DigestVerifier::new(shared.config.consistency_check_interval),
+            applied_file,
+            router: Router::new(shared.clone(), bus, files),
             shared,
         })
     }
@@ -93,9 +95,9 @@ impl<S: Store> Driver<S> {
     ) {
         let Some(snapshot) = &stored.snapshot else { return };
         if let Some(last) = resumed {
-            self.snapshotter.on_restored(snapshot);
+            self.snapshot_policy.on_restored(snapshot);
             self.queued = last;
-            self.applier.push(Work::Resume(last));
+            self.worker.push(Work::Resume(last));
         } else {
             self.set_snapshot(snapshot.clone());
         }
@@ -106,8 +108,8 @@ impl<S: Store> Driver<S> {
                 continue;
             }
             if index <= self.queued.index {
-                self.snapshotter.count_bytes(entry_size(entry));
-                self.snapshotter.count_entry();
+                self.snapshot_policy.count_bytes(entry_size(entry));
+                self.snapshot_policy.count_entry();
             } else if index <= committed.index {
                 for transition in entry.transitions.iter() {
                     self.apply_borrowed(transition);
@@ -122,28 +124,31 @@ impl<S: Store> Driver<S> {
     fn handle_events(&mut self, now: Instant) {
         while let Ok(event) = self.events.try_recv() {
             match event {
-                Event::Durable => self.snapshotter.on_durable(),
+                Event::Durable => self.snapshot_policy.on_durable(),
                 Event::Snapshot(taken) => {
-                    if let Some(snapshot) = self.snapshotter.on_taken(taken) {
+                    if let Some(snapshot) = self.snapshot_policy.on_taken(taken) {
                         self.on_snapshot(snapshot);
                     }
                 }
-                Event::Export(taken, membership) => {
-                    if let Some(snapshot) = self.snapshotter.on_exported(taken, now)
+                Event::SnapshotForFollower(taken, membership) => {
+                    if let Some(snapshot) = self.snapshot_policy.on_taken_for_follower(taken, now)
                         && let Some(leader) = &mut self.router.leader
                     {
-                        leader.uploads.on_export(Offer { snapshot, membership }, now);
+                        leader.snapshot_sender.on_snapshot_for_follower(
+                            OfferedSnapshot { snapshot, membership },
+                            now,
+                        );
                     }
                 }
                 Event::Report(report) => {
-                    self.divergence.on_own_report(report, now);
-                    self.router.send_to_leader(Envelope::Report(report));
+                    self.verifier.on_own_report(report, now);
+                    self.router.send_to_leader(PeerMessage::Report(report));
                 }
-                Event::Verdict(verdict) => self.on_verdict(verdict, now),
-                Event::NoDigest => self.divergence.abstain(),
+                Event::CheckResult(result) => self.on_check_result(result, now),
+                Event::NoDigest => self.verifier.abstain(),
             }
-            if self.divergence.is_outvoted() {
-                self.router.end(End::Diverged);
+            if self.verifier.is_outvoted() {
+                self.router.fence(FenceReason::Diverged);
             }
         }
     }
@@ -151,18 +156,20 @@ impl<S: Store> Driver<S> {
     fn on_snapshot(&mut self, snapshot: Snapshot<SnapshotData>) {
         if let Some(leader) = &mut self.router.leader {
             let membership = self.shared.log.lock().membership_at(snapshot.last_included_index);
-            leader.uploads.on_snapshot(Offer { snapshot: snapshot.clone(), membership });
+            leader
+                .snapshot_sender
+                .on_snapshot(OfferedSnapshot { snapshot: snapshot.clone(), membership });
         }
         self.finished = Some(snapshot);
         // The core needs another iteration to persist it, and somebody may be waiting for that.
-        self.shared.replica.wake();
+        self.shared.mailbox.wake();
     }
 
-    fn on_verdict(&mut self, verdict: Verdict, now: Instant) {
-        self.divergence.on_verdict(verdict, now);
+    fn on_check_result(&mut self, result: CheckResult, now: Instant) {
+        self.verifier.on_check_result(result, now);
         // A dispute in the log that we replay may be long over.
-        if verdict == Verdict::Disputed && self.router.has_known_a_leader() {
-            self.shared.replica.logger.warn(
+        if result == CheckResult::Disputed && self.router.has_known_a_leader() {
+            self.shared.mailbox.logger.warn(
                 "sees that the replicas' states differ, and no quorum agrees. All carry on, but \
                  none is sent a snapshot: check that `apply` is deterministic, and remove the \
                  replicas that are wrong. If it is harmless, switch the comparison off in `Config`",
@@ -173,36 +180,44 @@ impl<S: Store> Driver<S> {
     /// Sends the calls that are due, and begins a snapshot if one is needed.
     fn begin_work(&mut self, now: Instant) {
         self.router.send_calls(now);
-        self.router.schedule_work(now, self.applier.is_full());
+        self.router.schedule_work(now, self.worker.is_full());
         if self.is_in_entry || self.is_dissolved || self.finished.is_some() {
             return;
         }
-        let uploads = self.router.leader.as_ref().map(|leader| &leader.uploads);
-        if uploads.is_some_and(Uploads::needs_export) && self.snapshotter.begin_export(now) {
+        let snapshot_sender = self.router.leader.as_ref().map(|leader| &leader.snapshot_sender);
+        if snapshot_sender.is_some_and(SnapshotSender::needs_snapshot)
+            && self.snapshot_policy.begin_for_follower(now)
+        {
             let membership = self.shared.log.lock().membership_at(self.queued.index);
-            self.applier.push(Work::Export(membership));
+            self.worker.push(Work::SnapshotForFollower(membership));
         }
-        let is_catching_up = uploads.is_some_and(Uploads::has_followers);
-        if let Some(encoder) = self.snapshotter.begin_snapshot(self.queued, is_catching_up) {
-            self.applier.push(Work::Snapshot(encoder));
+        let is_catching_up = snapshot_sender.is_some_and(SnapshotSender::has_followers);
+        if let Some(encoder) = self.snapshot_policy.begin_snapshot(self.queued, is_catching_up) {
+            self.worker.push(Work::Snapshot(encoder));
         }
     }
 
     /// Asks for a round if our state has changed, and there is anybody to compare it with.
-    fn ask_for_comparison(&mut self, status: &Status, now: Instant) {
+    fn request_consistency_check(&mut self, status: &Status, now: Instant) {
         if take(&mut self.has_changed) {
-            self.divergence.on_change(now);
+            self.verifier.on_change(now);
         }
-        if self.divergence.take_request(now) && status.membership.members().len() > 1 {
-            self.router.send_to_leader(Envelope::Uncompared);
+        if self.verifier.take_request(now) && status.membership.members().len() > 1 {
+            self.router.send_to_leader(PeerMessage::CheckRequest);
         }
     }
 
     /// Updates the note, unless we have done that within the last `interval`.
-    fn update_note(&mut self, now: Instant, interval: Duration) {
-        if let Some(note) = &mut self.note {
+    fn update_applied_file(&mut self, now: Instant, interval: Duration) {
+        if let Some(applied_file) = &mut self.applied_file {
             let survived = self.shared.state.survived();
-            note.update(self.queued, survived, self.router.gate.bound.marks(), now, interval);
+            applied_file.update(
+                self.queued,
+                survived,
+                self.router.bus.local_member.marks(),
+                now,
+                interval,
+            );
         }
     }
 
@@ -214,7 +229,7 @@ impl<S: Store> Driver<S> {
             term: status.term,
             applied: if is_current { applied } else { 0 },
         };
-        self.shared.replica.status.publish(status, now);
+        self.shared.mailbox.status.publish(status, now);
         self.shared.publisher.publish(|latest| *latest = update);
     }
 }
@@ -225,7 +240,7 @@ impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
     }
 
     fn receive_messages(&mut self) -> Vec<RaftMessage> {
-        let is_full = self.applier.is_full();
+        let is_full = self.worker.is_full();
         let messages = self.router.receive(is_full.then_some(self.queued));
         self.router.schedule_work(system::now(), is_full);
         messages.iter().for_each(|message| observe(Traffic::Delivering(message)));
@@ -238,7 +253,7 @@ impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
 
     fn halt(&self) -> bool {
         // A simulator runs the iterations itself, so there `Replica::start` only has to load.
-        self.shared.replica.should_halt() || simulator().is_some()
+        self.shared.mailbox.should_halt() || simulator().is_some()
     }
 
     fn register_leader(&mut self, _leader_id: Option<ReplicaID>) {}
@@ -248,30 +263,30 @@ impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
         let now = system::now();
         self.router.on_status(&status, self.queued.term, now);
         self.handle_events(now);
-        self.ask_for_comparison(&status, now);
-        self.router.check_health(&status, self.snapshotter.cannot_export(), now);
-        let answers = self.router.lead(&status, self.snapshotter.is_durable(), now);
-        self.applier.settle_calls();
+        self.request_consistency_check(&status, now);
+        self.router.check_health(&status, self.snapshot_policy.cannot_serve_followers(), now);
+        let answers = self.router.lead(&status, self.snapshot_policy.is_durable(), now);
+        self.worker.settle_calls();
         // We publish before we answer, so that our own callers see their change in the status.
         self.publish(status, now);
         self.router.flush(answers);
         self.router.schedule_hints_and_request();
         self.begin_work(now);
-        self.update_note(now, self.shared.config.heartbeat_timeout);
+        self.update_applied_file(now, self.shared.config.heartbeat_interval);
     }
 
     fn get_pending_requests(&mut self) -> Vec<Request> {
         // The log must not get a new member before its address is durable.
-        if !self.router.gate.store_seat() {
+        if !self.router.bus.store_meta() {
             return Vec::new();
         }
-        Vec::from_iter(self.router.leader.as_ref().and_then(|leader| leader.steps.request()))
+        Vec::from_iter(self.router.leader.as_ref().and_then(|leader| leader.reconfigurer.request()))
     }
 
     fn register_request_result(&mut self, result: Result<(), RejectionReason>) {
         let Some(leader) = &mut self.router.leader else { return };
         let mut answers = Output::default();
-        leader.steps.on_request_result(result, &mut answers);
+        leader.reconfigurer.on_request_result(result, &mut answers);
         self.router.flush(answers);
     }
 }
@@ -282,7 +297,7 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
         // If we lead, this turns our own writes into proposals.
         self.router.send_calls(now);
         match &mut self.router.leader {
-            Some(leader) if !self.applier.is_full() => leader.offer(&self.shared, now),
+            Some(leader) if !self.worker.is_full() => leader.offer(&self.shared, now),
             _ => Vec::new(),
         }
     }
@@ -292,13 +307,13 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
         match state {
             TransitionState::Queued => {
                 leader.proposals.pop();
-                leader.pacer.on_appended();
+                leader.batcher.on_appended();
             }
             TransitionState::Abandoned(NotLeader) => {
-                let retry_at = system::now() + self.shared.config.heartbeat_timeout / 4;
-                leader.pacer.on_turned_down(retry_at);
+                let retry_at = system::now() + self.shared.config.heartbeat_interval / 4;
+                leader.batcher.on_turned_down(retry_at);
             }
-            TransitionState::Applied => leader.pacer.on_applied(),
+            TransitionState::Applied => leader.batcher.on_applied(),
             // Callers learn the fate of their commands from what their own replica applies.
             TransitionState::Committed | TransitionState::Abandoned(_) => {}
         }
@@ -310,34 +325,34 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
 
     fn apply_borrowed(&mut self, transition: &Transition) {
         self.is_in_entry = true;
-        self.snapshotter.count_bytes(transition.size());
+        self.snapshot_policy.count_bytes(transition.size());
         match transition {
             // A new leader knows nothing of the round that its predecessor may have begun.
             Transition::Command { .. } | Transition::Noop => self.has_changed = true,
             Transition::Dissolve => self.is_dissolved = true,
-            Transition::Compare(round) => {
+            Transition::ComputeHash(round) => {
                 self.has_changed = false;
-                self.divergence.on_compare();
-                if let Some(tally) = self.router.tally() {
-                    tally.on_compare(*round);
+                self.verifier.on_compute_hash();
+                if let Some(consistency_check) = self.router.consistency_check() {
+                    consistency_check.on_compute_hash(*round);
                 }
             }
-            Transition::Verdict(_) => {}
+            Transition::VerifyHash(_) => {}
         }
         if !self.is_dissolved {
-            self.applier.add_transition(transition);
+            self.worker.add_transition(transition);
         }
     }
 
     fn register_applied_index(&mut self, index: usize, term: usize) {
         self.queued = LogId { term, index };
         self.is_in_entry = false;
-        self.snapshotter.count_entry();
+        self.snapshot_policy.count_entry();
         if self.is_dissolved {
-            self.applier.settle_calls();
-            self.router.gate.end(End::Dissolved);
+            self.worker.settle_calls();
+            self.router.bus.fence(FenceReason::Dissolved);
         } else {
-            self.applier.finish_entry(self.queued);
+            self.worker.finish_entry(self.queued);
         }
         let now = system::now();
         self.handle_events(now);
@@ -360,11 +375,11 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
         self.finished = None;
         // The initial state, or the snapshot that we start from, is not worth a line.
         if self.queued.index > ORIGIN.index && self.router.has_known_a_leader() {
-            let name = self.shared.replica.logger.name();
+            let name = self.shared.mailbox.logger.name();
             log::info!("{name} installed a snapshot up to index {}", self.queued.index);
         }
-        self.snapshotter.on_restored(&snapshot);
-        self.applier.push(Work::Import(snapshot));
+        self.snapshot_policy.on_restored(&snapshot);
+        self.worker.push(Work::Restore(snapshot));
     }
 
     // The core answers reads in order, so they need no IDs.
@@ -380,10 +395,10 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
 
 impl<S: Store> Drop for Driver<S> {
     fn drop(&mut self) {
-        self.update_note(system::now(), Duration::ZERO);
-        self.applier.settle_calls();
+        self.update_applied_file(system::now(), Duration::ZERO);
+        self.worker.settle_calls();
         // Our callers should not have to wait for the store, nor for a snapshot to be written.
-        self.shared.replica.halt();
+        self.shared.mailbox.halt();
         self.shared.close();
     }
 }

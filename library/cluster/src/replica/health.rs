@@ -3,11 +3,11 @@
 
 use super::shared::Shared;
 use super::state_lock::Condition;
-use crate::api::error::{End, Error, Waiting};
-use crate::api::health::{Health, Member, Phase};
-use crate::api::progress::{Progress, Task};
+use crate::api::error::{Error, FenceReason, NotMemberReason};
+use crate::api::health::{Health, MemberHealth, Phase};
+use crate::api::progress::{SnapshotProgress, SnapshotTask};
 use crate::api::store::Store;
-use crate::protocol::stats::Overview;
+use crate::protocol::stats::GroupHealth;
 use crate::storage::space::reserve_of;
 use little_raft::Status;
 use little_raft_system as system;
@@ -18,18 +18,23 @@ use std::time::{Duration, Instant};
 /// timeouts. The value is arbitrary.
 const STUCK_IN_ELECTIONS: u32 = 5;
 
-fn is_loading(progress: &Progress) -> bool {
-    matches!(progress.task, Task::Receiving | Task::Verifying | Task::Importing)
+fn is_loading(progress: &SnapshotProgress) -> bool {
+    matches!(
+        progress.task,
+        SnapshotTask::Receiving | SnapshotTask::Verifying | SnapshotTask::Restoring
+    )
 }
 
 impl<S: Store> Shared<S> {
     /// What we can tell about ourselves, provided that the replica's thread is running.
-    pub(super) fn phase(&self, status: &Status, progress: &[Progress], now: Instant) -> Phase {
+    pub(super) fn phase(
+        &self, status: &Status, progress: &[SnapshotProgress], now: Instant,
+    ) -> Phase {
         match self.state.condition() {
-            Condition::Waiting(Waiting::Joining) => Phase::Joining,
-            Condition::Waiting(_) => Phase::Waiting,
-            Condition::Ended(End::Removed) => Phase::Removed,
-            Condition::Ended(_) | Condition::Broken => Phase::Stopped,
+            Condition::NotMember(NotMemberReason::Joining) => Phase::Joining,
+            Condition::NotMember(_) => Phase::Waiting,
+            Condition::Fenced(FenceReason::Removed) => Phase::Removed,
+            Condition::Fenced(_) | Condition::Broken => Phase::Stopped,
             Condition::Outdated(_) => Phase::Outdated,
             _ if self.is_store_stuck(now) => Phase::Stuck,
             _ if status.commit == 0 => Phase::Joining,
@@ -46,22 +51,23 @@ impl<S: Store> Shared<S> {
 
     pub(crate) fn health(&self) -> Health {
         let now = system::now();
-        let status = self.replica.status.get();
-        let progress = self.replica.meters.read();
+        let status = self.mailbox.status.get();
+        let progress = self.mailbox.meters.read();
         let leader = status.as_ref().and_then(|status| status.leader);
-        let overview = leader.and_then(|_| self.watch.overview.lock().clone());
-        let overview = overview.unwrap_or_else(|| self.overview_without_leader(status.as_ref()));
+        let group_health = leader.and_then(|_| self.watch.group_health.lock().clone());
+        let group_health =
+            group_health.unwrap_or_else(|| self.group_health_without_leader(status.as_ref()));
         // The replica's own thread exports the initial state, and usually imports a `State`.
-        let is_founding = status.as_ref().is_some_and(|status| status.commit == 0);
+        let is_bootstrapping = status.as_ref().is_some_and(|status| status.commit == 0);
         let is_excused = progress.iter().any(|progress| match progress.task {
-            Task::Exporting => is_founding,
-            task => S::IS_VALUE && task == Task::Importing,
+            SnapshotTask::Writing => is_bootstrapping,
+            task => S::IS_VALUE && task == SnapshotTask::Restoring,
         });
         let phase = match status.as_ref().map(|status| self.phase(status, &progress, now)) {
-            None if self.stop_reason() == Error::Ended(End::Removed) => Phase::Removed,
+            None if self.stop_reason() == Error::Fenced(FenceReason::Removed) => Phase::Removed,
             None => Phase::Stopped,
-            Some(_) if self.replica.status.is_stuck(now) && !is_excused => Phase::Stuck,
-            Some(Phase::Serving) if overview.phase_of(self.replica.id) == Phase::Loading => {
+            Some(_) if self.mailbox.status.is_stuck(now) && !is_excused => Phase::Stuck,
+            Some(Phase::Serving) if group_health.phase_of(self.mailbox.id) == Phase::Loading => {
                 Phase::Loading
             }
             Some(phase) => phase,
@@ -69,7 +75,7 @@ impl<S: Store> Shared<S> {
         let space = self.dir.as_ref().and_then(|dir| system::files().space(dir));
         let (applied, _) = self.state.applied();
         Health {
-            address: self.replica.address.to_string(),
+            address: self.mailbox.address.to_string(),
             phase,
             reason: self.reason_for(phase, now),
             warnings: self.warnings(phase, space),
@@ -78,35 +84,35 @@ impl<S: Store> Shared<S> {
             term: status.as_ref().map_or(0, |status| status.term),
             commit: status.as_ref().map_or(0, |status| status.commit),
             applied,
-            members: overview.members,
-            can_spare_a_voter: overview.can_spare_a_voter,
+            members: group_health.members,
+            can_spare_a_voter: group_health.can_spare_a_voter,
             progress,
             write_time: self.watch.latest_write().map_or(Duration::ZERO, |write| write.time),
             free_bytes: space.map(|space| space.free),
         }
     }
 
-    fn overview_without_leader(&self, status: Option<&Status>) -> Overview {
+    fn group_health_without_leader(&self, status: Option<&Status>) -> GroupHealth {
         let mut members = Vec::new();
         for (id, address) in self.members.lock().iter() {
             let is_voter = status.is_some_and(|status| status.membership.voters.contains(id));
-            members.push(Member::unknown(*id, address.to_string(), is_voter));
+            members.push(MemberHealth::unknown(*id, address.to_string(), is_voter));
         }
         members.sort_by(|a, b| a.address.cmp(&b.address));
-        Overview { members, can_spare_a_voter: false }
+        GroupHealth { members, can_spare_a_voter: false }
     }
 
     fn reason_for(&self, phase: Phase, now: Instant) -> String {
         let text = match (phase, self.state.condition()) {
             (Phase::Serving, _) => "",
-            (_, Condition::Ended(end)) => return end.to_string(),
+            (_, Condition::Fenced(reason)) => return reason.to_string(),
             (Phase::Stopped, _) => match self.ending.get() {
                 Some(Err(error)) => return error.to_string(),
                 Some(Ok(())) => "the program has stopped it",
                 None => "it is stopping",
             },
             (Phase::Stuck, _) => return self.why_stuck(now),
-            (_, Condition::Waiting(reason)) => return reason.to_string(),
+            (_, Condition::NotMember(reason)) => return reason.to_string(),
             (_, Condition::Outdated(reason)) => return Error::Outdated(reason).to_string(),
             (Phase::Joining, _) => "it has been admitted, and waits for the leader's snapshot",
             (Phase::Leaderless, _) => {
@@ -139,7 +145,7 @@ impl<S: Store> Shared<S> {
     fn warnings(&self, phase: Phase, space: Option<Space>) -> Vec<String> {
         // In these phases, the log mostly repeats the reason.
         let is_explained = matches!(phase, Phase::Stuck | Phase::Joining | Phase::Waiting);
-        let mut warnings = if is_explained { Vec::new() } else { self.replica.logger.recent() };
+        let mut warnings = if is_explained { Vec::new() } else { self.mailbox.logger.recent() };
         warnings.extend(self.watch.snapshot_error.lock().clone());
         let (applied, _) = self.state.applied();
         if let Some(command) = *self.watch.fatal_command.lock()

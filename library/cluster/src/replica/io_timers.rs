@@ -1,7 +1,7 @@
 //! What a replica's threads are busy with. Other threads can look at this while they hang, so none
 //! of these locks is ever held for long.
 
-use crate::protocol::stats::Overview;
+use crate::protocol::stats::GroupHealth;
 use crate::storage::crash_marker::CommandPlace;
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
@@ -13,7 +13,7 @@ pub(crate) struct Watch {
     /// Since when a store's thread has been working on its current entry or checkpoint.
     store_busy_since: Mutex<Option<Instant>>,
     /// The latest overview of the current leader.
-    pub(super) overview: Mutex<Option<Overview>>,
+    pub(super) group_health: Mutex<Option<GroupHealth>>,
     /// Why the latest snapshot or export has failed, if it has.
     pub(super) snapshot_error: Mutex<Option<String>>,
     /// The size of the latest snapshot or export that had any bytes.
@@ -23,7 +23,7 @@ pub(crate) struct Watch {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Write {
+pub(super) struct LogWrite {
     pub(super) time: Duration,
     pub(super) finished_at: Instant,
 }
@@ -31,7 +31,7 @@ pub(super) struct Write {
 #[derive(Default)]
 struct LogWrites {
     busy_since: Option<Instant>,
-    latest: Option<Write>,
+    latest: Option<LogWrite>,
 }
 
 impl Watch {
@@ -40,12 +40,12 @@ impl Watch {
         self.log.lock().busy_since = Some(began);
         let result = write();
         let finished_at = system::now();
-        let latest = Some(Write { time: finished_at - began, finished_at });
+        let latest = Some(LogWrite { time: finished_at - began, finished_at });
         *self.log.lock() = LogWrites { busy_since: None, latest };
         result
     }
 
-    pub(super) fn latest_write(&self) -> Option<Write> {
+    pub(super) fn latest_write(&self) -> Option<LogWrite> {
         self.log.lock().latest
     }
 

@@ -1,22 +1,22 @@
-//! What a replica's thread does until it is a member: it runs an [`Applicant`]. The core is not
+//! What a replica's thread does until it is a member: it runs an [`Joiner`]. The core is not
 //! started yet, and the log is not even opened, so nothing that arrives can change our data.
 
 use super::apply::applier::write_snapshot;
 use super::shared::Shared;
 use super::state_lock::Condition;
 use crate::api::address::Address;
-use crate::api::config::Founding;
-use crate::api::error::{End, Error, Waiting, to_io};
+use crate::api::config::Bootstrap;
+use crate::api::error::{Error, FenceReason, NotMemberReason, to_io};
 use crate::api::snapshot_writer::Encoder;
 use crate::api::store::{Store, check_complete, position_of};
 use crate::calls::Admission;
-use crate::membership::joiner::{Applicant, Decision};
-use crate::protocol::discovery::{Ask, Offer};
-use crate::protocol::message::Envelope;
-use crate::protocol::meta::{Binding, GroupID, ORIGIN, Seat, founding_of};
-use crate::storage::replica_storage::{Home, Log, begin_log, cannot_store};
+use crate::membership::joiner::{Decision, Joiner};
+use crate::protocol::discovery::{BootstrapOffer, DiscoveryRequest};
+use crate::protocol::message::PeerMessage;
+use crate::protocol::meta::{GroupID, MemberMeta, ORIGIN, ReplicaMeta, founding_of};
+use crate::storage::replica_storage::{OpenLog, ReplicaStorage, begin_log, cannot_store};
 use crate::transport::inbox::Received;
-use crate::transport::sender::Messenger;
+use crate::transport::sender::PacketSender;
 use crate::util::stack::with_large_stack;
 use little_raft::Status;
 use little_raft_system as system;
@@ -29,146 +29,163 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A binding and its log. The binding is stored along with our first incarnation.
-pub(super) struct Admitted {
-    pub(super) binding: Binding,
-    pub(super) log: Log,
+pub(super) struct Joined {
+    pub(super) member_meta: MemberMeta,
+    pub(super) log: OpenLog,
 }
 
 /// Returns once we belong to a group at our address, or `None` if the replica has to stop first.
-pub(super) fn get_admitted<S: Store>(
-    shared: &Shared<S>, messenger: &mut Messenger, home: &mut Home, mut seat: Seat,
-) -> io::Result<Option<Admitted>> {
+pub(super) fn join_group<S: Store>(
+    shared: &Shared<S>, sender: &mut PacketSender, storage: &mut ReplicaStorage,
+    mut meta: ReplicaMeta,
+) -> io::Result<Option<Joined>> {
     let snapshot_bytes = shared.config.snapshot_bytes;
-    if let Seat::Bound(binding) = &mut seat
-        && shared.config.founding == Founding::Restore
+    if let ReplicaMeta::Initialized(member_meta) = &mut meta
+        && shared.config.bootstrap == Bootstrap::Restore
     {
-        keep_instead_of_restoring(shared, binding);
+        keep_instead_of_restoring(shared, member_meta);
     }
-    let previous = seat.binding();
-    if let Some(end) = previous.and_then(|binding| binding.end) {
-        shared.end(end);
+    let previous = meta.member_meta();
+    if let Some(reason) = previous.and_then(|member_meta| member_meta.fenced) {
+        shared.fence(reason);
         return Ok(None);
     }
-    if let Some(binding) = previous.filter(|it| it.address == shared.replica.address).cloned() {
-        let log = home.open_log(&binding, snapshot_bytes)?;
-        return Ok(Some(Admitted { binding, log }));
+    if let Some(member_meta) = previous.filter(|it| it.address == shared.mailbox.address).cloned() {
+        let log = storage.open_log(&member_meta, snapshot_bytes)?;
+        return Ok(Some(Joined { member_meta, log }));
     }
-    let has_had_data = home.has_had_data() || shared.state.inspect(position_of)?.is_some();
-    let offer = prepare_offer(shared, &seat)?;
-    let applicant = Applicant::new(
-        shared.replica.id,
-        shared.replica.address.clone(),
+    let has_had_data = storage.has_had_data() || shared.state.inspect(position_of)?.is_some();
+    let offer = prepare_offer(shared, &meta)?;
+    let joiner = Joiner::new(
+        shared.mailbox.id,
+        shared.mailbox.address.clone(),
         previous.cloned(),
         &shared.config,
         shared.seeds.clone(),
         offer,
         has_had_data,
     );
-    let founding = founding_of(previous.map(|binding| binding.group));
-    let mut application = Application { shared, messenger, applicant, founding, ask_at: None };
-    let (binding, is_founding) = match application.run() {
-        Outcome::Bind(binding) => (binding, false),
-        Outcome::Found(binding) => (binding, true),
+    let group_id = founding_of(previous.map(|member_meta| member_meta.group));
+    let mut join = Join { shared, sender, joiner, group_id, ask_at: None };
+    let (member_meta, is_bootstrapping) = match join.run() {
+        Outcome::Join(member_meta) => (member_meta, false),
+        Outcome::Bootstrap(member_meta) => (member_meta, true),
         Outcome::Halted => return Ok(None),
         Outcome::Dissolved => {
-            shared.end(End::Dissolved);
+            shared.fence(FenceReason::Dissolved);
             return Ok(None);
         }
     };
     shared.state.set_condition(Condition::CatchingUp);
     shared.update_calls(|calls, wakers| calls.set_admission(Admission::All, wakers));
     if previous.is_none() {
-        home.create_log(&binding)?;
+        storage.create_log(&member_meta)?;
     }
-    let mut log = home.open_log(&binding, snapshot_bytes)?;
-    if is_founding {
-        let result = begin_log(&mut log.storage, &binding.admission, || {
-            let export = shared.state.inspect(S::export).map_err(to_io)?;
+    let mut log = storage.open_log(&member_meta, snapshot_bytes)?;
+    if is_bootstrapping {
+        let result = begin_log(&mut log.log_storage, &member_meta.joined_in, || {
+            let writer = shared.state.inspect(S::snapshot).map_err(to_io)?;
             let files = log.files.clone();
-            let write = || write_snapshot(shared, files, ORIGIN, export, Encoder::Thorough);
+            let write = || write_snapshot(shared, files, ORIGIN, writer, Encoder::Buffered);
             Ok(with_large_stack(write)??.data)
         });
         // Stopping cuts the export short. Our seat is still blank, so we have founded nothing.
-        if shared.replica.should_halt() {
+        if shared.mailbox.should_halt() {
             return Ok(None);
         }
         result?;
     }
-    let deed = if is_founding { "founds" } else { "joins" };
-    log::info!("{} {deed} the group, with the ID {}", shared.replica.logger.name(), binding.id);
-    Ok(Some(Admitted { binding, log }))
+    let action = if is_bootstrapping { "founds" } else { "joins" };
+    log::info!(
+        "{} {action} the group, with the ID {}",
+        shared.mailbox.logger.name(),
+        member_meta.id
+    );
+    Ok(Some(Joined { member_meta, log }))
 }
 
 /// A restore never replaces data. It is also how the operator decides for a superseded group.
-fn keep_instead_of_restoring<S: Store>(shared: &Shared<S>, binding: &mut Binding) {
-    shared.replica.logger.warn(
+fn keep_instead_of_restoring<S: Store>(shared: &Shared<S>, member_meta: &mut MemberMeta) {
+    shared.mailbox.logger.warn(
         "has data, and keeps it: switch `restoring` off if the restore is done, and only erase \
          the data if the backup has yet to replace it",
     );
-    binding.is_lone_founder = false;
-    binding.end.take_if(|end| *end == End::Superseded);
+    member_meta.bootstrapped_alone = false;
+    member_meta.fenced.take_if(|reason| *reason == FenceReason::Superseded);
 }
 
 /// If we are a founder, returns our offer.
-fn prepare_offer<S: Store>(shared: &Shared<S>, seat: &Seat) -> io::Result<Option<Offer>> {
-    let is_listed = shared.seeds.contains(&shared.replica.address);
-    if shared.config.founding == Founding::Never || !is_listed || seat.binding().is_some() {
+fn prepare_offer<S: Store>(
+    shared: &Shared<S>, meta: &ReplicaMeta,
+) -> io::Result<Option<BootstrapOffer>> {
+    let is_listed = shared.seeds.contains(&shared.mailbox.address);
+    if shared.config.bootstrap == Bootstrap::Never || !is_listed || meta.member_meta().is_some() {
         return Ok(None);
     }
-    let is_restore = shared.config.founding == Founding::Restore;
+    let is_restore = shared.config.bootstrap == Bootstrap::Restore;
     if is_restore {
         shared.state.inspect(check_complete)?;
     }
     // This runs on a short-lived thread, so that the allocator can release its temporary copies.
     let digest = with_large_stack(|| match shared.state.inspect(S::digest).map_err(to_io)? {
         Some(digest) => Ok(digest),
-        None => shared.state.inspect(S::export).map_err(to_io)?.fingerprint().map_err(cannot_store),
+        None => {
+            shared.state.inspect(S::snapshot).map_err(to_io)?.fingerprint().map_err(cannot_store)
+        }
     })??;
-    Ok(Some(Offer { founders: shared.seeds.clone(), digest, is_restore }))
+    Ok(Some(BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore }))
 }
 
-struct Application<'a, S: Store> {
+struct Join<'a, S: Store> {
     shared: &'a Shared<S>,
-    messenger: &'a mut Messenger,
-    applicant: Applicant,
-    founding: u64,
+    sender: &'a mut PacketSender,
+    joiner: Joiner,
+    group_id: u64,
     /// When we ask next. `None` before the first time.
     ask_at: Option<Instant>,
 }
 
 enum Outcome {
-    Bind(Binding),
-    Found(Binding),
+    Join(MemberMeta),
+    Bootstrap(MemberMeta),
     /// The group whose data we have no longer exists.
     Dissolved,
     Halted,
 }
 
-impl<S: Store> Application<'_, S> {
+impl<S: Store> Join<'_, S> {
     fn run(&mut self) -> Outcome {
-        while !self.shared.replica.should_halt() {
+        while !self.shared.mailbox.should_halt() {
             let now = system::now();
-            for packet in self.messenger.receive_packets() {
+            for packet in self.sender.receive_packets() {
                 self.handle(packet, now);
             }
-            self.messenger.take_notices();
-            match self.messenger.dissolved() {
-                Some(founding) if founding == self.founding => return Outcome::Dissolved,
-                Some(founding) => self.applicant.on_dissolved(GroupID(founding)),
+            self.sender.take_events();
+            match self.sender.dissolved() {
+                Some(group_id) if group_id == self.group_id => return Outcome::Dissolved,
+                Some(group_id) => self.joiner.on_dissolved(GroupID(group_id)),
                 None => {}
             }
-            match self.applicant.decide(now) {
+            match self.joiner.decide(now) {
                 Decision::Wait(reason) => self.publish(reason, now),
-                Decision::Bind(binding) => return Outcome::Bind(binding),
-                Decision::Found(binding) => return Outcome::Found(binding),
+                Decision::Join(member_meta) => return Outcome::Join(member_meta),
+                Decision::Bootstrap(member_meta) => return Outcome::Bootstrap(member_meta),
             }
             if self.ask_at.is_none_or(|at| now >= at) {
-                self.ask_at = Some(now + self.shared.config.heartbeat_timeout);
-                for address in self.applicant.whom_to_ask() {
-                    self.send(address, self.founding, Envelope::Ask(self.applicant.ask()));
+                self.ask_at = Some(now + self.shared.config.heartbeat_interval);
+                for address in self.joiner.whom_to_ask() {
+                    self.send(
+                        address,
+                        self.group_id,
+                        PeerMessage::DiscoveryRequest(self.joiner.request()),
+                    );
                     // A host only tells us of a dissolution if we name the group.
-                    for GroupID(founding) in self.applicant.existing() {
-                        self.send(address, founding, Envelope::Ask(Ask::default()));
+                    for GroupID(group_id) in self.joiner.existing() {
+                        self.send(
+                            address,
+                            group_id,
+                            PeerMessage::DiscoveryRequest(DiscoveryRequest::default()),
+                        );
                     }
                 }
             }
@@ -177,40 +194,44 @@ impl<S: Store> Application<'_, S> {
         Outcome::Halted
     }
 
-    fn handle(&mut self, Received { from, founding, bytes }: Received, now: Instant) {
-        let Ok((header, envelope)) = Envelope::from_packet(bytes.into()) else { return };
-        self.applicant.on_header(&from, founding, &header);
-        match envelope {
-            Envelope::Ask(ask) => {
-                let answer = self.applicant.on_ask(&from, &ask, now);
-                self.send(&from, self.founding, Envelope::Answer { answer, leadership: None });
+    fn handle(&mut self, Received { from, group_id, bytes }: Received, now: Instant) {
+        let Ok((header, peer_message)) = PeerMessage::from_packet(bytes.into()) else { return };
+        self.joiner.on_header(&from, group_id, &header);
+        match peer_message {
+            PeerMessage::DiscoveryRequest(request) => {
+                let response = self.joiner.on_request(&from, &request, now);
+                self.send(
+                    &from,
+                    self.group_id,
+                    PeerMessage::DiscoveryResponse { response, leadership: None },
+                );
             }
-            Envelope::Answer { answer, .. } => {
-                self.applicant.on_answer(from, founding, &header, answer, now);
+            PeerMessage::DiscoveryResponse { response, .. } => {
+                self.joiner.on_response(from, group_id, &header, response, now);
             }
             _ => {}
         }
     }
 
-    fn send(&self, to: &Address, founding: u64, envelope: Envelope) {
+    fn send(&self, to: &Address, group_id: u64, peer_message: PeerMessage) {
         // We repeat our questions, and so does everybody else.
-        if let Ok(packet) = envelope.into_packet(founding, &self.applicant.header()) {
-            let _ = self.messenger.send_packet(to, packet);
+        if let Ok(packet) = peer_message.into_packet(group_id, &self.joiner.header()) {
+            let _ = self.sender.send_packet(to, packet);
         }
     }
 
     /// Tells our callers and the log why we are waiting.
-    fn publish(&self, reason: Waiting, now: Instant) {
+    fn publish(&self, reason: NotMemberReason, now: Instant) {
         let shared = self.shared;
-        shared.replica.logger.warn_of_waiting(&format!("is not a member yet: {reason}"));
+        shared.mailbox.logger.warn_of_waiting(&format!("is not a member yet: {reason}"));
         let error = Error::NotMember(reason.clone());
-        let admission = if reason.needs_operator() {
+        let joined_in = if reason.needs_operator() {
             Admission::Nothing(error)
         } else {
             Admission::Soon(error)
         };
-        shared.state.set_condition(Condition::Waiting(reason));
-        shared.update_calls(|calls, wakers| calls.set_admission(admission, wakers));
-        shared.replica.status.publish(Status::default(), now);
+        shared.state.set_condition(Condition::NotMember(reason));
+        shared.update_calls(|calls, wakers| calls.set_admission(joined_in, wakers));
+        shared.mailbox.status.publish(Status::default(), now);
     }
 }

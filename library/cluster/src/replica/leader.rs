@@ -4,19 +4,19 @@ use super::monitor::Monitor;
 use super::shared::Shared;
 use crate::api::health::Phase;
 use crate::api::store::Store;
-use crate::calls::batcher::Pacer;
-use crate::calls::commit_notifier::Notices;
+use crate::calls::batcher::Batcher;
+use crate::calls::commit_notifier::CommitNotifier;
 use crate::calls::proposals::Proposals;
-use crate::calls::reconfigure::Steps;
-use crate::consistency::leader::Tally;
-use crate::monitor::group_health::Overseer;
+use crate::calls::reconfigure::Reconfigurer;
+use crate::consistency::leader::ConsistencyCheck;
+use crate::monitor::group_health::HealthTracker;
 use crate::monitor::placement::{Candidate, Placement, Reason, Situation};
 use crate::protocol::entry::Transition;
-use crate::protocol::message::{Envelope, Output, RaftMessage};
+use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::Addresses;
 use crate::snapshot::archive::Archive;
-use crate::snapshot::log_cache::Mirror;
-use crate::snapshot::sender::Uploads;
+use crate::snapshot::log_cache::LogCache;
+use crate::snapshot::sender::SnapshotSender;
 use little_raft::{Index, Message, ReplicaID, Role, Status, Term};
 use std::collections::BTreeMap;
 use std::io;
@@ -25,13 +25,13 @@ use std::time::Instant;
 pub(super) struct Leader {
     id: ReplicaID,
     pub(super) proposals: Proposals,
-    pub(super) steps: Steps,
-    pub(super) pacer: Pacer,
-    pub(super) notices: Notices,
-    pub(super) uploads: Uploads,
+    pub(super) reconfigurer: Reconfigurer,
+    pub(super) batcher: Batcher,
+    pub(super) commit_notifier: CommitNotifier,
+    pub(super) snapshot_sender: SnapshotSender,
     /// `None` if we don't compare states.
-    pub(super) tally: Option<Tally>,
-    overseer: Overseer,
+    pub(super) consistency_check: Option<ConsistencyCheck>,
+    health_tracker: HealthTracker,
     placement: Placement,
     /// The time for which we have last asked the clock to wake the core.
     alarm: Option<Instant>,
@@ -42,17 +42,19 @@ impl Leader {
         shared: &Shared<S>, status: &Status, archive: Archive, now: Instant,
     ) -> Leader {
         let config = &shared.config;
-        let id = shared.replica.id;
+        let id = shared.mailbox.id;
         let patience = config.longest_election_timeout();
         Leader {
             id,
             proposals: Proposals::new(status.term),
-            steps: Steps::default(),
-            pacer: Pacer::default(),
-            notices: Notices::default(),
-            uploads: Uploads::new(archive, config),
-            tally: config.comparison_interval.map(|interval| Tally::new(id, interval, patience)),
-            overseer: Overseer::new(status.commit, now),
+            reconfigurer: Reconfigurer::default(),
+            batcher: Batcher::default(),
+            commit_notifier: CommitNotifier::default(),
+            snapshot_sender: SnapshotSender::new(archive, config),
+            consistency_check: config
+                .consistency_check_interval
+                .map(|interval| ConsistencyCheck::new(id, interval, patience)),
+            health_tracker: HealthTracker::new(status.commit, now),
             placement: Placement::new(shared.host.clone(), config, now),
             alarm: None,
         }
@@ -62,70 +64,75 @@ impl Leader {
     pub(super) fn on_status(
         &mut self, status: &Status, addresses: &Addresses, now: Instant, output: &mut Output,
     ) {
-        self.pacer.on_persisted(now);
-        self.steps.on_status(status, addresses, &self.overseer.overview, output);
-        for transition in self.steps.take_proposals() {
+        self.batcher.on_persisted(now);
+        self.reconfigurer.on_status(status, addresses, &self.health_tracker.group_health, output);
+        for transition in self.reconfigurer.take_proposals() {
             self.proposals.push(transition);
         }
-        let is_urgent = self.uploads.awaited().is_some_and(|index| !self.is_cleared(index));
-        if let Some(tally) = &mut self.tally
-            && let Some(transition) = tally.poll(&status.membership, status.applied, is_urgent, now)
+        let is_urgent = self.snapshot_sender.awaited().is_some_and(|index| !self.is_cleared(index));
+        if let Some(consistency_check) = &mut self.consistency_check
+            && let Some(transition) =
+                consistency_check.poll(&status.membership, status.applied, is_urgent, now)
         {
             self.proposals.push(transition);
         }
     }
 
     fn is_cleared(&self, snapshot: Index) -> bool {
-        self.tally.as_ref().is_none_or(|tally| tally.is_cleared(snapshot))
+        self.consistency_check
+            .as_ref()
+            .is_none_or(|consistency_check| consistency_check.is_cleared(snapshot))
     }
 
     /// Makes a new overview, and sends it to all members if that is due.
-    pub(super) fn oversee<S: Store>(
+    pub(super) fn report_health<S: Store>(
         &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor<S>, now: Instant,
         output: &mut Output,
     ) {
         let timeout = monitor.timeouts.longest();
-        if self.overseer.update(status, addresses, &|id| monitor.vitals_of(id), timeout, now) {
+        if self.health_tracker.update(status, addresses, &|id| monitor.stats_of(id), timeout, now) {
             for member in status.membership.members() {
-                let overview = self.overseer.overview.clone();
-                output.send(member, Envelope::Overview { term: self.term(), overview });
+                let group_health = self.health_tracker.group_health.clone();
+                output.send(member, PeerMessage::GroupHealth { term: self.term(), group_health });
             }
         }
     }
 
     /// Begins a handover if the latest overview calls for one, and returns to whom and why.
     pub(super) fn hand_over_if_due<S: Store>(
-        &mut self, status: &Status, monitor: &mut Monitor<S>, cannot_export: bool, now: Instant,
+        &mut self, status: &Status, monitor: &mut Monitor<S>, cannot_serve_followers: bool,
+        now: Instant,
     ) -> Option<(ReplicaID, Reason)> {
         let Role::Leader { peers, .. } = &status.role else { return None };
-        let overview = &self.overseer.overview;
+        let group_health = &self.health_tracker.group_health;
         let mut candidates = Vec::new();
         let mut round_trips = BTreeMap::new();
-        for member in overview.members.iter().filter(|it| it.is_voter) {
+        for member in group_health.members.iter().filter(|it| it.is_voter) {
             let id = member.id;
-            let Some((vitals, peer)) = monitor.peers.get(id).zip(peers.get(&id)) else { continue };
+            let Some((stats, peer)) = monitor.peers.get(id).zip(peers.get(&id)) else { continue };
             let round_trip = peer.active_at.saturating_sub(peer.acked_at);
             if !peer.acked_at.is_zero() {
                 round_trips.insert(id, round_trip);
             }
             if member.is_ready() {
-                candidates.push(Candidate { id, vitals, round_trip });
+                candidates.push(Candidate { id, stats, round_trip });
             }
         }
-        if let Some(reach) = self.placement.measure_reach(round_trips) {
-            monitor.on_reach(reach, now);
+        if let Some(max_rtt) = self.placement.measure_max_rtt(round_trips) {
+            monitor.on_max_rtt(max_rtt, now);
         }
-        let is_ready = overview.phase_of(self.id) == Phase::Serving;
-        let is_busy = status.is_changing || self.uploads.has_followers();
+        let is_ready = group_health.phase_of(self.id) == Phase::Serving;
+        let is_busy = status.is_changing || self.snapshot_sender.has_followers();
         let situation = Situation {
             own: monitor.own,
             candidates,
             has_written: monitor.take_has_written(),
-            is_unwell: !is_ready || (cannot_export && self.uploads.needs_export()),
-            should_stay: is_busy || self.steps.is_chosen(),
+            is_unhealthy: !is_ready
+                || (cannot_serve_followers && self.snapshot_sender.needs_snapshot()),
+            should_stay: is_busy || self.reconfigurer.is_chosen(),
         };
         let (successor, reason) = self.placement.choose(&situation, now)?;
-        self.steps.hand_over(successor);
+        self.reconfigurer.hand_over(successor);
         Some((successor, reason))
     }
 
@@ -135,17 +142,17 @@ impl Leader {
     /// # Errors
     /// If the archive has failed. It is empty then, so followers get a snapshot.
     pub(super) fn catch_up(
-        &mut self, status: &Status, log: &mut Mirror, keeps_for_laggards: bool, now: Instant,
+        &mut self, status: &Status, log: &mut LogCache, keeps_for_laggards: bool, now: Instant,
     ) -> io::Result<Vec<RaftMessage>> {
         let Role::Leader { peers, .. } = &status.role else { return Ok(Vec::new()) };
         let archived = log.take_compacted().map_or(Ok(()), |compacted| {
-            self.uploads.on_compacted(&compacted, peers, keeps_for_laggards)
+            self.snapshot_sender.on_compacted(&compacted, peers, keeps_for_laggards)
         });
-        self.uploads.on_status(peers, log.base(), now);
+        self.snapshot_sender.on_status(peers, log.base(), now);
         archived?;
-        let mut bodies = self.uploads.old_entries(status.commit)?;
-        if self.uploads.awaited().is_some_and(|index| self.is_cleared(index)) {
-            bodies.extend(self.uploads.announcements(now));
+        let mut bodies = self.snapshot_sender.old_entries(status.commit)?;
+        if self.snapshot_sender.awaited().is_some_and(|index| self.is_cleared(index)) {
+            bodies.extend(self.snapshot_sender.announcements(now));
         }
         Ok(bodies
             .into_iter()
@@ -154,8 +161,8 @@ impl Leader {
     }
 
     /// The heartbeats for the followers whose callers are waiting for the latest commit.
-    pub(super) fn take_notices(&mut self, commit: Index) -> Vec<RaftMessage> {
-        let due = self.notices.take_due(commit, !self.proposals.is_empty());
+    pub(super) fn take_commit_heartbeats(&mut self, commit: Index) -> Vec<RaftMessage> {
+        let due = self.commit_notifier.take_due(commit, !self.proposals.is_empty());
         due.into_iter().map(|(to, body)| Message::new(self.id, to, self.term(), body)).collect()
     }
 
@@ -164,7 +171,7 @@ impl Leader {
     }
 
     pub(super) fn is_holding(&self, now: Instant) -> bool {
-        self.pacer.holds_until(now).is_some()
+        self.batcher.holds_until(now).is_some()
     }
 
     /// The proposals that the core should append now.
@@ -172,12 +179,12 @@ impl Leader {
         if self.proposals.is_empty() || self.is_holding(now) {
             return Vec::new();
         }
-        if self.pacer.lingers(self.proposals.len(), now) {
+        if self.batcher.lingers(self.proposals.len(), now) {
             return Vec::new();
         }
         let batch = self.proposals.next_batch(|| shared.stamp.lock().as_mut()?());
         let has_backlog = batch.len() < self.proposals.len();
-        self.pacer.on_offered(now, has_backlog);
+        self.batcher.on_offered(now, has_backlog);
         batch
     }
 
@@ -187,7 +194,7 @@ impl Leader {
         // During a hold, our own writes stay in their queue. They are not proposals yet, but they
         // need the alarm too.
         let has_own_writes = || shared.calls.lock().writes.has_waiting();
-        match self.pacer.holds_until(now) {
+        match self.batcher.holds_until(now) {
             None if has_proposals => shared.wake_for_calls(),
             Some(end) if self.alarm != Some(end) && (has_proposals || has_own_writes()) => {
                 self.alarm = Some(end);

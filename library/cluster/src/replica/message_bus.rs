@@ -1,21 +1,21 @@
 //! Stands between a bound replica and the network. It puts a header on each packet, only lets in
-//! what [`Bound`] allows, answers inquiries, and stores the seat whenever that has changed.
+//! what [`LocalMember`] allows, answers inquiries, and stores the seat whenever that has changed.
 
 use super::shared::Shared;
 use crate::api::address::Address;
-use crate::api::error::{End, Error};
+use crate::api::error::{Error, FenceReason};
 use crate::api::store::Store;
-use crate::membership::member::{Bound, Sender};
-use crate::protocol::discovery::{Answer, Ask, Header, Newcomer, Presence};
+use crate::membership::member::{LocalMember, Origin};
+use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
 use crate::protocol::entry::entry_size;
-use crate::protocol::message::{Change, Envelope, Leadership, RaftMessage};
+use crate::protocol::message::{Change, Leadership, PeerMessage, RaftMessage};
 use crate::protocol::meta::{GroupID, founding_of};
 use crate::protocol::packet::Packet;
-use crate::protocol::stats::Vitals;
+use crate::protocol::stats::PeerStats;
 use crate::snapshot::sender::Reply;
-use crate::storage::replica_storage::Home;
+use crate::storage::replica_storage::ReplicaStorage;
 use crate::transport::inbox::Received;
-use crate::transport::sender::{Dropped, Messenger};
+use crate::transport::sender::{Dropped, PacketSender};
 use little_raft::{Body, Hint, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
 use little_raft_system::simulator::{Traffic, observe};
@@ -23,14 +23,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-pub(super) struct Gate<S: Store> {
+pub(super) struct MessageBus<S: Store> {
     shared: Arc<Shared<S>>,
-    messenger: Messenger,
-    pub(super) bound: Bound,
+    sender: PacketSender,
+    pub(super) local_member: LocalMember,
     /// It is dropped after the messenger, so whoever gets our folder next can also have our name.
-    home: Home,
+    storage: ReplicaStorage,
     /// What our headers say about us.
-    pub(super) vitals: Vitals,
+    pub(super) stats: PeerStats,
     /// When we may ask our peers next.
     ask_at: Instant,
     /// The membership whose addresses we have last given to the handle.
@@ -42,22 +42,23 @@ pub(super) struct Gate<S: Store> {
 }
 
 /// An envelope from a replica of our group.
-pub(super) struct Incoming {
+pub(super) struct Delivery {
     pub(super) from: ReplicaID,
-    pub(super) vitals: Vitals,
-    pub(super) envelope: Envelope,
+    pub(super) stats: PeerStats,
+    pub(super) peer_message: PeerMessage,
 }
 
-impl<S: Store> Gate<S> {
+impl<S: Store> MessageBus<S> {
     pub(super) fn new(
-        shared: Arc<Shared<S>>, messenger: Messenger, bound: Bound, home: Home,
-    ) -> Gate<S> {
-        Gate {
+        shared: Arc<Shared<S>>, sender: PacketSender, local_member: LocalMember,
+        storage: ReplicaStorage,
+    ) -> MessageBus<S> {
+        MessageBus {
             shared,
-            messenger,
-            bound,
-            home,
-            vitals: Vitals::default(),
+            sender,
+            local_member,
+            storage,
+            stats: PeerStats::default(),
             ask_at: system::now(),
             published: Arc::default(),
             reported_leadership: None,
@@ -65,109 +66,121 @@ impl<S: Store> Gate<S> {
         }
     }
 
-    fn founding(&self) -> u64 {
-        founding_of(Some(self.bound.group()))
+    fn group_id(&self) -> u64 {
+        founding_of(Some(self.local_member.group()))
     }
 
-    pub(super) fn has_ended(&self) -> bool {
-        self.bound.end().is_some()
+    pub(super) fn is_fenced(&self) -> bool {
+        self.local_member.fenced().is_some()
     }
 
     pub(super) fn leadership_after_removal(&self) -> Option<Leadership> {
-        if self.bound.end() == Some(End::Removed) { self.reported_leadership } else { None }
+        if self.local_member.fenced() == Some(FenceReason::Removed) {
+            self.reported_leadership
+        } else {
+            None
+        }
     }
 
     /// Sends a message from the core.
     pub(super) fn send_message(&mut self, message: RaftMessage) {
-        let founding = self.founding();
-        let Gate { shared, messenger, bound, vitals, .. } = self;
-        bound.on_sending(&message.body);
-        let Some(address) = bound.addresses().get(&message.to_id) else { return };
-        messenger.send_message(address, message, entry_size, |part| {
+        let group_id = self.group_id();
+        let MessageBus { shared, sender, local_member, stats, .. } = self;
+        local_member.on_sending(&message.body);
+        let Some(address) = local_member.addresses().get(&message.to_id) else { return };
+        sender.send_message(address, message, entry_size, |part| {
             observe(Traffic::Sending(&part));
-            let header = bound.header(Some(part.to_id), members_in(&part), *vitals);
-            pack(shared, founding, &header, Envelope::Raft(part))
+            let header = local_member.header(Some(part.to_id), members_in(&part), *stats);
+            pack(shared, group_id, &header, PeerMessage::Raft(part))
         });
     }
 
-    pub(super) fn send(&self, to: ReplicaID, envelope: Envelope) {
-        if let Some(address) = self.bound.addresses().get(&to) {
-            self.send_to(address, Some(to), envelope);
+    pub(super) fn send(&self, to: ReplicaID, peer_message: PeerMessage) {
+        if let Some(address) = self.local_member.addresses().get(&to) {
+            self.send_to(address, Some(to), peer_message);
         }
     }
 
     pub(super) fn send_chunk(&self, to: ReplicaID, Reply { chunk, bytes, length }: Reply) {
-        let header = self.bound.header(Some(to), BTreeSet::new(), self.vitals);
-        if let Some(address) = self.bound.addresses().get(&to)
-            && let Ok(packet) = pack(&self.shared, self.founding(), &header, Envelope::Chunk(chunk))
+        let header = self.local_member.header(Some(to), BTreeSet::new(), self.stats);
+        if let Some(address) = self.local_member.addresses().get(&to)
+            && let Ok(packet) =
+                pack(&self.shared, self.group_id(), &header, PeerMessage::Chunk(chunk))
         {
-            let _ = self.messenger.send_packet(address, packet.followed_by(bytes, length));
+            let _ = self.sender.send_packet(address, packet.followed_by(bytes, length));
         }
     }
 
     /// Calls and inquiries cope with lost envelopes.
-    fn send_to(&self, address: &Address, member: Option<ReplicaID>, envelope: Envelope) {
-        let header = self.bound.header(member, BTreeSet::new(), self.vitals);
-        if let Ok(packet) = pack(&self.shared, self.founding(), &header, envelope) {
-            let _ = self.messenger.send_packet(address, packet);
+    fn send_to(&self, address: &Address, member: Option<ReplicaID>, peer_message: PeerMessage) {
+        let header = self.local_member.header(member, BTreeSet::new(), self.stats);
+        if let Ok(packet) = pack(&self.shared, self.group_id(), &header, peer_message) {
+            let _ = self.sender.send_packet(address, packet);
         }
     }
 
     /// Asks who is at an address, for a caller that wants to add it.
-    pub(super) fn inquire(&self, address: &Address, ask: Ask) {
-        if *address == self.shared.replica.address {
-            let answer = self.bound.answer(&ask);
-            self.identify(address, self.founding(), self.shared.replica.id, answer);
+    pub(super) fn discover(&self, address: &Address, request: DiscoveryRequest) {
+        if *address == self.shared.mailbox.address {
+            let response = self.local_member.response(&request);
+            self.identify(address, self.group_id(), self.shared.mailbox.id, response);
         } else {
-            self.send_to(address, None, Envelope::Ask(ask));
+            self.send_to(address, None, PeerMessage::DiscoveryRequest(request));
         }
     }
 
     /// Returns what the core and the calls may see of the packets that have arrived. `leadership`
     /// is what we tell those who ask.
-    pub(super) fn receive(&mut self, leadership: Option<Leadership>) -> Vec<Incoming> {
+    pub(super) fn receive(&mut self, leadership: Option<Leadership>) -> Vec<Delivery> {
         let mut admitted = Vec::new();
         let last = self.shared.log.lock().last();
-        let unverified = self.bound.unverified_count();
-        let replica = self.shared.replica.clone();
-        let logger = &replica.logger;
-        for Received { from, founding, bytes } in self.messenger.receive_packets() {
-            let (header, envelope) = match Envelope::from_packet(bytes.into()) {
+        let unverified = self.local_member.unverified_count();
+        let mailbox = self.shared.mailbox.clone();
+        let logger = &mailbox.logger;
+        for Received { from, group_id, bytes } in self.sender.receive_packets() {
+            let (header, peer_message) = match PeerMessage::from_packet(bytes.into()) {
                 Ok(content) => content,
                 Err(what) => {
                     logger.warn(&format!("ignores {what} from {from}"));
                     continue;
                 }
             };
-            let sender = self.bound.on_header(&from, founding, &header, last);
-            if sender == Sender::Rival {
-                self.on_rival(&from, GroupID(founding));
+            let sender = self.local_member.on_header(&from, group_id, &header, last);
+            if sender == Origin::Rival {
+                self.on_rival(&from, GroupID(group_id));
             }
-            match envelope {
+            match peer_message {
                 // An answer would tell a witness that we are the replica that it remembers.
-                _ if self.bound.end() == Some(End::RolledBack) => {}
-                Envelope::Ask(ask) => self.on_ask(&from, founding, ask, leadership),
-                Envelope::Answer { answer, leadership } => {
-                    self.on_answer(&from, founding, &header, answer, leadership);
+                _ if self.local_member.fenced() == Some(FenceReason::RolledBack) => {}
+                PeerMessage::DiscoveryRequest(request) => {
+                    self.on_request(&from, group_id, request, leadership)
                 }
-                envelope if sender == Sender::Peer => {
-                    admitted.push(Incoming { from: header.from, vitals: header.vitals, envelope });
+                PeerMessage::DiscoveryResponse { response, leadership } => {
+                    self.on_response(&from, group_id, &header, response, leadership);
+                }
+                peer_message if sender == Origin::Peer => {
+                    admitted.push(Delivery {
+                        from: header.from,
+                        stats: header.stats,
+                        peer_message,
+                    });
                 }
                 _ => {
                     logger.ignore(format_args!("a packet from {from} that is for another replica"))
                 }
             }
         }
-        if self.bound.unverified_count() > unverified {
+        if self.local_member.unverified_count() > unverified {
             // A mark stands still until we have the answer, so we ask at once.
             self.ask_at = system::now();
         }
-        if self.messenger.dissolved() == Some(self.founding()) {
-            self.bound.finish(End::Dissolved);
+        if self.sender.dissolved() == Some(self.group_id()) {
+            self.local_member.fence(FenceReason::Dissolved);
         }
         // The core must not see a membership before its addresses are durable.
-        if !self.store_seat() || self.has_ended() {
-            admitted.retain(|incoming| matches!(incoming.envelope, Envelope::Changed { .. }));
+        if !self.store_meta() || self.is_fenced() {
+            admitted
+                .retain(|incoming| matches!(incoming.peer_message, PeerMessage::Changed { .. }));
         }
         admitted
     }
@@ -175,55 +188,68 @@ impl<S: Store> Gate<S> {
     fn on_rival(&mut self, from: &Address, rival: GroupID) {
         self.warn_of_rival(from);
         // If the rival has removed us, only a member that has not heard of that still calls.
-        if self.bound.yields_to(rival) && !self.home.has_left(rival) {
-            self.bound.finish(End::Superseded);
+        if self.local_member.yields_to(rival) && !self.storage.has_left(rival) {
+            self.local_member.fence(FenceReason::Superseded);
         }
     }
 
     fn warn_of_rival(&self, address: &Address) {
-        self.shared.replica.logger.warn(&format!(
+        self.shared.mailbox.logger.warn(&format!(
             "ignores {address}, which belongs to another founding of this group: stop the replicas \
              of the one that you don't want, and erase them"
         ));
     }
 
-    fn on_ask(&self, from: &Address, founding: u64, ask: Ask, leadership: Option<Leadership>) {
-        self.send_to(from, None, Envelope::Answer { answer: self.bound.answer(&ask), leadership });
-        if let Some(applicant) = ask.application
-            && applicant.address == *from
-            && self.bound.supports(&applicant, founding)
+    fn on_request(
+        &self, from: &Address, group_id: u64, request: DiscoveryRequest,
+        leadership: Option<Leadership>,
+    ) {
+        self.send_to(
+            from,
+            None,
+            PeerMessage::DiscoveryResponse {
+                response: self.local_member.response(&request),
+                leadership,
+            },
+        );
+        if let Some(joiner) = request.join
+            && joiner.address == *from
+            && self.local_member.supports(&joiner, group_id)
         {
-            self.change_unattended(Change::Add(applicant));
+            self.change_unattended(Change::Add(joiner));
         }
     }
 
-    fn on_answer(
-        &mut self, from: &Address, founding: u64, header: &Header, answer: Answer,
+    fn on_response(
+        &mut self, from: &Address, group_id: u64, header: &Header, response: DiscoveryResponse,
         leadership: Option<Leadership>,
     ) {
-        if let Presence::Bound(view) = &answer.presence {
-            if GroupID(founding) == self.bound.group() {
-                self.bound.on_answer(header, view);
+        if let Presence::Member(committed) = &response.presence {
+            if GroupID(group_id) == self.local_member.group() {
+                self.local_member.on_response(header, committed);
                 self.reported_leadership = self.reported_leadership.max(leadership);
-            } else if answer.nonce == self.bound.ask().nonce {
+            } else if response.nonce == self.local_member.request().nonce {
                 self.warn_of_rival(from);
             }
         }
-        self.identify(from, founding, header.from, answer);
+        self.identify(from, group_id, header.from, response);
     }
 
     /// Passes an answer on to the caller that wants to add its sender, if there is one.
-    fn identify(&self, address: &Address, founding: u64, id: ReplicaID, answer: Answer) {
+    fn identify(
+        &self, address: &Address, group_id: u64, id: ReplicaID, response: DiscoveryResponse,
+    ) {
         let newcomer = Newcomer {
             id,
             address: address.clone(),
-            former_ids: answer.former_ids,
-            is_bound: matches!(answer.presence, Presence::Bound(_)),
+            former_ids: response.former_ids,
+            is_initialized: matches!(response.presence, Presence::Member(_)),
             may_replace: true,
         };
-        let found = self.bound.could_admit(founding).then_some(newcomer).ok_or(Error::OtherGroup);
+        let found =
+            self.local_member.could_admit(group_id).then_some(newcomer).ok_or(Error::OtherGroup);
         self.shared
-            .update_calls(|calls, wakers| calls.changes.on_found(answer.nonce, found, wakers));
+            .update_calls(|calls, wakers| calls.changes.on_found(response.nonce, found, wakers));
     }
 
     /// Begins a change that no caller waits for. Whoever wants it keeps asking.
@@ -236,75 +262,83 @@ impl<S: Store> Gate<S> {
 
     pub(super) fn take_hints(&mut self) -> Vec<Hint> {
         let mut hints = Vec::new();
-        for notice in self.messenger.take_notices() {
-            let replicas = self.bound.addresses().iter().filter(|(_, it)| **it == notice.about);
-            hints.extend(replicas.map(|(id, _)| notice.hint(*id)));
+        for event in self.sender.take_events() {
+            let replicas =
+                self.local_member.addresses().iter().filter(|(_, it)| **it == event.about);
+            hints.extend(replicas.map(|(id, _)| event.hint(*id)));
         }
         hints
     }
 
     pub(super) fn on_status(&mut self, status: &Status, applied_term: Term, now: Instant) {
-        self.bound.on_status(status, applied_term, self.shared.log.lock().last());
-        self.store_seat();
+        self.local_member.on_status(status, applied_term, self.shared.log.lock().last());
+        self.store_meta();
         if !Arc::ptr_eq(&self.published, &status.membership) {
             self.published = status.membership.clone();
-            *self.shared.members.lock() = self.bound.locate(status.membership.members());
+            *self.shared.members.lock() = self.local_member.locate(status.membership.members());
         }
         if now >= self.ask_at {
-            let has_leader = status.leader.is_some() && !self.has_ended();
-            for (address, member) in self.bound.whom_to_ask(has_leader) {
-                self.ask_at = now + self.shared.config.heartbeat_timeout;
-                self.send_to(&address, member, Envelope::Ask(self.bound.ask()));
+            let has_leader = status.leader.is_some() && !self.is_fenced();
+            for (address, member) in self.local_member.whom_to_ask(has_leader) {
+                self.ask_at = now + self.shared.config.heartbeat_interval;
+                self.send_to(
+                    &address,
+                    member,
+                    PeerMessage::DiscoveryRequest(self.local_member.request()),
+                );
             }
         }
-        if let Some(own) = self.bound.promotion() {
+        if let Some(own) = self.local_member.promotion() {
             self.change_unattended(Change::Promote(own));
         }
         let has_changes = || self.shared.calls.lock().changes.has_waiting();
-        let awaits_answer = || self.bound.end() == Some(End::Removed) && has_changes();
+        let awaits_answer =
+            || self.local_member.fenced() == Some(FenceReason::Removed) && has_changes();
         if self.stop_at.is_some_and(|at| now >= at) && !awaits_answer() {
-            self.shared.replica.halt();
+            self.shared.mailbox.halt();
         }
     }
 
-    pub(super) fn end(&mut self, end: End) {
-        self.bound.finish(end);
-        self.store_seat();
+    pub(super) fn fence(&mut self, reason: FenceReason) {
+        self.local_member.fence(reason);
+        self.store_meta();
     }
 
     /// Makes any change of the seat durable, and acts on an end. If the disk fails, it stops the
     /// replica and returns false.
-    pub(super) fn store_seat(&mut self) -> bool {
-        let Some(binding) = self.bound.take_change() else { return !self.shared.has_failed() };
-        if let Err(error) = self.home.store(binding) {
+    pub(super) fn store_meta(&mut self) -> bool {
+        let Some(member_meta) = self.local_member.take_change() else {
+            return !self.shared.has_failed();
+        };
+        if let Err(error) = self.storage.store(member_meta) {
             self.shared.fail(error);
         }
         if self.stop_at.is_none()
-            && let Some(end) = self.bound.end()
+            && let Some(reason) = self.local_member.fenced()
         {
-            self.begin_to_stop(end);
+            self.begin_to_stop(reason);
         }
         !self.shared.has_failed()
     }
 
-    fn begin_to_stop(&mut self, end: End) {
-        self.shared.end(end);
-        if end == End::Dissolved {
-            self.messenger.add_tombstone(self.founding());
+    fn begin_to_stop(&mut self, reason: FenceReason) {
+        self.shared.fence(reason);
+        if reason == FenceReason::Dissolved {
+            self.sender.add_tombstone(self.group_id());
         }
         // If we lead, our last heartbeats tell the others that the deciding entry is committed.
-        self.stop_at = Some(system::now() + 2 * self.shared.config.heartbeat_timeout);
-        if matches!(end, End::RolledBack | End::Superseded) {
-            self.shared.replica.halt();
+        self.stop_at = Some(system::now() + 2 * self.shared.config.heartbeat_interval);
+        if matches!(reason, FenceReason::RolledBack | FenceReason::Superseded) {
+            self.shared.mailbox.halt();
         }
     }
 }
 
 fn pack<S: Store>(
-    shared: &Shared<S>, founding: u64, header: &Header, envelope: Envelope,
+    shared: &Shared<S>, group_id: u64, header: &Header, peer_message: PeerMessage,
 ) -> Result<Packet, Dropped> {
-    envelope.into_packet(founding, header).map_err(|error| {
-        shared.replica.logger.warn(&format!("cannot encode a packet: {error}"));
+    peer_message.into_packet(group_id, header).map_err(|error| {
+        shared.mailbox.logger.warn(&format!("cannot encode a packet: {error}"));
         Dropped
     })
 }

@@ -3,23 +3,23 @@
 //! ```text
 //!     the core's Replica
 //!     └── Driver            implements the core's two traits
-//!         ├── Applier       queues the log for the machine, on a thread of its own if need be
-//!         │   └── Machine   calls the user's store
-//!         ├── Snapshotter   decides when to take a snapshot
-//!         ├── Divergence    checks our digests against those of a quorum
-//!         └── Router        sends and receives envelopes
-//!             ├── Gate      decides which packets we may act on, and whether we have ended
-//!             ├── Downloads fetches a snapshot from the leader
+//!         ├── ApplyWorker       queues the log for the applier, on a thread of its own if need be
+//!         │   └── Applier   calls the user's store
+//!         ├── SnapshotPolicy   decides when to take a snapshot
+//!         ├── DigestVerifier    checks our digests against those of a quorum
+//!         └── Router        sends and receives messages
+//!             ├── MessageBus      decides which packets we may act on, and whether we have ended
+//!             ├── SnapshotReceiver fetches a snapshot from the leader
 //!             ├── Monitor   knows how we and our peers are doing, and adapts the timeouts
 //!             └── Leader    our part in calls, transfers, comparisons and placement, while we lead
-//!                 └── Pacer decides when to propose
+//!                 └── Batcher decides when to propose
 //! ```
 //!
 //! The core sleeps on two channels, and only asks for what belongs to a channel that was notified:
 //!
 //! | method                   | the core then asks for       | who calls it                       |
 //! | ------------------------ | ---------------------------- | ---------------------------------- |
-//! | `LocalReplica::wake`     | messages, hints and requests | the network, and background work   |
+//! | `Mailbox::wake`     | messages, hints and requests | the network, and background work   |
 //! | `Shared::wake_for_calls` | transitions and reads        | a `Handle`, and the clock          |
 //!
 //! Whoever leaves work for the core notifies it afterwards. That includes the core's own thread,
@@ -29,8 +29,8 @@
 //! next message or call, because the core's timers alone don't make it ask.
 //!
 //! Begin with `state_lock`, `watch`, `shared` and `health`, which are all that other threads see.
-//! `home` and `admission` get a replica as far as being a member. Then read `snapshotter`,
-//! `machine`, `applier`, `monitor`, `pacer`, `leader`, `gate`, `router`, `driver`, and `start`,
+//! `storage` and `admission` get a replica as far as being a member. Then read `snapshot_policy`,
+//! `applier`, `applier`, `monitor`, `batcher`, `leader`, `bus`, `router`, `driver`, and `start`,
 //! which puts them together. Only the simulator needs `simulated`.
 
 mod apply;

@@ -1,13 +1,13 @@
 //! Keeps our vitals and our election timeout up to date, and remembers what our peers have said
 //! about themselves and about the group.
 
-use super::io_timers::Write;
+use super::io_timers::LogWrite;
 use super::shared::Shared;
-use crate::api::health::Member;
+use crate::api::health::MemberHealth;
 use crate::api::store::Store;
-use crate::monitor::peer_stats::PeerVitals;
+use crate::monitor::peer_stats::StatsByPeer;
 use crate::monitor::timeouts::Timeouts;
-use crate::protocol::stats::{Measurement, Overview, Vitals};
+use crate::protocol::stats::{GroupHealth, Measurement, PeerStats};
 use little_raft::{Hint, ReplicaID, Role, Status};
 use std::mem::{replace, take};
 use std::sync::Arc;
@@ -19,14 +19,14 @@ const SILENCE_IN_ELECTIONS: u32 = 2;
 
 pub(super) struct Monitor<S: Store> {
     shared: Arc<Shared<S>>,
-    pub(super) own: Vitals,
-    pub(super) peers: PeerVitals,
+    pub(super) own: PeerStats,
+    pub(super) peers: StatsByPeer,
     pub(super) timeouts: Timeouts,
     /// Our latest write as of the previous status.
-    write: Option<Write>,
+    write: Option<LogWrite>,
     has_written_since_check: bool,
-    /// Our [reach](Vitals::reach), and when we last measured it.
-    reach: Option<(Duration, Instant)>,
+    /// Our [reach](PeerStats::max_rtt), and when we last measured it.
+    max_rtt: Option<(Duration, Instant)>,
     /// Whether some member was not ready in the latest overview, whichever leader that came from.
     pub(super) has_laggard: bool,
     /// A busy replica runs thousands of iterations a second, but only checks its health twice per
@@ -37,20 +37,23 @@ pub(super) struct Monitor<S: Store> {
 impl<S: Store> Monitor<S> {
     pub(super) fn new(shared: Arc<Shared<S>>) -> Monitor<S> {
         Monitor {
-            own: Vitals { leader_priority: shared.config.leader_priority, ..Vitals::default() },
-            peers: PeerVitals::default(),
+            own: PeerStats {
+                leader_priority: shared.config.leader_priority,
+                ..PeerStats::default()
+            },
+            peers: StatsByPeer::default(),
             timeouts: Timeouts::new(&shared.config),
             write: None,
             has_written_since_check: false,
-            reach: None,
+            max_rtt: None,
             has_laggard: false,
             check_at: None,
             shared,
         }
     }
 
-    pub(super) fn vitals_of(&self, id: ReplicaID) -> Option<Vitals> {
-        if id == self.shared.replica.id { Some(self.own) } else { self.peers.get(id) }
+    pub(super) fn stats_of(&self, id: ReplicaID) -> Option<PeerStats> {
+        if id == self.shared.mailbox.id { Some(self.own) } else { self.peers.get(id) }
     }
 
     /// Call this with each hint from the network.
@@ -66,14 +69,14 @@ impl<S: Store> Monitor<S> {
     }
 
     /// Call this with each overview of our leader, even if that is us.
-    pub(super) fn on_overview(&mut self, overview: Overview) {
-        self.has_laggard = !overview.members.iter().all(Member::is_ready);
-        *self.shared.watch.overview.lock() = Some(overview);
+    pub(super) fn on_group_health(&mut self, group_health: GroupHealth) {
+        self.has_laggard = !group_health.members.iter().all(MemberHealth::is_ready);
+        *self.shared.watch.group_health.lock() = Some(group_health);
     }
 
     /// An overview says nothing once its leader is gone.
     pub(super) fn on_new_leadership(&mut self) {
-        *self.shared.watch.overview.lock() = None;
+        *self.shared.watch.group_health.lock() = None;
         self.check_at = None;
     }
 
@@ -84,14 +87,14 @@ impl<S: Store> Monitor<S> {
         let has_written = replace(&mut self.write, write) != write;
         self.has_written_since_check |= has_written;
         let describe =
-            |write: Write| Measurement { time: write.time, age: now - write.finished_at };
+            |write: LogWrite| Measurement { time: write.time, age: now - write.finished_at };
         self.own.latest_write = write.map(describe);
-        let time_in = |vitals: &Vitals| self.timeouts.write_time_in(vitals);
+        let time_in = |stats: &PeerStats| self.timeouts.write_time_in(stats);
         let own_time = time_in(&self.own);
         let is_candidate = matches!(status.role, Role::Candidate { pre_vote: false, .. });
         let mut time = own_time;
         if is_candidate || matches!(status.role, Role::Leader { .. }) {
-            let id = self.shared.replica.id;
+            let id = self.shared.mailbox.id;
             time = time.max(self.peers.write_time_of_quorum(
                 &status.membership,
                 id,
@@ -104,7 +107,7 @@ impl<S: Store> Monitor<S> {
         if !has_changed && !needs_time {
             return Vec::new();
         }
-        self.shared.replica.status.set_election_timeout(self.timeouts.shortest());
+        self.shared.mailbox.status.set_election_timeout(self.timeouts.shortest());
         // The second hint makes a follower renew its leader's lease, with the new length.
         [self.timeouts.hint()].into_iter().chain(status.leader.map(Hint::Streaming)).collect()
     }
@@ -114,20 +117,20 @@ impl<S: Store> Monitor<S> {
         if self.check_at.is_some_and(|at| now < at) {
             return false;
         }
-        self.check_at = Some(now + self.shared.config.heartbeat_timeout / 2);
+        self.check_at = Some(now + self.shared.config.heartbeat_interval / 2);
         self.peers.expire(now, self.timeouts.longest() * SILENCE_IN_ELECTIONS);
-        let progress = self.shared.replica.meters.read();
+        let progress = self.shared.mailbox.meters.read();
         self.own.phase = self.shared.phase(status, &progress, now);
         (self.own.applied, _) = self.shared.state.applied();
         self.own.progress = progress.first().copied();
         self.own.groups_led = self.shared.host.groups_led();
-        self.own.reach = self.reach.map(|(time, at)| Measurement { time, age: now - at });
+        self.own.max_rtt = self.max_rtt.map(|(time, at)| Measurement { time, age: now - at });
         true
     }
 
     /// While we lead, call this with the round trip to the furthest voter.
-    pub(super) fn on_reach(&mut self, time: Duration, now: Instant) {
-        self.reach = Some((time, now));
+    pub(super) fn on_max_rtt(&mut self, time: Duration, now: Instant) {
+        self.max_rtt = Some((time, now));
     }
 
     /// Whether we have written to our log since the previous call.

@@ -2,18 +2,18 @@
 //! lead, our [`Leader`].
 
 use super::leader::Leader;
-use super::message_bus::{Gate, Incoming};
+use super::message_bus::{Delivery, MessageBus};
 use super::monitor::Monitor;
 use super::shared::Shared;
-use crate::api::error::End;
+use crate::api::error::FenceReason;
 use crate::api::store::Store;
 use crate::calls::reconfigure::ChangeRequest;
-use crate::consistency::leader::Tally;
+use crate::consistency::leader::ConsistencyCheck;
 use crate::monitor::placement::Reason;
 use crate::protocol::message::ReadRequestID;
-use crate::protocol::message::{Change, Envelope, Forward, Leadership, Output, RaftMessage};
+use crate::protocol::message::{Change, Forward, Leadership, Output, PeerMessage, RaftMessage};
 use crate::snapshot::archive::Archive;
-use crate::snapshot::receiver::{Arrival, Downloads};
+use crate::snapshot::receiver::{Arrival, SnapshotReceiver};
 use crate::storage::snapshot_files::SnapshotFiles;
 use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Status, Term};
 use little_raft_system as system;
@@ -30,7 +30,7 @@ const MAX_UNCONFIRMED: Limit = Limit::new("unconfirmed reads", 1 << 16, 4);
 
 pub(super) struct Router<S: Store> {
     shared: Arc<Shared<S>>,
-    pub(super) gate: Gate<S>,
+    pub(super) bus: MessageBus<S>,
     /// The leader as of the core's latest status, if we hear from one.
     leadership: Option<Leadership>,
     has_known_a_leader: bool,
@@ -40,7 +40,7 @@ pub(super) struct Router<S: Store> {
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,
     confirming: VecDeque<Unconfirmed>,
-    downloads: Downloads,
+    snapshot_receiver: SnapshotReceiver,
     /// The old entries that we keep in case we are elected. While we lead, `leader` has them.
     archive: Archive,
     monitor: Monitor<S>,
@@ -57,16 +57,20 @@ enum Unconfirmed {
 
 impl<S: Store> Router<S> {
     pub(super) fn new(
-        shared: Arc<Shared<S>>, gate: Gate<S>, files: Option<SnapshotFiles>,
+        shared: Arc<Shared<S>>, bus: MessageBus<S>, files: Option<SnapshotFiles>,
     ) -> Router<S> {
-        let meters = shared.replica.meters.clone();
+        let meters = shared.mailbox.meters.clone();
         Router {
-            downloads: Downloads::new(files.clone(), meters, shared.config.heartbeat_timeout),
+            snapshot_receiver: SnapshotReceiver::new(
+                files.clone(),
+                meters,
+                shared.config.heartbeat_interval,
+            ),
             archive: Archive::new(files),
             monitor: Monitor::new(shared.clone()),
             hints: Vec::new(),
             shared,
-            gate,
+            bus,
             leadership: None,
             has_known_a_leader: false,
             leader: None,
@@ -81,13 +85,13 @@ impl<S: Store> Router<S> {
 
     /// Takes note of who leads, and begins or ends our own part as the leader.
     pub(super) fn on_status(&mut self, status: &Status, applied_term: Term, now: Instant) {
-        let id = self.shared.replica.id;
+        let id = self.shared.mailbox.id;
         let term = status.term;
         if let Some(leader) = &mut self.leader {
             leader.proposals.assert_appended_in_term(term);
         }
-        self.gate.on_status(status, applied_term, now);
-        let leader = if self.gate.has_ended() { None } else { status.leader };
+        self.bus.on_status(status, applied_term, now);
+        let leader = if self.bus.is_fenced() { None } else { status.leader };
         let leadership = leader.map(|leader| Leadership { leader, term });
         if leadership != self.leadership {
             self.step_down();
@@ -100,11 +104,11 @@ impl<S: Store> Router<S> {
         self.hints.extend(self.monitor.adapt_timeouts(status, now));
         self.has_known_a_leader |= leader.is_some();
         let mut output = Output::default();
-        self.downloads.on_status(term, status.commit, now, &mut output);
+        self.snapshot_receiver.on_status(term, status.commit, now, &mut output);
         let interval = self.shared.config.shortest_election_timeout();
-        if let Some(posting) = self.shared.notes.lock().take_due(now, interval) {
+        if let Some(update) = self.shared.notes.lock().take_due(now, interval) {
             for member in status.membership.members() {
-                output.send(member, Envelope::Note(posting.clone()));
+                output.send(member, PeerMessage::Note(update.clone()));
             }
         }
         self.flush(output);
@@ -115,14 +119,16 @@ impl<S: Store> Router<S> {
         self.leadership = None;
         self.monitor.on_new_leadership();
         if let Some(leader) = self.leader.take() {
-            self.archive = leader.uploads.archive;
+            self.archive = leader.snapshot_sender.archive;
         }
     }
 
     /// Updates our vitals. If we lead, also sends an overview, and hands over if we should.
-    pub(super) fn check_health(&mut self, status: &Status, cannot_export: bool, now: Instant) {
+    pub(super) fn check_health(
+        &mut self, status: &Status, cannot_serve_followers: bool, now: Instant,
+    ) {
         let is_due = self.monitor.check(status, now);
-        self.gate.vitals = self.monitor.own;
+        self.bus.stats = self.monitor.own;
         if !is_due {
             return;
         }
@@ -133,22 +139,23 @@ impl<S: Store> Router<S> {
             }
             return;
         };
-        leader.uploads.archive.clear_unless_room();
-        let addresses = self.gate.bound.addresses();
+        leader.snapshot_sender.archive.clear_unless_room();
+        let addresses = self.bus.local_member.addresses();
         let mut output = Output::default();
-        leader.oversee(status, addresses, &self.monitor, now, &mut output);
-        let handover = leader.hand_over_if_due(status, &mut self.monitor, cannot_export, now);
+        leader.report_health(status, addresses, &self.monitor, now, &mut output);
+        let handover =
+            leader.hand_over_if_due(status, &mut self.monitor, cannot_serve_followers, now);
         if let Some((successor, reason)) = handover
             && let Some(address) = addresses.get(&successor)
         {
             let (level, why) = match reason {
                 Reason::SlowDisk => (log::Level::Warn, "its own disk is much slower"),
                 Reason::SlowLink => (log::Level::Warn, "its link to a voter is much slower"),
-                Reason::Unwell => (log::Level::Warn, "its own store is behind or cannot export"),
+                Reason::Unhealthy => (log::Level::Warn, "its own store is behind or cannot export"),
                 Reason::Priority => (log::Level::Info, "that replica has a higher priority"),
                 Reason::Balance => (log::Level::Info, "that host leads fewer groups"),
             };
-            let name = self.shared.replica.logger.name();
+            let name = self.shared.mailbox.logger.name();
             log::log!(level, "{name} hands over to {address}, because {why}");
         }
         self.flush(output);
@@ -172,25 +179,25 @@ impl<S: Store> Router<S> {
             self.archive_as_follower(is_durable);
             return answers;
         };
-        for message in leader.take_notices(status.commit) {
-            self.gate.send_message(message);
+        for message in leader.take_commit_heartbeats(status.commit) {
+            self.bus.send_message(message);
         }
         // A store that is only exported on demand is too large to send to a follower that has
         // merely been restarted.
         let messages = leader.catch_up(status, &mut self.shared.log.lock(), is_durable, now);
         match messages {
-            Ok(messages) => messages.into_iter().for_each(|it| self.gate.send_message(it)),
-            Err(error) => self.shared.replica.logger.warn(&format!(
+            Ok(messages) => messages.into_iter().for_each(|it| self.bus.send_message(it)),
+            Err(error) => self.shared.mailbox.logger.warn(&format!(
                 "cannot keep old entries, so a follower that is behind needs a snapshot: {error}"
             )),
         }
-        leader.on_status(status, self.gate.bound.addresses(), now, &mut answers);
+        leader.on_status(status, self.bus.local_member.addresses(), now, &mut answers);
         answers
     }
 
     /// Ends this replica, which at once stops offering its snapshot and reporting its digests.
-    pub(super) fn end(&mut self, end: End) {
-        self.gate.end(end);
+    pub(super) fn fence(&mut self, reason: FenceReason) {
+        self.bus.fence(reason);
         self.step_down();
     }
 
@@ -198,28 +205,28 @@ impl<S: Store> Router<S> {
     pub(super) fn send_message(&mut self, message: RaftMessage) {
         let message = match &mut self.leader {
             Some(leader) => {
-                leader.notices.on_outgoing(message.to_id, &message.body);
-                leader.uploads.on_outgoing(message)
+                leader.commit_notifier.on_outgoing(message.to_id, &message.body);
+                leader.snapshot_sender.on_outgoing(message)
             }
             None => Some(message).filter(|it| !matches!(it.body, Body::InstallSnapshot { .. })),
         };
         if let Some(message) = message {
-            self.gate.send_message(message);
+            self.bus.send_message(message);
         }
     }
 
     /// Sends an envelope that may get lost.
-    pub(super) fn send_to_leader(&mut self, envelope: Envelope) {
+    pub(super) fn send_to_leader(&mut self, peer_message: PeerMessage) {
         let Some(Leadership { leader, .. }) = self.leadership else { return };
         let mut output = Output::default();
-        output.send(leader, envelope);
+        output.send(leader, peer_message);
         self.flush(output);
     }
 
     pub(super) fn take_hints(&mut self) -> Vec<Hint> {
         // The network's come last, so that ours cannot undo the news that the leader is down.
         let mut hints = take(&mut self.hints);
-        hints.extend(self.gate.take_hints());
+        hints.extend(self.bus.take_hints());
         for hint in &hints {
             self.monitor.on_hint(*hint, system::now());
         }
@@ -232,19 +239,19 @@ impl<S: Store> Router<S> {
         let mut messages = Vec::new();
         let mut output = Output::default();
         let now = system::now();
-        for Incoming { from, vitals, envelope } in self.gate.receive(self.leadership) {
-            self.monitor.peers.insert(from, vitals, now);
-            match envelope {
-                Envelope::Raft(message) if message.from_id == from => {
+        for Delivery { from, stats, peer_message } in self.bus.receive(self.leadership) {
+            self.monitor.peers.insert(from, stats, now);
+            match peer_message {
+                PeerMessage::Raft(message) if message.from_id == from => {
                     messages.extend(self.admit(message, full_at, &mut output));
                 }
-                Envelope::Chunk(chunk) => {
+                PeerMessage::Chunk(chunk) => {
                     // Heartbeats queue up behind chunks, so we tell the core that the peer is alive.
                     self.hints.push(Hint::Streaming(from));
-                    let arrival = self.downloads.on_chunk(chunk, now, &mut output);
+                    let arrival = self.snapshot_receiver.on_chunk(chunk, now, &mut output);
                     messages.extend(self.on_arrival(arrival));
                 }
-                envelope => self.handle(from, envelope, &mut output),
+                peer_message => self.handle(from, peer_message, &mut output),
             }
         }
         self.flush(output);
@@ -256,9 +263,9 @@ impl<S: Store> Router<S> {
         &mut self, mut message: RaftMessage, full_at: Option<LogId>, output: &mut Output,
     ) -> Option<RaftMessage> {
         if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term() == message.term) {
-            leader.uploads.on_incoming(&message, system::now());
+            leader.snapshot_sender.on_incoming(&message, system::now());
         }
-        let logger = &self.shared.replica.logger;
+        let logger = &self.shared.mailbox.logger;
         let is_after_our_term = self.leader.as_ref().is_some_and(|it| it.term() < message.term);
         match (&mut message.body, full_at) {
             // If the core had asked for this vote, its status would have ended our leadership. A
@@ -281,7 +288,8 @@ impl<S: Store> Router<S> {
                 None
             }
             (Body::InstallSnapshot { .. }, None) => {
-                let arrival = self.downloads.on_announcement(message, system::now(), output);
+                let arrival =
+                    self.snapshot_receiver.on_announcement(message, system::now(), output);
                 self.on_arrival(arrival)
             }
             _ => Some(message),
@@ -293,7 +301,7 @@ impl<S: Store> Router<S> {
             Ok(Arrival::Complete(message)) => return Some(message),
             Ok(Arrival::Incomplete) => {}
             Ok(Arrival::Corrupt) => {
-                self.shared.replica.logger.warn("has received a corrupt snapshot, and asks again");
+                self.shared.mailbox.logger.warn("has received a corrupt snapshot, and asks again");
             }
             Err(error) => self.shared.fail(error),
         }
@@ -314,106 +322,109 @@ impl<S: Store> Router<S> {
             calls.reads.send(leadership, now, &mut output);
         }
         // A replica that has asked for its own removal still wants the answer.
-        if let Some(leadership) = self.leadership.or(self.gate.leadership_after_removal()) {
+        if let Some(leadership) = self.leadership.or(self.bus.leadership_after_removal()) {
             calls.changes.send(leadership, now, &mut output);
         }
-        let inquiries = calls.changes.take_inquiries(now);
+        let requests = calls.changes.take_discovery_requests(now);
         drop(calls);
-        for (address, ask) in inquiries {
-            self.gate.inquire(&address, ask);
+        for (address, request) in requests {
+            self.bus.discover(&address, request);
         }
         self.flush(output);
     }
 
     /// Sends envelopes, and wakes callers. An envelope for ourselves is handled on the spot.
     pub(super) fn flush(&mut self, mut output: Output) {
-        let id = self.shared.replica.id;
-        while !output.envelopes.is_empty() {
-            for (to, envelope) in take(&mut output.envelopes) {
+        let id = self.shared.mailbox.id;
+        while !output.messages.is_empty() {
+            for (to, peer_message) in take(&mut output.messages) {
                 if to == id {
-                    self.handle(id, envelope, &mut output);
+                    self.handle(id, peer_message, &mut output);
                 } else {
-                    self.gate.send(to, envelope);
+                    self.bus.send(to, peer_message);
                 }
             }
         }
     }
 
     /// Handles an envelope that is not for the core.
-    fn handle(&mut self, from: ReplicaID, envelope: Envelope, output: &mut Output) {
+    fn handle(&mut self, from: ReplicaID, peer_message: PeerMessage, output: &mut Output) {
         let calls = &self.shared.calls;
-        match envelope {
-            Envelope::Raft(_) | Envelope::Chunk(_) | Envelope::Ask(_) | Envelope::Answer { .. } => {
-            }
-            Envelope::Forward(forward) => self.on_forward(from, forward, output),
-            Envelope::Gap(gap) => calls.lock().writes.on_gap(gap, output),
-            Envelope::ReadRequest(request) => self.confirm(Unconfirmed::Read { from, request }),
-            Envelope::ReadIndex { request, index } => {
+        match peer_message {
+            PeerMessage::Raft(_)
+            | PeerMessage::Chunk(_)
+            | PeerMessage::DiscoveryRequest(_)
+            | PeerMessage::DiscoveryResponse { .. } => {}
+            PeerMessage::Forward(forward) => self.on_forward(from, forward, output),
+            PeerMessage::Gap(gap) => calls.lock().writes.on_gap(gap, output),
+            PeerMessage::ReadRequest(request) => self.confirm(Unconfirmed::Read { from, request }),
+            PeerMessage::ReadIndex { request, index } => {
                 calls.lock().reads.on_read_index(request, index, &mut output.wakers);
             }
-            Envelope::Change { id, oldest, term, change } => {
+            PeerMessage::Change { id, oldest, term, change } => {
                 if let (Change::Add(newcomer), Some(_)) = (&change, &self.leader) {
-                    self.gate.bound.learn_address(newcomer.id, &newcomer.address);
+                    self.bus.local_member.learn_address(newcomer.id, &newcomer.address);
                 }
                 let asked = ChangeRequest { caller: from, id, oldest, change };
                 self.confirm(Unconfirmed::Change { term, asked });
             }
-            Envelope::Changed { id, result } => {
+            PeerMessage::Changed { id, result } => {
                 calls.lock().changes.on_result(id, result, system::now(), &mut output.wakers);
             }
-            Envelope::Fetch(fetch) => {
-                let meters = &self.shared.replica.meters;
+            PeerMessage::Fetch(fetch) => {
+                let meters = &self.shared.mailbox.meters;
                 if let Some(leader) = &mut self.leader
-                    && let Some(reply) = leader.uploads.on_fetch(from, fetch, meters, system::now())
+                    && let Some(reply) =
+                        leader.snapshot_sender.on_fetch(from, fetch, meters, system::now())
                 {
                     self.hints.push(Hint::Streaming(from));
-                    self.gate.send_chunk(from, reply);
+                    self.bus.send_chunk(from, reply);
                 }
             }
-            Envelope::Corrupt(snapshot) => {
+            PeerMessage::Corrupt(snapshot) => {
                 if let Some(leader) = &mut self.leader {
-                    leader.uploads.on_corrupt(snapshot);
+                    leader.snapshot_sender.on_corrupt(snapshot);
                 }
             }
-            Envelope::Uncompared => {
-                if let Some(tally) = self.tally() {
-                    tally.on_request();
+            PeerMessage::CheckRequest => {
+                if let Some(consistency_check) = self.consistency_check() {
+                    consistency_check.on_request();
                 }
             }
-            Envelope::Report(report) => {
-                if let Some(tally) = self.tally() {
-                    tally.on_report(from, report, system::now());
+            PeerMessage::Report(report) => {
+                if let Some(consistency_check) = self.consistency_check() {
+                    consistency_check.on_report(from, report, system::now());
                 }
             }
-            Envelope::Note(posting) => {
-                self.shared.notes.lock().on_posting(from, posting, system::now());
+            PeerMessage::Note(update) => {
+                self.shared.notes.lock().on_update(from, update, system::now());
             }
-            Envelope::Overview { term, overview } => {
+            PeerMessage::GroupHealth { term, group_health } => {
                 if self.leadership == Some(Leadership { term, leader: from }) {
-                    self.monitor.on_overview(overview);
+                    self.monitor.on_group_health(group_health);
                 }
             }
         }
     }
 
     fn on_forward(&mut self, from: ReplicaID, forward: Forward, output: &mut Output) {
-        let replica = &self.shared.replica;
+        let mailbox = &self.shared.mailbox;
         let Some(leader) = &mut self.leader else {
-            return replica.logger.ignore(format_args!("forwarded commands: it does not lead"));
+            return mailbox.logger.ignore(format_args!("forwarded commands: it does not lead"));
         };
         leader.proposals.on_forward(from, forward, output);
-        if from != replica.id {
-            leader.notices.on_forward(from);
+        if from != mailbox.id {
+            leader.commit_notifier.on_forward(from);
         }
     }
 
-    pub(super) fn tally(&mut self) -> Option<&mut Tally> {
-        self.leader.as_mut()?.tally.as_mut()
+    pub(super) fn consistency_check(&mut self) -> Option<&mut ConsistencyCheck> {
+        self.leader.as_mut()?.consistency_check.as_mut()
     }
 
     fn confirm(&mut self, unconfirmed: Unconfirmed) {
         let has_room = self.to_confirm.len() + self.confirming.len() < MAX_UNCONFIRMED.get();
-        let logger = &self.shared.replica.logger;
+        let logger = &self.shared.mailbox.logger;
         if self.leader.is_none() {
             logger.ignore(format_args!("a read or a change: it does not lead"));
         } else if !has_room {
@@ -433,22 +444,22 @@ impl<S: Store> Router<S> {
 
     /// The core has answered the oldest of those reads, and has given us the log up to
     /// `applied`.
-    pub(super) fn end_confirmation(&mut self, answer: ReadState, applied: Index) {
+    pub(super) fn end_confirmation(&mut self, response: ReadState, applied: Index) {
         let oldest = self.confirming.pop_front().expect("the core answers each read once");
-        if answer == ReadState::Abandoned {
+        if response == ReadState::Abandoned {
             return;
         }
         match oldest {
             Unconfirmed::Read { from, request } => {
                 let mut output = Output::default();
-                output.send(from, Envelope::ReadIndex { request, index: applied });
+                output.send(from, PeerMessage::ReadIndex { request, index: applied });
                 self.flush(output);
             }
             Unconfirmed::Change { term, asked } => {
                 if let Some(leader) = &mut self.leader
                     && leader.term() == term
                 {
-                    leader.steps.on_change_request(asked);
+                    leader.reconfigurer.on_change_request(asked);
                 }
             }
         }
@@ -456,9 +467,9 @@ impl<S: Store> Router<S> {
 
     /// Makes sure that the core comes back for our hints and our request, if we have any.
     pub(super) fn schedule_hints_and_request(&self) {
-        let request = self.leader.as_ref().and_then(|leader| leader.steps.request());
+        let request = self.leader.as_ref().and_then(|leader| leader.reconfigurer.request());
         if !self.hints.is_empty() || request.is_some() {
-            self.shared.replica.wake();
+            self.shared.mailbox.wake();
         }
     }
 

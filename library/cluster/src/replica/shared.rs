@@ -4,7 +4,7 @@ use super::io_timers::Watch;
 use super::state_lock::{Condition, StateLock};
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::error::{End, Error, StoreResult};
+use crate::api::error::{Error, FenceReason, StoreResult};
 use crate::api::pending::Wakers;
 use crate::api::store::Store;
 use crate::api::subscription::Publisher;
@@ -12,8 +12,8 @@ use crate::calls::{Admission, Calls};
 use crate::monitor::notes::Notes;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::meta::Addresses;
-use crate::snapshot::log_cache::Mirror;
-use crate::transport::mailbox::LocalReplica;
+use crate::snapshot::log_cache::LogCache;
+use crate::transport::mailbox::Mailbox;
 use crate::util::ticker::{Timed, set_alarm};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -33,7 +33,7 @@ type WriteObserver = Box<dyn FnMut(Duration) + Send>;
 pub(crate) struct Shared<S: Store> {
     pub(crate) config: Config,
     pub(crate) seeds: BTreeSet<Address>,
-    pub(crate) replica: Arc<LocalReplica>,
+    pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) host: HostLoad,
     /// Our folder, unless we are in memory.
     pub(crate) dir: Option<PathBuf>,
@@ -50,7 +50,7 @@ pub(crate) struct Shared<S: Store> {
     /// The addresses of the latest membership.
     pub(crate) members: Mutex<Addresses>,
     /// The log, as the storage has it.
-    pub(crate) log: Mutex<Mirror>,
+    pub(crate) log: Mutex<LogCache>,
     /// An error or a panic that the core knows nothing of.
     failure: Mutex<Option<io::Error>>,
     /// Why the replica stopped. It is set once it has let go of its network and its storage.
@@ -63,13 +63,13 @@ pub(crate) struct Shared<S: Store> {
 
 impl<S: Store> Shared<S> {
     pub(crate) fn new(
-        config: Config, replica: Arc<LocalReplica>, host: HostLoad, dir: Option<PathBuf>, state: S,
+        config: Config, mailbox: Arc<Mailbox>, host: HostLoad, dir: Option<PathBuf>, state: S,
     ) -> io::Result<Shared<S>> {
         let (notify_transition, recv_transition) = bounded(1);
         Ok(Shared {
             seeds: config.check()?,
-            notes: Mutex::new(Notes::new(replica.id)),
-            replica,
+            notes: Mutex::new(Notes::new(mailbox.id)),
+            mailbox,
             host,
             dir,
             watch: Watch::default(),
@@ -90,25 +90,27 @@ impl<S: Store> Shared<S> {
     }
 
     /// Fails all reads, writes and subscriptions from now on.
-    pub(crate) fn end(&self, end: End) {
-        let level = match end {
-            End::Removed | End::Dissolved => log::Level::Warn,
-            End::RolledBack | End::Superseded | End::Diverged => log::Level::Error,
+    pub(crate) fn fence(&self, reason: FenceReason) {
+        let level = match reason {
+            FenceReason::Removed | FenceReason::Dissolved => log::Level::Warn,
+            FenceReason::RolledBack | FenceReason::Superseded | FenceReason::Diverged => {
+                log::Level::Error
+            }
         };
-        log::log!(level, "{} has ended: {end}", self.replica.logger.name());
+        log::log!(level, "{} has ended: {reason}", self.mailbox.logger.name());
         // The machine skips commands from now on. If it saw the writes that we have sent before we
         // have failed them, it would conclude that they are not in the log.
         self.update_calls(|calls, wakers| {
-            self.state.set_condition(Condition::Ended(end));
-            calls.set_admission(Admission::Ended(end), wakers);
+            self.state.set_condition(Condition::Fenced(reason));
+            calls.set_admission(Admission::Fenced(reason), wakers);
         });
-        self.publisher.stop(Error::Ended(end));
+        self.publisher.stop(Error::Fenced(reason));
     }
 
     /// What calls fail with once the replica has stopped.
     pub(crate) fn stop_reason(&self) -> Error {
         match self.state.condition() {
-            Condition::Ended(end) => Error::Ended(end),
+            Condition::Fenced(reason) => Error::Fenced(reason),
             _ => Error::Stopped,
         }
     }
@@ -122,9 +124,9 @@ impl<S: Store> Shared<S> {
 
     /// Stops the replica with this error.
     pub(crate) fn fail(&self, error: io::Error) {
-        log::error!("{} stopped: {error}", self.replica.logger.name());
+        log::error!("{} stopped: {error}", self.mailbox.logger.name());
         self.failure.lock().get_or_insert(error);
-        self.replica.halt();
+        self.mailbox.halt();
     }
 
     /// Stops the replica if `run` panics.
@@ -139,7 +141,7 @@ impl<S: Store> Shared<S> {
     /// A reader's closure may call `Handle::stop`, which waits for our threads. To avoid a
     /// deadlock, we stop waiting for readers when we are told to halt.
     pub(crate) fn modify<R>(&self, modify: impl FnOnce(&mut S) -> StoreResult<R>) -> io::Result<R> {
-        self.state.modify(|| self.replica.should_halt(), modify)
+        self.state.modify(|| self.mailbox.should_halt(), modify)
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -195,11 +197,11 @@ impl<S: Store> Timed for Shared<S> {
     }
 
     fn is_stuck(&self, now: Instant) -> bool {
-        self.replica.status.is_stuck(now)
+        self.mailbox.status.is_stuck(now)
     }
 
     fn warn_stuck(&self) {
-        self.replica.logger.warn(match S::IS_VALUE {
+        self.mailbox.logger.warn(match S::IS_VALUE {
             true => "is stuck on its disk, in `apply` or behind a slow read",
             false => "is stuck on its disk",
         });

@@ -27,7 +27,7 @@ pub(super) struct Simulated<'a, S: Store> {
 
 impl<'a, S: Store> Simulated<'a, S> {
     pub(super) fn new(core: Core<S>, shared: &'a Shared<S>) -> Self {
-        let recv_msg = shared.replica.recv_msg.clone();
+        let recv_msg = shared.mailbox.recv_msg.clone();
         let recv_transition = shared.recv_transition.clone();
         Simulated { core, shared, recv_msg, recv_transition }
     }
@@ -43,7 +43,7 @@ impl<S: Store> LoadedReplica for Simulated<'_, S> {
     }
 
     fn should_halt(&self) -> bool {
-        self.shared.replica.should_halt()
+        self.shared.mailbox.should_halt()
     }
 
     fn iterate(&mut self, alarm: &AtomicBool) -> io::Result<Duration> {

@@ -1,23 +1,23 @@
 //! Starts a replica's thread.
 
 use super::driver::Driver;
-use super::join::{Admitted, get_admitted};
-use super::message_bus::Gate;
+use super::join::{Joined, join_group};
+use super::message_bus::MessageBus;
 use super::shared::Shared;
 use super::simulated::Simulated;
-use crate::api::config::{Config, Founding};
+use crate::api::config::{Bootstrap, Config};
 use crate::api::store::{Owner, Store, position_of};
 use crate::consistency::release::pin_release;
-use crate::membership::member::Bound;
+use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::entry::with_snapshot;
-use crate::protocol::entry::{Transition, last_entry, last_entry_before_comparisons};
-use crate::protocol::meta::Seat;
+use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks};
+use crate::protocol::meta::ReplicaMeta;
 use crate::protocol::snapshot::SnapshotData;
-use crate::storage::applied::AppliedNote;
-use crate::storage::crash_marker::Journal;
-use crate::storage::replica_storage::{AnyStorage, Home, Log};
-use crate::transport::sender::Messenger;
+use crate::storage::applied::AppliedFile;
+use crate::storage::crash_marker::CrashMarker;
+use crate::storage::replica_storage::{AnyStorage, OpenLog, ReplicaStorage};
+use crate::transport::sender::PacketSender;
 use crate::util::stack::STACK_BYTES;
 use crate::util::ticker::{self, Timed};
 use little_raft::{Index, LogId, LogUpdate, Replica, Storage};
@@ -32,23 +32,23 @@ type Stored = LogUpdate<Transition, SnapshotData>;
 
 /// What a replica runs on.
 pub(crate) struct Resources {
-    pub(crate) messenger: Messenger,
-    pub(crate) home: Home,
-    /// As `home` has it.
-    pub(crate) seat: Seat,
+    pub(crate) sender: PacketSender,
+    pub(crate) storage: ReplicaStorage,
+    /// As `storage` has it.
+    pub(crate) meta: ReplicaMeta,
     pub(crate) host: HostLoad,
 }
 
 pub(crate) fn start<S: Store>(
     config: Config, resources: Resources, initial_state: S,
 ) -> io::Result<Arc<Shared<S>>> {
-    let replica = resources.messenger.replica.clone();
-    replica.status.set_election_timeout(config.shortest_election_timeout());
+    let mailbox = resources.sender.mailbox.clone();
+    mailbox.status.set_election_timeout(config.shortest_election_timeout());
     pin_release::<S>(&config);
-    let name = replica.logger.name().to_string();
+    let name = mailbox.logger.name().to_string();
     let host = resources.host.clone();
     let shared =
-        Arc::new(Shared::new(config, replica, host, resources.home.path(), initial_state)?);
+        Arc::new(Shared::new(config, mailbox, host, resources.storage.path(), initial_state)?);
     ticker::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
     thread::spawn_with_stack(&name, STACK_BYTES, {
         let shared = shared.clone();
@@ -67,7 +67,7 @@ pub(crate) fn start<S: Store>(
 /// Only returns the errors of the core, which logs them itself. All others go to [`Shared::fail`].
 fn run<S: Store>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()> {
     match load(shared, resources) {
-        Ok(Some((driver, storage))) => return run_core(shared, driver, storage),
+        Ok(Some((driver, log_storage))) => return run_core(shared, driver, log_storage),
         Ok(None) => {}
         Err(error) => shared.fail(error),
     }
@@ -75,63 +75,67 @@ fn run<S: Store>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()
 }
 
 /// Waits until we are a member, loads the stored snapshot, and applies the log as far as the
-/// [`AppliedNote`] allows. Returns `None` if the replica has to stop first.
+/// [`AppliedFile`] allows. Returns `None` if the replica has to stop first.
 fn load<S: Store>(
     shared: &Arc<Shared<S>>, resources: Resources,
 ) -> io::Result<Option<(Driver<S>, Preloaded<S>)>> {
-    let Resources { mut messenger, mut home, seat, .. } = resources;
-    let Some(Admitted { mut binding, log }) =
-        get_admitted(shared, &mut messenger, &mut home, seat)?
+    let Resources { mut sender, mut storage, meta, .. } = resources;
+    let Some(Joined { mut member_meta, log }) =
+        join_group(shared, &mut sender, &mut storage, meta)?
     else {
         return Ok(None);
     };
     // Whatever we have been waiting for is over.
-    shared.replica.logger.forget_recent();
-    let Log { mut storage, files } = log;
-    let stored = storage.load()?;
+    shared.mailbox.logger.forget_recent();
+    let OpenLog { mut log_storage, files } = log;
+    let stored = log_storage.load()?;
     let last = stored.as_ref().map(last_entry).unwrap_or_default();
     if let Some(stored) = &stored {
         shared.log.lock().on_update(with_snapshot(stored.clone(), None));
     }
     let dir = files.as_ref().map(|files| &files.dir.path);
-    let note = dir.map(|dir| AppliedNote::read(dir)).unwrap_or_default();
+    let applied_record = dir.map(|dir| AppliedFile::read(dir)).unwrap_or_default();
     // We only apply an entry once it is durable, and it is never removed from the end afterwards.
-    if note.applied.index > last.index {
-        let name = shared.replica.logger.name();
+    if applied_record.applied.index > last.index {
+        let name = shared.mailbox.logger.name();
         let text = format!("{name} has lost the end of its log: replace this replica");
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
-    let owner = binding.owner();
+    let owner = member_meta.owner();
     let resumed = resume_point(shared, owner, stored.as_ref())?;
-    let note_file = dir.map(|dir| AppliedNote::open(dir, note.survived)).transpose()?;
-    binding.lineage.restart(last.index);
-    home.store(binding.clone())?;
-    let bound = Bound::new(binding, &shared.config, shared.seeds.clone(), note.marks);
-    let gate = Gate::new(shared.clone(), messenger, bound, home);
+    let applied_file =
+        dir.map(|dir| AppliedFile::open(dir, applied_record.survived)).transpose()?;
+    member_meta.incarnations.restart(last.index);
+    storage.store(member_meta.clone())?;
+    let local_member =
+        LocalMember::new(member_meta, &shared.config, shared.seeds.clone(), applied_record.marks);
+    let bus = MessageBus::new(shared.clone(), sender, local_member, storage);
     // A comparison that was under way at our stop must not keep an idle replica from being read.
-    let shown = stored.as_ref().map(last_entry_before_comparisons).unwrap_or_default();
-    let journal = dir
-        .and_then(|dir| open_journal(shared, dir, note.survived.saturating_add(1)..=shown.index));
-    let mut driver = Driver::new(shared.clone(), gate, owner, shown, files, note_file, journal)?;
+    let shown = stored.as_ref().map(last_entry_before_checks).unwrap_or_default();
+    let crash_marker = dir.and_then(|dir| {
+        open_crash_marker(shared, dir, applied_record.survived.saturating_add(1)..=shown.index)
+    });
+    let mut driver =
+        Driver::new(shared.clone(), bus, owner, shown, files, applied_file, crash_marker)?;
     if let Some(stored) = &stored {
-        driver.replay(stored, resumed, note.applied);
+        driver.replay(stored, resumed, applied_record.applied);
     }
-    Ok(Some((driver, Preloaded { storage, stored, shared: shared.clone() })))
+    Ok(Some((driver, Preloaded { log_storage, stored, shared: shared.clone() })))
 }
 
 /// Reports the command in which the previous run died, and begins to watch these entries.
-fn open_journal<S: Store>(
+fn open_crash_marker<S: Store>(
     shared: &Shared<S>, dir: &Path, watched: RangeInclusive<Index>,
-) -> Option<Journal> {
-    if let Some(command) = Journal::read(dir) {
+) -> Option<CrashMarker> {
+    if let Some(command) = CrashMarker::read(dir) {
         log::warn!(
             "{} died in its previous run while it applied {command}. If all replicas keep doing \
              that, correct the program, or recover the group up to that command",
-            shared.replica.logger.name()
+            shared.mailbox.logger.name()
         );
         *shared.watch.fatal_command.lock() = Some(command);
     }
-    Journal::open(dir, watched)
+    CrashMarker::open(dir, watched)
 }
 
 /// Returns the entry after which the store can go on without an import.
@@ -139,10 +143,10 @@ fn resume_point<S: Store>(
     shared: &Shared<S>, owner: Owner, stored: Option<&Stored>,
 ) -> io::Result<Option<LogId>> {
     let refuse =
-        |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.replica.logger.name())));
+        |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.mailbox.logger.name())));
     let position = shared.state.inspect(position_of)?;
     let is_foreign = position.is_some_and(|it| it.owner.group != owner.group);
-    if is_foreign && shared.config.founding != Founding::Restore {
+    if is_foreign && shared.config.bootstrap != Bootstrap::Restore {
         let text = "was given the store of another group: start it with its own, or with a new one";
         return refuse(ErrorKind::InvalidInput, text);
     }
@@ -171,24 +175,24 @@ fn resume_point<S: Store>(
 }
 
 fn run_core<S: Store>(
-    shared: &Shared<S>, driver: Driver<S>, storage: Preloaded<S>,
+    shared: &Shared<S>, driver: Driver<S>, log_storage: Preloaded<S>,
 ) -> io::Result<()> {
     // The core never locks both of its mutexes at once, so they can be the same.
     let driver = Arc::new(Mutex::new(driver));
     // The driver holds our folder, so it has to outlive the storage, which belongs to the core.
     let core = Replica::new(
-        shared.replica.id,
+        shared.mailbox.id,
         Vec::new(),
         driver.clone(),
         driver.clone(),
         Transition::Noop,
-        shared.config.heartbeat_timeout,
+        shared.config.heartbeat_interval,
         shared.config.election_timeout_range,
     );
-    let core = core.with_name(shared.replica.logger.name()).with_storage(storage);
+    let core = core.with_name(shared.mailbox.logger.name()).with_storage(log_storage);
     // The members always come from the log, even the founders.
     let mut core = core.joining();
-    core.start(shared.replica.recv_msg.clone(), shared.recv_transition.clone())?;
+    core.start(shared.mailbox.recv_msg.clone(), shared.recv_transition.clone())?;
     match simulator() {
         Some(simulator) => simulator.run_replica(&mut Simulated::new(core, shared)),
         None => Ok(()),
@@ -199,7 +203,7 @@ fn run_core<S: Store>(
 /// the store and to replay it, so `load` hands over that copy instead of reading the disk again.
 /// `persist` times each write, and mirrors it for followers that are catching up.
 struct Preloaded<S: Store> {
-    storage: AnyStorage,
+    log_storage: AnyStorage,
     stored: Option<Stored>,
     shared: Arc<Shared<S>>,
 }
@@ -224,16 +228,16 @@ impl<S: Store> Storage<Transition, SnapshotData> for Preloaded<S> {
 
     fn persist(&mut self, update: Stored) -> io::Result<()> {
         let new_snapshot = snapshot_end(&update);
-        let mirrored = with_snapshot(update.clone(), None);
+        let cached = with_snapshot(update.clone(), None);
         observe(Traffic::Writing(&update));
-        self.shared.watch.time_write(|| self.storage.persist(update))?;
+        self.shared.watch.time_write(|| self.log_storage.persist(update))?;
         observe(Traffic::Written);
         if let Some(observer) = &mut *self.shared.write_observer.lock()
             && let Some(write) = self.shared.watch.latest_write()
         {
             observer(write.time);
         }
-        self.shared.log.lock().on_update(mirrored);
+        self.shared.log.lock().on_update(cached);
         self.report_snapshot(new_snapshot);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The user's store, which one thread modifies and any thread or task may read.
 
-use crate::api::error::{End, Error, StoreResult, Waiting, to_io};
+use crate::api::error::{Error, FenceReason, NotMemberReason, StoreResult, to_io};
 use little_raft::{Index, LogId};
 use little_raft_system as system;
 use little_raft_system::sync::{Condvar, MappedRwLockReadGuard, Mutex};
@@ -49,7 +49,7 @@ struct Tasks {
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Condition {
     /// We are not a member yet.
-    Waiting(Waiting),
+    NotMember(NotMemberReason),
     /// We have no state yet, are importing one, or may have shown a later one before our restart.
     CatchingUp,
     Current,
@@ -59,7 +59,7 @@ pub(super) enum Condition {
     /// A change of the store has failed, panicked or been cut short, and the replica is stopping.
     Broken,
     /// This one is final.
-    Ended(End),
+    Fenced(FenceReason),
 }
 
 pub(crate) type ReadGuard<'a, S> = MappedRwLockReadGuard<'a, S>;
@@ -97,7 +97,7 @@ impl<S> StateLock<S> {
 
     pub(super) fn set_condition(&self, condition: Condition) {
         let mut standing = self.standing.lock();
-        if !matches!(standing.condition, Condition::Ended(_)) {
+        if !matches!(standing.condition, Condition::Fenced(_)) {
             standing.condition = condition;
         }
     }
@@ -172,12 +172,12 @@ impl<S> StateLock<S> {
 
     fn check_current(&self) -> Result<(), Error> {
         match self.condition() {
-            Condition::Waiting(reason) => Err(Error::NotMember(reason)),
+            Condition::NotMember(reason) => Err(Error::NotMember(reason)),
             Condition::CatchingUp => Err(Error::NotCurrent),
             Condition::Current => Ok(()),
             Condition::Outdated(reason) => Err(Error::Outdated(reason)),
             Condition::Broken => Err(Error::Stopped),
-            Condition::Ended(end) => Err(Error::Ended(end)),
+            Condition::Fenced(reason) => Err(Error::Fenced(reason)),
         }
     }
 

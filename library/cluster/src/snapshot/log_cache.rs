@@ -8,13 +8,13 @@ use little_raft::{Index, LogId, LogUpdate, Membership};
 use std::sync::Arc;
 
 #[derive(Default)]
-pub(crate) struct Mirror {
+pub(crate) struct LogCache {
     log: Option<LogUpdate<Transition, ()>>,
     /// What the latest update has dropped from the front of the log, until somebody takes it.
     compacted: Option<Entries>,
 }
 
-impl Mirror {
+impl LogCache {
     /// Call this with what the storage has loaded, and with each update that it has persisted.
     pub(crate) fn on_update(&mut self, update: LogUpdate<Transition, ()>) {
         if let Some(log) = &self.log

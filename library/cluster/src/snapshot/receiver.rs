@@ -5,8 +5,8 @@
 //! while, we ask for an empty chunk. Asking for the missing ones instead would clog a link that is
 //! merely slow.
 
-use crate::api::progress::{Meter, Meters, Task};
-use crate::protocol::message::{Envelope, Output, RaftMessage};
+use crate::api::progress::{Meter, Meters, SnapshotTask};
+use crate::protocol::message::{Output, PeerMessage, RaftMessage};
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use crate::storage::snapshot_files::{PartialFile, Prefix, SnapshotFiles};
 use little_raft::{Body, Index, Snapshot, Term};
@@ -20,7 +20,7 @@ const CHUNK_BYTES: Limit = Limit::new("bytes in a chunk", 512 << 10, 1024);
 const WINDOW_CHUNKS: u64 = 8;
 
 /// The snapshot that we are fetching, if there is one.
-pub(crate) struct Downloads {
+pub(crate) struct SnapshotReceiver {
     /// Without files, snapshots stay in memory.
     files: Option<SnapshotFiles>,
     meters: Meters,
@@ -59,11 +59,11 @@ pub(crate) enum Arrival {
     Corrupt,
 }
 
-impl Downloads {
+impl SnapshotReceiver {
     pub(crate) fn new(
         files: Option<SnapshotFiles>, meters: Meters, probe_interval: Duration,
-    ) -> Downloads {
-        Downloads { files, meters, probe_interval, current: None, term: 0, commit: 0 }
+    ) -> SnapshotReceiver {
+        SnapshotReceiver { files, meters, probe_interval, current: None, term: 0, commit: 0 }
     }
 
     /// Takes an `InstallSnapshot` from the network.
@@ -95,7 +95,7 @@ impl Downloads {
                     // Chunks from before our restart must not look like a gap.
                     attempt: system::random(),
                     active_at: now,
-                    meter: self.meters.start(Task::Receiving, Some(size)),
+                    meter: self.meters.start(SnapshotTask::Receiving, Some(size)),
                 });
             }
         }
@@ -188,7 +188,7 @@ impl Download {
     fn request(&mut self, length: u64, output: &mut Output) {
         let fetch =
             Fetch { snapshot: self.id, attempt: self.attempt, offset: self.requested, length };
-        output.send(self.announcement.from_id, Envelope::Fetch(fetch));
+        output.send(self.announcement.from_id, PeerMessage::Fetch(fetch));
         self.requested += length;
     }
 
@@ -198,7 +198,7 @@ impl Download {
             if let Sink::File(file) = sink {
                 file.discard()?;
             }
-            output.send(announcement.from_id, Envelope::Corrupt(id));
+            output.send(announcement.from_id, PeerMessage::Corrupt(id));
             return Ok(Arrival::Corrupt);
         }
         if let Body::InstallSnapshot { snapshot, .. } = &mut announcement.body {

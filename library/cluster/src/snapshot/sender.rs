@@ -8,7 +8,7 @@
 
 use super::archive::{Archive, Entries};
 use crate::api::config::Config;
-use crate::api::progress::{Meter, Meters, Task};
+use crate::api::progress::{Meter, Meters, SnapshotTask};
 use crate::protocol::message::{RaftBody, RaftMessage};
 use crate::protocol::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use little_raft::{Body, Index, Membership, Progress, ReplicaID, Snapshot};
@@ -29,16 +29,16 @@ const OFFER_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A snapshot with all that a follower needs to install it.
 #[derive(Clone)]
-pub(crate) struct Offer {
+pub(crate) struct OfferedSnapshot {
     pub(crate) snapshot: Snapshot<SnapshotData>,
     pub(crate) membership: Arc<Membership>,
 }
 
-pub(crate) struct Uploads {
-    offer: Option<Offer>,
+pub(crate) struct SnapshotSender {
+    offer: Option<OfferedSnapshot>,
     /// The core's latest snapshot, if it has bytes, and a snapshot that has turned out to be
     /// corrupt.
-    latest: Option<Offer>,
+    latest: Option<OfferedSnapshot>,
     corrupt: Option<SnapshotID>,
     pub(crate) archive: Archive,
     /// The last entry that the core has compacted.
@@ -79,9 +79,9 @@ pub(crate) struct Reply {
     pub(crate) length: usize,
 }
 
-impl Uploads {
-    pub(crate) fn new(archive: Archive, config: &Config) -> Uploads {
-        Uploads {
+impl SnapshotSender {
+    pub(crate) fn new(archive: Archive, config: &Config) -> SnapshotSender {
+        SnapshotSender {
             offer: None,
             latest: None,
             corrupt: None,
@@ -89,7 +89,7 @@ impl Uploads {
             base: 0,
             followers: BTreeMap::new(),
             sent_at: Duration::ZERO,
-            announce_interval: config.heartbeat_timeout,
+            announce_interval: config.heartbeat_interval,
             max_archive_bytes: config.catch_up_bytes as u64,
             needed_at: None,
         }
@@ -101,7 +101,7 @@ impl Uploads {
         match message.body {
             Body::InstallSnapshot { snapshot, membership, sent_at } => {
                 self.sent_at = sent_at;
-                self.on_snapshot(Offer { snapshot, membership });
+                self.on_snapshot(OfferedSnapshot { snapshot, membership });
                 return None;
             }
             Body::Append { sent_at, .. } => self.sent_at = sent_at,
@@ -128,13 +128,13 @@ impl Uploads {
     }
 
     /// Call this for each snapshot that the core gets.
-    pub(crate) fn on_snapshot(&mut self, latest: Offer) {
+    pub(crate) fn on_snapshot(&mut self, latest: OfferedSnapshot) {
         let is_intact = self.corrupt != Some(SnapshotID::of(&latest.snapshot));
         self.latest = (latest.snapshot.data.has_bytes() && is_intact).then_some(latest);
     }
 
-    /// Call this with the export that we [need](Self::needs_export).
-    pub(crate) fn on_export(&mut self, offer: Offer, now: Instant) {
+    /// Call this with the export that we [need](Self::needs_snapshot).
+    pub(crate) fn on_snapshot_for_follower(&mut self, offer: OfferedSnapshot, now: Instant) {
         self.needed_at = Some(now);
         self.max_archive_bytes = self.max_archive_bytes.max(offer.snapshot.data.size);
         self.offer.get_or_insert(offer);
@@ -176,11 +176,11 @@ impl Uploads {
         }
         let start = self.start();
         self.offer.take_if(|offer| offer.snapshot.last_included_index < start);
-        if self.needs_export()
+        if self.needs_snapshot()
             && let Some(latest) = &self.latest
             && latest.snapshot.last_included_index >= start
         {
-            self.on_export(latest.clone(), now);
+            self.on_snapshot_for_follower(latest.clone(), now);
         }
         if self.has_followers() {
             self.needed_at = Some(now);
@@ -203,7 +203,7 @@ impl Uploads {
         self.followers.iter().filter(move |(_, it)| is_too_far(it)).map(|(id, _)| *id)
     }
 
-    pub(crate) fn needs_export(&self) -> bool {
+    pub(crate) fn needs_snapshot(&self) -> bool {
         self.offer.is_none() && self.needing_snapshot().next().is_some()
     }
 
@@ -218,7 +218,7 @@ impl Uploads {
         let mut messages = Vec::new();
         for id in Vec::from_iter(self.needing_snapshot()) {
             if let Some(follower) = self.followers.get_mut(&id).filter(|it| now >= it.announce_at)
-                && let Some(Offer { snapshot, membership }) = self.offer.clone()
+                && let Some(OfferedSnapshot { snapshot, membership }) = self.offer.clone()
             {
                 follower.announce_at = now + self.announce_interval;
                 let sent_at = self.sent_at;
@@ -249,7 +249,7 @@ impl Uploads {
     pub(crate) fn on_fetch(
         &mut self, from: ReplicaID, fetch: Fetch, meters: &Meters, now: Instant,
     ) -> Option<Reply> {
-        let Offer { snapshot, .. } = self.offer.as_ref()?;
+        let OfferedSnapshot { snapshot, .. } = self.offer.as_ref()?;
         if SnapshotID::of(snapshot) != fetch.snapshot {
             return None;
         }
@@ -261,7 +261,8 @@ impl Uploads {
         let length = size.checked_sub(fetch.offset)?.min(fetch.length).min(MAX_CHUNK_BYTES);
         if let Some(Follower { meter, heard_at, .. }) = self.followers.get_mut(&from) {
             *heard_at = now;
-            let meter = meter.get_or_insert_with(|| meters.start(Task::Sending(from), Some(size)));
+            let meter =
+                meter.get_or_insert_with(|| meters.start(SnapshotTask::Sending(from), Some(size)));
             meter.set(fetch.offset + length);
         }
         let chunk = Chunk { fetch, bytes: Default::default() };
@@ -293,51 +294,54 @@ mod tests {
     const BASE: LogId = LogId { term: 1, index: 3 };
 
     /// Replica 2, whose log is empty, rejects the message that we sent at `sent_at`.
-    fn reject(uploads: &mut Uploads, sent_at: Duration, now: Instant) {
+    fn reject(snapshot_sender: &mut SnapshotSender, sent_at: Duration, now: Instant) {
         let last = LogId::default();
         let body = Body::AppendResponse { success: false, last, commit: 0, sent_at };
-        uploads.on_incoming(&Message::new(2, 1, 1, body), now);
-        end_iteration(uploads, now);
+        snapshot_sender.on_incoming(&Message::new(2, 1, 1, body), now);
+        end_iteration(snapshot_sender, now);
     }
 
-    fn end_iteration(uploads: &mut Uploads, now: Instant) {
+    fn end_iteration(snapshot_sender: &mut SnapshotSender, now: Instant) {
         let mut peer = Progress::default();
         peer.snapshot_sent_at = Some(Duration::ZERO);
-        uploads.on_status(&[(2, peer)].into(), BASE.index, now);
+        snapshot_sender.on_status(&[(2, peer)].into(), BASE.index, now);
     }
 
     #[test]
     fn old_entries_are_sent_again_once_a_later_message_is_rejected() {
-        let mut uploads = Uploads::new(archive(), &Config::for_tests(2));
+        let mut snapshot_sender = SnapshotSender::new(archive(), &Config::for_tests(2));
         for (sent_at, batches) in [(0, 1), (0, 0), (1, 1)] {
-            reject(&mut uploads, Duration::from_secs(sent_at), Instant::now());
-            assert_eq!(uploads.old_entries(BASE.index).unwrap().len(), batches);
+            reject(&mut snapshot_sender, Duration::from_secs(sent_at), Instant::now());
+            assert_eq!(snapshot_sender.old_entries(BASE.index).unwrap().len(), batches);
         }
     }
 
     #[test]
     fn a_follower_that_dies_is_forgotten_and_its_snapshot_is_dropped() {
         let now = Instant::now();
-        let mut uploads = Uploads::new(Archive::new(None), &Config::for_tests(2));
-        reject(&mut uploads, Duration::ZERO, now);
-        assert!(uploads.needs_export());
+        let mut snapshot_sender = SnapshotSender::new(Archive::new(None), &Config::for_tests(2));
+        reject(&mut snapshot_sender, Duration::ZERO, now);
+        assert!(snapshot_sender.needs_snapshot());
         let snapshot = snapshot_at(BASE, SnapshotData::in_memory(vec![1]));
-        uploads.on_export(Offer { snapshot, membership: Arc::default() }, now);
-        end_iteration(&mut uploads, now + MAX_SILENCE);
-        assert!(!uploads.has_followers() && uploads.offer.is_some());
-        end_iteration(&mut uploads, now + OFFER_LIFETIME);
-        assert!(uploads.offer.is_none());
+        snapshot_sender.on_snapshot_for_follower(
+            OfferedSnapshot { snapshot, membership: Arc::default() },
+            now,
+        );
+        end_iteration(&mut snapshot_sender, now + MAX_SILENCE);
+        assert!(!snapshot_sender.has_followers() && snapshot_sender.offer.is_some());
+        end_iteration(&mut snapshot_sender, now + OFFER_LIFETIME);
+        assert!(snapshot_sender.offer.is_none());
     }
 
     #[test]
     fn the_archive_is_dropped_once_no_member_needs_it() {
-        let mut uploads = Uploads::new(archive(), &Config::for_tests(2));
+        let mut snapshot_sender = SnapshotSender::new(archive(), &Config::for_tests(2));
         let compacted = Entries { prev: BASE, entries: Vec::new() };
         let mut peer = Progress::default();
         for (matched, start) in [(1, Some(0)), (BASE.index, None)] {
             peer.matched = matched;
-            uploads.on_compacted(&compacted, &[(2, peer.clone())].into(), true).unwrap();
-            assert_eq!(uploads.archive.start(), start);
+            snapshot_sender.on_compacted(&compacted, &[(2, peer.clone())].into(), true).unwrap();
+            assert_eq!(snapshot_sender.archive.start(), start);
         }
     }
 }

@@ -9,7 +9,7 @@
 //! for a leader, and a poorer witness.
 
 use super::files::explain;
-use crate::protocol::meta::{Incarnation, Mark, Marks};
+use crate::protocol::meta::{HighWaterMark, HighWaterMarks, Incarnation};
 use little_raft::{Index, LogId};
 use little_raft_system as system;
 use little_raft_system::files::{Access, File};
@@ -24,22 +24,22 @@ pub(crate) struct AppliedRecord {
     pub(crate) applied: LogId,
     /// The highest index that the store has survived in any run.
     pub(crate) survived: Index,
-    pub(crate) marks: Marks,
+    pub(crate) marks: HighWaterMarks,
 }
 
-pub(crate) struct AppliedNote {
+pub(crate) struct AppliedFile {
     file: File,
     written: AppliedRecord,
     written_at: Instant,
 }
 
-impl AppliedNote {
-    pub(crate) fn open(dir: &Path, survived: Index) -> io::Result<AppliedNote> {
+impl AppliedFile {
+    pub(crate) fn open(dir: &Path, survived: Index) -> io::Result<AppliedFile> {
         let path = dir.join(NAME);
         let file = system::files().open(&path, Access::WriteOrCreate);
         let file = file.map_err(|error| explain(error, "open", &path))?;
         let written = AppliedRecord { survived, ..AppliedRecord::default() };
-        Ok(AppliedNote { file, written, written_at: system::now() })
+        Ok(AppliedFile { file, written, written_at: system::now() })
     }
 
     /// A part that is missing or damaged has its default.
@@ -47,30 +47,31 @@ impl AppliedNote {
         let content = system::files().read(&dir.join(NAME)).unwrap_or_default();
         let text = String::from_utf8_lossy(&content);
         let mut lines = text.split_inclusive('\n').map(parse_line);
-        let mut note = AppliedRecord::default();
+        let mut applied_record = AppliedRecord::default();
         if let Some(&[index, term, survived]) = lines.next().flatten().as_deref() {
-            note.applied = LogId { term, index };
-            note.survived = survived;
+            applied_record.applied = LogId { term, index };
+            applied_record.survived = survived;
         }
         let numbers = lines.next().flatten().unwrap_or_default();
         let (marks, _) = numbers.as_chunks();
         for &[id, number, nonce, index] in marks {
             let incarnation = Incarnation { number, nonce: nonce as u32 };
-            note.marks.insert(id, Mark { incarnation, index });
+            applied_record.marks.insert(id, HighWaterMark { incarnation, index });
         }
-        note
+        applied_record
     }
 
     /// Updates the note, unless we have done that within the last `interval`.
     pub(crate) fn update(
-        &mut self, applied: LogId, survived: Index, marks: &Marks, now: Instant, interval: Duration,
+        &mut self, applied: LogId, survived: Index, marks: &HighWaterMarks, now: Instant,
+        interval: Duration,
     ) {
         let is_due = now - self.written_at >= interval;
         let survived = survived.max(self.written.survived);
         let has_advanced = applied != self.written.applied || survived != self.written.survived;
         if is_due && (has_advanced || *marks != self.written.marks) {
             let mut numbers = Vec::new();
-            for (id, Mark { incarnation, index }) in marks {
+            for (id, HighWaterMark { incarnation, index }) in marks {
                 numbers.extend([*id, incarnation.number, incarnation.nonce as usize, *index]);
             }
             // If the text is shorter than the previous one, what remains of that is never read.

@@ -30,14 +30,14 @@ pub struct CommandPlace {
 }
 
 /// It is only a help for the operator, so we ignore all its errors.
-pub(crate) struct Journal {
+pub(crate) struct CrashMarker {
     file: File,
     watched: RangeInclusive<Index>,
     /// Whether we have named a command, and not taken it out yet.
     is_in_command: bool,
 }
 
-impl Journal {
+impl CrashMarker {
     /// The command in which the previous run died.
     pub(crate) fn read(dir: &Path) -> Option<CommandPlace> {
         let content = system::files().read(&dir.join(NAME)).ok()?;
@@ -47,9 +47,9 @@ impl Journal {
         }
     }
 
-    pub(crate) fn open(dir: &Path, watched: RangeInclusive<Index>) -> Option<Journal> {
+    pub(crate) fn open(dir: &Path, watched: RangeInclusive<Index>) -> Option<CrashMarker> {
         let file = system::files().open(&dir.join(NAME), Access::WriteOrCreate).ok()?;
-        Some(Journal { file, watched, is_in_command: false })
+        Some(CrashMarker { file, watched, is_in_command: false })
     }
 
     pub(crate) fn begin(&mut self, CommandPlace { index, number }: CommandPlace) {
@@ -66,7 +66,7 @@ impl Journal {
     }
 
     /// Call this after each entry and each import. Returns `None` once we have nothing to watch.
-    pub(crate) fn advance(mut self, applied: Index) -> Option<Journal> {
+    pub(crate) fn advance(mut self, applied: Index) -> Option<CrashMarker> {
         if applied < *self.watched.end() {
             return Some(self);
         }

@@ -16,7 +16,7 @@ const MAGIC: &str = "little_raft_cluster manifest";
 
 /// An open data directory. It stays locked for as long as this exists.
 #[derive(Debug)]
-pub(crate) struct Directory {
+pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
     manifest: Mutex<Manifest>,
     /// The names of the groups that are running or being erased.
@@ -38,13 +38,13 @@ pub(crate) struct Manifest {
 
 /// The exclusive right to one group's folder.
 pub(crate) struct Reservation {
-    pub(crate) directory: Arc<Directory>,
+    pub(crate) data_dir: Arc<DataDir>,
     pub(crate) name: String,
 }
 
-impl Directory {
+impl DataDir {
     /// Creates the directory if there is none yet.
-    pub(crate) fn open(path: &Path, cluster: &str) -> io::Result<Directory> {
+    pub(crate) fn open(path: &Path, cluster: &str) -> io::Result<DataDir> {
         let path = absolute(path)?;
         let file = path.join(MANIFEST);
         // The first read keeps our lock file out of other people's directories.
@@ -61,10 +61,10 @@ impl Directory {
             );
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
-        let directory =
-            Directory { path, manifest: Mutex::new(manifest), reserved: Mutex::default(), lock };
-        directory.edit(|manifest| manifest.cluster = cluster.into())?;
-        Ok(directory)
+        let data_dir =
+            DataDir { path, manifest: Mutex::new(manifest), reserved: Mutex::default(), lock };
+        data_dir.edit(|manifest| manifest.cluster = cluster.into())?;
+        Ok(data_dir)
     }
 
     pub(crate) fn manifest(&self) -> Manifest {
@@ -100,13 +100,13 @@ impl Directory {
             let text = format!("the group {name} is running: stop it first");
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
-        Ok(Reservation { directory: self.clone(), name: name.into() })
+        Ok(Reservation { data_dir: self.clone(), name: name.into() })
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.directory.reserved.lock().remove(&self.name);
+        self.data_dir.reserved.lock().remove(&self.name);
     }
 }
 

@@ -1,130 +1,131 @@
 //! The folder of one group.
 //!
-//! Its file `seat` decides what the other files mean. While that says "blank", they mean nothing.
+//! Its file `meta` decides what the other files mean. While that says "blank", they mean nothing.
 //! So writing the seat is the one atomic step with which a log comes into use or goes out of it:
 //! we bind by creating the log first, and erase by deleting it afterwards.
 
-use super::data_dir::{Directory, Reservation, settle};
+use super::data_dir::{DataDir, Reservation, settle};
 use super::files::{explain, list_dir, sync_dir};
 use super::format::{read_value, write_value};
 use super::wal::create_beside;
-use crate::api::error::End;
+use crate::api::error::FenceReason;
 use crate::protocol::identity::Identity;
-use crate::protocol::meta::{Binding, GroupID, Seat};
+use crate::protocol::meta::{GroupID, MemberMeta, ReplicaMeta};
 use little_raft_system::files;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const SEAT: &str = "seat";
-const MAGIC: &str = "little_raft_cluster seat";
+const META: &str = "meta";
+const MAGIC: &str = "little_raft_cluster meta";
 
-pub(crate) struct Folder {
+pub(crate) struct GroupDir {
     pub(crate) path: PathBuf,
     reservation: Reservation,
 }
 
 /// A folder with a log, and the identity that its files must have.
 #[derive(Clone)]
-pub(crate) struct GroupDir {
+pub(crate) struct LogDir {
     pub(crate) path: PathBuf,
     pub(crate) identity: Identity,
 }
 
-/// The content of the file `seat`. With the two names, we notice a folder in the wrong place.
+/// The content of the file `meta`. With the two names, we notice a folder in the wrong place.
 #[derive(Serialize, Deserialize)]
-struct SeatFile {
+struct MetaFile {
     cluster: String,
     group: String,
-    seat: Seat,
+    meta: ReplicaMeta,
 }
 
-pub(crate) fn folder_path(dir: &Path, group: &str) -> PathBuf {
+pub(crate) fn group_path(dir: &Path, group: &str) -> PathBuf {
     dir.join("groups").join(group)
 }
 
-impl Folder {
+impl GroupDir {
     /// `name` must be a valid name for a group.
-    pub(crate) fn reserve(directory: &Arc<Directory>, name: &str) -> io::Result<Folder> {
-        let reservation = directory.reserve(name)?;
-        Ok(Folder { path: folder_path(&directory.path, name), reservation })
+    pub(crate) fn reserve(data_dir: &Arc<DataDir>, name: &str) -> io::Result<GroupDir> {
+        let reservation = data_dir.reserve(name)?;
+        Ok(GroupDir { path: group_path(&data_dir.path, name), reservation })
     }
 
     /// Returns the seat, after creating a blank one if the folder is missing or empty.
-    pub(crate) fn open(&self) -> io::Result<Seat> {
-        let Reservation { directory, name } = &self.reservation;
-        directory.write(|| settle(&self.path))?;
-        let Some(SeatFile { cluster, seat, .. }) = read_seat_file(&self.path, name)? else {
-            let seat = Seat::blank();
-            return self.store(&seat).map(|()| seat);
+    pub(crate) fn open(&self) -> io::Result<ReplicaMeta> {
+        let Reservation { data_dir, name } = &self.reservation;
+        data_dir.write(|| settle(&self.path))?;
+        let Some(MetaFile { cluster, meta, .. }) = read_meta_file(&self.path, name)? else {
+            let meta = ReplicaMeta::uninitialized();
+            return self.store(&meta).map(|()| meta);
         };
-        if seat.binding().is_some() && cluster != directory.manifest().cluster {
+        if meta.member_meta().is_some() && cluster != data_dir.manifest().cluster {
             return Err(misplaced(&self.path, &format!("the cluster {cluster:?}")));
         }
-        self.update_manifest(&seat)?;
-        Ok(seat)
+        self.update_manifest(&meta)?;
+        Ok(meta)
     }
 
     /// Whether this group has had data here since it was last erased.
     pub(crate) fn has_had_data(&self) -> bool {
-        self.reservation.directory.manifest().groups.contains(&self.reservation.name)
+        self.reservation.data_dir.manifest().groups.contains(&self.reservation.name)
     }
 
     /// Whether a replica of this host was removed from a group, and none has joined it since.
     pub(crate) fn has_left(&self, group: GroupID) -> bool {
-        self.reservation.directory.manifest().left.contains(&group)
+        self.reservation.data_dir.manifest().left.contains(&group)
     }
 
-    pub(crate) fn store(&self, seat: &Seat) -> io::Result<()> {
-        let Reservation { directory, name } = &self.reservation;
-        let cluster = directory.manifest().cluster;
-        let file = SeatFile { cluster, group: name.clone(), seat: seat.clone() };
-        directory.write(|| write_value(&self.path.join(SEAT), MAGIC, &file))?;
-        self.update_manifest(seat)
+    pub(crate) fn store(&self, meta: &ReplicaMeta) -> io::Result<()> {
+        let Reservation { data_dir, name } = &self.reservation;
+        let cluster = data_dir.manifest().cluster;
+        let file = MetaFile { cluster, group: name.clone(), meta: meta.clone() };
+        data_dir.write(|| write_value(&self.path.join(META), MAGIC, &file))?;
+        self.update_manifest(meta)
     }
 
-    fn update_manifest(&self, seat: &Seat) -> io::Result<()> {
-        let Some(Binding { group, end, .. }) = seat.binding() else { return Ok(()) };
-        self.reservation.directory.edit(|manifest| {
+    fn update_manifest(&self, meta: &ReplicaMeta) -> io::Result<()> {
+        let Some(MemberMeta { group, fenced, .. }) = meta.member_meta() else { return Ok(()) };
+        self.reservation.data_dir.edit(|manifest| {
             manifest.groups.insert(self.reservation.name.clone());
-            match end {
-                Some(End::Dissolved) => _ = manifest.tombstones.insert(*group),
-                Some(End::Removed) => _ = manifest.left.insert(*group),
-                Some(End::RolledBack | End::Superseded | End::Diverged) => {}
+            match fenced {
+                Some(FenceReason::Dissolved) => _ = manifest.tombstones.insert(*group),
+                Some(FenceReason::Removed) => _ = manifest.left.insert(*group),
+                Some(FenceReason::RolledBack | FenceReason::Superseded | FenceReason::Diverged) => {
+                }
                 None => _ = manifest.left.remove(group),
             }
         })
     }
 
     /// Creates an empty log. Fails if the stored seat is no longer blank.
-    pub(crate) fn create_log(&self, binding: &Binding) -> io::Result<()> {
-        if let Some(Seat::Bound(_)) = read_seat(&self.path, &self.reservation.name)? {
+    pub(crate) fn create_log(&self, member_meta: &MemberMeta) -> io::Result<()> {
+        if let Some(ReplicaMeta::Initialized(_)) = read_meta(&self.path, &self.reservation.name)? {
             let path = self.path.display();
             let text =
                 format!("{path} was given data while its replica was running: start it again");
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
-        self.reservation.directory.write(|| {
+        self.reservation.data_dir.write(|| {
             // A crash may have interrupted an earlier attempt, perhaps for another group.
             self.delete_log()?;
-            create_beside(&self.path, self.log_dir(binding).identity)
+            create_beside(&self.path, self.log_dir(member_meta).identity)
         })
     }
 
-    pub(crate) fn log_dir(&self, binding: &Binding) -> GroupDir {
-        GroupDir::new(self.path.clone(), binding)
+    pub(crate) fn log_dir(&self, member_meta: &MemberMeta) -> LogDir {
+        LogDir::new(self.path.clone(), member_meta)
     }
 
     /// Deletes the folder, whatever state it is in.
     pub(crate) fn erase(&self) -> io::Result<()> {
-        let Reservation { directory, name } = &self.reservation;
-        directory.write(|| settle(&self.path))?;
-        self.store(&Seat::blank())?;
-        directory.edit(|manifest| _ = manifest.groups.remove(name))?;
-        directory.write(|| self.delete_log())?;
+        let Reservation { data_dir, name } = &self.reservation;
+        data_dir.write(|| settle(&self.path))?;
+        self.store(&ReplicaMeta::uninitialized())?;
+        data_dir.edit(|manifest| _ = manifest.groups.remove(name))?;
+        data_dir.write(|| self.delete_log())?;
         // What is left is as good as no folder, so it does not matter if this fails.
-        let _ = files().remove_file(&self.path.join(SEAT));
+        let _ = files().remove_file(&self.path.join(META));
         let _ = files().remove_dir(&self.path);
         Ok(())
     }
@@ -138,37 +139,41 @@ impl Folder {
     }
 }
 
-impl GroupDir {
-    pub(crate) fn new(path: PathBuf, binding: &Binding) -> GroupDir {
-        let GroupID(group) = binding.group;
-        GroupDir { path, identity: Identity { cluster: group.into(), replica: binding.first_id() } }
+impl LogDir {
+    pub(crate) fn new(path: PathBuf, member_meta: &MemberMeta) -> LogDir {
+        let GroupID(group) = member_meta.group;
+        LogDir {
+            path,
+            identity: Identity { cluster: group.into(), replica: member_meta.first_id() },
+        }
     }
 }
 
 /// A folder can be a volume of its own, which then has a `lost+found`.
 fn belongs_to_log(name: &str) -> bool {
-    !name.starts_with(SEAT) && name != "lost+found"
+    !name.starts_with(META) && name != "lost+found"
 }
 
 /// Reads the seat of a folder without changing anything. `None` if the folder is missing or empty.
-pub(crate) fn read_seat(folder: &Path, group: &str) -> io::Result<Option<Seat>> {
-    Ok(read_seat_file(folder, group)?.map(|file| file.seat))
+pub(crate) fn read_meta(group_dir: &Path, group: &str) -> io::Result<Option<ReplicaMeta>> {
+    Ok(read_meta_file(group_dir, group)?.map(|file| file.meta))
 }
 
-fn read_seat_file(folder: &Path, group: &str) -> io::Result<Option<SeatFile>> {
-    let file: Option<SeatFile> = read_value(&folder.join(SEAT), MAGIC)?;
+fn read_meta_file(group_dir: &Path, group: &str) -> io::Result<Option<MetaFile>> {
+    let file: Option<MetaFile> = read_value(&group_dir.join(META), MAGIC)?;
     if let Some(file) = file.as_ref().filter(|file| file.group != group) {
-        return Err(misplaced(folder, &format!("the group {}", file.group)));
+        return Err(misplaced(group_dir, &format!("the group {}", file.group)));
     }
-    let is_seat_missing = file.is_none() && files().metadata(folder).is_ok();
-    if is_seat_missing && list_dir(folder)?.iter().any(|name| belongs_to_log(name)) {
-        let text = format!("{} has lost its file `seat`: replace this replica", folder.display());
+    let is_meta_missing = file.is_none() && files().metadata(group_dir).is_ok();
+    if is_meta_missing && list_dir(group_dir)?.iter().any(|name| belongs_to_log(name)) {
+        let text =
+            format!("{} has lost its file `meta`: replace this replica", group_dir.display());
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
     Ok(file)
 }
 
-fn misplaced(folder: &Path, owner: &str) -> io::Error {
-    let text = format!("{} belongs to {owner}: move it back", folder.display());
+fn misplaced(group_dir: &Path, owner: &str) -> io::Error {
+    let text = format!("{} belongs to {owner}: move it back", group_dir.display());
     io::Error::new(ErrorKind::InvalidInput, text)
 }

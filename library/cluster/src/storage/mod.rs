@@ -3,7 +3,7 @@
 //! ```text
 //! manifest                       its cluster, the groups that have data, and those that are gone
 //! lock
-//! groups/NAME/seat               who this replica of the group is
+//! groups/NAME/meta               who this replica of the group is
 //! groups/NAME/                   its write-ahead log, as `little_raft_disk` writes it
 //! groups/NAME/INDEX-TERM.state   its latest snapshot, unless that is a checkpoint
 //! groups/NAME/*.part             a snapshot that is still arriving
@@ -12,7 +12,7 @@
 //! admin/                         not ours
 //! ```
 //!
-//! Read `format`, `space`, `directory`, `folder`, `applied`, `journal`, `snapshots` and `storage`.
+//! Read `format`, `space`, `data_dir`, `group_dir`, `applied`, `crash_marker`, `snapshots` and `storage`.
 //! `backup`, `recovery` and `inspection` are for the operator.
 
 pub(crate) mod applied;

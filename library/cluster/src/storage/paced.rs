@@ -30,13 +30,6 @@ impl<'a> Paced<'a> {
     pub(crate) fn new(file: &'a mut File, before_step: BeforeStep<'a>) -> Paced<'a> {
         Paced { file, written: 0, before_step }
     }
-
-    /// Starts over with an empty file.
-    pub(crate) fn clear(&mut self) -> io::Result<()> {
-        self.written = 0;
-        self.file.set_len(0)?;
-        self.file.rewind()
-    }
 }
 
 impl Read for Paced<'_> {

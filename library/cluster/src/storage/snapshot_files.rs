@@ -7,14 +7,14 @@
 
 use super::files::{explain, list_dir, open_patiently, rename_open, sync_dir, write_atomically};
 use super::format::{corrupt, read_header, strip_format_line};
-use super::group_dir::GroupDir;
+use super::group_dir::LogDir;
 use super::paced::{Paced, STEP};
 use super::space::check_room;
 use super::wal::identity::check_owner;
 use crate::api::progress::Meter;
-use crate::api::snapshot_writer::{Encoder, Export, Loss};
+use crate::api::snapshot_writer::{Encoder, Loss, SnapshotWriter};
 use crate::protocol::entry::{Transition, contains, snapshot_at};
-use crate::protocol::snapshot::{SnapshotData, export_to_file, hash};
+use crate::protocol::snapshot::{SnapshotData, hash, write_to_file};
 use little_raft::{LogId, LogUpdate, Snapshot};
 use little_raft_system::files::{Access, File};
 use little_raft_system::{self as system, files};
@@ -25,7 +25,7 @@ const MAGIC: &str = "little_raft_cluster state";
 
 #[derive(Clone)]
 pub(crate) struct SnapshotFiles {
-    pub(crate) dir: GroupDir,
+    pub(crate) dir: LogDir,
 }
 
 /// The file of a snapshot that is still arriving. It outlives a restart, so that we need not fetch
@@ -49,14 +49,14 @@ impl SnapshotFiles {
     /// Writes a durable file with the state after the entry `last`. `Paced` does the fsync in small
     /// steps, so that it does not hold up those of the log.
     pub(crate) fn create(
-        &self, last: LogId, export: Export, encoder: Encoder, meter: Meter,
+        &self, last: LogId, writer: SnapshotWriter, encoder: Encoder, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
         // Somebody may have replaced the directory since we opened it.
         check_owner(&self.dir.path, self.dir.identity)?;
         let path = self.path(last);
         let written = write_atomically(&path, |file, _| {
             file.write_all(self.header(last).as_bytes())?;
-            let loss = export_to_file(export, encoder, meter, &mut Paced::unchecked(file))?;
+            let loss = write_to_file(writer, encoder, meter, &mut Paced::unchecked(file))?;
             Ok((open_patiently(|| file.try_clone())?, loss))
         });
         let (file, loss) = written.map_err(|error| explain(error, "write", &path))?;
@@ -73,12 +73,12 @@ impl SnapshotFiles {
 
     /// Writes an export that only has to last for as long as we are sending it.
     pub(crate) fn create_scratch(
-        &self, export: Export, meter: Meter,
+        &self, writer: SnapshotWriter, meter: Meter,
     ) -> io::Result<(SnapshotData, Option<Loss>)> {
         let mut file = self.scratch_file()?;
         let check = || check_room(&self.dir.path);
         let mut paced = Paced::new(&mut file, &check);
-        let loss = export_to_file(export, Encoder::Thorough, meter, &mut paced)?;
+        let loss = write_to_file(writer, Encoder::Buffered, meter, &mut paced)?;
         let data = SnapshotData::in_file(file, &self.dir.path, 0)?;
         Ok((data.ok_or_else(|| corrupt(&self.dir.path))?, loss))
     }

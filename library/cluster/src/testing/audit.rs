@@ -7,10 +7,10 @@
 
 use crate::api::command::Encode;
 use crate::api::error::StoreResult;
-use crate::api::progress::{Meters, Task};
-use crate::api::snapshot_writer::{Encoder, Export};
+use crate::api::progress::{Meters, SnapshotTask};
+use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::store::{Position, Store};
-use crate::protocol::snapshot::{SnapshotData, export_to_memory};
+use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use bytes::Bytes;
 use little_raft::{ReplicaID, Term};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -60,7 +60,7 @@ pub(super) struct Audit<'a, S, V> {
     loaded: S,
     /// Whether equal data gives equal exports, apart from their order. If a store copies its files,
     /// that may not be so, and we only have its digest and the view.
-    compares_exports: bool,
+    compares_snapshots: bool,
 }
 
 /// What we can see of a store.
@@ -98,15 +98,15 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
             live: stores.new_store()?,
             twin: stores.new_store()?,
             loaded: stores.new_store()?,
-            compares_exports: true,
+            compares_snapshots: true,
         };
-        let initial = write(audit.live.export()?)?;
+        let initial = write(audit.live.snapshot()?)?;
         // The seed is fixed, so that a test does not fail only now and then.
         let mut random = Xoshiro256PlusPlus::seed_from_u64(0);
         let mut history = Vec::from_iter(commands.iter().take(HISTORIES * HISTORY_LENGTH));
         for _ in 0..=HISTORIES {
             for store in [&mut audit.live, &mut audit.twin, &mut audit.loaded] {
-                import(store, &initial)?;
+                restore(store, &initial)?;
             }
             for recorded in history {
                 audit.step(recorded)?;
@@ -122,9 +122,9 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
     }
 
     fn step(&mut self, recorded: &Recorded) -> StoreResult<()> {
-        let frozen = self.live.export()?;
+        let frozen = self.live.snapshot()?;
         let before = self.expected()?;
-        import(&mut self.loaded, &before.saved)?;
+        restore(&mut self.loaded, &before.saved)?;
         self.expect(&before, &self.look(&self.loaded)?, Mistake::Incomplete)?;
 
         apply(&mut self.live, recorded)?;
@@ -134,9 +134,9 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
         let after_loading = self.look(&self.loaded)?;
 
         // Going back shows whether an import removes what the export does not have.
-        import(&mut self.loaded, &before.saved)?;
+        restore(&mut self.loaded, &before.saved)?;
         self.expect(&before, &self.look(&self.loaded)?, Mistake::OldData)?;
-        import(&mut self.loaded, &write(frozen)?)?;
+        restore(&mut self.loaded, &write(frozen)?)?;
         self.expect(&before, &self.look(&self.loaded)?, Mistake::Late)?;
         self.expect(&after, &self.look(&self.twin)?, Mistake::NotDeterministic)?;
         self.expect(&after, &after_loading, Mistake::Incomplete)
@@ -147,7 +147,7 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
         let expected = self.expected()?;
         let id = self.stores.new_id();
         let mut store = (self.stores.open)(id)?;
-        import(&mut store, &expected.saved)?;
+        restore(&mut store, &expected.saved)?;
         store.commit(Position::NOWHERE, true)?;
         drop(store);
         let store = (self.stores.open)(id)?;
@@ -158,7 +158,7 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
     }
 
     fn expected(&self) -> StoreResult<Expected<V>> {
-        Ok(Expected { saved: write(self.live.export()?)?, look: self.look(&self.live)? })
+        Ok(Expected { saved: write(self.live.snapshot()?)?, look: self.look(&self.live)? })
     }
 
     fn look(&self, store: &S) -> StoreResult<Look<V>> {
@@ -166,7 +166,7 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
             view: (self.view)(store),
             digest: store.digest()?,
             fingerprint: fingerprint(store)?,
-            ordered: store.export()?.ordered_digest_of_value(),
+            ordered: store.snapshot()?.ordered_digest_of_value(),
         })
     }
 
@@ -176,7 +176,7 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
             format!("it shows {:?} instead of {:?}", found.view, expected.view)
         } else if found.digest != expected.digest {
             "the digests differ".into()
-        } else if found.fingerprint != expected.fingerprint && self.trusts_exports(live)? {
+        } else if found.fingerprint != expected.fingerprint && self.trusts_snapshots(live)? {
             "the data differs".into()
         } else if found.ordered != expected.ordered && self.trusts_order(live)? {
             "a list is in another order".into()
@@ -188,13 +188,13 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
     }
 
     /// A new store has no old data, so only a quirk of the exports can make it look different.
-    fn trusts_exports(&mut self, live: &Expected<V>) -> StoreResult<bool> {
-        if self.compares_exports && !S::IS_VALUE {
+    fn trusts_snapshots(&mut self, live: &Expected<V>) -> StoreResult<bool> {
+        if self.compares_snapshots && !S::IS_VALUE {
             let mut new = self.stores.new_store()?;
-            import(&mut new, &live.saved)?;
-            self.compares_exports = fingerprint(&new)? == live.look.fingerprint;
+            restore(&mut new, &live.saved)?;
+            self.compares_snapshots = fingerprint(&new)? == live.look.fingerprint;
         }
-        Ok(self.compares_exports)
+        Ok(self.compares_snapshots)
     }
 
     /// Whether a state has its lists in the same order each time that it is loaded. With a
@@ -202,8 +202,8 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
     fn trusts_order(&self, live: &Expected<V>) -> StoreResult<bool> {
         let mut copy = self.stores.new_store()?;
         for _ in 0..RELOADS {
-            import(&mut copy, &live.saved)?;
-            if copy.export()?.ordered_digest_of_value() != live.look.ordered {
+            restore(&mut copy, &live.saved)?;
+            if copy.snapshot()?.ordered_digest_of_value() != live.look.ordered {
                 return Ok(false);
             }
         }
@@ -223,12 +223,12 @@ impl Mistake {
             ),
             Mistake::Incomplete => (
                 LOADED,
-                "data that the export leaves out, or a cache or a digest that `import` does not \
+                "data that the export leaves out, or a cache or a digest that `restore` does not \
                  rebuild",
             ),
             Mistake::OldData => (
                 "what an import leaves depends on what the store had before",
-                "an `import` that does not remove the old data first, or leaves a cache as it was",
+                "an `restore` that does not remove the old data first, or leaves a cache as it was",
             ),
             Mistake::Late if is_value => (
                 "a clone has changed along with its original, so a snapshot would have commands \
@@ -237,13 +237,13 @@ impl Mistake {
                  implement `Store`",
             ),
             Mistake::Late => (
-                "an export has a command that was applied after `export` had returned",
-                "an export that is taken late: freeze a view before you call `Export::new`, and \
+                "an export has a command that was applied after `snapshot` had returned",
+                "an export that is taken late: freeze a view before you call `SnapshotWriter::new`, and \
                  keep its closure away from the live data",
             ),
             Mistake::NotDurable => (
                 "a store that was opened again has kept its position, but not its data",
-                "a `commit` that does not store what `import` has written, or a cache or a digest \
+                "a `commit` that does not store what `restore` has written, or a cache or a digest \
                  that is not loaded when the store is opened",
             ),
             Mistake::NotDeterministic => (
@@ -260,15 +260,15 @@ fn apply<S: Store>(store: &mut S, Recorded { term, command }: &Recorded) -> Stor
     store.commit(Position::NOWHERE, false)
 }
 
-fn import(store: &mut impl Store, saved: &SnapshotData) -> StoreResult<()> {
-    store.import(&mut saved.reader(0))?;
+fn restore(store: &mut impl Store, saved: &SnapshotData) -> StoreResult<()> {
+    store.restore(&mut saved.reader(0))?;
     store.commit(Position::NOWHERE, false)
 }
 
 /// Fails if the export cannot be written, or if a state would come back changed.
-pub(super) fn write(export: Export) -> StoreResult<SnapshotData> {
-    let meter = Meters::default().start(Task::Exporting, None);
-    let reason = match export_to_memory(export, Encoder::Thorough, meter) {
+pub(super) fn write(writer: SnapshotWriter) -> StoreResult<SnapshotData> {
+    let meter = Meters::default().start(SnapshotTask::Writing, None);
+    let reason = match write_to_memory(writer, Encoder::Buffered, meter) {
         Ok((data, None)) => return Ok(data),
         Ok((_, Some(loss))) => loss.to_string(),
         Err(error) => error.to_string(),
@@ -277,6 +277,6 @@ pub(super) fn write(export: Export) -> StoreResult<SnapshotData> {
 }
 
 fn fingerprint<S: Store>(store: &S) -> StoreResult<Option<u64>> {
-    let export = store.export()?;
-    if S::IS_VALUE { Ok(export.digest_of_value()) } else { Ok(Some(export.fingerprint()?)) }
+    let writer = store.snapshot()?;
+    if S::IS_VALUE { Ok(writer.digest_of_value()) } else { Ok(Some(writer.fingerprint()?)) }
 }

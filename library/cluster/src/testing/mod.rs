@@ -4,17 +4,17 @@ mod audit;
 
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::error::{End, Error, StoreResult};
+use crate::api::error::{Error, FenceReason, StoreResult};
 use crate::api::state::State;
 use crate::api::store::Store;
 use crate::handle::Handle;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::entry::Transition;
-use crate::protocol::meta::Seat;
+use crate::protocol::meta::ReplicaMeta;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::start::Resources;
 use crate::storage::memory::MemoryStorage;
-use crate::storage::replica_storage::{AnyStorage, Home, seat_for_test};
+use crate::storage::replica_storage::{AnyStorage, ReplicaStorage, meta_for_test};
 use crate::transport::memory::ChannelNetwork;
 use audit::{Audit, Recorded, Spares};
 use little_raft::{Index, LogUpdate, ReplicaID, Storage};
@@ -90,7 +90,7 @@ struct Recorder {
 
 /// What survives the crash of a replica.
 struct Disk {
-    seat: Arc<Mutex<Seat>>,
+    meta: Arc<Mutex<ReplicaMeta>>,
     storage: MemoryStorage<Transition, SnapshotData>,
 }
 
@@ -153,20 +153,21 @@ impl<S: Store> TestCluster<S> {
         let started = (self.open)(id).and_then(|store| {
             let storage = MemoryStorage::default();
             let mut boxed: AnyStorage = Box::new(storage.clone());
-            let seat = seat_for_test(id, &self.config.check()?, &mut boxed, &store)?;
-            self.disks.insert(id, Disk { seat: Arc::new(Mutex::new(seat)), storage });
+            let meta = meta_for_test(id, &self.config.check()?, &mut boxed, &store)?;
+            self.disks.insert(id, Disk { meta: Arc::new(Mutex::new(meta)), storage });
             self.run(id, store)
         });
         started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
     }
 
     fn run(&mut self, id: ReplicaID, store: S) -> StoreResult<()> {
-        let Disk { seat, storage } = &self.disks[&id];
+        let Disk { meta, storage } = &self.disks[&id];
         let storage = Recorder { storage: storage.clone(), commands: self.commands.clone() };
-        let home = Home::Memory { seat: seat.clone(), storage: Some(Box::new(storage)) };
-        let messenger = self.network.attach(id);
-        let seat = seat.lock().clone();
-        let resources = Resources { messenger, home, seat, host: HostLoad::default() };
+        let storage =
+            ReplicaStorage::Memory { meta: meta.clone(), log_storage: Some(Box::new(storage)) };
+        let sender = self.network.attach(id);
+        let meta = meta.lock().clone();
+        let resources = Resources { sender, storage, meta, host: HostLoad::default() };
         self.running.insert(id, Handle::new(self.config.clone(), resources, store)?);
         Ok(())
     }
@@ -401,7 +402,10 @@ impl Storage<Transition, SnapshotData> for Recorder {
 }
 
 fn has_left<S: Store>(replica: &Handle<S>) -> bool {
-    matches!(replica.read_stale(|_| ()), Err(Error::Ended(End::Removed | End::Dissolved)))
+    matches!(
+        replica.read_stale(|_| ()),
+        Err(Error::Fenced(FenceReason::Removed | FenceReason::Dissolved))
+    )
 }
 
 /// Panics if the replica had failed.
@@ -421,8 +425,8 @@ impl<S: Store> Drop for TestCluster<S> {
             stop(replica);
             // A long test may reach states that the audit does not.
             if S::IS_VALUE
-                && let Ok(Ok(export)) = replica.read_stale(S::export)
-                && let Err(error) = audit::write(export)
+                && let Ok(Ok(writer)) = replica.read_stale(S::snapshot)
+                && let Err(error) = audit::write(writer)
             {
                 panic!("{error}");
             }

@@ -14,7 +14,7 @@ const MAX_UNREAD_BYTES: Limit = Limit::new("unread bytes", 16 << 20, 1024);
 #[derive(Default)]
 pub(crate) struct Inbox {
     pub(super) packets: Vec<Received>,
-    pub(super) notices: Vec<Notice>,
+    pub(super) events: Vec<PeerEvent>,
     /// The founding of which a peer has last told us that it was dissolved.
     pub(crate) dissolved: Option<u64>,
     bytes: usize,
@@ -23,30 +23,30 @@ pub(crate) struct Inbox {
 pub(crate) struct Received {
     pub(crate) from: Address,
     /// As in `Packet`.
-    pub(crate) founding: u64,
+    pub(crate) group_id: u64,
     pub(crate) bytes: Vec<u8>,
 }
 
 /// What the network knows about a peer. It becomes a [`Hint`] about each replica at that address.
 #[derive(PartialEq, Eq)]
-pub(crate) struct Notice {
+pub(crate) struct PeerEvent {
     pub(crate) about: Address,
-    news: News,
+    kind: PeerEventKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum News {
+pub(crate) enum PeerEventKind {
     Down,
     Reconnected,
     Streaming,
 }
 
-impl Notice {
+impl PeerEvent {
     pub(crate) fn hint(&self, id: ReplicaID) -> Hint {
-        match self.news {
-            News::Down => Hint::Down(id),
-            News::Reconnected => Hint::Reconnected(id),
-            News::Streaming => Hint::Streaming(id),
+        match self.kind {
+            PeerEventKind::Down => Hint::Down(id),
+            PeerEventKind::Reconnected => Hint::Reconnected(id),
+            PeerEventKind::Streaming => Hint::Streaming(id),
         }
     }
 }
@@ -63,10 +63,10 @@ impl Inbox {
         true
     }
 
-    pub(crate) fn add_notice(&mut self, about: &Address, news: News) {
-        let notice = Notice { about: about.clone(), news };
-        if !self.notices.contains(&notice) {
-            self.notices.push(notice);
+    pub(crate) fn add_event(&mut self, about: &Address, kind: PeerEventKind) {
+        let event = PeerEvent { about: about.clone(), kind };
+        if !self.events.contains(&event) {
+            self.events.push(event);
         }
     }
 }

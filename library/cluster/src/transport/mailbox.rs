@@ -1,6 +1,6 @@
 //! A replica in this process, as the network and other threads see it.
 
-use super::inbox::{Inbox, News, Received};
+use super::inbox::{Inbox, PeerEventKind, Received};
 use crate::api::address::Address;
 use crate::api::progress::Meters;
 use crate::replica::status::StatusBoard;
@@ -12,7 +12,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub(crate) struct LocalReplica {
+pub(crate) struct Mailbox {
     pub(crate) id: ReplicaID,
     pub(crate) address: Address,
     pub(crate) logger: Logger,
@@ -25,10 +25,10 @@ pub(crate) struct LocalReplica {
     pub(crate) recv_msg: Receiver<()>,
 }
 
-impl LocalReplica {
-    pub(crate) fn new(id: ReplicaID, address: Address, name: String) -> Arc<LocalReplica> {
+impl Mailbox {
+    pub(crate) fn new(id: ReplicaID, address: Address, name: String) -> Arc<Mailbox> {
         let (notify_msg, recv_msg) = bounded(1);
-        Arc::new(LocalReplica {
+        Arc::new(Mailbox {
             id,
             address,
             logger: Logger::new(name),
@@ -56,13 +56,13 @@ impl LocalReplica {
         }
     }
 
-    pub(crate) fn tell(&self, about: &Address, news: News) {
-        self.inbox.lock().add_notice(about, news);
+    pub(crate) fn tell(&self, about: &Address, kind: PeerEventKind) {
+        self.inbox.lock().add_event(about, kind);
         self.wake();
     }
 
-    pub(crate) fn tell_dissolved(&self, founding: u64) {
-        self.inbox.lock().dissolved = Some(founding);
+    pub(crate) fn tell_dissolved(&self, group_id: u64) {
+        self.inbox.lock().dissolved = Some(group_id);
         self.wake();
     }
 

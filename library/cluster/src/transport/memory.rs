@@ -1,8 +1,8 @@
 //! A network between the threads of one process.
 
-use super::inbox::{News, Received};
-use super::mailbox::LocalReplica;
-use super::sender::{Attachment, Dropped, Messenger};
+use super::inbox::{PeerEventKind, Received};
+use super::mailbox::Mailbox;
+use super::sender::{Attachment, Dropped, PacketSender};
 use crate::api::address::Address;
 use crate::endpoint::Endpoint;
 use crate::protocol::packet::Packet;
@@ -41,26 +41,26 @@ pub struct ChannelNetwork {
 
 #[derive(Default)]
 struct Links {
-    replicas: BTreeMap<ReplicaID, Arc<LocalReplica>>,
+    replicas: BTreeMap<ReplicaID, Arc<Mailbox>>,
     /// The links that drop all packets, as `(sender, receiver)`.
     cuts: BTreeSet<(ReplicaID, ReplicaID)>,
     /// Which replica knows of which dissolved founding.
     tombstones: BTreeSet<(ReplicaID, u64)>,
     is_unreliable: bool,
     /// A packet that we are holding back so that later ones overtake it.
-    delayed: Option<Delivery>,
+    delayed: Option<InFlight>,
 }
 
 #[derive(Clone)]
-struct Delivery {
+struct InFlight {
     from: ReplicaID,
     to: ReplicaID,
-    founding: u64,
+    group_id: u64,
     packet: Vec<u8>,
 }
 
 struct ChannelAttachment {
-    replica: Arc<LocalReplica>,
+    mailbox: Arc<Mailbox>,
     links: Arc<Mutex<Links>>,
 }
 
@@ -73,15 +73,15 @@ impl ChannelNetwork {
         Endpoint::new(self.attach(id), 0)
     }
 
-    pub(crate) fn attach(&self, id: ReplicaID) -> Messenger {
+    pub(crate) fn attach(&self, id: ReplicaID) -> PacketSender {
         let mut links = self.links.lock();
         let is_free = !links.replicas.contains_key(&id);
         assert!(is_free, "replica {id} is already connected: stop it first");
-        let replica = LocalReplica::new(id, Address::of(id), format!("replica {id}"));
-        links.replicas.insert(id, replica.clone());
-        links.announce(id, News::Reconnected);
-        let attachment = ChannelAttachment { replica: replica.clone(), links: self.links.clone() };
-        Messenger::new(replica, Box::new(attachment))
+        let mailbox = Mailbox::new(id, Address::of(id), format!("replica {id}"));
+        links.replicas.insert(id, mailbox.clone());
+        links.announce(id, PeerEventKind::Reconnected);
+        let attachment = ChannelAttachment { mailbox: mailbox.clone(), links: self.links.clone() };
+        PacketSender::new(mailbox, Box::new(attachment))
     }
 
     /// Drops everything that `from` sends to `to` from now on. The other direction keeps working.
@@ -94,7 +94,7 @@ impl ChannelNetwork {
         let mut links = self.links.lock();
         for (from, to) in take(&mut links.cuts) {
             if let Some(sender) = links.replicas.get(&from) {
-                sender.tell(&Address::of(to), News::Reconnected);
+                sender.tell(&Address::of(to), PeerEventKind::Reconnected);
             }
         }
     }
@@ -117,29 +117,29 @@ impl Links {
     }
 
     /// Sends news about one replica to all the others that are connected to it.
-    fn announce(&self, about: ReplicaID, news: News) {
-        for (id, replica) in &self.replicas {
+    fn announce(&self, about: ReplicaID, kind: PeerEventKind) {
+        for (id, mailbox) in &self.replicas {
             if *id != about && self.is_connected(*id, about) {
-                replica.tell(&Address::of(about), news);
+                mailbox.tell(&Address::of(about), kind);
             }
         }
     }
 
-    fn deliver(&self, delivery: Delivery) {
-        let Delivery { from, to, founding, packet } = delivery;
+    fn deliver(&self, delivery: InFlight) {
+        let InFlight { from, to, group_id, packet } = delivery;
         if self.cuts.contains(&(from, to)) {
             return;
         }
-        if self.tombstones.contains(&(to, founding)) {
+        if self.tombstones.contains(&(to, group_id)) {
             if let Some(sender) = self.replicas.get(&from) {
-                sender.tell_dissolved(founding);
+                sender.tell_dissolved(group_id);
             }
         } else if let Some(receiver) = self.replicas.get(&to) {
-            receiver.deliver(Received { from: Address::of(from), founding, bytes: packet });
+            receiver.deliver(Received { from: Address::of(from), group_id, bytes: packet });
         }
     }
 
-    fn deliver_unreliably(&mut self, delivery: Delivery) {
+    fn deliver_unreliably(&mut self, delivery: InFlight) {
         match rand::random_range(0..10) {
             0 => {}
             1 => {
@@ -162,11 +162,11 @@ impl Attachment for ChannelAttachment {
         let Some(to) = to.as_id() else { return Ok(()) };
         let mut bytes = Vec::new();
         if let Err(error) = packet.read_piece(usize::MAX, &mut bytes) {
-            self.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
+            self.mailbox.logger.warn(&format!("cannot read its snapshot: {error}"));
             return Err(Dropped);
         }
         let delivery =
-            Delivery { from: self.replica.id, to, founding: packet.founding, packet: bytes };
+            InFlight { from: self.mailbox.id, to, group_id: packet.group_id, packet: bytes };
         let mut links = self.links.lock();
         if links.is_unreliable {
             links.deliver_unreliably(delivery);
@@ -176,16 +176,16 @@ impl Attachment for ChannelAttachment {
         Ok(())
     }
 
-    fn add_tombstone(&self, founding: u64) {
-        self.links.lock().tombstones.insert((self.replica.id, founding));
+    fn add_tombstone(&self, group_id: u64) {
+        self.links.lock().tombstones.insert((self.mailbox.id, group_id));
     }
 }
 
 impl Drop for ChannelAttachment {
     fn drop(&mut self) {
         let mut links = self.links.lock();
-        links.replicas.remove(&self.replica.id);
-        links.announce(self.replica.id, News::Down);
+        links.replicas.remove(&self.mailbox.id);
+        links.announce(self.mailbox.id, PeerEventKind::Down);
     }
 }
 

@@ -1,13 +1,13 @@
 //! How packets get from one replica to another.
 //!
 //! ```text
-//!     replica 1 ──► Messenger ──► network ──► Inbox ──► Messenger ──► replica 2
+//!     mailbox 1 ──► PacketSender ──► network ──► Inbox ──► PacketSender ──► mailbox 2
 //! ```
 //!
 //! A network only ever sees bytes. It may lose, repeat and reorder packets, but it must not change
 //! them.
 //!
-//! Read `packet`, `inbox` and `messenger` first. `endpoint` wraps a messenger for users of the
+//! Read `packet`, `inbox` and `sender` first. `endpoint` wraps a messenger for users of the
 //! core's two traits, and `channels` and `tcp` are the two networks.
 
 pub(crate) mod inbox;

@@ -1,7 +1,7 @@
 //! Sends and receives packets for one replica, on that replica's thread.
 
-use super::inbox::{Notice, Received};
-use super::mailbox::LocalReplica;
+use super::inbox::{PeerEvent, Received};
+use super::mailbox::Mailbox;
 use super::split::split_message;
 use crate::api::address::Address;
 use crate::protocol::packet::{BATCH_BYTES, MAX_PACKET_BYTES, Packet};
@@ -17,42 +17,42 @@ pub(crate) trait Attachment: Send {
 
     /// From now on, whoever sends us a packet of this founding is told that it was dissolved, even
     /// after this replica has stopped.
-    fn add_tombstone(&self, founding: u64);
+    fn add_tombstone(&self, group_id: u64);
 }
 
 /// A packet was not sent, for example because its queue is full. The reason has been logged.
 pub(crate) struct Dropped;
 
-pub(crate) struct Messenger {
-    pub(crate) replica: Arc<LocalReplica>,
+pub(crate) struct PacketSender {
+    pub(crate) mailbox: Arc<Mailbox>,
     attachment: Box<dyn Attachment>,
     /// What came with the packets that we have received.
-    notices: Vec<Notice>,
+    events: Vec<PeerEvent>,
     dissolved: Option<u64>,
     /// For each peer for which we have dropped entries, the last one of them.
     missed: BTreeMap<ReplicaID, LogId>,
 }
 
-impl Messenger {
-    pub(crate) fn new(replica: Arc<LocalReplica>, attachment: Box<dyn Attachment>) -> Messenger {
-        Messenger {
-            replica,
+impl PacketSender {
+    pub(crate) fn new(mailbox: Arc<Mailbox>, attachment: Box<dyn Attachment>) -> PacketSender {
+        PacketSender {
+            mailbox,
             attachment,
-            notices: Vec::new(),
+            events: Vec::new(),
             dissolved: None,
             missed: BTreeMap::new(),
         }
     }
 
     pub(crate) fn receive_packets(&mut self) -> Vec<Received> {
-        let inbox = self.replica.take_inbox();
-        self.notices.extend(inbox.notices);
+        let inbox = self.mailbox.take_inbox();
+        self.events.extend(inbox.events);
         self.dissolved = inbox.dissolved;
         inbox.packets
     }
 
-    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
-        take(&mut self.notices)
+    pub(crate) fn take_events(&mut self) -> Vec<PeerEvent> {
+        take(&mut self.events)
     }
 
     /// The founding of which we were told, along with the last packets, that it was dissolved.
@@ -60,14 +60,14 @@ impl Messenger {
         self.dissolved
     }
 
-    pub(crate) fn add_tombstone(&self, founding: u64) {
-        self.attachment.add_tombstone(founding);
+    pub(crate) fn add_tombstone(&self, group_id: u64) {
+        self.attachment.add_tombstone(group_id);
     }
 
     pub(crate) fn send_packet(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {
         if packet.remaining() > MAX_PACKET_BYTES {
             let text = format!("cannot send replica {to} a message over 1 GiB");
-            self.replica.logger.warn(&text);
+            self.mailbox.logger.warn(&text);
             return Err(Dropped);
         }
         self.attachment.send(to, packet)
@@ -105,7 +105,7 @@ impl Messenger {
             self.missed.remove(&message.to_id);
         } else if let Some(last) = last {
             let to = message.to_id;
-            self.replica.logger.ignore(format_args!("entries for {to}, which has missed others"));
+            self.mailbox.logger.ignore(format_args!("entries for {to}, which has missed others"));
             // The core counts these entries as sent, so its next message continues after `last`.
             entries.clear();
             self.missed.insert(to, last);
@@ -119,8 +119,8 @@ fn last_entry_in<T, D>(message: &Message<T, D>) -> Option<LogId> {
 }
 
 // The replica's thread owns the messenger, so this runs however the replica ends.
-impl Drop for Messenger {
+impl Drop for PacketSender {
     fn drop(&mut self) {
-        self.replica.status.publish_stop();
+        self.mailbox.status.publish_stop();
     }
 }

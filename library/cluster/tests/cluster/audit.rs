@@ -2,7 +2,7 @@
 
 use crate::divergence::{JobCommand, Jobs};
 use little_raft_cluster::testing::TestCluster;
-use little_raft_cluster::{Export, Position, State, Store, StoreResult, Term};
+use little_raft_cluster::{Position, SnapshotWriter, State, Store, StoreResult, Term};
 use parking_lot::Mutex;
 use petgraph::stable_graph::StableGraph;
 use serde::{Deserialize, Serialize};
@@ -175,16 +175,16 @@ impl Store for Set {
         Ok(())
     }
 
-    fn export(&self) -> StoreResult<Export> {
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         let salt: u64 = if self.quirk == Quirk::SaltedExport { rand::random() } else { 0 };
         let keys = match self.quirk {
             Quirk::LateExport => self.keys.clone(),
             _ => Arc::new(Mutex::new(self.keys.lock().clone())),
         };
-        Ok(Export::new(move |to| Ok(serde_json::to_writer(to, &(salt, &*keys.lock()))?)))
+        Ok(SnapshotWriter::new(move |to| Ok(serde_json::to_writer(to, &(salt, &*keys.lock()))?)))
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let (_salt, keys): (u64, Vec<u8>) = serde_json::from_reader(from)?;
         if self.quirk != Quirk::KeepsOldData {
             self.keys.lock().clear();

@@ -3,7 +3,7 @@
 use crate::restarts::files_with;
 use crate::support::*;
 use little_raft_cluster::State;
-use little_raft_cluster::backup::{Recovery, read_backup, recover, write_backup};
+use little_raft_cluster::backup::{self, Recovery, recover};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -13,11 +13,11 @@ use test_support::fixtures;
 #[test]
 fn the_backup_of_every_release_is_read_unless_it_is_damaged_or_of_another_type() {
     for dir in fixtures("cluster-backup", |dir| {
-        write_backup(dir.join("backup"), &Sum { value: 42 }).unwrap()
+        backup::write(dir.join("backup"), &Sum { value: 42 }).unwrap()
     }) {
         let file = dir.path().join("backup");
-        assert_eq!(read_backup::<Sum>(&file).unwrap().value, 42);
-        assert!(read_backup::<Text>(&file).is_err());
+        assert_eq!(backup::read::<Sum>(&file).unwrap().value, 42);
+        assert!(backup::read::<Text>(&file).is_err());
         let intact = fs::read(&file).unwrap();
         for position in 0..intact.len() {
             let mut flipped = intact.clone();
@@ -25,7 +25,7 @@ fn the_backup_of_every_release_is_read_unless_it_is_damaged_or_of_another_type()
             for damaged in [&flipped, &intact[..position]] {
                 fs::write(&file, damaged).unwrap();
                 assert_eq!(
-                    read_backup::<Sum>(&file).err().map(|error| error.kind()),
+                    backup::read::<Sum>(&file).err().map(|error| error.kind()),
                     Some(ErrorKind::InvalidData)
                 );
             }
@@ -115,8 +115,8 @@ fn a_payment_of_zero_does_not_end_snapshots_and_backups() {
     assert_eq!(replica.snapshot().wait(), Ok(()));
     let ledger = replica.read(Ledger::clone).wait().unwrap();
     let file = disks.dir(1).with_file_name("backup");
-    write_backup(&file, &ledger).unwrap();
-    assert_eq!(read_backup::<Ledger>(&file).unwrap().bookings, ledger.bookings);
+    backup::write(&file, &ledger).unwrap();
+    assert_eq!(backup::read::<Ledger>(&file).unwrap().bookings, ledger.bookings);
 
     let restored = disks.host(2).start("main", disks.listing(&[2]).restoring(), ledger).unwrap();
     assert_eq!(restored.read(|ledger| ledger.bookings.len()).wait(), Ok(2));

@@ -3,7 +3,7 @@
 use crate::rows::*;
 use crate::support::*;
 use little_raft_cluster::backup::{Recovery, recover};
-use little_raft_cluster::error::End;
+use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::{Role, Status};
 use little_raft_cluster::{Error, Handle, State, Store};
 use priority_queue::PriorityQueue;
@@ -16,7 +16,7 @@ use std::time::Duration;
 const DISPUTE: &str = "sees that the replicas' states differ";
 
 fn wait_until_diverged<S: Store>(replica: &Handle<S>) {
-    wait_until_eq(|| replica.read_stale(|_| ()), Err(Error::Ended(End::Diverged)));
+    wait_until_eq(|| replica.read_stale(|_| ()), Err(Error::Fenced(FenceReason::Diverged)));
 }
 
 fn wait_for_dispute<S: Store>(replica: &Handle<S>) {
@@ -62,7 +62,7 @@ fn a_store_that_differs_from_a_quorum_ends_for_good_even_if_nobody_writes() {
     assert!(third.wait_until_stopped().unwrap_err().to_string().contains("differs from"));
     drop(third);
     let third = group.start(3);
-    assert_eq!(third.read_stale(Rows::len), Err(Error::Ended(End::Diverged)));
+    assert_eq!(third.read_stale(Rows::len), Err(Error::Fenced(FenceReason::Diverged)));
     assert_eq!(second.submit("row".into()).wait(), Ok(2));
 
     // Its replacement may get the same store, but must not trust it.
@@ -77,7 +77,7 @@ fn a_store_that_differs_from_a_quorum_ends_for_good_even_if_nobody_writes() {
 fn a_leader_that_differs_ends_rather_than_pass_its_state_on() {
     let mut group = Group::new(3, 1, true);
     // Only the snapshot can cause a comparison.
-    group.disks.config.comparison_interval = Some(100 * DEADLINE);
+    group.disks.config.consistency_check_interval = Some(100 * DEADLINE);
     let [first, second, _third] = group.found();
     write_and_compact(&first);
     let first = tamper(&group, 1, first);
@@ -107,7 +107,7 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     assert_eq!(insist(|| second.submit("row".into()).wait()), 6);
 
     // With either one's snapshot, the third would settle the dispute for no good reason.
-    let imports = group.machine(3).import.calls();
+    let imports = group.machine(3).restore.calls();
     let third = group.start(3);
     let is_waiting = |status: &Status| match &status.role {
         Role::Leader { peers, .. } => peers[&third.id()].snapshot_sent_at.is_some(),
@@ -116,7 +116,7 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
     let commit = first.wait_for(is_waiting).unwrap().commit;
     // With three more entries, a whole round has begun and ended since.
     first.wait_for(|status| status.applied >= commit + 3).unwrap();
-    assert_eq!(group.machine(3).import.calls(), imports);
+    assert_eq!(group.machine(3).restore.calls(), imports);
     assert_eq!(first.remove_member(second.address()).wait(), Err(Error::NoQuorum));
     drop(second);
     assert_eq!(insist(|| third.read(|rows| rows.table[&0].clone()).wait()), "row");
@@ -137,7 +137,7 @@ fn different_releases_are_not_compared() {
 fn an_idle_group_stops_comparing() {
     let group = Group::new(3, 0, true);
     let replicas: [_; 3] = group.found();
-    let interval = group.disks.config.comparison_interval.unwrap();
+    let interval = group.disks.config.consistency_check_interval.unwrap();
     wait_until("the log to stand still", || {
         let commit = replicas[0].status().unwrap().commit;
         std::thread::sleep(10 * interval);

@@ -212,7 +212,7 @@ impl State for Large {
 fn a_leader_goes_on_committing_while_its_state_is_being_cloned() {
     let mut config = calm(3);
     // The followers must not clone their states too.
-    config.comparison_interval = None;
+    config.consistency_check_interval = None;
     config.snapshot_bytes = 1 << 20;
     let (_storages, [leader, follower, _other]) = stalling_cluster::<Large>(config);
     make_leader(&leader);

@@ -43,7 +43,7 @@ fn a_replica_starts_with_the_directory_of_every_release() {
 fn a_manifest_or_a_seat_that_is_damaged_or_in_a_newer_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     write_dir(dir.path());
-    for file in ["manifest", "groups/main/seat"] {
+    for file in ["manifest", "groups/main/meta"] {
         let path = dir.path().join(file);
         let intact = fs::read(&path).unwrap();
         for position in 0..intact.len() {

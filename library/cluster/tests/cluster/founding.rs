@@ -3,9 +3,9 @@
 use crate::operator::*;
 use crate::streams::Switchboard;
 use crate::support::*;
-use little_raft_cluster::backup::{Recovery, read_backup, recover, write_backup};
-use little_raft_cluster::config::{Consent, Founding};
-use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::backup::{self, Recovery, recover};
+use little_raft_cluster::config::{Bootstrap, Consent};
+use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::{Error, Host};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use std::time::Duration;
 fn founders_wait_for_all_of_them_and_their_calls_say_who_is_missing() {
     let disks = Disks::new(3, 0).impatient();
     let [one, two] = [1, 2].map(|id| disks.boot(id));
-    let missing = Waiting::NoAnswer { addresses: disks.addresses_of(&[3]) };
+    let missing = NotMemberReason::NoAnswer { addresses: disks.addresses_of(&[3]) };
     wait_for_reason(&two, missing.clone());
     wait_until_eq(|| one.submit(100).wait(), Err(Error::NotMember(missing)));
 
@@ -27,11 +27,11 @@ fn founders_wait_for_all_of_them_and_their_calls_say_who_is_missing() {
 fn nobody_founds_a_group_without_being_told_to() {
     let disks = Disks::new(2, 0);
     let mut passive = disks.config.clone();
-    passive.founding = Founding::Never;
+    passive.bootstrap = Bootstrap::Never;
     let one = disks.boot(1);
     let two = disks.boot_with(2, passive);
-    wait_for_reason(&one, Waiting::NoOffer { addresses: disks.addresses_of(&[2]) });
-    wait_for_reason(&two, Waiting::NoGroup);
+    wait_for_reason(&one, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[2]) });
+    wait_for_reason(&two, NotMemberReason::NoGroup);
 
     drop(two);
     write(&disks.boot(2), 0..5);
@@ -42,21 +42,21 @@ fn one_founder_brings_the_state_if_all_others_consent() {
     let disks = Disks::new(3, 0);
     let config = |founding, consent| {
         let mut config = disks.config.clone();
-        config.founding = founding;
+        config.bootstrap = founding;
         config.consent = consent;
         config
     };
     let offer = |config| disks.host(3).start("main", config, numbers(0..5)).unwrap();
-    let one = disks.boot_with(1, config(Founding::Never, Consent::ToAny));
-    let two = disks.boot_with(2, config(Founding::Never, Consent::ToRestore));
-    let three = offer(config(Founding::New, Consent::Never));
-    wait_for_reason(&three, Waiting::NoOffer { addresses: disks.addresses_of(&[2]) });
+    let one = disks.boot_with(1, config(Bootstrap::Never, Consent::ToAny));
+    let two = disks.boot_with(2, config(Bootstrap::Never, Consent::ToRestore));
+    let three = offer(config(Bootstrap::New, Consent::Never));
+    wait_for_reason(&three, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[2]) });
 
     // A restore also wins over an offer to found an empty group.
     drop((two, three));
-    let two = disks.boot_with(2, config(Founding::New, Consent::ToRestore));
+    let two = disks.boot_with(2, config(Bootstrap::New, Consent::ToRestore));
     assert_eq!(two.group_id(), None);
-    let three = offer(config(Founding::Restore, Consent::Never));
+    let three = offer(config(Bootstrap::Restore, Consent::Never));
     wait_for_voters(&[&one, &two, &three]);
     assert_has(&one, 0..5);
     assert_has(&two, 0..5);
@@ -68,9 +68,9 @@ fn a_wrong_list_of_founders_is_named_and_can_be_mended() {
     let disks = Disks::new(3, 1);
     let [one, two] = [1, 2].map(|id| disks.boot(id));
     let three = disks.boot_with(3, disks.listing(&[1, 3, 4]));
-    let other_list = |id, founders| Waiting::OtherFounders {
+    let other_list = |id, initial_members| NotMemberReason::OtherInitialMembers {
         address: disks.address(id).into(),
-        founders: disks.addresses_of(founders),
+        initial_members: disks.addresses_of(initial_members),
     };
     wait_for_reason(&one, other_list(3, &[1, 3, 4]));
     wait_for_reason(&three, other_list(2, &[1, 2, 3]));
@@ -99,15 +99,21 @@ fn founders_that_lack_the_backup_cannot_make_the_group_start_empty() {
     for lacking in [&[3][..], &[1, 2]] {
         let disks = Disks::new(3, 0);
         let file = disks.dir(1).with_file_name("backup");
-        write_backup(&file, &numbers(0..50)).unwrap();
+        backup::write(&file, &numbers(0..50)).unwrap();
         let restore = |id| {
-            let state: Numbers = read_backup(&file).unwrap();
+            let state: Numbers = backup::read(&file).unwrap();
             disks.host(id).start("main", disks.config.clone().restoring(), state).unwrap()
         };
         let mut replicas =
             [1, 2, 3].map(|id| if lacking.contains(&id) { disks.boot(id) } else { restore(id) });
-        wait_for_reason(&replicas[0], Waiting::OtherState { address: disks.address(3).into() });
-        wait_for_reason(&replicas[2], Waiting::OtherState { address: disks.address(1).into() });
+        wait_for_reason(
+            &replicas[0],
+            NotMemberReason::OtherState { address: disks.address(3).into() },
+        );
+        wait_for_reason(
+            &replicas[2],
+            NotMemberReason::OtherState { address: disks.address(1).into() },
+        );
 
         for id in lacking {
             replicas[id - 1].stop().unwrap();
@@ -123,8 +129,8 @@ fn founders_that_lack_the_backup_cannot_make_the_group_start_empty() {
 fn founders_with_a_timestamp_in_their_states_work_once_it_is_gone() {
     let disks = Disks::new(3, 0);
     let stamped = [1, 2, 3].map(|id| disks.try_start(id, numbers(0..id as u32)).unwrap());
-    wait_for_reason(&stamped[0], Waiting::OtherState { address: disks.address(2).into() });
-    wait_for_reason(&stamped[2], Waiting::OtherState { address: disks.address(1).into() });
+    wait_for_reason(&stamped[0], NotMemberReason::OtherState { address: disks.address(2).into() });
+    wait_for_reason(&stamped[2], NotMemberReason::OtherState { address: disks.address(1).into() });
     drop(stamped);
 
     let replicas = [1, 2, 3].map(|id| disks.try_start(id, numbers(7..8)).unwrap());
@@ -136,7 +142,7 @@ fn a_founding_survives_a_restart_before_the_other_founder_has_heard_of_it() {
     let disks = Disks::new(2, 0);
     // This founder answers at once, but seldom asks, so it is slow to find that the group exists.
     let mut sleepy = disks.config.clone();
-    sleepy.heartbeat_timeout = Duration::from_millis(900);
+    sleepy.heartbeat_interval = Duration::from_millis(900);
     sleepy.election_timeout_range = (Duration::from_secs(1), Duration::from_secs(2));
     let two = disks.host(2).start("main", sleepy, numbers(0..50)).unwrap();
     let one = disks.try_start(1, numbers(0..50)).unwrap();
@@ -154,11 +160,11 @@ fn a_majority_of_wiped_founders_does_not_found_a_second_group() {
     disks.wipe(1);
     disks.wipe(2);
     let [one, two] = [1, 2].map(|id| disks.boot(id));
-    wait_for_reason(&one, Waiting::NoAnswer { addresses: disks.addresses_of(&[3]) });
+    wait_for_reason(&one, NotMemberReason::NoAnswer { addresses: disks.addresses_of(&[3]) });
 
     let three = disks.boot(3);
-    wait_for_reason(&one, Waiting::Wiped);
-    wait_for_reason(&two, Waiting::Wiped);
+    wait_for_reason(&one, NotMemberReason::Wiped);
+    wait_for_reason(&two, NotMemberReason::Wiped);
     assert_eq!(insist(|| three.read_stale(Numbers::clone)), numbers(0..20));
 }
 
@@ -171,20 +177,23 @@ fn a_rollout_that_gives_every_founder_an_empty_volume_founds_no_second_group() {
         disks.wipe(id);
         pods[id - 1] = disks.boot(id);
         if id < 3 {
-            wait_for_reason(&pods[id - 1], Waiting::Wiped);
+            wait_for_reason(&pods[id - 1], NotMemberReason::Wiped);
         }
     }
     wait_until("the first founder to miss the group", || {
-        matches!(pods[0].read_stale(|_| ()), Err(Error::NotMember(Waiting::EarlierGroup { .. })))
+        matches!(
+            pods[0].read_stale(|_| ()),
+            Err(Error::NotMember(NotMemberReason::EarlierGroup { .. }))
+        )
     });
-    wait_for_reason(&pods[2], Waiting::NoOffer { addresses: disks.addresses_of(&[1, 2]) });
+    wait_for_reason(&pods[2], NotMemberReason::NoOffer { addresses: disks.addresses_of(&[1, 2]) });
 }
 
 #[test]
 fn wiped_founders_rejoin_the_members_that_joined_after_them() {
     let mut disks = Disks::new(2, 3);
     disks.config = disks.config.replacing();
-    disks.config.heartbeat_timeout *= 3;
+    disks.config.heartbeat_interval *= 3;
     let [one, two, three, four, five] = [1, 2, 3, 4, 5].map(|id| disks.boot(id));
     wait_for_voters(&[&one, &two, &three, &four, &five]);
     write(&five, 0..5);
@@ -217,8 +226,8 @@ fn a_wiped_lone_founder_that_its_peers_reach_in_time_waits_to_be_added() {
     let mut config = disks.config.clone();
     config.election_timeout_range = (DEADLINE, DEADLINE);
     let one = disks.boot_with(1, config);
-    wait_for_reason(&one, Waiting::Wiped);
-    assert_eq!(one.submit(100).wait(), Err(Error::NotMember(Waiting::Wiped)));
+    wait_for_reason(&one, NotMemberReason::Wiped);
+    assert_eq!(one.submit(100).wait(), Err(Error::NotMember(NotMemberReason::Wiped)));
 
     add(&two, &one);
     assert_has(&one, 0..20);
@@ -240,8 +249,8 @@ fn a_wiped_lone_founder_that_has_founded_again_ends_when_its_peers_reach_it() {
     write(&two, 20..30);
 
     let _plug = board.plug(&hosts[0]);
-    wait_for_end(&one, End::Superseded);
-    wait_for_end(&run(&hosts[0], "main", &disks.config), End::Superseded);
+    wait_for_end(&one, FenceReason::Superseded);
+    wait_for_end(&run(&hosts[0], "main", &disks.config), FenceReason::Superseded);
     assert_has(&three, 0..30);
 
     // The operator saves what the second group has acknowledged, and decides for the first.
@@ -264,7 +273,7 @@ fn a_superseded_founder_is_a_member_again_if_its_old_directory_turns_up() {
     let one = disks.boot(1);
     write(&one, 100..105);
     let two = disks.boot(2);
-    wait_for_end(&one, End::Superseded);
+    wait_for_end(&one, FenceReason::Superseded);
 
     original.write_to(&disks.dir(1));
     assert_has(&disks.boot(1), 0..20);
@@ -308,7 +317,7 @@ fn a_lone_founder_that_was_once_removed_and_added_again_still_yields() {
     let disks = Disks::new(1, 2);
     let [one, two, three] = disks.grow_to_three();
     insist(|| two.remove_member(one.address()).wait());
-    wait_for_end(&one, End::Removed);
+    wait_for_end(&one, FenceReason::Removed);
     disks.host(1).erase("main").unwrap();
     let one = disks.boot_with(1, disks.listing(&[2]));
     add(&two, &one);
@@ -319,7 +328,7 @@ fn a_lone_founder_that_was_once_removed_and_added_again_still_yields() {
     let one = disks.boot(1);
     write(&one, 100..105);
     let _two = disks.boot(2);
-    wait_for_end(&one, End::Superseded);
+    wait_for_end(&one, FenceReason::Superseded);
 }
 
 #[test]
@@ -330,7 +339,7 @@ fn a_replica_that_is_wiped_long_after_a_restore_asks_to_be_added_rather_than_to_
     drop(three);
     disks.wipe(3);
     let three = disks.boot_with(3, disks.config.clone().restoring());
-    wait_for_reason(&three, Waiting::Wiped);
+    wait_for_reason(&three, NotMemberReason::Wiped);
     add(&one, &three);
     assert_has(&three, 0..10);
 }
@@ -342,7 +351,7 @@ fn an_operator_can_decide_for_a_superseded_group() {
     let one = disks.boot(1);
     write(&one, 100..105);
     let _two = disks.boot(2);
-    wait_for_end(&one, End::Superseded);
+    wait_for_end(&one, FenceReason::Superseded);
 
     let one = disks.boot_with(1, disks.config.clone().restoring());
     write(&one, 105..110);
@@ -358,8 +367,11 @@ fn a_founder_that_lists_only_itself_waits_if_others_count_on_it() {
     let mut config = disks.listing(&[1]);
     config.election_timeout_range = (Duration::from_secs(3), DEADLINE);
     let one = disks.boot_with(1, config);
-    let founders = disks.addresses_of(&[1, 2]);
-    wait_for_reason(&one, Waiting::OtherFounders { address: disks.address(2).into(), founders });
+    let initial_members = disks.addresses_of(&[1, 2]);
+    wait_for_reason(
+        &one,
+        NotMemberReason::OtherInitialMembers { address: disks.address(2).into(), initial_members },
+    );
 
     drop(one);
     wait_for_voters(&[&disks.boot(1), &two]);
@@ -372,7 +384,7 @@ fn a_founder_with_a_backup_does_not_join_a_group_that_lacks_it() {
     write(&one, 100..105);
     let config = disks.listing(&[1, 2]).restoring().joining();
     let two = disks.host(2).start("main", config, numbers(0..50)).unwrap();
-    wait_for_reason(&two, Waiting::NoOffer { addresses: disks.addresses_of(&[1]) });
+    wait_for_reason(&two, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[1]) });
 }
 
 #[test]
@@ -380,7 +392,7 @@ fn a_mistyped_cluster_name_can_be_corrected_until_there_is_data() {
     let disks = Disks::new(2, 0);
     let mistyped = Host::open(disks.dir(2), "mistyped", disks.address(2)).unwrap();
     let two = run(&mistyped, "main", &disks.config);
-    wait_for_reason(&two, Waiting::NoAnswer { addresses: disks.addresses_of(&[1]) });
+    wait_for_reason(&two, NotMemberReason::NoAnswer { addresses: disks.addresses_of(&[1]) });
     drop((two, mistyped));
     write(&disks.found::<Numbers, 2>()[1], 0..5);
 }

@@ -3,7 +3,7 @@
 use crate::support::*;
 use crate::wire::append;
 use little_raft::Cluster;
-use little_raft_cluster::error::Waiting;
+use little_raft_cluster::error::NotMemberReason;
 use little_raft_cluster::transport::TcpNetwork;
 use little_raft_cluster::{Error, Handle, Host};
 use std::collections::BTreeSet;
@@ -86,7 +86,10 @@ fn a_group_whose_directory_is_lost_or_swapped_does_not_serve() {
     let groups = disks.dir(1).join("groups");
     fs::remove_dir_all(groups.join("two")).unwrap();
     fs::rename(groups.join("one"), groups.join("two")).unwrap();
-    assert_eq!(start("one").unwrap().submit(1).wait(), Err(Error::NotMember(Waiting::Lost)));
+    assert_eq!(
+        start("one").unwrap().submit(1).wait(),
+        Err(Error::NotMember(NotMemberReason::Lost))
+    );
     assert_eq!(start("two").unwrap_err().kind(), ErrorKind::InvalidInput);
 }
 
@@ -107,8 +110,10 @@ fn an_endpoint_with_other_founders_is_kept_out() {
     for network in &networks[1..] {
         network.set_peer(1, networks[0].local_addr().unwrap().to_string());
     }
-    let [mut ours, mut friend, mut stranger] = [(0, 3), (1, 3), (2, 4)]
-        .map(|(index, founders)| networks[index].endpoint("strict", 1..=founders).unwrap());
+    let [mut ours, mut friend, mut stranger] =
+        [(0, 3), (1, 3), (2, 4)].map(|(index, initial_members)| {
+            networks[index].endpoint("strict", 1..=initial_members).unwrap()
+        });
     let mut senders = BTreeSet::new();
     wait_until("a message from each", || {
         friend.send_message(1, append::<u8>(2, 1, 0, Vec::new()));

@@ -3,7 +3,7 @@
 use crate::operator::*;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::health::{Phase, Task};
+use little_raft_cluster::health::{Phase, SnapshotTask};
 use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::{Config, Error, Handle, Host, Store};
 use std::io::ErrorKind;
@@ -58,12 +58,12 @@ fn a_voter_can_only_be_spared_once_the_one_that_was_restarted_has_loaded_its_sna
     wait_until("the news", is_gone);
     write_and_compact(&first);
 
-    let import = &group.machine(3).import;
+    let import = &group.machine(3).restore;
     // If an assertion fails, the gate has to open before this replica can stop.
     let third;
     let gate = import.gate.lock();
     third = group.start(3);
-    let is_importing = |task: Option<Task>| task == Some(Task::Importing);
+    let is_importing = |task: Option<SnapshotTask>| task == Some(SnapshotTask::Restoring);
     wait_until("the import to show at another follower", || {
         let health = second.health();
         assert!(!health.can_spare_a_voter);
@@ -127,7 +127,7 @@ fn a_failed_snapshot_is_a_warning_until_the_next_one_succeeds() {
     let is_warning = || replica.health().warnings.iter().any(|it| it.contains("on fire"));
     replica.submit("row".into()).wait().unwrap();
     wait_until("a failure", || {
-        group.machine(1).export.fails.store(true, SeqCst);
+        group.machine(1).snapshot.fails.store(true, SeqCst);
         replica.submit("row".into()).wait().unwrap();
         replica.snapshot().wait().is_err() && is_warning()
     });
@@ -138,7 +138,7 @@ fn a_failed_snapshot_is_a_warning_until_the_next_one_succeeds() {
 #[test]
 fn a_leader_takes_no_more_than_its_followers_can_apply() {
     let mut group = Group::new(3, 0, true);
-    group.disks.config.comparison_interval = None;
+    group.disks.config.consistency_check_interval = None;
     group.disks.config.snapshot_bytes = 1 << 20;
     group.disks.config.catch_up_bytes = 64 << 20;
     group.disks.config.call_timeout = Duration::from_secs(5);
@@ -159,13 +159,13 @@ fn a_read_at_an_index_waits_for_that_write_and_needs_no_leader() {
     let cluster = TestCluster::start(config, Numbers::default());
     let [one, two] = [1, 2].map(|id| cluster.replica(id));
     write(two, 0..1);
-    let earlier = two.index();
+    let earlier = two.applied_index();
     cluster.partition([2]);
     write(one, 1..2);
     assert_eq!(two.read_at(earlier, Numbers::clone).wait(), Ok(numbers(0..1)));
-    assert_eq!(two.read_at(one.index(), Numbers::clone).wait(), Err(Error::Timeout));
+    assert_eq!(two.read_at(one.applied_index(), Numbers::clone).wait(), Err(Error::Timeout));
     cluster.heal();
-    assert_eq!(insist(|| two.read_at(one.index(), Numbers::clone).wait()), numbers(0..2));
+    assert_eq!(insist(|| two.read_at(one.applied_index(), Numbers::clone).wait()), numbers(0..2));
 }
 
 /// Runs an ignored test in a process of its own, at the end of a shell's command.
@@ -189,7 +189,7 @@ fn a_host_refuses_a_group_that_it_has_no_file_descriptors_for() {
 #[ignore = "runs in a process of its own"]
 fn start_too_many_groups() {
     let host = Host::open(env::var("DIR").unwrap(), CLUSTER, "127.0.0.1:0").unwrap();
-    let mut config = Config::new([host.address()]).founding();
+    let mut config = Config::new([host.address()]).bootstrapping();
     config.snapshot_bytes = 0;
     config.call_timeout = DEADLINE;
     let mut groups = Vec::new();
@@ -253,7 +253,7 @@ fn export_to_a_small_disk() {
     const MIB: usize = 1 << 20;
     let dir = std::path::PathBuf::from(env::var("DIR").unwrap());
     let mut group = Group::new(1, 1, true);
-    group.disks.config.comparison_interval = None;
+    group.disks.config.consistency_check_interval = None;
     let host = Host::open(dir.join("host"), CLUSTER, group.disks.address(1)).unwrap();
     let leader = host.start("main", group.disks.config.clone(), group.machine(1).open()).unwrap();
     for _ in 0..24 {

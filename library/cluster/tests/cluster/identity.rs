@@ -4,7 +4,7 @@ use crate::operator::*;
 use crate::streams::Switchboard;
 use crate::support::*;
 use little_raft_cluster::backup::{Recovery, recover};
-use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Error, Host};
 use std::fs;
@@ -29,9 +29,9 @@ fn a_wiped_replica_has_no_vote_until_it_is_added() {
     // Neither of these has the writes, so they must not form a quorum.
     disks.wipe(2);
     let [two, three] = [2, 3].map(|id| disks.boot(id));
-    wait_for_reason(&two, Waiting::Wiped);
+    wait_for_reason(&two, NotMemberReason::Wiped);
     assert_ne!(two.id(), old_id);
-    assert_eq!(two.read(|_| ()).wait(), Err(Error::NotMember(Waiting::Wiped)));
+    assert_eq!(two.read(|_| ()).wait(), Err(Error::NotMember(NotMemberReason::Wiped)));
     assert_eq!(three.read(|_| ()).wait(), Err(Error::Timeout));
 
     let one = disks.boot(1);
@@ -54,8 +54,8 @@ fn a_follower_exposes_the_rollback(disks: &Disks, [one, two, three]: [Replica; 3
 
     old.write_to(&disks.dir(2));
     let [two, three] = [2, 3].map(|id| disks.boot(id));
-    wait_for_end(&two, End::RolledBack);
-    wait_for_end(&disks.boot(2), End::RolledBack);
+    wait_for_end(&two, FenceReason::RolledBack);
+    wait_for_end(&disks.boot(2), FenceReason::RolledBack);
     assert_eq!(three.read(|_| ()).wait(), Err(Error::Timeout));
 
     let one = disks.boot(1);
@@ -107,14 +107,14 @@ fn a_copy_is_exposed_even_if_its_log_has_since_grown_longer_than_the_original() 
         write(&one, number..number + 1);
     }
     let [two, _three] = [2, 3].map(|id| disks.boot(id));
-    wait_for_end(&one, End::RolledBack);
+    wait_for_end(&one, FenceReason::RolledBack);
     assert_has(&two, 0..10);
 }
 
 #[test]
 fn a_replica_keeps_the_committed_writes_that_a_copy_and_a_laggard_have_lost() {
     let mut disks = without_snapshots(Disks::new(3, 0).impatient());
-    disks.config.heartbeat_timeout *= 3;
+    disks.config.heartbeat_interval *= 3;
     let [one, two, three] = disks.found();
     write(&one, 0..5);
     assert_has(&two, 0..5);
@@ -141,7 +141,7 @@ fn a_replica_keeps_the_committed_writes_that_a_copy_and_a_laggard_have_lost() {
     write(&three, 110..111);
 
     let one = disks.boot(1);
-    wait_for_end(&two, End::RolledBack);
+    wait_for_end(&two, FenceReason::RolledBack);
     wait_until_eq(|| one.status().unwrap().leader, Some(three.id()));
     assert!(three.submit(200).wait().is_err());
     assert_eq!(one.read_stale(Numbers::clone), Ok(numbers(0..10)));
@@ -163,7 +163,7 @@ fn a_rollback_is_undone_by_putting_the_current_directory_back() {
     let current = Image::of(&disks.dir(2));
 
     old.write_to(&disks.dir(2));
-    wait_for_end(&disks.boot(2), End::RolledBack);
+    wait_for_end(&disks.boot(2), FenceReason::RolledBack);
     current.write_to(&disks.dir(2));
     assert_has(&disks.boot(2), 0..5);
 }
@@ -198,7 +198,7 @@ fn data_that_is_put_back_under_a_waiting_replica_is_not_deleted() {
     let folder = Image::of(&disks.folder(1));
     disks.wipe(1);
     let one = disks.boot(1);
-    wait_for_reason(&one, Waiting::NoAnswer { addresses: disks.addresses_of(&[2]) });
+    wait_for_reason(&one, NotMemberReason::NoAnswer { addresses: disks.addresses_of(&[2]) });
 
     folder.write_to(&disks.folder(1));
     let two = disks.boot(2);
@@ -265,7 +265,7 @@ fn a_copy_at_other_addresses_is_no_member_and_can_become_a_cluster_of_its_own() 
     let copy = staging.boot_with(3, staging.config.clone().replacing());
     drop(three);
     write(&one, 20..25);
-    let moved = Waiting::Moved { from: production.address(3).into() };
+    let moved = NotMemberReason::Moved { from: production.address(3).into() };
     assert_eq!(copy.submit(100).wait(), Err(Error::NotMember(moved)));
     let three = production.boot(3);
     assert_has(&three, 0..25);
@@ -316,7 +316,7 @@ fn a_copy_under_the_original_names_is_not_heard_and_does_not_shut_the_original_o
 fn misplace(disks: &Disks, dir: usize, address: usize) -> Replica {
     let host = Host::open(disks.dir(dir), CLUSTER, disks.address(address)).unwrap();
     let replica = run(&host, "main", &disks.config.clone().joining());
-    let moved = Waiting::Moved { from: disks.address(dir).into() };
+    let moved = NotMemberReason::Moved { from: disks.address(dir).into() };
     wait_for_warning(&format!("{} of main is not a member yet: {moved}", host.address()));
     assert_eq!(replica.submit(100).wait(), Err(Error::NotMember(moved)));
     replica
@@ -367,7 +367,7 @@ fn a_start_with_an_empty_volume_costs_the_member_nothing() {
     drop(three);
     let host = Host::open(disks.dir(4), CLUSTER, disks.address(3)).unwrap();
     let empty = run(&host, "main", &disks.config.clone().joining());
-    wait_for_reason(&empty, Waiting::Wiped);
+    wait_for_reason(&empty, NotMemberReason::Wiped);
     write(&one, 5..10);
     drop((empty, host));
 
@@ -397,7 +397,7 @@ fn a_wrong_cluster_name_or_path_or_an_address_that_nobody_can_dial_is_refused() 
 fn a_folder_without_its_seat_is_refused_rather_than_taken_for_a_new_one() {
     let disks = Disks::new(1, 0);
     write(&disks.boot(1), 0..5);
-    let seat = disks.folder(1).join("seat");
+    let seat = disks.folder(1).join("meta");
     let content = fs::read(&seat).unwrap();
     fs::remove_file(&seat).unwrap();
     assert_eq!(disks.try_start(1, Numbers::default()).unwrap_err().kind(), ErrorKind::InvalidData);

@@ -3,7 +3,7 @@
 use crate::operator::*;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::{Error, Host};
 
 #[test]
@@ -49,7 +49,7 @@ fn a_joiner_only_needs_the_address_of_a_follower_but_has_to_ask() {
     write(&one, 0..5);
     make_leader(&one);
     let shy = disks.boot_with(3, disks.listing(&[2]));
-    let not_added = Waiting::NotAdded { member: two.address().into() };
+    let not_added = NotMemberReason::NotAdded { member: two.address().into() };
     wait_for_reason(&shy, not_added.clone());
     assert_eq!(shy.submit(100).wait(), Err(Error::NotMember(not_added)));
     wait_for_voters(&[&one, &two]);
@@ -76,7 +76,7 @@ fn a_joiner_only_replaces_a_member_if_it_is_told_to() {
     wait_for_warning(&format!(
         "{} of main is not a member yet: {}",
         three.address(),
-        Waiting::Wiped
+        NotMemberReason::Wiped
     ));
     assert_eq!(one.members(), members);
     drop(three);
@@ -119,10 +119,10 @@ fn add_voter_says_why_it_cannot_add_an_address() {
 /// Replica 3 has been removed. It has to say so, also after a restart, until it is erased.
 fn stays_removed_until_it_is_erased(disks: &Disks, [one, two, three]: [Replica; 3]) {
     let mut subscription = three.subscribe();
-    wait_for_end(&three, End::Removed);
-    assert_eq!(subscription.changed().wait(), Err(Error::Ended(End::Removed)));
+    wait_for_end(&three, FenceReason::Removed);
+    assert_eq!(subscription.changed().wait(), Err(Error::Fenced(FenceReason::Removed)));
     write(&one, 5..10);
-    wait_for_end(&disks.boot_with(3, disks.config.clone().replacing()), End::Removed);
+    wait_for_end(&disks.boot_with(3, disks.config.clone().replacing()), FenceReason::Removed);
     wait_for_voters(&[&one, &two]);
 
     let three = disks.erase_and_add(3, &one);
@@ -155,9 +155,9 @@ fn a_removed_replica_does_not_join_again_from_another_address() {
     let disks = Disks::new(2, 1);
     let [one, two] = disks.found();
     insist(|| one.remove_member(two.address()).wait());
-    wait_for_end(&two, End::Removed);
+    wait_for_end(&two, FenceReason::Removed);
     let host = Host::open(disks.dir(2), CLUSTER, disks.address(3)).unwrap();
-    wait_for_end(&run(&host, "main", &disks.config.clone().replacing()), End::Removed);
+    wait_for_end(&run(&host, "main", &disks.config.clone().replacing()), FenceReason::Removed);
     wait_for_voters(&[&one]);
 }
 
@@ -166,13 +166,13 @@ fn a_joiner_that_is_removed_while_it_loads_its_snapshot_stays_out() {
     let mut group = Group::new(1, 1, true);
     group.disks.config = group.disks.config.clone().joining();
     let [first] = group.found();
-    let import = &group.machine(2).import;
+    let import = &group.machine(2).restore;
     let gate = import.gate.lock();
     let second = group.start(2);
     wait_until("the import", || import.calls() > 0);
     insist(|| first.remove_member(second.address()).wait());
     drop(gate);
-    wait_until_eq(|| second.read_stale(Rows::len), Err(Error::Ended(End::Removed)));
+    wait_until_eq(|| second.read_stale(Rows::len), Err(Error::Fenced(FenceReason::Removed)));
     assert_eq!(first.members().len(), 1);
 }
 
@@ -195,8 +195,8 @@ fn a_call_and_a_subscriber_that_are_already_waiting_hear_of_the_removal() {
         }
     });
     let _others = [1, 2].map(|id| disks.boot(id));
-    assert_eq!(read.wait(), Err(Error::Ended(End::Removed)));
-    assert_eq!(subscriber.join().unwrap(), Error::Ended(End::Removed));
+    assert_eq!(read.wait(), Err(Error::Fenced(FenceReason::Removed)));
+    assert_eq!(subscriber.join().unwrap(), Error::Fenced(FenceReason::Removed));
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn a_replica_can_remove_itself() {
     make_leader(&one);
     for departing in [&three, &one] {
         assert_eq!(departing.remove_member(departing.address()).wait(), Ok(()));
-        wait_for_end(departing, End::Removed);
+        wait_for_end(departing, FenceReason::Removed);
     }
     wait_for_voters(&[&two]);
 }
@@ -229,7 +229,7 @@ fn all_voters_are_replaced_at_the_request_of(caller: usize) {
     wait_for_voters(&new.each_ref());
     assert_has(&new[0], 0..5);
     for replica in &old {
-        wait_for_end(replica, End::Removed);
+        wait_for_end(replica, FenceReason::Removed);
     }
 }
 

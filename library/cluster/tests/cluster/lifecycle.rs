@@ -3,7 +3,7 @@
 use crate::operator::*;
 use crate::support::*;
 use little_raft_cluster::backup::{Recovery, recover};
-use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::{Config, Error, Host};
 use std::fs;
 
@@ -24,9 +24,9 @@ fn a_group_is_dissolved_and_created_again_while_another_one_runs() {
 
     assert_eq!(tenant[1].dissolve().wait(), Ok(()));
     for (host, replica) in hosts.iter().zip(&tenant) {
-        wait_for_end(replica, End::Dissolved);
+        wait_for_end(replica, FenceReason::Dissolved);
         // The next tenant must never get to see this one's data.
-        wait_for_end(&run(host, "tenant", &disks.config), End::Dissolved);
+        wait_for_end(&run(host, "tenant", &disks.config), FenceReason::Dissolved);
         host.erase("tenant").unwrap();
     }
     assert!(!disks.dir(1).join("groups/tenant").exists());
@@ -47,7 +47,7 @@ fn dissolved_without_the_third() -> Disks {
     write(&disks.boot(3), 0..5);
     assert_eq!(replicas[0].dissolve().wait(), Ok(()));
     for (host, replica) in hosts.iter().zip(&replicas) {
-        wait_for_end(replica, End::Dissolved);
+        wait_for_end(replica, FenceReason::Dissolved);
         host.erase("main").unwrap();
     }
     disks
@@ -57,14 +57,14 @@ fn dissolved_without_the_third() -> Disks {
 fn a_host_that_was_off_is_told_of_the_dissolution_by_one_that_no_longer_has_the_group() {
     let disks = dissolved_without_the_third();
     let _host = disks.host(2);
-    wait_for_end(&disks.boot(3), End::Dissolved);
+    wait_for_end(&disks.boot(3), FenceReason::Dissolved);
 }
 
 #[test]
 fn a_host_that_was_off_takes_part_in_the_new_founding_once_it_is_erased() {
     let disks = dissolved_without_the_third();
     let [one, two] = [1, 2].map(|id| disks.boot(id));
-    wait_for_end(&disks.boot(3), End::Dissolved);
+    wait_for_end(&disks.boot(3), FenceReason::Dissolved);
     disks.host(3).erase("main").unwrap();
     let three = disks.boot(3);
     write(&three, 100..105);
@@ -77,7 +77,7 @@ fn a_member_of_a_dissolved_group_does_not_supersede_the_lone_founder_of_the_next
     let disks = dissolved_without_the_third();
     let one = disks.boot_with(1, disks.listing(&[1]));
     write(&one, 100..105);
-    wait_for_end(&disks.boot(3), End::Dissolved);
+    wait_for_end(&disks.boot(3), FenceReason::Dissolved);
     assert_has(&disks.erase_and_add(3, &one), 100..105);
 }
 
@@ -91,17 +91,17 @@ fn a_founder_that_has_met_a_straggler_goes_ahead_once_any_seed_knows_of_the_diss
     wait_for_voters(&[&one, &two, &three]);
     drop(three);
     assert_eq!(one.dissolve().wait(), Ok(()));
-    wait_for_end(&one, End::Dissolved);
-    wait_for_end(&two, End::Dissolved);
+    wait_for_end(&one, FenceReason::Dissolved);
+    wait_for_end(&two, FenceReason::Dissolved);
     drop((one, two, hosts));
 
     // With a new disk, this founder does not know of the dissolution either.
     disks.wipe(1);
     let [one, three] = [1, 3].map(|id| disks.boot(id));
-    wait_for_reason(&one, Waiting::Wiped);
+    wait_for_reason(&one, NotMemberReason::Wiped);
     disks.host(2).erase("main").unwrap();
     let two = disks.boot(2);
-    wait_for_end(&three, End::Dissolved);
+    wait_for_end(&three, FenceReason::Dissolved);
     write(&one, 100..105);
     wait_for_voters(&[&one, &two]);
 }
@@ -114,7 +114,7 @@ fn a_group_leaves_a_host_and_comes_back_while_another_one_runs() {
     let [one, two] = run_all(&hosts, "main", &disks.config);
     write(&two, 0..5);
     insist(|| one.remove_member(two.address()).wait());
-    wait_for_end(&two, End::Removed);
+    wait_for_end(&two, FenceReason::Removed);
     hosts[1].erase("main").unwrap();
     write(&one, 5..10);
     write(&other[1], 200..205);
@@ -136,7 +136,7 @@ fn a_lost_folder_is_repaired_while_another_group_runs() {
     fs::remove_dir_all(disks.folder(3)).unwrap();
 
     let three = run(&hosts[2], "main", &disks.config);
-    wait_for_reason(&three, Waiting::Wiped);
+    wait_for_reason(&three, NotMemberReason::Wiped);
     write(&other[2], 200..205);
     add(&one, &three);
     assert_has(&three, 0..5);
@@ -151,7 +151,7 @@ fn a_lone_replica_whose_folder_is_lost_does_not_start_empty_until_it_is_erased()
     let folder = Image::of(&disks.folder(1));
     fs::remove_dir_all(disks.folder(1)).unwrap();
     for _start in 0..2 {
-        assert_eq!(disks.boot(1).submit(100).wait(), Err(Error::NotMember(Waiting::Lost)));
+        assert_eq!(disks.boot(1).submit(100).wait(), Err(Error::NotMember(NotMemberReason::Lost)));
     }
     folder.write_to(&disks.folder(1));
     assert_has(&disks.boot(1), 0..5);
@@ -200,7 +200,10 @@ fn a_new_group_whose_listed_founders_were_replaced_works_once_the_list_is_correc
 
     let stuck = hosts.each_ref().map(|host| run(host, "new", &disks.config));
     for replica in &stuck {
-        wait_for_reason(replica, Waiting::NoAnswer { addresses: disks.addresses_of(&[1, 2]) });
+        wait_for_reason(
+            replica,
+            NotMemberReason::NoAnswer { addresses: disks.addresses_of(&[1, 2]) },
+        );
     }
     drop(stuck);
     let new = run_all(&hosts, "new", &disks.listing(&[3, 4, 5]));

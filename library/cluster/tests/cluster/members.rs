@@ -1,7 +1,7 @@
 //! Membership changes and leadership transfers.
 
 use crate::support::*;
-use little_raft_cluster::error::End;
+use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::Role;
 use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::transport::ChannelNetwork;
@@ -38,8 +38,8 @@ fn a_leader_hands_over_before_it_is_removed() {
         statuses.any(|status| status.term > term && matches!(status.role, Role::Leader { .. }))
     );
     assert!(!voters(&cluster).contains(&leader.id()));
-    wait_until_eq(|| leader.read(|_| ()).wait(), Err(Error::Ended(End::Removed)));
-    assert_eq!(leader.submit(1).wait(), Err(Error::Ended(End::Removed)));
+    wait_until_eq(|| leader.read(|_| ()).wait(), Err(Error::Fenced(FenceReason::Removed)));
+    assert_eq!(leader.submit(1).wait(), Err(Error::Fenced(FenceReason::Removed)));
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
 fn a_removal_that_times_out_in_the_log_is_unknown_and_still_happens() {
     let mut config = Config::for_tests(1);
     config.call_timeout = Duration::from_secs(2);
-    config.comparison_interval = None;
+    config.consistency_check_interval = None;
     config.snapshot_bytes = usize::MAX;
     let network = ChannelNetwork::default();
     let start = |id, storage| {
@@ -168,7 +168,7 @@ fn a_dissolved_group_ends_at_all_members_even_at_one_that_was_down() {
     cluster.submit(1).unwrap();
     cluster.crash(3);
     assert_eq!(cluster.replica(1).dissolve().wait(), Ok(()));
-    let dissolved = Error::Ended(End::Dissolved);
+    let dissolved = Error::Fenced(FenceReason::Dissolved);
     for id in [1, 2] {
         assert_eq!(cluster.replica(id).wait_for(|_| false).unwrap_err(), dissolved);
     }

@@ -5,7 +5,7 @@ use crate::proxy::proxy;
 use crate::streams::Switchboard;
 use crate::support::*;
 use little_raft_cluster::backup::{Recovery, recover};
-use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Error, Host};
 use std::fs;
@@ -70,7 +70,7 @@ fn a_member_moves_with_its_data_and_needs_no_snapshot() {
     let transport = Transport::tcp_at(disks.address(4));
     let host = Host::open_with(disks.dir(3), CLUSTER, &address, transport).unwrap();
     let moved = host.start("main", disks.config.clone(), Text::default()).unwrap();
-    let reason = Waiting::Moved { from: disks.address(3).into() };
+    let reason = NotMemberReason::Moved { from: disks.address(3).into() };
     assert_eq!(moved.read(|_| ()).wait(), Err(Error::NotMember(reason)));
 
     insist(|| one.add_voter(&address).wait());
@@ -104,7 +104,7 @@ fn the_original_ends_when_a_copy_has_taken_its_place() {
     Image::of(&disks.dir(3)).write_to(&disks.dir(4));
     let [original, copy] = [3, 4].map(|id| disks.boot(id));
     add(&one, &copy);
-    wait_for_end(&original, End::Removed);
+    wait_for_end(&original, FenceReason::Removed);
     wait_for_voters(&[&one, &two, &copy]);
     assert_has(&copy, 0..5);
 }
@@ -114,7 +114,7 @@ fn a_renamed_sole_replica_is_recovered_and_restored() {
     let disks = Disks::new(1, 1);
     write(&disks.boot(1), 0..50);
     fs::rename(disks.dir(1), disks.dir(2)).unwrap();
-    let moved = Error::NotMember(Waiting::Moved { from: disks.address(1).into() });
+    let moved = Error::NotMember(NotMemberReason::Moved { from: disks.address(1).into() });
     assert!(moved.to_string().contains("`recover`"));
     assert_eq!(disks.boot_with(2, disks.listing(&[2])).submit(100).wait(), Err(moved));
 
@@ -149,7 +149,7 @@ fn a_renamed_quorum_is_recovered_and_restored() {
     }
     let renamed = [4, 5, 6].map(|id| disks.boot_with(id, disks.listing(&[4, 5, 6]).replacing()));
     for (id, replica) in (1..).zip(renamed) {
-        wait_for_reason(&replica, Waiting::Moved { from: disks.address(id).into() });
+        wait_for_reason(&replica, NotMemberReason::Moved { from: disks.address(id).into() });
     }
 
     let state = recover_from(&[disks.dir(6), disks.dir(5)]).unwrap();

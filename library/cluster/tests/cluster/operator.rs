@@ -1,7 +1,7 @@
 //! What an operator does to the machines of a cluster, and what they check afterwards.
 
 use crate::support::*;
-use little_raft_cluster::error::{End, Waiting};
+use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::{Config, Error, Handle, Host, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -164,14 +164,14 @@ pub(crate) fn wait_for_voters(voters: &[&Replica]) {
 
 /// Waits until a replica gives this reason for not being a member.
 #[track_caller]
-pub(crate) fn wait_for_reason(replica: &Replica, reason: Waiting) {
+pub(crate) fn wait_for_reason(replica: &Replica, reason: NotMemberReason) {
     wait_until_eq(|| replica.read_stale(Numbers::clone), Err(Error::NotMember(reason)));
 }
 
 /// Waits until a replica has stopped by itself, and checks that every call says why.
 #[track_caller]
-pub(crate) fn wait_for_end(replica: &Replica, end: End) {
-    let ended = Error::Ended(end);
+pub(crate) fn wait_for_end(replica: &Replica, end: FenceReason) {
+    let ended = Error::Fenced(end);
     wait_until_eq(|| replica.read_stale(|_| ()), Err(ended.clone()));
     assert_eq!(replica.submit(4711).wait(), Err(ended.clone()));
     assert_eq!(replica.read(|_| ()).wait(), Err(ended.clone()));

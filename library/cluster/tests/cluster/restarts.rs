@@ -20,9 +20,9 @@ pub(crate) fn files_with(dir: &Path, extension: &str) -> Vec<PathBuf> {
 fn the_initial_state_reaches_a_new_member_and_a_founder_that_restarts_without_it() {
     let mut disks = Disks::new(2, 1);
     disks.config.snapshot_bytes = usize::MAX;
-    let founders = [1, 2].map(|id| disks.try_start(id, Sum { value: 1000 }).unwrap());
-    assert_eq!(founders.each_ref().map(value_at), [1000; 2]);
-    drop(founders);
+    let initial_members = [1, 2].map(|id| disks.try_start(id, Sum { value: 1000 }).unwrap());
+    assert_eq!(initial_members.each_ref().map(value_at), [1000; 2]);
+    drop(initial_members);
     let [first, second] = [1, 2].map(|id| disks.start::<Sum>(id));
     assert_eq!(first.submit(1).wait(), Ok(1001));
     let joiner = disks.start::<Sum>(3);
@@ -87,7 +87,7 @@ fn the_addresses_of_the_members_survive_a_restart() {
 #[test]
 fn a_small_state_keeps_a_small_directory() {
     let mut disks = Disks::new(1, 0);
-    disks.config = Config::new([disks.address(1)]).founding();
+    disks.config = Config::new([disks.address(1)]).bootstrapping();
     let replica = disks.start::<Text>(1);
     let size = |path: PathBuf| fs::metadata(path).map_or(0, |file| file.len());
     // In all, this is 20 MB.

@@ -1,7 +1,7 @@
 //! A store for the tests, which they can watch, hold up and break.
 
 use crate::support::*;
-use little_raft_cluster::{Export, Handle, Position, Store, StoreResult, Term};
+use little_raft_cluster::{Handle, Position, SnapshotWriter, Store, StoreResult, Term};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -26,8 +26,8 @@ pub(crate) struct Machine {
     /// Without this, the store acts as if it only had the required methods.
     pub(crate) keeps_position: bool,
     pub(crate) apply: Method,
-    pub(crate) export: Method,
-    pub(crate) import: Method,
+    pub(crate) snapshot: Method,
+    pub(crate) restore: Method,
     pub(crate) sync: Method,
     pub(crate) open_stores: AtomicUsize,
 }
@@ -90,21 +90,21 @@ impl Store for Rows {
         Ok(self.len())
     }
 
-    fn export(&self) -> StoreResult<Export> {
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         let frozen = self.table.clone();
         let machine = self.machine.clone();
-        Ok(Export::new(move |to| {
+        Ok(SnapshotWriter::new(move |to| {
             to.write_all(&postcard::to_stdvec(&frozen)?)?;
             to.flush()?;
-            machine.export.pass()
+            machine.snapshot.pass()
         }))
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         // An import may take several transactions, and this is the first.
         self.table.clear();
         *self.machine.disk.lock() = (Table::new(), self.position);
-        self.machine.import.pass()?;
+        self.machine.restore.pass()?;
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
         self.table = postcard::from_bytes(&bytes)?;
@@ -138,9 +138,10 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(crate) fn new(founders: usize, others: usize, keeps_position: bool) -> Group {
-        let machines = (0..founders + others).map(|_| Machine::new(keeps_position)).collect();
-        let mut disks = Disks::new(founders, others).calm();
+    pub(crate) fn new(initial_members: usize, others: usize, keeps_position: bool) -> Group {
+        let machines =
+            (0..initial_members + others).map(|_| Machine::new(keeps_position)).collect();
+        let mut disks = Disks::new(initial_members, others).calm();
         // Most tests want a follower that is behind to need a snapshot.
         disks.config.catch_up_bytes = 0;
         Group { disks, machines }

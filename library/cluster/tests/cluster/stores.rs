@@ -3,9 +3,9 @@
 use crate::operator::Image;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::backup::{Recovery, recover_store, restore_backup, write_backup};
-use little_raft_cluster::error::Waiting;
-use little_raft_cluster::health::Task;
+use little_raft_cluster::backup::{self, Recovery, recover_store};
+use little_raft_cluster::error::NotMemberReason;
+use little_raft_cluster::health::SnapshotTask;
 use little_raft_cluster::storage::Wal;
 use little_raft_cluster::{Config, Error, Handle, Position, Transition};
 use std::io::ErrorKind;
@@ -37,9 +37,9 @@ fn a_store_without_a_position_is_imported_at_each_start() {
     write_and_compact(&replica);
     replica.submit("row".into()).wait().unwrap();
     drop(replica);
-    let imports = group.machine(1).import.calls();
+    let imports = group.machine(1).restore.calls();
     assert_eq!(rows_at(&group.start(1)), 3);
-    assert_eq!(group.machine(1).import.calls(), imports + 1);
+    assert_eq!(group.machine(1).restore.calls(), imports + 1);
 }
 
 #[test]
@@ -48,13 +48,13 @@ fn a_store_with_a_position_is_neither_exported_nor_imported_and_only_repeats_wha
     group.disks.config.snapshot_bytes = usize::MAX;
     let [replica] = group.found();
     let machine = group.machine(1);
-    let at_founding = (machine.export.calls(), machine.import.calls());
+    let at_founding = (machine.snapshot.calls(), machine.restore.calls());
     write_and_compact(&replica);
     replica.submit("row".into()).wait().unwrap();
     drop(replica);
     assert_eq!(machine.open_stores.load(SeqCst), 0);
     assert_eq!(rows_at(&group.start(1)), 3);
-    assert_eq!((machine.export.calls(), machine.import.calls()), at_founding);
+    assert_eq!((machine.snapshot.calls(), machine.restore.calls()), at_founding);
     assert_eq!(machine.apply.calls(), 4);
 }
 
@@ -95,7 +95,7 @@ fn a_failed_export_only_keeps_the_log() {
     group.disks.config.snapshot_bytes = usize::MAX;
     let [replica] = group.found();
     replica.submit("row".into()).wait().unwrap();
-    group.machine(1).export.fails.store(true, SeqCst);
+    group.machine(1).snapshot.fails.store(true, SeqCst);
     assert_eq!(replica.snapshot().wait(), Err(Error::SnapshotFailed));
     assert_eq!(replica.snapshot().wait(), Ok(()));
 }
@@ -106,11 +106,11 @@ fn an_export_that_panics_only_fails_its_snapshot_or_backup() {
     group.disks.config.snapshot_bytes = usize::MAX;
     let [replica] = group.found();
     replica.submit("row".into()).wait().unwrap();
-    group.machine(1).export.panics.store(true, SeqCst);
+    group.machine(1).snapshot.panics.store(true, SeqCst);
     assert_eq!(replica.snapshot().wait(), Err(Error::SnapshotFailed));
 
     let backup = group.disks.dir(1).with_file_name("backup");
-    group.machine(1).export.panics.store(true, SeqCst);
+    group.machine(1).snapshot.panics.store(true, SeqCst);
     thread::scope(|scope| scope.spawn(|| replica.write_backup(&backup)).join().unwrap_err());
     assert!(!backup.exists());
     write_and_compact(&replica);
@@ -124,7 +124,7 @@ fn a_large_store_is_not_exported_again_until_the_log_has_grown_by_its_size() {
     let write = |bytes| replica.submit("x".repeat(bytes)).wait().unwrap();
     write(100_000);
     replica.snapshot().wait().unwrap();
-    let export = &group.machine(1).export;
+    let export = &group.machine(1).snapshot;
     let exports = export.calls();
     for _ in 0..10 {
         write(group.disks.config.snapshot_bytes);
@@ -140,21 +140,25 @@ fn a_store_shows_nothing_during_an_import_and_repeats_one_that_was_interrupted()
     let [first, _second, third] = group.found();
     drop(third);
     write_and_compact(&first);
-    let import = &group.machine(3).import;
+    let import = &group.machine(3).restore;
     let gate = import.gate.lock();
     let earlier_imports = import.calls();
     let third = group.start(3);
     wait_until("the import", || import.calls() > earlier_imports);
     assert_eq!(third.read_stale(Rows::len), Err(Error::NotCurrent));
     assert!(
-        third.health().progress.iter().any(|it| it.task == Task::Importing && it.total.is_some())
+        third
+            .health()
+            .progress
+            .iter()
+            .any(|it| it.task == SnapshotTask::Restoring && it.total.is_some())
     );
     import.fails.store(true, SeqCst);
     drop(gate);
     third.wait_until_stopped().unwrap_err();
     assert_eq!(third.read_stale(Rows::len), Err(Error::Stopped));
     drop(third);
-    let backup = write_backup(group.disks.dir(3).join("backup"), &group.machine(3).open());
+    let backup = backup::write(group.disks.dir(3).join("backup"), &group.machine(3).open());
     assert_eq!(backup.unwrap_err().kind(), ErrorKind::InvalidData);
     assert_eq!(rows_at(&group.start(3)), 2);
 }
@@ -166,11 +170,11 @@ fn a_corrupt_snapshot_never_reaches_the_store() {
     write_and_compact(&replica);
     drop(replica);
     flip_a_bit(snapshot_file(&group, 1));
-    let imports = group.machine(1).import.calls();
+    let imports = group.machine(1).restore.calls();
     let started = group.disks.try_start(1, group.machine(1).open());
     let error = started.and_then(|replica| replica.wait_until_stopped()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidData);
-    assert_eq!(group.machine(1).import.calls(), imports);
+    assert_eq!(group.machine(1).restore.calls(), imports);
 }
 
 #[test]
@@ -233,7 +237,7 @@ fn a_store_that_has_lost_its_host_only_founds_a_group_as_a_restore() {
     let mut group = Group::new(1, 0, true);
     write_and_compact(&group.start(1));
     fs::remove_dir_all(group.disks.dir(1)).unwrap();
-    assert_eq!(group.start(1).read(Rows::len).wait(), Err(Error::NotMember(Waiting::Lost)));
+    assert_eq!(group.start(1).read(Rows::len).wait(), Err(Error::NotMember(NotMemberReason::Lost)));
     group.disks.config = group.disks.config.clone().restoring();
     assert_eq!(rows_at(&group.start(1)), 2);
 }
@@ -275,7 +279,7 @@ fn a_slow_import_causes_no_election_even_if_the_quorum_needs_that_replica() {
     let term = term_at(&first);
     drop(third);
     write_and_compact(&first);
-    let import = &group.machine(3).import;
+    let import = &group.machine(3).restore;
     let gate = import.gate.lock();
     let imports = import.calls();
     let third = group.start(3);
@@ -291,9 +295,9 @@ fn a_follower_whose_store_hangs_holds_back_entries_and_catches_up_from_the_log()
     let mut group = Group::new(3, 0, true);
     group.disks.config.catch_up_bytes = 64 << 20;
     group.disks.config.snapshot_bytes = 1 << 20;
-    group.disks.config.comparison_interval = None;
+    group.disks.config.consistency_check_interval = None;
     let [first, _second, third] = group.found();
-    let imports = group.machine(3).import.calls();
+    let imports = group.machine(3).restore.calls();
     let gate = group.machine(3).apply.gate.lock();
     // Its queue takes 16 MiB.
     for _ in 0..40 {
@@ -304,7 +308,7 @@ fn a_follower_whose_store_hangs_holds_back_entries_and_catches_up_from_the_log()
     assert!(status.commit + 8 < commit, "it has taken {} of {commit}", status.commit);
     drop(gate);
     assert_eq!(rows_at(&third), 40);
-    assert_eq!(group.machine(3).import.calls(), imports);
+    assert_eq!(group.machine(3).restore.calls(), imports);
 }
 
 #[test]
@@ -312,7 +316,7 @@ fn a_follower_that_was_down_gets_compacted_entries_unless_they_exceed_the_limit(
     let mut group = Group::new(3, 0, true);
     group.disks.config.catch_up_bytes = 100 << 10;
     let [first, _second, mut third] = group.found();
-    let imports = group.machine(3).import.calls();
+    let imports = group.machine(3).restore.calls();
     for (row_bytes, new_imports) in [(1 << 10, 0), (10 << 10, 1)] {
         rows_at(&third);
         drop(third);
@@ -322,7 +326,7 @@ fn a_follower_that_was_down_gets_compacted_entries_unless_they_exceed_the_limit(
         write_and_compact(&first);
         third = group.start(3);
         assert_eq!(rows_at(&third), rows_at(&first));
-        assert_eq!(group.machine(3).import.calls(), imports + new_imports);
+        assert_eq!(group.machine(3).restore.calls(), imports + new_imports);
     }
 }
 
@@ -331,9 +335,9 @@ fn a_new_leader_has_the_entries_that_an_importing_follower_needs() {
     let mut group = Group::new(2, 1, true);
     group.disks.config.catch_up_bytes = 64 << 20;
     group.disks.config.snapshot_bytes = 1 << 20;
-    group.disks.config.comparison_interval = None;
+    group.disks.config.consistency_check_interval = None;
     let [first, second] = group.found();
-    let import = &group.machine(3).import;
+    let import = &group.machine(3).restore;
     let gate = import.gate.lock();
     let third = group.start(3);
     first.add_learner(third.address()).wait().unwrap();
@@ -360,7 +364,7 @@ fn hasty_group() -> Group {
 fn a_leader_whose_store_hangs_hands_over_once_that_holds_up_the_writes() {
     let mut group = hasty_group();
     group.disks.config.snapshot_bytes = usize::MAX;
-    group.disks.config.comparison_interval = None;
+    group.disks.config.consistency_check_interval = None;
     let [_first, second, _third] = group.found();
     let _gate = group.machine(1).apply.gate.lock();
     for _ in 0..24 {
@@ -375,10 +379,10 @@ fn a_leader_that_cannot_export_hands_over() {
     drop(third);
     write_and_compact(&first);
     write_and_compact(&second);
-    group.machine(1).export.fails.store(true, SeqCst);
+    group.machine(1).snapshot.fails.store(true, SeqCst);
     let third = group.start(3);
     wait_until("the follower", || {
-        group.machine(1).export.fails.store(true, SeqCst);
+        group.machine(1).snapshot.fails.store(true, SeqCst);
         third.read_stale(Rows::len) == Ok(4)
     });
 }
@@ -389,24 +393,26 @@ fn one_export_serves_a_follower_while_the_leader_goes_on_writing() {
     group.disks.config.catch_up_bytes = 1 << 20;
     let [first] = group.found();
     write_and_compact(&first);
-    let export = &group.machine(1).export;
+    let export = &group.machine(1).snapshot;
     let exports = export.calls();
     let export_gate = export.gate.lock();
-    let import_gate = group.machine(2).import.gate.lock();
+    let import_gate = group.machine(2).restore.gate.lock();
     let second = group.start(2);
     first.add_learner(second.address()).wait().unwrap();
     let write_a_lot = || (0..50).for_each(|_| _ = first.submit("row".into()).wait().unwrap());
     wait_until("the export", || export.calls() > exports);
-    assert!(first.health().progress.iter().any(|it| it.task == Task::Exporting && it.bytes > 0));
+    assert!(
+        first.health().progress.iter().any(|it| it.task == SnapshotTask::Writing && it.bytes > 0)
+    );
     write_a_lot();
     write_and_compact(&first);
     drop(export_gate);
-    wait_until("the import", || group.machine(2).import.calls() > 0);
+    wait_until("the import", || group.machine(2).restore.calls() > 0);
     write_a_lot();
     write_and_compact(&first);
     drop(import_gate);
     assert_eq!(rows_at(&second), 106);
-    assert_eq!((export.calls(), group.machine(2).import.calls()), (exports + 1, 1));
+    assert_eq!((export.calls(), group.machine(2).restore.calls()), (exports + 1, 1));
 }
 
 fn restore_into_a_new_group(backup: &Path) -> usize {
@@ -414,7 +420,7 @@ fn restore_into_a_new_group(backup: &Path) -> usize {
     group.disks.config = group.disks.config.clone().restoring();
     let replicas = [1, 2].map(|id| {
         let mut rows = group.machine(id).open();
-        restore_backup(backup, &mut rows).unwrap();
+        backup::restore(backup, &mut rows).unwrap();
         group.disks.try_start(id, rows).unwrap()
     });
     rows_at(&replicas[1])
@@ -427,26 +433,26 @@ fn a_backup_of_a_running_store_founds_a_new_group() {
     write_and_compact(&replica);
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
-    let gate = group.machine(1).export.gate.lock();
+    let gate = group.machine(1).snapshot.gate.lock();
     thread::scope(|scope| {
         scope.spawn(|| replica.write_backup(&backup).unwrap());
         wait_until("the backup", || {
-            replica.health().progress.iter().any(|it| it.task == Task::BackingUp)
+            replica.health().progress.iter().any(|it| it.task == SnapshotTask::BackingUp)
         });
         assert_eq!(replica.submit("later".into()).wait(), Ok(3));
         drop(gate);
     });
     assert_eq!(restore_into_a_new_group(&backup), 2);
 
-    let in_use = restore_backup(&backup, &mut group.machine(1).open());
+    let in_use = backup::restore(&backup, &mut group.machine(1).open());
     assert_eq!(in_use.unwrap_err().kind(), ErrorKind::AlreadyExists);
     flip_a_bit(backup.clone());
     let machine = Machine::new(true);
     assert_eq!(
-        restore_backup(&backup, &mut machine.open()).unwrap_err().kind(),
+        backup::restore(&backup, &mut machine.open()).unwrap_err().kind(),
         ErrorKind::InvalidData
     );
-    assert_eq!(machine.import.calls(), 0);
+    assert_eq!(machine.restore.calls(), 0);
 }
 
 #[test]
@@ -489,17 +495,17 @@ fn a_restore_that_was_interrupted_founds_no_group_and_can_be_repeated() {
     let backup = dir.path().join("backup");
     let mut original = Machine::new(true).open();
     original.table.insert(0, "row".into());
-    write_backup(&backup, &original).unwrap();
+    backup::write(&backup, &original).unwrap();
     let mut group = Group::new(1, 0, true);
     group.disks.config = group.disks.config.clone().restoring();
     let machine = group.machine(1);
-    machine.import.fails.store(true, SeqCst);
-    restore_backup(&backup, &mut machine.open()).unwrap_err();
+    machine.restore.fails.store(true, SeqCst);
+    backup::restore(&backup, &mut machine.open()).unwrap_err();
     assert_eq!(
         group.disks.try_start(1, machine.open()).unwrap_err().kind(),
         ErrorKind::InvalidData
     );
-    restore_backup(&backup, &mut machine.open()).unwrap();
+    backup::restore(&backup, &mut machine.open()).unwrap();
     assert_eq!(rows_at(&group.start(1)), 1);
 }
 

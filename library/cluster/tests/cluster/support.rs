@@ -166,11 +166,11 @@ pub(crate) struct Disks {
 }
 
 impl Disks {
-    pub(crate) fn new(founders: usize, others: usize) -> Disks {
-        let mut addresses = Vec::from_iter((0..founders + others).map(|_| free_address()));
+    pub(crate) fn new(initial_members: usize, others: usize) -> Disks {
+        let mut addresses = Vec::from_iter((0..initial_members + others).map(|_| free_address()));
         addresses.sort();
-        let mut config = Config::for_tests(founders);
-        config.seeds = addresses[..founders].to_vec();
+        let mut config = Config::for_tests(initial_members);
+        config.seeds = addresses[..initial_members].to_vec();
         Disks { parent: TempDir::new().unwrap(), addresses: (1..).zip(addresses).collect(), config }
     }
 

@@ -3,7 +3,7 @@
 use crate::proxy::proxy;
 use crate::rows::*;
 use crate::support::*;
-use little_raft_cluster::health::Task;
+use little_raft_cluster::health::SnapshotTask;
 use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Handle, Host};
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ impl Setup {
     fn new(harm: impl Fn(usize, &mut Vec<u8>) + Send + Sync + 'static) -> Setup {
         let mut group = Group::new(1, 1, true);
         group.disks.config.snapshot_bytes = usize::MAX;
-        group.disks.config.comparison_interval = None;
+        group.disks.config.consistency_check_interval = None;
         let [leader] = group.found();
         for _ in 0..ROWS - 2 {
             leader.submit("x".repeat(MIB)).wait().unwrap();
@@ -62,7 +62,7 @@ fn a_transfer_ends_although_no_connection_lasts_long_enough_for_it() {
     let follower = setup.start_follower();
     insist(|| setup.leader.add_learner(&setup.proxy).wait());
     assert_eq!(rows_at(&follower), ROWS);
-    assert_eq!(setup.group.machine(2).import.calls(), 1);
+    assert_eq!(setup.group.machine(2).restore.calls(), 1);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn a_transfer_is_not_restarted_by_later_snapshots() {
     write_and_compact(&setup.leader);
     drop(gate);
     assert_eq!(rows_at(&follower), ROWS + 2);
-    assert_eq!(setup.group.machine(2).import.calls(), 1);
+    assert_eq!(setup.group.machine(2).restore.calls(), 1);
 }
 
 #[test]
@@ -97,9 +97,10 @@ fn a_transfer_shows_its_progress_and_goes_on_after_a_restart_of_the_follower() {
     let gate = gate.lock();
     let follower = setup.start_follower();
     insist(|| setup.leader.add_learner(&setup.proxy).wait());
-    for (replica, task) in
-        [(&follower, Task::Receiving), (&setup.leader, Task::Sending(follower.id()))]
-    {
+    for (replica, task) in [
+        (&follower, SnapshotTask::Receiving),
+        (&setup.leader, SnapshotTask::Sending(follower.id())),
+    ] {
         wait_until("most of the snapshot", || {
             let mut progress = replica.health().progress.into_iter().filter(|it| it.task == task);
             progress.any(|it| it.bytes as usize > HELD_AT - 2 * MIB && it.total > Some(it.bytes))

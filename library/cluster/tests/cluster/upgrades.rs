@@ -1,7 +1,7 @@
 //! Replicas whose programs have different types.
 
 use crate::support::*;
-use little_raft_cluster::backup::{read_backup, read_backup_exactly, write_backup};
+use little_raft_cluster::backup;
 use little_raft_cluster::{Config, Error, Handle, State};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
@@ -131,10 +131,10 @@ fn a_test_finds_the_field_that_a_new_release_would_read_differently() {
 
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup");
-    write_backup(&file, &first::Account { balance: (1 << 24) + 1 }).unwrap();
-    assert!(read_backup_exactly::<second::Account>(&file).is_ok());
-    assert!(read_backup::<Rounded>(&file).is_ok());
-    let error = read_backup_exactly::<Rounded>(&file).unwrap_err();
+    backup::write(&file, &first::Account { balance: (1 << 24) + 1 }).unwrap();
+    assert!(backup::read_exactly::<second::Account>(&file).is_ok());
+    assert!(backup::read::<Rounded>(&file).is_ok());
+    let error = backup::read_exactly::<Rounded>(&file).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidData);
     assert!(error.to_string().contains("`balance`"), "{error}");
 }

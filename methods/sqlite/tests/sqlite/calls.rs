@@ -138,7 +138,7 @@ fn a_damaged_file_is_not_exported_and_stops_the_node_even_if_the_method_ignores_
             .write_all_at(&[0xff; 8], offset)
             .unwrap();
     });
-    let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+    let error = replica.sql.snapshot().unwrap()(&mut Vec::new()).unwrap_err();
     assert!(error.to_string().contains("is damaged"), "{error}");
     assert!(failure_in(&mut replica.sql, "SELECT * FROM t").contains("malformed"));
 }

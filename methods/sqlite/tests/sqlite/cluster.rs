@@ -235,7 +235,7 @@ mod slow {
         static DAYS: AtomicU32 = AtomicU32::new(0);
         let clock = || UNIX_EPOCH + Duration::from_secs(86_400) * DAYS.load(Ordering::Relaxed);
         let mut cluster = Cluster::new(1);
-        cluster.config.comparison_interval = None;
+        cluster.config.consistency_check_interval = None;
         let node = cluster.start_with::<Rows>(0, |machine| machine.with_clock(clock));
         let rows = node.client();
         rows.add().wait().unwrap().unwrap();
@@ -244,12 +244,12 @@ mod slow {
             rows.today().wait().unwrap().ok().filter(|it| it == "1970-01-02")
         });
 
-        let index = node.handle().index();
+        let index = node.handle().applied_index();
         DAYS.store(2, Ordering::Relaxed);
         let note = node.handle().notes();
         let is_new = |(id, old): (_, &Note)| node.handle().notes()[id].bytes != old.bytes;
         wait_for("a reading of the clock", || note.iter().all(is_new).then_some(()));
         assert_eq!(rows.count().wait(), Ok(Ok(1)));
-        assert_eq!(node.handle().index(), index);
+        assert_eq!(node.handle().applied_index(), index);
     }
 }

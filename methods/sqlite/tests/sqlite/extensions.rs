@@ -60,7 +60,7 @@ fn functions_and_collations_work_in_indexes_views_exports_and_packed_files() {
     let mut replicas = Replicas::extended(WORDS, extend);
     replicas.restless = replicas.restless.copy();
     let plain = replicas.steady.dir.path().join("plain.sqlite");
-    macros::unpack(&mut &replicas.steady.export()[..], &plain).unwrap();
+    macros::unpack(&mut &replicas.steady.snapshot()[..], &plain).unwrap();
     replicas.steady.sql.adopt(&plain).unwrap();
     assert_eq!(
         replicas.call("INSERT INTO t VALUES ('fig'); SELECT a FROM t ORDER BY a"),

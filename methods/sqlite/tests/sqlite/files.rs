@@ -17,7 +17,7 @@ fn an_export_and_a_view_stay_at_their_checkpoint_even_if_the_directory_is_delete
     let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
     replica.sql.run(statements("INSERT INTO t VALUES (1)")).unwrap();
     replica.sql.checkpoint(&Records::from([(vec![1], vec![2])]), &[]).unwrap();
-    let export = replica.sql.export().unwrap();
+    let export = replica.sql.snapshot().unwrap();
     let view = replica.sql.view().unwrap();
     replica.sql.run(statements("INSERT INTO t VALUES (2)")).unwrap();
     replica.checkpoint();
@@ -28,7 +28,7 @@ fn an_export_and_a_view_stay_at_their_checkpoint_even_if_the_directory_is_delete
     let mut bytes = Vec::new();
     export(&mut bytes).unwrap();
     let mut copy = Replica::new(&["CREATE TABLE t (a)"]);
-    copy.sql.import(&mut &bytes[..]).unwrap();
+    copy.sql.restore(&mut &bytes[..]).unwrap();
     assert_eq!(copy.sql.query("SELECT * FROM t").unwrap(), "1");
     assert_eq!(copy.sql.records().unwrap(), Records::new());
 }
@@ -40,7 +40,7 @@ fn an_import_is_not_spoiled_by_the_log_of_the_database_that_it_replaces() {
     let mut copy = Replica::new(&["CREATE TABLE t (a)"]);
     // Like a disk error, a second connection keeps SQLite from deleting its log.
     let _view = copy.sql.view().unwrap();
-    copy.sql.import(&mut &replica.export()[..]).unwrap();
+    copy.sql.restore(&mut &replica.snapshot()[..]).unwrap();
     assert_eq!(copy.sql.query("SELECT * FROM t").unwrap(), "1");
 }
 
@@ -131,7 +131,7 @@ fn a_damaged_index_or_primary_key_is_not_exported() {
         let mut replica = Replica::new(schema);
         replica.sql.run(statements("INSERT INTO t VALUES ('almond'), ('apple')")).unwrap();
         replica.restart(damage_apple);
-        let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+        let error = replica.sql.snapshot().unwrap()(&mut Vec::new()).unwrap_err();
         assert!(error.to_string().contains(complaint), "{error}");
     }
 }
@@ -149,7 +149,7 @@ fn many_violated_constraints_do_not_hide_damage() {
         Connection::open(file).unwrap().execute_batch(&sql).unwrap();
         damage_apple(file);
     });
-    let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+    let error = replica.sql.snapshot().unwrap()(&mut Vec::new()).unwrap_err();
     assert!(error.to_string().contains("missing from index"), "{error}");
 }
 
@@ -160,7 +160,7 @@ fn a_database_whose_check_cannot_even_start_is_not_exported() {
     replica.restart(|file| {
         Connection::open(file).unwrap().execute_batch("DELETE FROM boxes_node").unwrap();
     });
-    let error = replica.sql.export().unwrap()(&mut Vec::new()).unwrap_err();
+    let error = replica.sql.snapshot().unwrap()(&mut Vec::new()).unwrap_err();
     assert!(error.to_string().contains("damaged"), "{error}");
 }
 
@@ -203,7 +203,7 @@ fn a_column_that_cannot_be_computed_is_not_mistaken_for_damage() {
 fn what_is_not_an_export_is_not_imported() {
     for bytes in [&b""[..], b"the state of another program"] {
         let dir = TempDir::new().unwrap();
-        assert!(Sql::open(dir.path()).unwrap().import(&mut &bytes[..]).is_err());
+        assert!(Sql::open(dir.path()).unwrap().restore(&mut &bytes[..]).is_err());
     }
 }
 
@@ -306,10 +306,10 @@ fn count_secrets(file: &[u8]) -> usize {
 fn an_export_has_no_trace_of_deleted_rows() {
     let mut replica = Replica::new(MAIL_SCHEMA);
     replica.sql.run(statements(MAILS)).unwrap();
-    assert!(count_secrets(&replica.export()) > 2000);
+    assert!(count_secrets(&replica.snapshot()) > 2000);
     let reuse = "INSERT INTO mails SELECT zeroblob(4500) FROM mails LIMIT 50";
     replica.sql.run(statements(&format!("{PURGE}; {reuse}"))).unwrap();
-    assert_eq!(count_secrets(&replica.export()), 0);
+    assert_eq!(count_secrets(&replica.snapshot()), 0);
     assert_eq!(replica.copy().copy().sql.digest(), replica.sql.digest());
 }
 
@@ -324,7 +324,7 @@ fn the_file_shrinks_while_the_node_runs_even_if_it_was_packed() {
             &format!("PRAGMA auto_vacuum = {mode}; {}; {MAILS}; {PURGE}; {gap}", MAIL_SCHEMA[0]),
         );
         replica.sql.adopt(&plain).unwrap();
-        assert_eq!(count_secrets(&replica.export()), 0);
+        assert_eq!(count_secrets(&replica.snapshot()), 0);
         let file = replica.dir.path().join("db.sqlite");
         let before = fs::metadata(&file).unwrap().len();
         macros::migrate(&mut replica.sql.db, 2).unwrap();

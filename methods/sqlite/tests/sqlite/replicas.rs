@@ -97,17 +97,17 @@ impl Replica {
         self.sql.db = macros::open_with(self.dir.path(), self.migrations, self.extend).unwrap();
     }
 
-    pub fn export(&mut self) -> Vec<u8> {
+    pub fn snapshot(&mut self) -> Vec<u8> {
         self.checkpoint();
         let mut bytes = Vec::new();
-        self.sql.export().unwrap()(&mut bytes).unwrap();
+        self.sql.snapshot().unwrap()(&mut bytes).unwrap();
         bytes
     }
 
     /// A new replica that has imported the state of this one.
     pub fn copy(&mut self) -> Replica {
         let mut copy = Replica::extended(self.migrations, self.extend);
-        copy.sql.import(&mut &self.export()[..]).unwrap();
+        copy.sql.restore(&mut &self.snapshot()[..]).unwrap();
         copy
     }
 }

@@ -438,7 +438,7 @@ fn replicas_are_compared_by_their_rows_and_no_call_sees_the_pages() {
     let records = [(vec![1], vec![0; 50_000])].into();
     replicas.restless.sql.checkpoint(&records, &[]).unwrap();
     replicas.migrate(2).unwrap();
-    assert_ne!(replicas.steady.export(), replicas.restless.export());
+    assert_ne!(replicas.steady.snapshot(), replicas.restless.snapshot());
     replicas.call("SELECT * FROM sqlite_schema");
     for sql in [
         "SELECT count(*) FROM dbstat",
@@ -481,7 +481,7 @@ fn indexes_are_rebuilt_when_another_version_of_sqlite_wrote_them() {
         export = std::fs::read(file).unwrap();
     });
     let mut copy = Replica::new(&["CREATE TABLE t (v); CREATE INDEX i ON t (round(v, 2))"]);
-    copy.sql.import(&mut &export[..]).unwrap();
+    copy.sql.restore(&mut &export[..]).unwrap();
     for replica in [replica, copy] {
         let lookup = "SELECT v FROM t INDEXED BY i WHERE round(v, 2) = round(2.675, 2)";
         assert_eq!(replica.sql.query(lookup).unwrap(), "2.675");

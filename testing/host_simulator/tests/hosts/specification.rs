@@ -67,17 +67,17 @@ fn number_replicas(records: &[Record]) -> (&[Record], BTreeMap<ReplicaID, Replic
 fn validate(records: &[Record], counts: &mut Counts) -> Verdict {
     let (records, numbers) = number_replicas(records);
     // The first write of the founder with the initial state names all founders.
-    let founders = records.iter().find_map(|record| match &record.event {
+    let initial_members = records.iter().find_map(|record| match &record.event {
         Event::Writing(update) if update.base.index == 1 => Some(&update.membership.voters),
         _ => None,
     });
-    let Some(founders) =
-        founders.and_then(|ids| ids.iter().map(|id| numbers.get(id).copied()).collect())
+    let Some(initial_members) =
+        initial_members.and_then(|ids| ids.iter().map(|id| numbers.get(id).copied()).collect())
     else {
         return Ok(());
     };
     let mut validator = Validator {
-        raft: Raft { founders, without: None },
+        raft: Raft { founders: initial_members, without: None },
         state: State::new(MAX_REPLICAS),
         numbers,
         heard: (1..=MAX_REPLICAS).map(|id| (id, Messages::new())).collect(),

@@ -9,16 +9,16 @@
 use super::snapshot_policy::Taken;
 use crate::api::command::Encode;
 use crate::api::error::{Error, to_io};
-use crate::api::progress::Task;
-use crate::api::snapshot_writer::{Encoder, Export};
-use crate::api::store::{Owner, Position, Store, import_into, outdated};
+use crate::api::progress::SnapshotTask;
+use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
+use crate::api::store::{Owner, Position, Store, outdated, restore_into};
 use crate::calls::Admission;
-use crate::protocol::entry::{Digest, RoundID, StreamID, Transition, Verdict, snapshot_at};
+use crate::protocol::entry::{CheckResult, Digest, RoundID, StreamID, Transition, snapshot_at};
 use crate::protocol::message::Report;
-use crate::protocol::snapshot::{SnapshotData, export_to_memory};
+use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use crate::replica::shared::Shared;
 use crate::replica::state_lock::Condition;
-use crate::storage::crash_marker::{CommandPlace, Journal};
+use crate::storage::crash_marker::{CommandPlace, CrashMarker};
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::util::stack::STACK_BYTES;
 use crossbeam_channel::Sender;
@@ -37,17 +37,17 @@ use std::sync::atomic::Ordering::SeqCst;
 pub(crate) enum Event {
     /// The store keeps its own position, so it needs no exports to compact the log.
     Durable,
-    /// The result of [`Machine::snapshot`].
+    /// The result of [`Applier::snapshot`].
     Snapshot(Taken),
-    /// The result of [`Machine::export`].
-    Export(Taken, Arc<Membership>),
+    /// The result of [`Applier::snapshot_for_follower`].
+    SnapshotForFollower(Taken, Arc<Membership>),
     Report(Report),
-    Verdict(Verdict),
+    CheckResult(CheckResult),
     /// The store has no digest, at least for now.
     NoDigest,
 }
 
-pub(crate) struct Machine<S: Store> {
+pub(crate) struct Applier<S: Store> {
     shared: Arc<Shared<S>>,
     /// Where snapshots go. Without files, they stay in memory.
     files: Option<SnapshotFiles>,
@@ -60,24 +60,24 @@ pub(crate) struct Machine<S: Store> {
     last_at_start: LogId,
     /// How many commands of the next entry we have begun.
     commands_begun: usize,
-    journal: Option<Journal>,
+    crash_marker: Option<CrashMarker>,
     /// The outcomes of the commands that we have applied since we last settled our calls.
     outcomes: Vec<(StreamID, S::Outcome)>,
     /// The round that the current entry begins.
     round: Option<RoundID>,
     snapshot_thread: Option<JoinHandle>,
-    export_thread: Option<JoinHandle>,
+    follower_thread: Option<JoinHandle>,
     digest_thread: Option<JoinHandle>,
     is_digesting: Arc<AtomicBool>,
-    has_begun_export: bool,
+    has_begun_snapshot: bool,
 }
 
-impl<S: Store> Machine<S> {
+impl<S: Store> Applier<S> {
     pub(crate) fn new(
         shared: Arc<Shared<S>>, files: Option<SnapshotFiles>, owner: Owner, last_at_start: LogId,
-        journal: Option<Journal>, events: Sender<Event>,
-    ) -> Machine<S> {
-        Machine {
+        crash_marker: Option<CrashMarker>, events: Sender<Event>,
+    ) -> Applier<S> {
+        Applier {
             shared,
             files,
             owner,
@@ -85,14 +85,14 @@ impl<S: Store> Machine<S> {
             applied: LogId::default(),
             last_at_start,
             commands_begun: 0,
-            journal,
+            crash_marker,
             outcomes: Vec::new(),
             round: None,
             snapshot_thread: None,
-            export_thread: None,
+            follower_thread: None,
             digest_thread: None,
             is_digesting: Arc::default(),
-            has_begun_export: false,
+            has_begun_snapshot: false,
         }
     }
 
@@ -126,8 +126,8 @@ impl<S: Store> Machine<S> {
         for transition in transitions {
             match transition {
                 Transition::Command { .. } => has_commands = true,
-                Transition::Compare(round) => self.round = Some(*round),
-                Transition::Verdict(verdict) => self.send(Event::Verdict(*verdict)),
+                Transition::ComputeHash(round) => self.round = Some(*round),
+                Transition::VerifyHash(result) => self.send(Event::CheckResult(*result)),
                 Transition::Noop | Transition::Dissolve => {}
             }
         }
@@ -140,8 +140,8 @@ impl<S: Store> Machine<S> {
             for transition in transitions {
                 if let Transition::Command { stream, command } = transition {
                     self.commands_begun += 1;
-                    if let Some(journal) = &mut self.journal {
-                        journal.begin(CommandPlace { index, number: self.commands_begun });
+                    if let Some(crash_marker) = &mut self.crash_marker {
+                        crash_marker.begin(CommandPlace { index, number: self.commands_begun });
                     }
                     let command = Encode::decode(command, S::UNCHECKED_FIELDS).map_err(outdated)?;
                     self.outcomes.push((*stream, store.apply(command, term)?));
@@ -150,10 +150,10 @@ impl<S: Store> Machine<S> {
             position.map_or(Ok(()), |position| store.commit(position, false))
         });
         self.check(result, "apply the log");
-        if let Some(journal) = &mut self.journal
+        if let Some(crash_marker) = &mut self.crash_marker
             && self.shared.state.condition() != Condition::Broken
         {
-            journal.end();
+            crash_marker.end();
         }
     }
 
@@ -161,8 +161,9 @@ impl<S: Store> Machine<S> {
         self.applied = id;
         self.commands_begun = 0;
         // A broken store skips the rest of the log, and has not got past anything.
-        if self.journal.is_some() && self.is_applying() {
-            self.journal = self.journal.take().and_then(|journal| journal.advance(id.index));
+        if self.crash_marker.is_some() && self.is_applying() {
+            self.crash_marker =
+                self.crash_marker.take().and_then(|crash_marker| crash_marker.advance(id.index));
         }
         if let Some(round) = self.round.take() {
             self.report_digest(round);
@@ -173,7 +174,7 @@ impl<S: Store> Machine<S> {
 
     /// Gives our callers the results that the store allows by now.
     pub(crate) fn settle_calls(&mut self) {
-        let Machine { shared, applied, outcomes, .. } = self;
+        let Applier { shared, applied, outcomes, .. } = self;
         shared.update_calls(|calls, wakers| {
             let condition = shared.state.condition();
             if condition.is_applying() {
@@ -189,13 +190,13 @@ impl<S: Store> Machine<S> {
                     calls.set_admission(Admission::OnlyChanges(Error::Outdated(reason)), wakers);
                 }
                 Condition::Current => calls.reads.on_applied(applied.index, wakers),
-                Condition::Waiting(_) | Condition::CatchingUp | Condition::Ended(_) => {}
+                Condition::NotMember(_) | Condition::CatchingUp | Condition::Fenced(_) => {}
             }
         });
     }
 
     /// Replaces the store's data. If we can read the snapshot, we are no longer outdated.
-    pub(crate) fn import(&mut self, snapshot: &Snapshot<SnapshotData>) {
+    pub(crate) fn restore(&mut self, snapshot: &Snapshot<SnapshotData>) {
         let last = snapshot.last();
         // If the snapshot overtakes half an entry, we never reach the state that its round is
         // about.
@@ -203,7 +204,7 @@ impl<S: Store> Machine<S> {
         let shared = self.shared.clone();
         shared.update_calls(|calls, wakers| calls.writes.on_skipped(last.term, [], wakers));
         let condition = shared.state.condition();
-        if matches!(condition, Condition::Broken | Condition::Ended(_)) {
+        if matches!(condition, Condition::Broken | Condition::Fenced(_)) {
             return;
         }
         // This may take minutes, and readers should hear why rather than run into their timeout.
@@ -211,9 +212,10 @@ impl<S: Store> Machine<S> {
             shared.state.set_condition(Condition::CatchingUp);
         }
         shared.state.begin(last.index);
-        let result = snapshot.data.import(&shared.replica.meters, "replace this replica", |from| {
-            shared.modify(|store| Ok(import_into(store, self.owner, from)?))
-        });
+        let result =
+            snapshot.data.restore(&shared.mailbox.meters, "replace this replica", |from| {
+                shared.modify(|store| Ok(restore_into(store, self.owner, from)?))
+            });
         // Only now do we know that the store has not overlooked an error of its reader.
         let result = result.and_then(|()| self.checkpoint(last));
         if self.check(result, "import a snapshot").is_some() && !condition.is_applying() {
@@ -258,10 +260,10 @@ impl<S: Store> Machine<S> {
             Some(false) => {
                 let files = self.files.clone();
                 join(self.snapshot_thread.take());
-                self.snapshot_thread = self.export_in_background(
+                self.snapshot_thread = self.snapshot_in_background(
                     "raft snapshot",
-                    move |shared, export| {
-                        Ok(write_snapshot(shared, files, last, export, encoder)
+                    move |shared, writer| {
+                        Ok(write_snapshot(shared, files, last, writer, encoder)
                             .map_or_else(|error| failure(shared, error), Taken::Done))
                     },
                     |result| Event::Snapshot(result.unwrap_or_else(Taken::Failed)),
@@ -271,27 +273,29 @@ impl<S: Store> Machine<S> {
     }
 
     /// Exports the store for a follower. Call this between entries, with the membership there.
-    pub(crate) fn export(&mut self, membership: Arc<Membership>) {
+    pub(crate) fn snapshot_for_follower(&mut self, membership: Arc<Membership>) {
         let last = self.applied;
         if !self.is_applying() {
-            return self.send(Event::Export(Taken::Skipped, membership));
+            return self.send(Event::SnapshotForFollower(Taken::Skipped, membership));
         }
         let files = self.files.clone();
-        join(self.export_thread.take());
-        self.export_thread = self.export_in_background(
+        join(self.follower_thread.take());
+        self.follower_thread = self.snapshot_in_background(
             "raft export",
-            move |shared, export| {
-                let meter = shared.replica.meters.start(Task::Exporting, None);
+            move |shared, writer| {
+                let meter = shared.mailbox.meters.start(SnapshotTask::Writing, None);
                 let written = match files {
-                    Some(files) => files.create_scratch(export, meter),
-                    None => export_to_memory(export, Encoder::Thorough, meter),
+                    Some(files) => files.create_scratch(writer, meter),
+                    None => write_to_memory(writer, Encoder::Buffered, meter),
                 };
                 Ok(written.map_or_else(
                     |error| failure(shared, error),
                     |(data, _)| Taken::Done(snapshot_at(last, data)),
                 ))
             },
-            move |result| Event::Export(result.unwrap_or_else(Taken::Failed), membership.clone()),
+            move |result| {
+                Event::SnapshotForFollower(result.unwrap_or_else(Taken::Failed), membership.clone())
+            },
         );
     }
 
@@ -301,7 +305,7 @@ impl<S: Store> Machine<S> {
             move |digest| Event::Report(Report { round, digest, cost: system::now() - began });
         // A log that we replay has rounds that are long over.
         let is_current = self.shared.state.condition() == Condition::Current;
-        let is_on = self.shared.config.comparison_interval.is_some();
+        let is_on = self.shared.config.consistency_check_interval.is_some();
         if !is_on || !is_current || self.is_digesting.load(SeqCst) {
             return self.send(report(None));
         }
@@ -317,9 +321,9 @@ impl<S: Store> Machine<S> {
         join(self.digest_thread.take());
         self.is_digesting.store(true, SeqCst);
         let is_digesting = self.is_digesting.clone();
-        self.digest_thread = self.export_in_background(
+        self.digest_thread = self.snapshot_in_background(
             "raft digest",
-            |shared, export| Ok(with_release(shared, export.digest_of_value())),
+            |shared, writer| Ok(with_release(shared, writer.digest_of_value())),
             move |result| {
                 is_digesting.store(false, SeqCst);
                 report(result.unwrap_or_default())
@@ -329,9 +333,9 @@ impl<S: Store> Machine<S> {
 
     /// Lets a new thread export the store and use the result. Returns once that thread has locked
     /// the store, so that we cannot change it too early. Whatever happens, one event follows.
-    fn export_in_background<R>(
+    fn snapshot_in_background<R>(
         &mut self, name: &str,
-        job: impl FnOnce(&Shared<S>, Export) -> io::Result<R> + Send + 'static,
+        job: impl FnOnce(&Shared<S>, SnapshotWriter) -> io::Result<R> + Send + 'static,
         to_event: impl Fn(io::Result<R>) -> Event + Clone + Send + 'static,
     ) -> Option<JoinHandle> {
         let locked = Arc::new(Latch::default());
@@ -341,24 +345,24 @@ impl<S: Store> Machine<S> {
             let events = self.events.clone();
             let to_event = to_event.clone();
             move || {
-                let export_and_use = || {
-                    let export = shared.state.inspect(|store| {
+                let take_and_use = || {
+                    let writer = shared.state.inspect(|store| {
                         locked.set(());
-                        store.export()
+                        store.snapshot()
                     });
-                    job(&shared, export.map_err(to_io)?)
+                    job(&shared, writer.map_err(to_io)?)
                 };
-                let result = catch_unwind(AssertUnwindSafe(export_and_use));
+                let result = catch_unwind(AssertUnwindSafe(take_and_use));
                 let result =
                     result.unwrap_or_else(|_| Err(io::Error::other("the export panicked")));
                 let _ = events.send(to_event(result));
-                shared.replica.wake();
+                shared.mailbox.wake();
             }
         });
         match thread {
             Ok(thread) => {
                 locked.wait();
-                self.has_begun_export = true;
+                self.has_begun_snapshot = true;
                 Some(thread)
             }
             Err(error) => {
@@ -370,12 +374,12 @@ impl<S: Store> Machine<S> {
     }
 
     /// Whether we have begun an export since the previous call.
-    pub(crate) fn take_has_begun_export(&mut self) -> bool {
-        take(&mut self.has_begun_export)
+    pub(crate) fn take_has_begun_snapshot(&mut self) -> bool {
+        take(&mut self.has_begun_snapshot)
     }
 
-    /// After an error, we no longer use the store. `deed` is what we were trying to do.
-    fn check<R>(&mut self, result: io::Result<R>, deed: &str) -> Option<R> {
+    /// After an error, we no longer use the store. `action` is what we were trying to do.
+    fn check<R>(&mut self, result: io::Result<R>, action: &str) -> Option<R> {
         let error = match result {
             Ok(value) => return Some(value),
             Err(error) => error,
@@ -383,13 +387,13 @@ impl<S: Store> Machine<S> {
         self.shared.state.set_condition(Condition::after(&error));
         let index = self.applied.index;
         match Error::inside(&error) {
-            Some(Error::Stopped) if self.shared.replica.should_halt() => {}
+            Some(Error::Stopped) if self.shared.mailbox.should_halt() => {}
             Some(Error::Outdated(_)) => {
-                let name = self.shared.replica.logger.name();
+                let name = self.shared.mailbox.logger.name();
                 log::error!("{name} has stopped applying the log after index {index}: {error}");
             }
             _ => {
-                let text = format!("cannot {deed} after index {index}: {error}");
+                let text = format!("cannot {action} after index {index}: {error}");
                 self.shared.fail(io::Error::new(error.kind(), text));
             }
         }
@@ -399,10 +403,10 @@ impl<S: Store> Machine<S> {
 }
 
 // Once the replica has stopped, another one may use its directory and its store.
-impl<S: Store> Drop for Machine<S> {
+impl<S: Store> Drop for Applier<S> {
     fn drop(&mut self) {
         join(self.snapshot_thread.take());
-        join(self.export_thread.take());
+        join(self.follower_thread.take());
         join(self.digest_thread.take());
     }
 }
@@ -415,7 +419,7 @@ fn join(thread: Option<JoinHandle>) {
 
 /// If we are stopping, that has cut the export short, which is not worth an error.
 fn failure<S: Store>(shared: &Shared<S>, error: io::Error) -> Taken {
-    if shared.replica.should_halt() { Taken::Skipped } else { Taken::Failed(error) }
+    if shared.mailbox.should_halt() { Taken::Skipped } else { Taken::Failed(error) }
 }
 
 fn with_release<S: Store>(shared: &Shared<S>, state: Option<u64>) -> Option<Digest> {
@@ -424,15 +428,16 @@ fn with_release<S: Store>(shared: &Shared<S>, state: Option<u64>) -> Option<Dige
 
 /// Writes the state after the entry `last` to a file or, without `files`, to memory.
 pub(crate) fn write_snapshot<S: Store>(
-    shared: &Shared<S>, files: Option<SnapshotFiles>, last: LogId, export: Export, encoder: Encoder,
+    shared: &Shared<S>, files: Option<SnapshotFiles>, last: LogId, writer: SnapshotWriter,
+    encoder: Encoder,
 ) -> io::Result<Snapshot<SnapshotData>> {
-    let meter = shared.replica.meters.start(Task::Exporting, None);
+    let meter = shared.mailbox.meters.start(SnapshotTask::Writing, None);
     let (data, loss) = match files {
-        Some(files) => files.create(last, export, encoder, meter)?,
-        None => export_to_memory(export, encoder, meter)?,
+        Some(files) => files.create(last, writer, encoder, meter)?,
+        None => write_to_memory(writer, encoder, meter)?,
     };
     if let Some(loss) = loss {
-        shared.replica.logger.warn(&format!(
+        shared.mailbox.logger.warn(&format!(
             "takes a snapshot, although {loss}. A replica that loads it may differ from the \
              others: correct the type, or add the field to `UNCHECKED_FIELDS` if it is harmless"
         ));

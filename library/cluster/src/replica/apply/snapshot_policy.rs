@@ -27,7 +27,7 @@ const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
 /// a failure, up to this many times.
 const MAX_DOUBLINGS: u32 = 6;
 
-pub(crate) struct Snapshotter<S: Store> {
+pub(crate) struct SnapshotPolicy<S: Store> {
     shared: Arc<Shared<S>>,
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
@@ -41,7 +41,7 @@ pub(crate) struct Snapshotter<S: Store> {
     /// The frugal one, until it turns out that it cannot write this state.
     encoder: Encoder,
     is_taking: bool,
-    is_exporting: bool,
+    is_taking_for_follower: bool,
     /// How many exports for a follower have failed in a row, and when we may try the next.
     failures: u32,
     retry_at: Option<Instant>,
@@ -55,18 +55,18 @@ pub(crate) enum Taken {
     Failed(io::Error),
 }
 
-impl<S: Store> Snapshotter<S> {
+impl<S: Store> SnapshotPolicy<S> {
     pub(crate) fn new(shared: Arc<Shared<S>>) -> Self {
-        Snapshotter {
+        SnapshotPolicy {
             shared,
             latest: LogId::default(),
             latest_size: 0,
             is_at_base: false,
             log_bytes: 0,
             is_durable: false,
-            encoder: Encoder::Frugal,
+            encoder: Encoder::Streaming,
             is_taking: false,
-            is_exporting: false,
+            is_taking_for_follower: false,
             failures: 0,
             retry_at: None,
         }
@@ -109,7 +109,7 @@ impl<S: Store> Snapshotter<S> {
     }
 
     fn record_failure(&self, text: String) {
-        log::error!("{} {text}", self.shared.replica.logger.name());
+        log::error!("{} {text}", self.shared.mailbox.logger.name());
         *self.shared.watch.snapshot_error.lock() = Some(text);
     }
 
@@ -163,8 +163,8 @@ impl<S: Store> Snapshotter<S> {
                 return Some(snapshot);
             }
             Taken::Done(_) | Taken::Skipped => {}
-            Taken::Failed(error) if self.needs_thorough_encoder(&error) => {
-                self.encoder = Encoder::Thorough;
+            Taken::Failed(error) if self.needs_buffered_encoder(&error) => {
+                self.encoder = Encoder::Buffered;
                 // This makes the next attempt due at once.
                 self.log_bytes = usize::MAX;
             }
@@ -181,29 +181,30 @@ impl<S: Store> Snapshotter<S> {
 
     /// Whether the frugal encoder has failed on the state itself. A full disk is no reason to use
     /// more memory for all later snapshots.
-    fn needs_thorough_encoder(&self, error: &io::Error) -> bool {
-        S::IS_VALUE && self.encoder == Encoder::Frugal && error.kind() == ErrorKind::Unsupported
+    fn needs_buffered_encoder(&self, error: &io::Error) -> bool {
+        S::IS_VALUE && self.encoder == Encoder::Streaming && error.kind() == ErrorKind::Unsupported
     }
 
     /// Whether an export is not to be expected, because the last two failed.
-    pub(crate) fn cannot_export(&self) -> bool {
+    pub(crate) fn cannot_serve_followers(&self) -> bool {
         self.failures > 1
     }
 
     /// Call this while a follower needs an export. Returns whether to begin one.
-    pub(crate) fn begin_export(&mut self, now: Instant) -> bool {
+    pub(crate) fn begin_for_follower(&mut self, now: Instant) -> bool {
         let is_pausing = self.retry_at.is_some_and(|at| now < at);
-        if self.is_exporting || is_pausing || !self.shared.state.condition().is_applying() {
+        if self.is_taking_for_follower || is_pausing || !self.shared.state.condition().is_applying()
+        {
             return false;
         }
-        self.is_exporting = true;
+        self.is_taking_for_follower = true;
         true
     }
 
-    pub(crate) fn on_exported(
+    pub(crate) fn on_taken_for_follower(
         &mut self, taken: Taken, now: Instant,
     ) -> Option<Snapshot<SnapshotData>> {
-        self.is_exporting = false;
+        self.is_taking_for_follower = false;
         match taken {
             Taken::Done(snapshot) => {
                 self.failures = 0;

@@ -1,4 +1,4 @@
-//! Hands committed entries to the [`Machine`].
+//! Hands committed entries to the [`Applier`].
 //!
 //! A `Store` may block for seconds, so its machine runs on a thread of its own, behind a queue. For
 //! the core, "applied" then only means "queued". A `State` is quick, and a host may have hundreds
@@ -7,7 +7,7 @@
 //! A large state is not quick, because nothing can be applied while it is being cloned. So if it is
 //! still locked a while after a clone has begun, its machine moves to a thread too, for good.
 
-use super::applier::Machine;
+use super::applier::Applier;
 use crate::api::snapshot_writer::Encoder;
 use crate::api::store::Store;
 use crate::protocol::entry::{ENTRY_BYTES, Transition};
@@ -30,15 +30,15 @@ const MAX_QUEUED_BYTES: Limit = Limit::new("bytes to apply", 16 << 20, 1024);
 /// We wait for a clone for this fraction of the shortest election timeout.
 const CLONE_FRACTION: u32 = 4;
 
-pub(crate) struct Applier<S: Store> {
+pub(crate) struct ApplyWorker<S: Store> {
     shared: Arc<Shared<S>>,
     /// `None` while the machine runs on the replica's thread.
-    worker: Option<Worker>,
+    background: Option<Background>,
     /// A worker keeps this locked.
-    machine: Arc<Mutex<Machine<S>>>,
+    applier: Arc<Mutex<Applier<S>>>,
 }
 
-struct Worker {
+struct Background {
     /// What we have of the entry that the core is in the middle of.
     entry: Vec<Transition>,
     queue: Arc<Queue>,
@@ -61,116 +61,118 @@ struct Backlog {
 pub(crate) enum Work {
     Resume(LogId),
     Entry(LogId, Vec<Transition>),
-    Import(Snapshot<SnapshotData>),
+    Restore(Snapshot<SnapshotData>),
     Snapshot(Encoder),
-    Export(Arc<Membership>),
+    SnapshotForFollower(Arc<Membership>),
 }
 
-impl<S: Store> Applier<S> {
-    pub(crate) fn start(shared: &Arc<Shared<S>>, machine: Machine<S>) -> io::Result<Applier<S>> {
-        let machine = Arc::new(Mutex::new(machine));
-        let mut applier = Applier { shared: shared.clone(), worker: None, machine };
+impl<S: Store> ApplyWorker<S> {
+    pub(crate) fn start(
+        shared: &Arc<Shared<S>>, applier: Applier<S>,
+    ) -> io::Result<ApplyWorker<S>> {
+        let applier = Arc::new(Mutex::new(applier));
+        let mut worker = ApplyWorker { shared: shared.clone(), background: None, applier };
         if !S::IS_VALUE {
-            applier.start_worker()?;
+            worker.move_to_background()?;
         }
-        Ok(applier)
+        Ok(worker)
     }
 
-    fn start_worker(&mut self) -> io::Result<()> {
+    fn move_to_background(&mut self) -> io::Result<()> {
         let queue = Arc::new(Queue::default());
         let thread = thread::spawn_with_stack("raft apply", STACK_BYTES, {
             let shared = self.shared.clone();
-            let machine = self.machine.clone();
+            let applier = self.applier.clone();
             let queue = queue.clone();
-            move || run(&shared, &queue, &mut machine.lock())
+            move || run(&shared, &queue, &mut applier.lock())
         })?;
-        self.worker = Some(Worker { entry: Vec::new(), queue, thread: Some(thread) });
+        self.background = Some(Background { entry: Vec::new(), queue, thread: Some(thread) });
         Ok(())
     }
 
     pub(crate) fn add_transition(&mut self, transition: &Transition) {
-        match &mut self.worker {
-            None => self.machine.lock().apply_to_value(transition),
-            Some(worker) => worker.entry.push(transition.clone()),
+        match &mut self.background {
+            None => self.applier.lock().apply_to_value(transition),
+            Some(background) => background.entry.push(transition.clone()),
         }
     }
 
     pub(crate) fn finish_entry(&mut self, id: LogId) {
-        match &mut self.worker {
-            None => self.run_inline(|machine| machine.finish_entry(id)),
-            Some(worker) => worker.queue.push(Work::Entry(id, take(&mut worker.entry))),
+        match &mut self.background {
+            None => self.run_inline(|applier| applier.finish_entry(id)),
+            Some(background) => background.queue.push(Work::Entry(id, take(&mut background.entry))),
         }
     }
 
     /// If the core is in the middle of an entry, this must be an import, which overtakes it.
     pub(crate) fn push(&mut self, work: Work) {
-        match &mut self.worker {
-            None => self.run_inline(|machine| work.run(machine)),
-            Some(worker) => {
-                worker.entry.clear();
-                worker.queue.push(work);
+        match &mut self.background {
+            None => self.run_inline(|applier| work.run(applier)),
+            Some(background) => {
+                background.entry.clear();
+                background.queue.push(work);
             }
         }
     }
 
     /// Runs work that leaves the machine between two entries, and may have begun a clone.
-    fn run_inline(&mut self, work: impl FnOnce(&mut Machine<S>)) {
-        let mut machine = self.machine.lock();
-        work(&mut machine);
-        let is_cloning = machine.take_has_begun_export();
-        drop(machine);
+    fn run_inline(&mut self, work: impl FnOnce(&mut Applier<S>)) {
+        let mut applier = self.applier.lock();
+        work(&mut applier);
+        let is_cloning = applier.take_has_begun_snapshot();
+        drop(applier);
         let patience = self.shared.config.shortest_election_timeout() / CLONE_FRACTION;
         if is_cloning && !self.shared.state.is_unlocked_within(patience) {
             // Without a thread, we have to wait for this clone, and try again at the next.
-            let _ = self.start_worker();
+            let _ = self.move_to_background();
         }
     }
 
     /// Answers the callers in the part of an entry that has been applied, if that can happen.
     pub(crate) fn settle_calls(&mut self) {
-        if self.worker.is_none() {
-            self.machine.lock().settle_calls();
+        if self.background.is_none() {
+            self.applier.lock().settle_calls();
         }
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        let Some(worker) = &self.worker else { return false };
-        worker.queue.backlog.lock().bytes >= MAX_QUEUED_BYTES.get()
+        let Some(background) = &self.background else { return false };
+        background.queue.backlog.lock().bytes >= MAX_QUEUED_BYTES.get()
     }
 }
 
-fn run<S: Store>(shared: &Shared<S>, queue: &Queue, machine: &mut Machine<S>) {
+fn run<S: Store>(shared: &Shared<S>, queue: &Queue, applier: &mut Applier<S>) {
     shared.catch_panic(|| {
         while let Some(work) = queue.pop() {
             // An import may take as long as it likes, and shows its progress instead.
             match work {
-                Work::Import(_) => work.run(machine),
-                _ => shared.watch.time_store(|| work.run(machine)),
+                Work::Restore(_) => work.run(applier),
+                _ => shared.watch.time_store(|| work.run(applier)),
             }
             // The replica has a new status to publish, and may have room for more.
-            shared.replica.wake();
+            shared.mailbox.wake();
             shared.state.let_tasks_read();
         }
     });
 }
 
 impl Work {
-    fn run<S: Store>(self, machine: &mut Machine<S>) {
+    fn run<S: Store>(self, applier: &mut Applier<S>) {
         match self {
-            Work::Resume(last) => machine.resume(last),
-            Work::Entry(id, transitions) => machine.apply_entry(id, &transitions),
-            Work::Import(snapshot) => machine.import(&snapshot),
-            Work::Snapshot(encoder) => machine.snapshot(encoder),
-            Work::Export(membership) => machine.export(membership),
+            Work::Resume(last) => applier.resume(last),
+            Work::Entry(id, transitions) => applier.apply_entry(id, &transitions),
+            Work::Restore(snapshot) => applier.restore(&snapshot),
+            Work::Snapshot(encoder) => applier.snapshot(encoder),
+            Work::SnapshotForFollower(membership) => applier.snapshot_for_follower(membership),
         }
     }
 
     fn size(&self) -> usize {
         match self {
-            Work::Resume(_) | Work::Snapshot(_) | Work::Export(_) => 0,
+            Work::Resume(_) | Work::Snapshot(_) | Work::SnapshotForFollower(_) => 0,
             Work::Entry(_, all) => ENTRY_BYTES + all.iter().map(Transition::size).sum::<usize>(),
             // Otherwise a slow store could pile up snapshots, each of which keeps its file.
-            Work::Import(_) => MAX_QUEUED_BYTES.get(),
+            Work::Restore(_) => MAX_QUEUED_BYTES.get(),
         }
     }
 }
@@ -196,7 +198,7 @@ impl Queue {
     }
 }
 
-impl Drop for Worker {
+impl Drop for Background {
     fn drop(&mut self) {
         self.queue.backlog.lock().is_closed = true;
         self.queue.changed.notify_one();

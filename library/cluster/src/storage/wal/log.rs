@@ -1,7 +1,7 @@
 //! The write-ahead log itself: a sequence of records in segment files, and the latest snapshot.
 
 use super::identity::{check_owner, read_identity};
-use super::record::{Owner, SECTOR, read_record, write_record};
+use super::record::{RecordOwner, SECTOR, read_record, write_record};
 use super::segment::Segment;
 use crate::protocol::identity::Identity;
 use crate::protocol::packet::encode_sized;
@@ -32,7 +32,7 @@ const GROWTH_STEPS: u64 = 64;
 #[derive(Debug)]
 pub struct Wal<T, D = Vec<u8>> {
     dir: PathBuf,
-    owner: Owner,
+    owner: RecordOwner,
     /// Held while the directory is in use.
     lock: Option<Lock>,
     segment_size: u64,
@@ -82,7 +82,7 @@ impl<T, D> Wal<T, D> {
         Wal {
             lock,
             dir,
-            owner: Owner::of(identity),
+            owner: RecordOwner::of(identity),
             segment_size: SEGMENT_SIZE,
             segments: VecDeque::new(),
             next_record: 1,

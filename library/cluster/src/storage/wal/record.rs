@@ -10,7 +10,7 @@
 //!
 //! `record` is the number of the record, and `remaining` counts the bytes of its content from this
 //! sector on, which is how we recognize its last sector. Each sector holds up to 484 bytes of
-//! content, padded with zeros. The [`Owner`] ties the sector to one replica of one cluster, so that
+//! content, padded with zeros. The [`RecordOwner`] ties the sector to one replica of one cluster, so that
 //! a file from another data directory is never taken for a part of our log.
 //!
 //! Each sector has the magic number and the format version, rather than each file. That way a later
@@ -41,15 +41,15 @@ const CAPACITY: usize = SECTOR - HEADER;
 
 /// The CRC-32 of a replica's cluster and ID.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Owner(u32);
+pub(crate) struct RecordOwner(u32);
 
-impl Owner {
-    pub(crate) fn of(Identity { cluster, replica }: Identity) -> Owner {
-        Owner(crc32fast::hash(format!("{cluster} {replica}").as_bytes()))
+impl RecordOwner {
+    pub(crate) fn of(Identity { cluster, replica }: Identity) -> RecordOwner {
+        RecordOwner(crc32fast::hash(format!("{cluster} {replica}").as_bytes()))
     }
 
     fn to_bytes(self) -> [u8; 4] {
-        let Owner(owner) = self;
+        let RecordOwner(owner) = self;
         owner.to_le_bytes()
     }
 }
@@ -68,7 +68,7 @@ pub(crate) enum BadSector {
     /// The sector at this offset is corrupt, or has another owner.
     CorruptAt(usize),
     /// It is intact, but has this format version.
-    Version(u8),
+    NoteVersion(u8),
 }
 
 impl BadSector {
@@ -76,7 +76,7 @@ impl BadSector {
     pub(crate) fn in_file(self, path: &Path) -> io::Error {
         match self {
             BadSector::CorruptAt(offset) => corrupt(path, offset),
-            BadSector::Version(version) => other_version(path, version, VERSION),
+            BadSector::NoteVersion(version) => other_version(path, version, VERSION),
         }
     }
 }
@@ -95,7 +95,7 @@ pub(crate) fn record_length(content: &[u8]) -> usize {
 
 /// Writes `content` as the record with the given number.
 pub(crate) fn write_record(
-    out: &mut impl Write, owner: Owner, number: u64, content: &[u8],
+    out: &mut impl Write, owner: RecordOwner, number: u64, content: &[u8],
 ) -> io::Result<()> {
     let mut remaining = content.len();
     for part in content.chunks(CAPACITY) {
@@ -117,7 +117,7 @@ pub(crate) fn write_record(
 /// Reads the record at offset `start`, which should have the given number. Returns `None` if any
 /// part of it was never written.
 pub(crate) fn read_record(
-    bytes: &[u8], start: usize, owner: Owner, number: u64,
+    bytes: &[u8], start: usize, owner: RecordOwner, number: u64,
 ) -> Result<Option<Record>, BadSector> {
     let mut content = Vec::new();
     let mut end = start;
@@ -136,14 +136,16 @@ pub(crate) fn read_record(
 }
 
 /// Returns the highest record number in any valid sector from `start` on, or 0 if there is none.
-pub(crate) fn latest_record(bytes: &[u8], start: usize, owner: Owner) -> u64 {
+pub(crate) fn latest_record(bytes: &[u8], start: usize, owner: RecordOwner) -> u64 {
     let offsets = (start..bytes.len()).step_by(SECTOR);
     let sectors = offsets.filter_map(|offset| read_sector(bytes, offset, owner).ok().flatten());
     sectors.map(|sector| sector.number).max().unwrap_or(0)
 }
 
 /// Reads a sector. `None` if it was never written.
-fn read_sector(bytes: &[u8], offset: usize, owner: Owner) -> Result<Option<Sector<'_>>, BadSector> {
+fn read_sector(
+    bytes: &[u8], offset: usize, owner: RecordOwner,
+) -> Result<Option<Sector<'_>>, BadSector> {
     let Some(sector) = bytes.get(offset..offset + SECTOR) else { return Ok(None) };
     if sector == [0; SECTOR] {
         return Ok(None);
@@ -152,7 +154,7 @@ fn read_sector(bytes: &[u8], offset: usize, owner: Owner) -> Result<Option<Secto
         return Err(BadSector::CorruptAt(offset));
     }
     if sector[VERSION_AT] != VERSION {
-        return Err(BadSector::Version(sector[VERSION_AT]));
+        return Err(BadSector::NoteVersion(sector[VERSION_AT]));
     }
     if sector[OWNER_AT..NUMBER_AT] != owner.to_bytes() {
         return Err(BadSector::CorruptAt(offset));

@@ -1,6 +1,6 @@
 //! A segment is one file of the log. It holds consecutive records, and is named after the first.
 
-use super::record::{Owner, SECTOR, latest_record, read_record, record_length, write_record};
+use super::record::{RecordOwner, SECTOR, latest_record, read_record, record_length, write_record};
 use crate::storage::files::{corrupt, explain, open_patiently, sync_dir};
 use little_raft::Index;
 use little_raft_system::files;
@@ -56,7 +56,7 @@ impl Segment {
     /// Appends a record and makes it durable. If the record does not fit, we extend the file by an
     /// extra `growth` bytes, because an fsync is slower when the file's length has changed.
     pub(crate) fn append(
-        &mut self, owner: Owner, number: u64, content: &[u8], growth: u64,
+        &mut self, owner: RecordOwner, number: u64, content: &[u8], growth: u64,
     ) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(record_length(content));
         write_record(&mut bytes, owner, number, content)?;
@@ -70,7 +70,7 @@ impl Segment {
     }
 
     /// Reads all records. Only the last one may be torn.
-    pub(crate) fn read(&mut self, owner: Owner) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn read(&mut self, owner: RecordOwner) -> io::Result<Vec<Vec<u8>>> {
         let bytes = files().read(&self.path).map_err(|error| explain(error, "read", &self.path))?;
         let mut records = Vec::new();
         let mut number = self.first_record;

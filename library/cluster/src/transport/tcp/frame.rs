@@ -49,7 +49,7 @@ pub(super) enum Frame<'a> {
     /// "This group is not running here." It becomes a `Hint::Down`.
     NotRunning { group: &'a str },
     /// "The founding that your packet belongs to was dissolved."
-    Dissolved { group: &'a str, founding: u64 },
+    Dissolved { group: &'a str, group_id: u64 },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -69,7 +69,7 @@ pub(super) struct Hello {
 pub(super) struct Piece<'a> {
     pub(super) group: &'a str,
     /// As in `Packet`.
-    pub(super) founding: u64,
+    pub(super) group_id: u64,
     pub(super) is_first: bool,
     pub(super) is_last: bool,
     #[serde(serialize_with = "as_bytes")]

@@ -9,7 +9,7 @@ use super::peers::{Naming, Peers};
 use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
 use crate::protocol::packet::MAX_PACKET_BYTES;
-use crate::transport::inbox::{News, Received};
+use crate::transport::inbox::{PeerEventKind, Received};
 use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::streams::{Port, Stream};
@@ -42,7 +42,7 @@ pub(super) struct Listener {
 }
 
 /// The connections that we have accepted.
-pub(super) struct Incoming {
+pub(super) struct Acceptor {
     peers: Arc<Peers>,
     /// Oldest first.
     connections: Mutex<Vec<Accepted>>,
@@ -55,7 +55,7 @@ struct Accepted {
 }
 
 impl Listener {
-    pub(super) fn start(socket: Box<dyn Port>, incoming: Arc<Incoming>) -> io::Result<Listener> {
+    pub(super) fn start(socket: Box<dyn Port>, incoming: Arc<Acceptor>) -> io::Result<Listener> {
         let address = socket.local_addr()?;
         let is_closing = Arc::new(AtomicBool::new(false));
         let should_close = is_closing.clone();
@@ -84,7 +84,7 @@ impl Drop for Listener {
     }
 }
 
-fn listen(port: &dyn Port, incoming: &Incoming, should_close: &AtomicBool) {
+fn listen(port: &dyn Port, incoming: &Acceptor, should_close: &AtomicBool) {
     while !should_close.load(Ordering::Acquire) {
         let added = port.accept().and_then(|(socket, from)| incoming.add(socket, Some(from.ip())));
         if let Err(error) = added {
@@ -96,9 +96,9 @@ fn listen(port: &dyn Port, incoming: &Incoming, should_close: &AtomicBool) {
     }
 }
 
-impl Incoming {
-    pub(super) fn new(peers: Arc<Peers>) -> Incoming {
-        Incoming { peers, connections: Mutex::default() }
+impl Acceptor {
+    pub(super) fn new(peers: Arc<Peers>) -> Acceptor {
+        Acceptor { peers, connections: Mutex::default() }
     }
 
     /// Starts the thread for a new connection.
@@ -299,19 +299,19 @@ impl Reader<'_> {
                 }
                 Frame::Streaming { group } => {
                     if let Some(group) = self.peers.group(group) {
-                        group.replica.tell(from, News::Streaming);
+                        group.mailbox.tell(from, PeerEventKind::Streaming);
                     }
                 }
                 Frame::NotRunning { group } => {
                     if let Some(group) = self.peers.group(group) {
-                        group.replica.tell(from, News::Down);
+                        group.mailbox.tell(from, PeerEventKind::Down);
                         let text = format!("cannot reach {from}, whose process lacks that group");
-                        group.replica.logger.warn_if_lasting(&text);
+                        group.mailbox.logger.warn_if_lasting(&text);
                     }
                 }
-                Frame::Dissolved { group, founding } => {
+                Frame::Dissolved { group, group_id } => {
                     if let Some(group) = self.peers.group(group) {
-                        group.replica.tell_dissolved(founding);
+                        group.mailbox.tell_dissolved(group_id);
                     }
                 }
                 _ => return Err(invalid("it has sent a second handshake")),
@@ -322,10 +322,10 @@ impl Reader<'_> {
     }
 
     fn handle_piece(&mut self, piece: Piece<'_>) -> io::Result<()> {
-        let founding = piece.founding;
-        if self.peers.tombstones.read().contains(&founding) {
+        let group_id = piece.group_id;
+        if self.peers.tombstones.read().contains(&group_id) {
             self.partial.remove(piece.group);
-            self.link.update(|state| state.report_dissolved(piece.group, founding));
+            self.link.update(|state| state.report_dissolved(piece.group, group_id));
             return Ok(());
         }
         let Some(group) = self.peers.group(piece.group) else {
@@ -342,9 +342,9 @@ impl Reader<'_> {
             return Err(invalid("it has sent a packet of more than 1 GiB"));
         }
         if piece.is_last {
-            group.replica.deliver(Received {
+            group.mailbox.deliver(Received {
                 from: self.from.clone(),
-                founding,
+                group_id,
                 bytes: partial.bytes,
             });
             return Ok(());
@@ -360,7 +360,7 @@ impl Reader<'_> {
     /// Tells the replicas on both sides why their heartbeats are held up. The sender learns it over
     /// the connection that carries our responses. If it cannot hear those, it gets no hint either.
     fn report_streaming(&self, group: &Group) {
-        group.replica.tell(&self.from, News::Streaming);
+        group.mailbox.tell(&self.from, PeerEventKind::Streaming);
         self.link.update(|state| state.streaming.insert(group.name.clone()));
     }
 }

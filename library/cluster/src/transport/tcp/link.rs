@@ -6,7 +6,7 @@
 
 use super::frame::{ConnectionID, ProcessID};
 use crate::protocol::packet::Packet;
-use crate::transport::mailbox::LocalReplica;
+use crate::transport::mailbox::Mailbox;
 use little_raft_system::Limit;
 use little_raft_system::sync::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,7 +25,7 @@ const MAX_ABSENT_GROUPS: Limit = Limit::new("groups reported as absent", 1024, 1
 /// A group that is running in this process.
 pub(super) struct Group {
     pub(super) name: Arc<str>,
-    pub(super) replica: Arc<LocalReplica>,
+    pub(super) mailbox: Arc<Mailbox>,
 }
 
 #[derive(Default)]
@@ -175,9 +175,9 @@ impl LinkState {
     }
 
     /// Arranges to tell the peer that its group no longer exists.
-    pub(super) fn report_dissolved(&mut self, group: &str, founding: u64) {
+    pub(super) fn report_dissolved(&mut self, group: &str, group_id: u64) {
         if self.dissolved.len() < MAX_ABSENT_GROUPS.get() {
-            self.dissolved.insert(group.into(), founding);
+            self.dissolved.insert(group.into(), group_id);
         }
     }
 }

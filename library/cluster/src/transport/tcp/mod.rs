@@ -30,13 +30,13 @@ mod peers;
 pub(crate) mod tls;
 pub(crate) mod transport;
 
-use super::mailbox::LocalReplica;
-use super::sender::{Attachment, Dropped, Messenger};
+use super::mailbox::Mailbox;
+use super::sender::{Attachment, Dropped, PacketSender};
 use crate::api::address::{Address, check_group_name};
 use crate::endpoint::Endpoint;
 use crate::protocol::identity::Identity;
 use crate::protocol::packet::Packet;
-use incoming::{Incoming, Listener};
+use incoming::{Acceptor, Listener};
 use link::{Group, Link};
 use little_raft::ReplicaID;
 use little_raft_system::streams::{self, Stream};
@@ -92,7 +92,7 @@ pub struct Traffic {
 }
 
 struct Port {
-    incoming: Arc<Incoming>,
+    incoming: Arc<Acceptor>,
     peers: Arc<Peers>,
     /// `None` if the program supplies the streams.
     listener: Option<Listener>,
@@ -139,7 +139,7 @@ impl TcpNetwork {
 
     fn start(peers: Peers, socket: Option<Box<dyn streams::Port>>) -> io::Result<TcpNetwork> {
         let peers = Arc::new(peers);
-        let incoming = Arc::new(Incoming::new(peers.clone()));
+        let incoming = Arc::new(Acceptor::new(peers.clone()));
         let listener =
             socket.map(|socket| Listener::start(socket, incoming.clone())).transpose()?;
         if let Some(listener) = &listener {
@@ -161,8 +161,8 @@ impl TcpNetwork {
     }
 
     /// From now on, whoever sends us a packet of this founding is told that it was dissolved.
-    pub(crate) fn add_tombstone(&self, founding: u64) {
-        self.port.peers.tombstones.write().insert(founding);
+    pub(crate) fn add_tombstone(&self, group_id: u64) {
+        self.port.peers.tombstones.write().insert(group_id);
     }
 
     /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
@@ -204,15 +204,15 @@ impl TcpNetwork {
     /// If the group already has an endpoint, or if its name is not 1 to 64 lowercase letters,
     /// digits, hyphens and underscores.
     pub fn endpoint(
-        &self, group: &str, founders: impl IntoIterator<Item = ReplicaID>,
+        &self, group: &str, initial_members: impl IntoIterator<Item = ReplicaID>,
     ) -> io::Result<Endpoint> {
-        let founders = postcard::to_stdvec(&BTreeSet::from_iter(founders));
-        let checksum = crc32fast::hash(&founders.map_err(io::Error::other)?);
+        let initial_members = postcard::to_stdvec(&BTreeSet::from_iter(initial_members));
+        let checksum = crc32fast::hash(&initial_members.map_err(io::Error::other)?);
         let id = self.own_address().as_id().expect("users only get networks that go by ID");
         Ok(Endpoint::new(self.attach(group, id)?, checksum.into()))
     }
 
-    pub(crate) fn attach(&self, group: &str, id: ReplicaID) -> io::Result<Messenger> {
+    pub(crate) fn attach(&self, group: &str, id: ReplicaID) -> io::Result<PacketSender> {
         check_group_name(group)?;
         let mut groups = self.port.peers.groups.write();
         if groups.contains_key(group) {
@@ -220,11 +220,10 @@ impl TcpNetwork {
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
         let address = self.own_address();
-        let replica =
-            LocalReplica::new(id, address.clone(), format!("replica {address} of {group}"));
-        let group = Arc::new(Group { name: group.into(), replica: replica.clone() });
+        let mailbox = Mailbox::new(id, address.clone(), format!("replica {address} of {group}"));
+        let group = Arc::new(Group { name: group.into(), mailbox: mailbox.clone() });
         groups.insert(group.name.clone(), group.clone());
-        Ok(Messenger::new(replica, Box::new(TcpAttachment { network: self.clone(), group })))
+        Ok(PacketSender::new(mailbox, Box::new(TcpAttachment { network: self.clone(), group })))
     }
 }
 
@@ -247,21 +246,21 @@ impl Attachment for TcpAttachment {
         let peers = &self.network.port.peers;
         let Some(link) = peers.link(to) else {
             let advice = format!("start replica {to} with the address of this one");
-            self.group.replica.logger.warn(&format!("has no address for replica {to}: {advice}"));
+            self.group.mailbox.logger.warn(&format!("has no address for replica {to}: {advice}"));
             return Err(Dropped);
         };
         ensure_dialer(peers, to, &link);
         let is_queued = link.update(|state| state.push(&self.group, packet));
         if !is_queued {
             let text = format!("has a full queue for {to}, so packets are dropped and sent again");
-            self.group.replica.logger.warn(&text);
+            self.group.mailbox.logger.warn(&text);
             return Err(Dropped);
         }
         Ok(())
     }
 
-    fn add_tombstone(&self, founding: u64) {
-        self.network.add_tombstone(founding);
+    fn add_tombstone(&self, group_id: u64) {
+        self.network.add_tombstone(group_id);
     }
 }
 

@@ -5,7 +5,7 @@ use super::link::{Link, LinkState, Sending};
 use super::peers::{Naming, Peers};
 use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
-use crate::transport::inbox::News;
+use crate::transport::inbox::PeerEventKind;
 use crate::util::logger::LASTING;
 use little_raft_system as system;
 use little_raft_system::Limit;
@@ -134,7 +134,7 @@ impl Dialer {
             // We don't wait for the next address, which may be stale and take seconds to fail. If
             // the peer is there after all, the hint costs an election at worst.
             if last_error.kind() == ErrorKind::ConnectionRefused {
-                self.peers.tell_all_groups(&self.to, News::Down);
+                self.peers.tell_all_groups(&self.to, PeerEventKind::Down);
             }
         }
         Err(last_error)
@@ -145,7 +145,7 @@ impl Dialer {
         let id = ConnectionID(system::random());
         let mut wire = self.peers.transport.prepare_dialed(socket, address)?;
         self.handshake(&mut wire, id)?;
-        self.peers.tell_all_groups(&self.to, News::Reconnected);
+        self.peers.tell_all_groups(&self.to, PeerEventKind::Reconnected);
         let now = system::now();
         let mut writer = Writer {
             id,
@@ -266,8 +266,8 @@ impl Writer<'_> {
         for group in take(&mut state.not_running) {
             Frame::NotRunning { group: &group }.write(&mut self.buffer)?;
         }
-        for (group, founding) in take(&mut state.dissolved) {
-            Frame::Dissolved { group: &group, founding }.write(&mut self.buffer)?;
+        for (group, group_id) in take(&mut state.dissolved) {
+            Frame::Dissolved { group: &group, group_id }.write(&mut self.buffer)?;
         }
         Ok(())
     }
@@ -289,14 +289,14 @@ impl Writer<'_> {
         loop {
             let Sending { group, packet, has_begun } = &mut sending;
             if let Err(error) = packet.read_piece(room, &mut self.piece) {
-                group.replica.logger.warn(&format!("cannot read its snapshot: {error}"));
+                group.mailbox.logger.warn(&format!("cannot read its snapshot: {error}"));
                 return Ok(None);
             }
             let is_first = !replace(has_begun, true);
             let is_last = packet.remaining() == 0;
-            let founding = packet.founding;
+            let group_id = packet.group_id;
             let piece =
-                Piece { group: &group.name, founding, is_first, is_last, bytes: &self.piece };
+                Piece { group: &group.name, group_id, is_first, is_last, bytes: &self.piece };
             Frame::Piece(piece).write(&mut self.buffer)?;
             if !is_last {
                 return Ok(Some(sending));

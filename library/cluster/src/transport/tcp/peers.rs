@@ -15,7 +15,7 @@ use super::frame::{Hello, ProcessID};
 use super::link::{Group, Link};
 use super::transport::Transport;
 use crate::api::address::{Address, is_plausible};
-use crate::transport::inbox::News;
+use crate::transport::inbox::PeerEventKind;
 use crate::util::logger::Logger;
 use little_raft::ReplicaID;
 use little_raft_system as system;
@@ -103,9 +103,9 @@ impl Peers {
         self.groups.read().get(name).cloned()
     }
 
-    pub(super) fn tell_all_groups(&self, about: &Address, news: News) {
+    pub(super) fn tell_all_groups(&self, about: &Address, kind: PeerEventKind) {
         for group in self.groups.read().values() {
-            group.replica.tell(about, news);
+            group.mailbox.tell(about, kind);
         }
     }
 
@@ -167,7 +167,7 @@ impl Peers {
     fn may_be_member(&self, id: ReplicaID) -> bool {
         let groups = self.groups.read();
         let may_have_it = |group: &Arc<Group>| {
-            let Some(status) = group.replica.status.get() else { return true };
+            let Some(status) = group.mailbox.status.get() else { return true };
             let members = status.membership.members();
             members.is_empty() || members.contains(&id)
         };

@@ -33,7 +33,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// use little_raft_cluster::Host;
 /// use little_raft_cluster::transport::{Tls, Transport};
 ///
-/// let tls = Tls::open("ca.pem", "replica.pem", "replica.key")?;
+/// let tls = Tls::open("ca.pem", "mailbox.pem", "mailbox.key")?;
 /// let host = Host::open_with("data", "shop", "10.0.0.1:7000", Transport::tcp().with_tls(tls))?;
 /// # Ok::<(), std::io::Error>(())
 /// ```

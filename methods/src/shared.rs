@@ -10,7 +10,7 @@ use little_raft_cluster::Error;
 use parking_lot::Mutex;
 use std::sync::OnceLock;
 
-pub(crate) struct Board {
+pub(crate) struct Shared {
     /// It is random, and tells this machine from all others, including those before a restart.
     pub(crate) incarnation: u64,
     pub(crate) summary: Mutex<Summary>,
@@ -39,10 +39,10 @@ pub(crate) struct Summary {
     pub(crate) changes: u64,
 }
 
-impl Board {
-    pub(crate) fn new(header: Header) -> Board {
+impl Shared {
+    pub(crate) fn new(header: Header) -> Shared {
         let summary = Summary { header, next_timer: None, has_room_for_keys: true, changes: 0 };
-        Board {
+        Shared {
             incarnation: rand::random(),
             summary: Mutex::new(summary),
             verdict: Mutex::default(),

@@ -3,7 +3,7 @@
 #![allow(unreachable_pub, dead_code)] // Nobody uses the generated clients.
 
 use super::*;
-use crate::{Durable, Exporter, OrStop, Records, now, replicated, testing, version};
+use crate::{Durable, OrStop, Records, WriteSnapshot, now, replicated, testing, version};
 use little_raft_cluster::Error;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -91,18 +91,18 @@ impl Durable for Fragile {
         Ok(())
     }
 
-    fn export(&self) -> StoreResult<Exporter> {
+    fn snapshot(&self) -> StoreResult<WriteSnapshot> {
         Ok(Box::new(|_| Ok(())))
     }
 
-    fn import(&mut self, _: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, _: &mut dyn Read) -> StoreResult<()> {
         Ok(())
     }
 }
 
 /// A machine whose cluster is at version 1, with a leader that knows the time.
 struct Log<S: Service> {
-    machine: Machine<S>,
+    store: ServiceStore<S>,
     term: Term,
     _dir: TempDir,
 }
@@ -110,22 +110,22 @@ struct Log<S: Service> {
 impl<S: Service> Log<S> {
     fn new() -> Log<S> {
         let dir = TempDir::new().unwrap();
-        let mut log = Log { machine: Machine::open(dir.path()).unwrap(), term: 1, _dir: dir };
+        let mut log = Log { store: ServiceStore::open(dir.path()).unwrap(), term: 1, _dir: dir };
         log.stamp(1000, 0);
         log.step(Step::Enable(Program { version: 1, ..Program::of::<S>() })).unwrap();
         log
     }
 
     fn header(&mut self) -> &Header {
-        &self.machine.inner.get_mut().own.header
+        &self.store.inner.get_mut().own.header
     }
 
     fn state(&mut self) -> &S {
-        &self.machine.inner.get_mut().state
+        &self.store.inner.get_mut().state
     }
 
     fn apply(&mut self, action: &Action<'_>) -> StoreResult<Outcome> {
-        self.machine.apply(Command::new(action), self.term)
+        self.store.apply(Command::new(action), self.term)
     }
 
     fn stamp(&mut self, seconds: u64, era: u64) {
@@ -146,19 +146,19 @@ impl<S: Service> Log<S> {
 
     /// Makes this machine the runner, and returns its verdict.
     fn try_migration(&mut self) -> Result<(), String> {
-        let board = self.machine.board.clone();
-        self.step(Step::Prepare { runner: board.incarnation }).unwrap();
-        let inner = self.machine.inner.get_mut();
+        let shared = self.store.shared.clone();
+        self.step(Step::Prepare { runner: shared.incarnation }).unwrap();
+        let inner = self.store.inner.get_mut();
         inner.unsaved_since = Some(Instant::now());
-        inner.run_trial_if_due(&board).unwrap();
-        board.verdict_for(self.header()).unwrap()
+        inner.run_trial_if_due(&shared).unwrap();
+        shared.verdict_for(self.header()).unwrap()
     }
 
-    fn export(&self) -> Vec<u8> {
-        let inner = self.machine.inner.lock();
+    fn snapshot(&self) -> Vec<u8> {
+        let inner = self.store.inner.lock();
         let mut bytes = Vec::new();
         inner.own.write(&mut bytes).unwrap();
-        S::Kind::export(&inner.state).unwrap()(&mut bytes).unwrap();
+        S::Kind::snapshot(&inner.state).unwrap()(&mut bytes).unwrap();
         bytes
     }
 }
@@ -233,10 +233,10 @@ fn a_release_with_other_migrations_can_neither_follow_the_cluster_nor_restore_it
     let edited = Program { checksum: Some(7), ..Program::of::<Diary>() };
     assert!(is_outdated(log.step(Step::Enable(edited))));
 
-    let header = &mut log.machine.inner.get_mut().own.header;
+    let header = &mut log.store.inner.get_mut().own.header;
     header.checksum = Some(7);
     assert_eq!(header.restored(0).checksum, Some(7));
-    assert!(is_outdated(Log::<Diary>::new().machine.restore(&mut &log.export()[..])));
+    assert!(is_outdated(Log::<Diary>::new().store.restore_backup(&mut &log.snapshot()[..])));
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn a_restore_forgets_a_failed_migration_but_not_the_terms_from_before_a_reset_of
     log.step(Step::Fail("no".into())).unwrap();
     log.apply(&Action::ResetTime(Stamp { time: SECOND, era: 0 })).unwrap();
     let mut restored = Log::<Diary>::new();
-    restored.machine.restore(&mut &log.export()[..]).unwrap();
+    restored.store.restore_backup(&mut &log.snapshot()[..]).unwrap();
     assert_eq!(restored.header().migration_error, None);
     restored.stamp(2, 0);
     restored.step(Step::Enable(Program::of::<Diary>())).unwrap();
@@ -276,7 +276,7 @@ fn durable_states_that_got_other_arguments_differ_although_their_results_agree()
     let digests = ["a", "a", "b"].map(|mode| {
         let mut log = Log::<Fragile>::new();
         log.call("set_mode", String::from(mode)).unwrap();
-        log.machine.digest().unwrap().unwrap()
+        log.store.digest().unwrap().unwrap()
     });
     assert_eq!(digests[0], digests[1]);
     assert_ne!(digests[0], digests[2]);
@@ -285,10 +285,10 @@ fn durable_states_that_got_other_arguments_differ_although_their_results_agree()
 #[test]
 fn the_time_until_the_next_checkpoint_only_begins_with_the_first_write_after_one() {
     let mut log = Log::<Fragile>::new();
-    log.machine.inner.get_mut().unsaved_since = Some(Instant::now() - 2 * CHECKPOINT_DELAY);
+    log.store.inner.get_mut().unsaved_since = Some(Instant::now() - 2 * CHECKPOINT_DELAY);
     for mode in ["overdue", "recent"] {
         log.call("set_mode", String::from(mode)).unwrap();
-        log.machine.commit(Position::from_bytes(&[0; 32]).unwrap(), false).unwrap();
+        log.store.commit(Position::from_bytes(&[0; 32]).unwrap(), false).unwrap();
         assert_eq!(log.state().saved_mode, "overdue");
     }
 }
@@ -302,10 +302,10 @@ fn a_field_that_was_dropped_on_purpose_does_not_make_a_snapshot_unreadable() {
     }
     let mut log = Log::<Diary>::new();
     let mut export = Vec::new();
-    log.machine.inner.get_mut().own.write(&mut export).unwrap();
+    log.store.inner.get_mut().own.write(&mut export).unwrap();
     let earlier = Earlier { lines: vec!["kept".into()], owner: "ann".into() };
     export.extend(little_raft_codec::encode(&earlier).unwrap());
-    log.machine.import(&mut &export[..]).unwrap();
+    log.store.restore(&mut &export[..]).unwrap();
     assert_eq!(log.state().lines, ["kept"]);
 }
 
@@ -313,13 +313,13 @@ fn a_field_that_was_dropped_on_purpose_does_not_make_a_snapshot_unreadable() {
 fn no_edited_byte_of_an_export_causes_a_panic() {
     let mut log = Log::<Diary>::new();
     log.call("set_alarm", 5).unwrap();
-    let export = log.export();
+    let export = log.snapshot();
     let mut refused = 0;
     for position in 0..export.len() {
         for byte in [0, 0x7f, 0xff] {
             let mut edited = export.clone();
             edited[position] = byte;
-            refused += usize::from(log.machine.import(&mut &edited[..]).is_err());
+            refused += usize::from(log.store.restore(&mut &edited[..]).is_err());
         }
     }
     assert!(refused > 0);

@@ -2,13 +2,13 @@
 //! the clock, and submits what the cluster does by itself: ticks for timers, and the steps of an
 //! upgrade. It never waits for the machine, so it carries on during a long migration.
 
-use crate::board::Board;
 use crate::clock::TOLERANCE;
 use crate::command::{Action, Command, Outcome, Stamp, encode};
 use crate::context::microseconds;
 use crate::header::{Header, Program};
-use crate::machine::Machine;
 use crate::service::Service;
+use crate::service_store::ServiceStore;
+use crate::shared::Shared;
 use crate::state::Kind;
 use crate::upgrade::{Member, Situation};
 use little_raft_cluster::health::Status;
@@ -41,9 +41,9 @@ struct Note {
     engine: Option<String>,
 }
 
-pub(crate) struct Keeper<S: Service> {
-    handle: Arc<Handle<Machine<S>>>,
-    board: Arc<Board>,
+pub(crate) struct Maintenance<S: Service> {
+    handle: Arc<Handle<ServiceStore<S>>>,
+    shared: Arc<Shared>,
     wall_clock: fn() -> SystemTime,
     /// Only for a durable state, whose digest depends on it.
     release: Option<u64>,
@@ -57,26 +57,26 @@ pub(crate) struct Keeper<S: Service> {
     reset: Option<Pending<Outcome>>,
 }
 
-impl<S: Service> Keeper<S> {
+impl<S: Service> Maintenance<S> {
     pub(crate) fn new(
-        handle: Arc<Handle<Machine<S>>>, board: Arc<Board>, wall_clock: fn() -> SystemTime,
+        handle: Arc<Handle<ServiceStore<S>>>, shared: Arc<Shared>, wall_clock: fn() -> SystemTime,
         release: Option<u64>,
-    ) -> Keeper<S> {
+    ) -> Maintenance<S> {
         let program = Program::of::<S>();
         let own = Note {
-            incarnation: board.incarnation,
+            incarnation: shared.incarnation,
             wall_clock: 0,
             program: little_raft_codec::digest(&program).expect("a program is only names"),
             engine: S::Kind::engine().map(String::from),
         };
-        let for_stamps = board.clone();
+        let for_stamps = shared.clone();
         handle.stamp_entries(move || {
             let clock = for_stamps.clock.lock();
             Command::new(&Action::Stamp(clock.stamp(Instant::now())))
         });
-        Keeper {
+        Maintenance {
             handle,
-            board,
+            shared,
             wall_clock,
             release,
             program,
@@ -99,17 +99,17 @@ impl<S: Service> Keeper<S> {
                 Poll::Ready(Err(reason)) => break reason,
                 Poll::Pending => {}
             }
-            if let Some(failure) = self.board.failure.get() {
+            if let Some(failure) = self.shared.failure.get() {
                 log::error!("{} stops: {failure}", self.handle.address());
                 let _ = self.handle.stop();
                 break Error::Stopped;
             }
             self.do_what_is_due(has_state, Instant::now());
-            self.board.announce();
+            self.shared.announce();
             thread::park_timeout(TICK);
         };
-        let _ = self.board.stop.set(reason);
-        self.board.announce();
+        let _ = self.shared.stop.set(reason);
+        self.shared.announce();
     }
 
     fn do_what_is_due(&mut self, has_state: bool, now: Instant) {
@@ -122,12 +122,12 @@ impl<S: Service> Keeper<S> {
         }
         let Some(status) = self.handle.status() else { return };
         let notes = self.recent_notes();
-        let header = self.board.header();
+        let header = self.shared.header();
         let clock_of = |id| notes.get(&id).map(|note| note.wall_clock);
         let quorum = status.membership.reached_by_quorum(clock_of);
         if let Some(quorum) = quorum {
             let state = Stamp { time: header.time, era: header.era };
-            self.board.clock.lock().observe(quorum, state, now);
+            self.shared.clock.lock().observe(quorum, state, now);
         }
         let members = self.members(&status, &notes, now);
         if !has_state {
@@ -144,9 +144,9 @@ impl<S: Service> Keeper<S> {
             header: &header,
             program: &self.program,
             has_migration: S::MIGRATE.is_some(),
-            incarnation: self.board.incarnation,
+            incarnation: self.shared.incarnation,
             is_leader,
-            verdict: self.board.verdict_for(&header),
+            verdict: self.shared.verdict_for(&header),
             members,
         };
         if let Some(step) = situation.next_step() {
@@ -190,8 +190,8 @@ impl<S: Service> Keeper<S> {
     }
 
     fn is_timer_due(&self, now: Instant) -> bool {
-        let due = self.board.summary.lock().next_timer;
-        let stamp = self.board.clock.lock().stamp(now);
+        let due = self.shared.summary.lock().next_timer;
+        let stamp = self.shared.clock.lock().stamp(now);
         due.zip(stamp).is_some_and(|(due, stamp)| due <= stamp.time)
     }
 
@@ -206,7 +206,7 @@ impl<S: Service> Keeper<S> {
                 "stays at version {version}, because {error}. Once the cause is gone, run `migrate`"
             ));
         }
-        if self.board.clock.lock().lead() > LARGE_LEAD {
+        if self.shared.clock.lock().lead() > LARGE_LEAD {
             self.handle.warn(
                 "has a cluster time that is more than a minute ahead of the clocks: if those are \
                  right, run `reset-time`",
@@ -245,7 +245,7 @@ impl<S: Service> Keeper<S> {
 
 /// We don't need the outcome. If the action is still due after it, we submit it again.
 fn submit_unless_pending<S: Service>(
-    handle: &Handle<Machine<S>>, latest: &mut Option<Pending<Outcome>>, action: &Action<'_>,
+    handle: &Handle<ServiceStore<S>>, latest: &mut Option<Pending<Outcome>>, action: &Action<'_>,
 ) {
     if latest.as_mut().is_none_or(|latest| poll_once(latest).is_ready()) {
         *latest = Some(handle.submit(Command::new(action)));

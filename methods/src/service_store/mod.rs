@@ -15,7 +15,6 @@
 #[cfg(test)]
 mod tests;
 
-use crate::board::{Board, Summary};
 use crate::command::{Action, Command, Outcome, Stamp, Step};
 use crate::context::{Context, MachineFailure, microseconds};
 use crate::error::CallError;
@@ -25,10 +24,11 @@ use crate::keys::{Ending, Key};
 use crate::migration::{migrate, migrate_on_trial};
 use crate::records::{Own, position_record};
 use crate::service::{NoResult, Reply, Service, no_arguments};
+use crate::shared::{Shared, Summary};
 use crate::state::Kind;
 use crate::timers::{call_due, stays_due};
 use little_raft_cluster::store::outdated;
-use little_raft_cluster::{Export, Position, Store, StoreError, StoreResult, Term};
+use little_raft_cluster::{Position, SnapshotWriter, Store, StoreError, StoreResult, Term};
 use parking_lot::Mutex;
 use std::fmt;
 use std::io::{self, Read};
@@ -45,12 +45,12 @@ const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
 /// A `#[replicated]` state as a [`Store`] of the library.
 ///
 /// You only need this type for [`Replicated::start_with`](crate::Replicated::start_with), and for
-/// the library's functions that work on a store, such as `restore_backup` and `recover_store`. On a
+/// the library's functions that work on a store, such as `backup::restore` and `recover_store`. On a
 /// plain `Host` or in a `TestCluster` it serves no calls, because nobody tells it the time there.
-pub struct Machine<S: Service> {
+pub struct ServiceStore<S: Service> {
     /// A store must be `Sync`, but a connection to a database often is not.
     inner: Mutex<Inner<S>>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) wall_clock: fn() -> SystemTime,
 }
 
@@ -71,41 +71,41 @@ struct Inner<S> {
     has_warned_of_timer: bool,
 }
 
-impl<S: Service> Machine<S> {
+impl<S: Service> ServiceStore<S> {
     /// Opens a [durable](crate::Durable) state in a directory that it has to itself, and creates
     /// that if necessary. For a state in memory, this returns a new one, and ignores `dir`.
     ///
     /// # Errors
     /// If the directory is in use, the store cannot be opened, or a later release has written it.
-    pub fn open(dir: impl AsRef<Path>) -> io::Result<Machine<S>> {
+    pub fn open(dir: impl AsRef<Path>) -> io::Result<ServiceStore<S>> {
         let dir = dir.as_ref();
         let inner = Inner::open(dir).map_err(|error| {
             io::Error::other(format!("cannot open the state in {}: {error}", dir.display()))
         })?;
-        let board = Arc::new(Board::new(inner.own.header.clone()));
-        inner.publish(&board);
-        Ok(Machine { inner: Mutex::new(inner), board, wall_clock: SystemTime::now })
+        let shared = Arc::new(Shared::new(inner.own.header.clone()));
+        inner.publish(&shared);
+        Ok(ServiceStore { inner: Mutex::new(inner), shared, wall_clock: SystemTime::now })
     }
 
     /// While idempotency keys and their results take about this much memory, calls with new keys
     /// fail with [`CallError::NotDone`]. No key is ever forgotten early. Default: 64 MiB.
     #[must_use]
-    pub fn with_max_key_bytes(mut self, bytes: usize) -> Machine<S> {
+    pub fn with_max_key_bytes(mut self, bytes: usize) -> ServiceStore<S> {
         self.inner.get_mut().max_key_bytes = bytes;
         self
     }
 
     /// Replaces this node's wall clock, so that you can test what happens when it is wrong.
     #[must_use]
-    pub fn with_clock(self, wall_clock: fn() -> SystemTime) -> Machine<S> {
-        Machine { wall_clock, ..self }
+    pub fn with_clock(self, wall_clock: fn() -> SystemTime) -> ServiceStore<S> {
+        ServiceStore { wall_clock, ..self }
     }
 
     pub(crate) fn set_release(&mut self, release: u64) {
         self.inner.get_mut().release = release;
     }
 
-    /// Lets a read see the state. It must not be used once [`Board::failure`] is set.
+    /// Lets a read see the state. It must not be used once [`Shared::failure`] is set.
     pub(crate) fn show<R>(&self, look: impl FnOnce(&S, &Header) -> R) -> R {
         let inner = self.inner.lock();
         look(&inner.state, &inner.own.header)
@@ -136,61 +136,61 @@ impl<S: Service> Machine<S> {
     /// A view and an export only see what a checkpoint has. The library does not stop for an error
     /// of either, but a state whose checkpoint has failed is of no more use.
     fn save_for_reader(&self, inner: &mut Inner<S>) -> StoreResult<()> {
-        check_not_failed(&self.board)?;
-        inner.checkpoint().inspect_err(|error| drop(self.board.failure.set(error.to_string())))
+        check_not_failed(&self.shared)?;
+        inner.checkpoint().inspect_err(|error| drop(self.shared.failure.set(error.to_string())))
     }
 }
 
-fn check_not_failed(board: &Board) -> StoreResult<()> {
-    board.failure.get().map_or(Ok(()), |failure| Err(failure.clone().into()))
+fn check_not_failed(shared: &Shared) -> StoreResult<()> {
+    shared.failure.get().map_or(Ok(()), |failure| Err(failure.clone().into()))
 }
 
-impl<S: Service> Store for Machine<S> {
+impl<S: Service> Store for ServiceStore<S> {
     type Command = Command;
     type Outcome = Outcome;
 
     fn apply(&mut self, command: Command, term: Term) -> StoreResult<Outcome> {
-        check_not_failed(&self.board)?;
+        check_not_failed(&self.shared)?;
         let action = command.action().map_err(outdated)?;
         self.inner.get_mut().apply(action, term)
     }
 
     fn commit(&mut self, position: Position, sync: bool) -> StoreResult<()> {
-        check_not_failed(&self.board)?;
+        check_not_failed(&self.shared)?;
         let inner = self.inner.get_mut();
         inner.position = S::Kind::IS_DURABLE.then_some(position);
         let unsaved_since = *inner.unsaved_since.get_or_insert_with(Instant::now);
         if sync || unsaved_since.elapsed() >= CHECKPOINT_DELAY {
             inner.checkpoint()?;
         }
-        inner.publish(&self.board);
+        inner.publish(&self.shared);
         // A trial needs a checkpoint to return to, so it cannot run in the middle of an entry.
-        inner.run_trial_if_due(&self.board)
+        inner.run_trial_if_due(&self.shared)
     }
 
     fn committed(&self) -> StoreResult<Option<Position>> {
         Ok(self.inner.lock().position)
     }
 
-    fn export(&self) -> StoreResult<Export> {
+    fn snapshot(&self) -> StoreResult<SnapshotWriter> {
         let mut inner = self.inner.lock();
         self.save_for_reader(&mut inner)?;
         let own = inner.own.clone();
-        let write_state = S::Kind::export(&inner.state)?;
-        Ok(Export::new(move |to| {
+        let write_state = S::Kind::snapshot(&inner.state)?;
+        Ok(SnapshotWriter::new(move |to| {
             own.write(to)?;
             write_state(to)
         }))
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        self.inner.get_mut().import(from)
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        self.inner.get_mut().restore(from)
     }
 
-    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore_backup(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut from = Checksummed { from, hasher: crc32fast::Hasher::new() };
         let inner = self.inner.get_mut();
-        inner.import(&mut from)?;
+        inner.restore(&mut from)?;
         inner.own.header = inner.own.header.restored(from.hasher.finalize());
         Ok(())
     }
@@ -233,7 +233,7 @@ impl<S: Service> Inner<S> {
         Ok(inner)
     }
 
-    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+    fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let own = Own::read(from)?;
         own.header.check_usable::<S>()?;
         let mut load = |dir: &Path| S::Kind::load(dir, from, S::UNCHECKED_FIELDS);
@@ -259,14 +259,14 @@ impl<S: Service> Inner<S> {
         self.find_due_timer().map(drop)
     }
 
-    fn publish(&self, board: &Board) {
-        *board.summary.lock() = Summary {
+    fn publish(&self, shared: &Shared) {
+        *shared.summary.lock() = Summary {
             header: self.own.header.clone(),
             next_timer: self.next_timer,
             has_room_for_keys: self.own.keys.bytes() < self.max_key_bytes,
             changes: self.changes,
         };
-        board.announce();
+        shared.announce();
     }
 
     fn checkpoint(&mut self) -> StoreResult<()> {
@@ -471,17 +471,17 @@ impl<S: Service> Inner<S> {
         Ok(())
     }
 
-    fn run_trial_if_due(&mut self, board: &Board) -> StoreResult<()> {
+    fn run_trial_if_due(&mut self, shared: &Shared) -> StoreResult<()> {
         let header = &self.own.header;
-        let is_ours = header.trial.as_ref().is_some_and(|trial| trial.runner == board.incarnation);
-        if !is_ours || board.verdict_for(header).is_some() {
+        let is_ours = header.trial.as_ref().is_some_and(|trial| trial.runner == shared.incarnation);
+        if !is_ours || shared.verdict_for(header).is_some() {
             return Ok(());
         }
         log::info!("trying the migration to version {}, while all writes wait", S::VERSION);
         let versions = header.version + 1..=S::VERSION;
         self.checkpoint()?;
         let verdict = self.run_migration(|state| migrate_on_trial(state, versions))?;
-        *board.verdict.lock() = Some((self.own.header.steps, verdict));
+        *shared.verdict.lock() = Some((self.own.header.steps, verdict));
         Ok(())
     }
 
@@ -518,8 +518,8 @@ impl Read for Checksummed<'_> {
     }
 }
 
-impl<S: Service> fmt::Debug for Machine<S> {
+impl<S: Service> fmt::Debug for ServiceStore<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Machine").field("header", &self.board.header()).finish_non_exhaustive()
+        f.debug_struct("Machine").field("header", &self.shared.header()).finish_non_exhaustive()
     }
 }
