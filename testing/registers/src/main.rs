@@ -16,7 +16,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use little_raft_admin::Admin;
-use little_raft_methods::{CallError, Config, Consistency, Host, Machine, Replicated, replicated};
+use little_raft_methods::{CallError, Config, Consistency, Host, ServiceStore, Replicated, replicated};
 use little_raft_sqlite::{Database, Result};
 use serde::Deserialize;
 use std::process::ExitCode;
@@ -94,8 +94,8 @@ fn respond<R>(result: Result<Result<R>, CallError>, on_success: fn(R) -> Respons
     }
 }
 
-fn open(dir: &path::Path) -> io::Result<Machine<Registers>> {
-    Machine::open(dir.join("state"))
+fn open(dir: &path::Path) -> io::Result<ServiceStore<Registers>> {
+    ServiceStore::open(dir.join("state"))
 }
 
 fn run(dir: &str, http: &str, address: &str, founders: &[&str]) -> io::Result<ExitCode> {
