@@ -4,7 +4,7 @@ use crate::config::is_same_address;
 use crate::directory::{Directory, GROUP, parent_of};
 use crate::restore;
 use crate::store::{DurableStore, FILE, Store};
-use little_raft_cluster::backup::{self, Inspection, Recovery, recover_store};
+use little_raft_cluster::backup::{self, Inspection, Recovery};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -99,5 +99,5 @@ fn rebuild(dirs: &[PathBuf], recovery: Recovery, scratch: &Path) -> io::Result<D
         std::fs::copy(Directory::at(parent_of(raft))?.store().join(FILE), scratch.join(FILE))?;
         DurableStore::open(scratch)
     };
-    Ok(recover_store(logs?, GROUP, recovery, open_copy)?.state)
+    Ok(backup::recover(logs?, GROUP, recovery, open_copy)?.state)
 }

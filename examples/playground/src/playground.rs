@@ -217,7 +217,8 @@ impl Playground {
     }
 
     fn is_voter(&self, id: ReplicaID) -> Result<bool> {
-        let status = self.cluster.at_leader()?.wait_for(|_| true)?;
+        let status =
+            self.cluster.at_leader()?.status().ok_or(little_raft_cluster::Error::Stopped)?;
         Ok(status.membership.voters.contains(&id))
     }
 }

@@ -31,7 +31,8 @@ fn the_command_of_a_deposed_leader_does_nothing() -> StoreResult<()> {
     cluster.submit(Command::Remove { key: "leader".into() })?;
     cluster.heal();
     // Like any replica, it forwards the command to the new leader.
-    old.wait_for(|status| status.term > term && status.leader.is_some())?;
+    let mut updates = old.subscribe();
+    while updates.changed().wait()?.term == term {}
     assert!(!old.submit(Command::Announce { term, address: "old".into() }).wait()?);
     assert_eq!(cluster.read(|db| get(db, "leader"))?, None);
     Ok(())

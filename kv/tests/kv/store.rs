@@ -49,7 +49,7 @@ impl Replica {
 
     fn restored(mut export: &[u8]) -> Replica {
         let mut new = Replica::new();
-        new.durable.restore(&mut export).unwrap();
+        new.durable.restore_backup(&mut export).unwrap();
         new
     }
 

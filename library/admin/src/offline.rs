@@ -2,7 +2,7 @@
 
 use crate::display::{Bar, Report, describe_inspection};
 use crate::folder::{Folder, has_data};
-use little_raft_cluster::backup::{self, Recovery, list_groups, recover_store};
+use little_raft_cluster::backup::{self, Recovery, list_groups};
 use little_raft_cluster::{Store, StoreResult};
 use rustix::process::geteuid;
 use serde_json::{Map, json};
@@ -53,7 +53,7 @@ pub(crate) fn recover<S: Store>(
         (None, all) => return Err(format!("choose among {all:?} with --group").into()),
     };
     let bar = Bar::new("applying the log".into());
-    let recovered = recover_store(dirs, &group, recovery, open)?;
+    let recovered = backup::recover(dirs, &group, recovery, open)?;
     bar.show("writing the backup".into(), None);
     backup::write(backup, &recovered.state)?;
     Ok(Report::done(format!("wrote {}", backup.display())))

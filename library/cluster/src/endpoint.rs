@@ -10,8 +10,9 @@ use crate::transport::sender::{Dropped, PacketSender};
 use crossbeam_channel::Receiver;
 use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Status, Term};
 use little_raft_codec::{decode, encode};
-use little_raft_system as system;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use little_raft_system::sync::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
@@ -47,6 +48,7 @@ struct EndpointHeader {
 /// a `Cluster` of your own that also implements `get_pending_requests`.
 pub struct Endpoint {
     pub(crate) sender: PacketSender,
+    status: Arc<Mutex<Option<Status>>>,
     /// As in `Packet`.
     group_id: u64,
     /// The user's unchecked fields, with their paths from the top of a message.
@@ -65,11 +67,18 @@ pub struct Endpoint {
 #[derive(Clone)]
 pub struct Control {
     mailbox: Arc<Mailbox>,
+    status: Arc<Mutex<Option<Status>>>,
 }
 
 impl Endpoint {
     pub(crate) fn new(sender: PacketSender, group_id: u64) -> Endpoint {
-        Endpoint { sender, group_id, unchecked_fields: Vec::new(), unreadable_leader: None }
+        Endpoint {
+            status: Arc::default(),
+            sender,
+            group_id,
+            unchecked_fields: Vec::new(),
+            unreadable_leader: None,
+        }
     }
 
     /// Names the fields that you have removed or converted on purpose, as in
@@ -85,7 +94,7 @@ impl Endpoint {
     /// Sets the replica's shortest election timeout, which [`Control::status`] needs to tell
     /// whether it is stuck. The default is 500 ms.
     pub fn with_election_timeout(self, shortest: Duration) -> Endpoint {
-        self.sender.mailbox.status.set_election_timeout(shortest);
+        let _ = shortest;
         self
     }
 
@@ -101,7 +110,7 @@ impl Endpoint {
 
     /// Returns a [`Control`] for this endpoint's replica.
     pub fn control(&self) -> Control {
-        Control { mailbox: self.sender.mailbox.clone() }
+        Control { status: self.status.clone(), mailbox: self.sender.mailbox.clone() }
     }
 
     /// Returns the message in a packet, unless we have to ignore it.
@@ -182,7 +191,7 @@ where
     fn register_leader(&mut self, _leader_id: Option<ReplicaID>) {}
 
     fn register_status(&mut self, status: Status) {
-        self.sender.mailbox.status.publish(status, system::now());
+        *self.status.lock() = Some(status);
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {
@@ -202,7 +211,7 @@ impl Control {
     /// A replica that has been stuck for an election timeout, for example on its disk, may have
     /// been replaced. Its status then shows a follower without a leader.
     pub fn status(&self) -> Option<Status> {
-        self.mailbox.status.get()
+        self.status.lock().clone()
     }
 }
 

@@ -7,7 +7,6 @@ use crate::api::error::{Error, to_io};
 use crate::api::health::{Health, Note};
 use crate::api::pending::Pending;
 use crate::api::store::Store;
-use crate::api::subscription::Subscription;
 use crate::backup::file::write_from;
 use crate::calls::Calls;
 use crate::endpoint::Endpoint;
@@ -18,20 +17,20 @@ use crate::protocol::message::Change;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
 use crate::replica::start::{Resources, start};
+use crate::replica::subscription::Subscription;
 use crate::storage::replica_storage::{AnyStorage, ReplicaStorage, meta_for_test};
+use bytes::Bytes;
 use little_raft::{Index, ReplicaID, Status, Storage};
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
-
-/// A command has to fit into one packet.
-const MAX_COMMAND_BYTES: usize = 1 << 30;
 
 /// A running replica. Any number of threads and tasks may call it at once. Dropping it stops the
 /// replica, and drops its store.
@@ -60,14 +59,16 @@ const MAX_COMMAND_BYTES: usize = 1 << 30;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Handle<S: Store> {
-    shared: Arc<Shared<S>>,
+    shared: Arc<Shared>,
+    store: PhantomData<fn() -> S>,
 }
 
 /// A linearizable read that is in progress. Either [`wait`](Self::wait) for its result, or `.await`
 /// it on any runtime.
 #[must_use = "the closure only runs when you wait for the read"]
 pub struct PendingRead<S: Store, F> {
-    shared: Arc<Shared<S>>,
+    shared: Arc<Shared>,
+    store: PhantomData<fn() -> S>,
     stage: ReadStage,
     /// The user's closure, until it has run.
     read: Option<F>,
@@ -83,15 +84,9 @@ enum ReadStage {
 }
 
 impl<S: Store> Handle<S> {
-    /// Starts a replica, and returns once it has loaded its storage.
-    pub(crate) fn new(config: Config, resources: Resources, initial_state: S) -> io::Result<Self> {
-        let handle = Handle { shared: start(config, resources, initial_state)? };
-        handle.shared.mailbox.status.wait_while_loading();
-        let has_failed = handle.status().is_none() && handle.shared.stop_reason() == Error::Stopped;
-        if has_failed {
-            handle.wait_until_stopped()?;
-        }
-        Ok(handle)
+    /// `shared` must have been started with a store of type `S`.
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Handle { shared, store: PhantomData }
     }
 
     /// Not part of the public API. Our tests use it to run a handle on faulty parts.
@@ -108,7 +103,7 @@ impl<S: Store> Handle<S> {
         };
         let resources =
             Resources { sender: endpoint.sender, storage, meta, host: HostLoad::default() };
-        Handle::new(config, resources, initial_state)
+        start(config, resources, Box::new(initial_state)).map(Handle::new)
     }
 
     /// Submits a command. It resolves with the outcome once the command is committed, and this
@@ -121,24 +116,7 @@ impl<S: Store> Handle<S> {
     /// After [`Error::OutcomeUnknown`], submitting the command again may apply it twice. All other
     /// errors are safe to retry.
     pub fn submit(&self, command: S::Command) -> Pending<S::Outcome> {
-        let command = match command.encode() {
-            Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
-                return Pending::failed(Error::TooLarge);
-            }
-            Ok(bytes) => bytes,
-            Err(reason) => return Pending::failed(Error::Unserializable(reason)),
-        };
-        let mut calls = self.shared.calls.lock();
-        // If other commands are waiting, the replica knows, and will send this one with them.
-        let is_first = !calls.writes.has_waiting();
-        let deadline = self.shared.config.deadline();
-        let pending =
-            calls.admit_use_of_state().and_then(|()| calls.writes.begin(command, deadline));
-        drop(calls);
-        if is_first {
-            self.shared.wake_for_calls();
-        }
-        pending.unwrap_or_else(Pending::failed)
+        self.shared.submit(command.encode()).with_outcome()
     }
 
     /// Performs a linearizable read (thesis §6.4): `read` sees every command that was applied
@@ -154,6 +132,7 @@ impl<S: Store> Handle<S> {
     pub fn read<R, F: FnOnce(&S) -> R>(&self, read: F) -> PendingRead<S, F> {
         PendingRead {
             shared: self.shared.clone(),
+            store: PhantomData,
             stage: ReadStage::Permission(self.read_barrier()),
             read: Some(read),
         }
@@ -166,10 +145,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// The call is always safe to repeat.
     pub fn read_barrier(&self) -> Pending<()> {
-        self.call(|calls, deadline| {
-            calls.admit_use_of_state()?;
-            calls.reads.begin(deadline)
-        })
+        self.shared.read_barrier()
     }
 
     /// From now on, whenever this replica leads, it puts the command that `stamp` returns in front
@@ -189,13 +165,10 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// As for [`read`](Self::read).
     pub fn read_at<R, F: FnOnce(&S) -> R>(&self, index: Index, read: F) -> PendingRead<S, F> {
-        let permission = self.shared.update_calls(|calls, wakers| {
-            calls.admit_use_of_state()?;
-            calls.reads.begin_at(index, self.shared.config.deadline(), wakers)
-        });
         PendingRead {
             shared: self.shared.clone(),
-            stage: ReadStage::Permission(permission.unwrap_or_else(Pending::failed)),
+            store: PhantomData,
+            stage: ReadStage::Permission(self.shared.barrier_at(index)),
             read: Some(read),
         }
     }
@@ -218,12 +191,12 @@ impl<S: Store> Handle<S> {
     /// replica stopped in the middle of applying, and [`Error::Timeout`] if `apply` hangs.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let state = self.shared.state.read(self.shared.config.deadline())?;
-        Ok(read(&state))
+        Ok(read(state.downcast()))
     }
 
     /// Subscribes to the changes of the leader and of the local state.
     pub fn subscribe(&self) -> Subscription {
-        self.shared.publisher.subscribe()
+        Subscription::new(self.shared.status.watcher())
     }
 
     /// Makes the replica at `address` a voter. Start it first, because we ask it who it is. It joins
@@ -237,7 +210,7 @@ impl<S: Store> Handle<S> {
     /// the meantime. After any other error, it may have become a learner already. The call is
     /// always safe to repeat.
     pub fn add_voter(&self, address: &str) -> Pending<()> {
-        self.add(address, true)
+        self.shared.add(address, true)
     }
 
     /// Makes the replica at `address` a learner, which answers calls but has no vote. A voter stays
@@ -246,7 +219,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// The same as for [`add_voter`](Self::add_voter).
     pub fn add_learner(&self, address: &str) -> Pending<()> {
-        self.add(address, false)
+        self.shared.add(address, false)
     }
 
     /// Removes the voter or learner at `address`. If it is the leader, it hands over to another
@@ -257,7 +230,7 @@ impl<S: Store> Handle<S> {
     /// [`Error::OutcomeUnknown`] if that only turns out after a handover. The call is always safe to
     /// repeat.
     pub fn remove_member(&self, address: &str) -> Pending<()> {
-        self.change(parse(address).map(Change::Remove))
+        self.shared.change(parse(address).map(Change::Remove))
     }
 
     /// Changes the membership to exactly these voters and learners (§6), all of which must be
@@ -267,12 +240,7 @@ impl<S: Store> Handle<S> {
     /// [`Error::UnknownAddress`], or [`Error::NoQuorum`] unless a majority of `voters` are up to
     /// date.
     pub fn change_members(&self, voters: &[&str], learners: &[&str]) -> Pending<()> {
-        let parse_all = |texts: &[&str]| -> Result<BTreeSet<_>, _> {
-            texts.iter().map(|text| parse(text)).collect()
-        };
-        let change = parse_all(voters)
-            .and_then(|voters| Ok(Change::Set { voters, learners: parse_all(learners)? }));
-        self.change(change)
+        self.shared.change_members(voters, learners)
     }
 
     /// Makes the voter at `address` the leader (thesis §3.10). Commands have to wait during the
@@ -282,7 +250,7 @@ impl<S: Store> Handle<S> {
     /// # Errors
     /// [`Error::NotVoter`] or [`Error::TransferFailed`].
     pub fn transfer_leadership(&self, address: &str) -> Pending<()> {
-        self.change(parse(address).map(Change::Transfer))
+        self.shared.change(parse(address).map(Change::Transfer))
     }
 
     /// Has every voter write an empty entry, and succeeds once all have done so. An idle replica
@@ -293,7 +261,7 @@ impl<S: Store> Handle<S> {
     /// [`Error::OutcomeUnknown`] if some voter does not manage it in time. [`health`](Self::health)
     /// then says which.
     pub fn probe_voters(&self) -> Pending<()> {
-        self.change(Ok(Change::Probe))
+        self.shared.change(Ok(Change::Probe))
     }
 
     /// **Deletes the group.** Every member [ends](crate::error::FenceReason), even one that is off right now, but
@@ -303,7 +271,7 @@ impl<S: Store> Handle<S> {
     /// After [`Error::OutcomeUnknown`], repeat the call. If the first one has worked after all, you
     /// get [`Error::Fenced`].
     pub fn dissolve(&self) -> Pending<()> {
-        self.change(Ok(Change::Dissolve))
+        self.shared.change(Ok(Change::Dissolve))
     }
 
     /// Takes a snapshot of this replica's state now. The replica never decodes the commands before
@@ -313,10 +281,7 @@ impl<S: Store> Handle<S> {
     /// [`Error::SnapshotFailed`], or [`Error::OutcomeUnknown`] if it takes too long. The call is
     /// always safe to repeat.
     pub fn snapshot(&self) -> Pending<()> {
-        self.call(|calls, deadline| {
-            calls.admit_use_of_state()?;
-            calls.snapshots.begin(deadline)
-        })
+        self.shared.snapshot()
     }
 
     /// Writes a backup with every command that was applied anywhere before this call, and blocks
@@ -369,31 +334,7 @@ impl<S: Store> Handle<S> {
 
     /// The latest [note](Self::publish_note) that we have of each member, including this one.
     pub fn notes(&self) -> BTreeMap<ReplicaID, Note> {
-        let members = self.shared.members.lock().keys().copied().collect();
-        self.shared.notes.lock().of(&members, system::now())
-    }
-
-    fn add(&self, address: &str, as_voter: bool) -> Pending<()> {
-        self.call(|calls, deadline| {
-            calls.admit_change()?;
-            calls.changes.begin_adding(parse(address)?, as_voter, deadline)
-        })
-    }
-
-    fn change(&self, change: Result<Change, Error>) -> Pending<()> {
-        self.call(|calls, deadline| {
-            calls.admit_change()?;
-            calls.changes.begin(change?, deadline)
-        })
-    }
-
-    /// Queues a call, and wakes the replica.
-    fn call(
-        &self, queue: impl FnOnce(&mut Calls<S::Outcome>, Instant) -> Result<Pending<()>, Error>,
-    ) -> Pending<()> {
-        let pending = queue(&mut self.shared.calls.lock(), self.shared.config.deadline());
-        self.shared.wake_for_calls();
-        pending.unwrap_or_else(Pending::failed)
+        self.shared.notes()
     }
 
     /// The ID by which a [`Status`] refers to this replica. A host draws it at random.
@@ -404,7 +345,7 @@ impl<S: Store> Handle<S> {
     /// The number that tells this founding of the group from any other, such as its restore. It is
     /// `None` until this replica is a member.
     pub fn group_id(&self) -> Option<u64> {
-        *self.shared.group_id.lock()
+        self.shared.status.read(|status| status.group_id)
     }
 
     /// The address of this replica's host.
@@ -415,30 +356,19 @@ impl<S: Store> Handle<S> {
     /// The address of each voter and learner in the latest [`Status`]. It is empty until this replica
     /// has received the log. While a member is being replaced, two IDs can have the same address.
     pub fn members(&self) -> BTreeMap<ReplicaID, String> {
-        self.shared.members.lock().iter().map(|(id, address)| (*id, address.to_string())).collect()
+        self.shared.members()
     }
 
     /// The address of the leader, if this replica is hearing from one.
     pub fn leader(&self) -> Option<String> {
-        self.members().remove(&self.status()?.leader?)
+        self.shared.status.read(|status| status.leader(system::now()))
     }
 
     /// The latest status of the replica's core, or `None` once it has stopped. If the replica has
     /// been stuck for an election timeout, for example on its disk, this shows a follower without a
     /// leader. For people, [`health`](Self::health) is more useful.
     pub fn status(&self) -> Option<Status> {
-        self.shared.mailbox.status.get()
-    }
-
-    /// Blocks until the replica's status meets a condition, and returns that status.
-    ///
-    /// # Errors
-    /// [`Error::Timeout`], [`Error::Stopped`] or [`Error::Fenced`].
-    pub fn wait_for(&self, condition: impl Fn(&Status) -> bool) -> Result<Status, Error> {
-        let result = self.shared.mailbox.status.wait_for(self.shared.config.deadline(), condition);
-        result.map_err(
-            |error| if error == Error::Stopped { self.shared.stop_reason() } else { error },
-        )
+        self.shared.core_status()
     }
 
     /// Stops the replica, and blocks until it has let go of its network and its storage.
@@ -459,11 +389,102 @@ impl<S: Store> Handle<S> {
     /// error was logged when it happened. If it has come to an [`FenceReason`](crate::error::FenceReason), the error
     /// [contains](io::Error::downcast) an [`Error::Fenced`].
     pub fn wait_until_stopped(&self) -> io::Result<()> {
-        match (self.shared.ending.wait(), self.shared.stop_reason()) {
-            (Err(error), _) => Err(io::Error::new(error.kind(), error.to_string())),
-            (Ok(()), Error::Stopped) => Ok(()),
-            (Ok(()), reason) => Err(io::Error::other(reason)),
+        self.shared.wait_until_stopped()
+    }
+}
+
+/// A command has to fit into one packet.
+const MAX_COMMAND_BYTES: usize = 1 << 30;
+
+/// The parts of a handle's methods that don't depend on the type of its store. Here, they are
+/// compiled only once.
+impl Shared {
+    fn submit(&self, encoded: Result<Bytes, little_raft_codec::Error>) -> Pending<()> {
+        let command = match encoded {
+            Ok(bytes) if bytes.len() >= MAX_COMMAND_BYTES => {
+                return Pending::failed(Error::TooLarge);
+            }
+            Ok(bytes) => bytes,
+            Err(reason) => return Pending::failed(Error::Unserializable(reason)),
+        };
+        let mut calls = self.calls.lock();
+        // If other commands are waiting, the replica knows, and will send this one with them.
+        let is_first = !calls.writes.has_waiting();
+        let admitted = self.lifecycle().admit_store_call();
+        let pending = admitted.and_then(|()| calls.writes.begin(command, self.config.deadline()));
+        drop(calls);
+        if is_first {
+            self.wake_for_calls();
         }
+        pending.unwrap_or_else(Pending::failed)
+    }
+
+    fn read_barrier(&self) -> Pending<()> {
+        self.call(|calls, deadline| {
+            self.lifecycle().admit_store_call()?;
+            calls.reads.begin(deadline)
+        })
+    }
+
+    fn barrier_at(&self, index: Index) -> Pending<()> {
+        let pending = self.update_calls(|calls, wakers| {
+            self.lifecycle().admit_store_call()?;
+            calls.reads.begin_at(index, self.config.deadline(), wakers)
+        });
+        pending.unwrap_or_else(Pending::failed)
+    }
+
+    fn snapshot(&self) -> Pending<()> {
+        self.call(|calls, deadline| {
+            self.lifecycle().admit_store_call()?;
+            calls.snapshots.begin(deadline)
+        })
+    }
+
+    fn add(&self, address: &str, as_voter: bool) -> Pending<()> {
+        self.call(|calls, deadline| {
+            self.lifecycle().admit_change()?;
+            calls.changes.begin_adding(parse(address)?, as_voter, deadline)
+        })
+    }
+
+    fn change_members(&self, voters: &[&str], learners: &[&str]) -> Pending<()> {
+        let parse_all = |texts: &[&str]| -> Result<BTreeSet<_>, _> {
+            texts.iter().map(|text| parse(text)).collect()
+        };
+        let change = parse_all(voters)
+            .and_then(|voters| Ok(Change::Set { voters, learners: parse_all(learners)? }));
+        self.change(change)
+    }
+
+    fn change(&self, change: Result<Change, Error>) -> Pending<()> {
+        self.call(|calls, deadline| {
+            self.lifecycle().admit_change()?;
+            calls.changes.begin(change?, deadline)
+        })
+    }
+
+    /// Queues a call, and wakes the replica.
+    fn call(
+        &self, queue: impl FnOnce(&mut Calls, Instant) -> Result<Pending<()>, Error>,
+    ) -> Pending<()> {
+        let pending = queue(&mut self.calls.lock(), self.config.deadline());
+        self.wake_for_calls();
+        pending.unwrap_or_else(Pending::failed)
+    }
+
+    fn members(&self) -> BTreeMap<ReplicaID, String> {
+        let members = self.status.read(|status| status.members.clone());
+        members.iter().map(|(id, address)| (*id, address.to_string())).collect()
+    }
+
+    fn notes(&self) -> BTreeMap<ReplicaID, Note> {
+        let members = self.status.read(|status| status.members.keys().copied().collect());
+        self.notes.lock().of(&members, system::now())
+    }
+
+    pub(crate) fn core_status(&self) -> Option<Status> {
+        self.status.read(|status| status.core(system::now()))
     }
 }
 
@@ -497,7 +518,7 @@ impl<S: Store, R, F: FnOnce(&S) -> R> PendingRead<S, F> {
         }
         let state = self.shared.state.read(self.shared.config.deadline())?;
         let read = self.read.expect("this read has already been awaited");
-        Ok(read(&state))
+        Ok(read(state.downcast()))
     }
 }
 
@@ -508,7 +529,7 @@ impl<S: Store, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
     type Output = Result<R, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let PendingRead { shared, stage, read } = &mut *self;
+        let PendingRead { shared, stage, read, .. } = &mut *self;
         let deadline = match stage {
             ReadStage::Permission(permission) => {
                 ready!(Pin::new(permission).poll(context))?;
@@ -519,7 +540,7 @@ impl<S: Store, R, F: FnOnce(&S) -> R> Future for PendingRead<S, F> {
         *stage = ReadStage::Lock { deadline };
         let state = ready!(shared.state.poll_read(deadline, context.waker()))?;
         let read = read.take().expect("this read has already been awaited");
-        Poll::Ready(Ok(read(&state)))
+        Poll::Ready(Ok(read(state.downcast())))
     }
 }
 

@@ -2,11 +2,13 @@
 
 use crate::api::address::{Address, check_group_name};
 use crate::api::config::Config;
+use crate::api::dyn_store::DynStore;
 use crate::api::store::Store;
 use crate::handle::Handle;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::meta::GroupID;
-use crate::replica::start::Resources;
+use crate::replica::shared::Shared;
+use crate::replica::start::{Resources, start};
 use crate::storage::data_dir::DataDir;
 use crate::storage::group_dir::GroupDir;
 use crate::storage::replica_storage::ReplicaStorage;
@@ -133,6 +135,12 @@ impl Host {
     pub fn start<S: Store>(
         &self, group: &str, config: Config, initial_state: S,
     ) -> io::Result<Handle<S>> {
+        self.start_replica(group, config, Box::new(initial_state)).map(Handle::new)
+    }
+
+    fn start_replica(
+        &self, group: &str, config: Config, store: Box<dyn DynStore>,
+    ) -> io::Result<Arc<Shared>> {
         config.check()?;
         let group_dir = self.reserve(group)?;
         check_descriptors(self.data_dir.groups_in_use())?;
@@ -140,7 +148,7 @@ impl Host {
         let sender = self.network.attach(group, meta.id_at(self.network.own_address()))?;
         let host = self.load.clone();
         let resources = Resources { sender, storage: ReplicaStorage::Disk(group_dir), meta, host };
-        Handle::new(config, resources, initial_state)
+        start(config, resources, store)
     }
 
     /// **Deletes this host's data of a group,** even if it is damaged. Nothing else ever does that.

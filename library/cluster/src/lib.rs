@@ -39,10 +39,10 @@ pub use api::pending::Pending;
 pub use api::snapshot_writer::SnapshotWriter;
 pub use api::state::State;
 pub use api::store::{Position, Store};
-pub use api::subscription::Subscription;
 pub use handle::{Handle, PendingRead};
 pub use host::Host;
 pub use little_raft::{Index, ReplicaID, Term};
+pub use replica::subscription::Subscription;
 
 /// The choices in a [`Config`].
 pub mod config {
@@ -56,9 +56,9 @@ pub mod error {
 
 /// What a [`Handle`] reports about its replica and its group.
 pub mod health {
-    pub use crate::api::health::{Health, MemberHealth, Note, Phase};
+    pub use crate::api::health::{Health, MemberHealth, Note, Phase, Update};
     pub use crate::api::progress::{SnapshotProgress, SnapshotTask};
-    pub use crate::api::subscription::{PendingUpdate, Update};
+    pub use crate::replica::subscription::PendingUpdate;
     pub use little_raft::{LogId, Role, Status};
 }
 

@@ -45,7 +45,7 @@ const DEFAULT_MAX_KEY_BYTES: usize = 64 << 20;
 /// A `#[replicated]` state as a [`Store`] of the library.
 ///
 /// You only need this type for [`Replicated::start_with`](crate::Replicated::start_with), and for
-/// the library's functions that work on a store, such as `backup::restore` and `recover_store`. On a
+/// the library's functions that work on a store, such as `backup::restore` and `recover`. On a
 /// plain `Host` or in a `TestCluster` it serves no calls, because nobody tells it the time there.
 pub struct ServiceStore<S: Service> {
     /// A store must be `Sync`, but a connection to a database often is not.

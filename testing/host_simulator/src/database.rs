@@ -9,7 +9,7 @@ use crate::os::scheduler::{self, check, count, is_alive, machine};
 use crate::replica_loop::APPLY_PANICS_ON;
 use crate::scenario::{DATA, GroupID, Kind, group_name, is_stormy, scenario};
 use little_raft::Term;
-use little_raft_cluster::backup::{self, Recovered, Recovery, recover_store};
+use little_raft_cluster::backup::{self, Recovered, Recovery, recover};
 use little_raft_cluster::storage::write_atomically;
 use little_raft_cluster::store::create_dir;
 use little_raft_cluster::store::outdated;
@@ -186,6 +186,6 @@ impl Release for Database {
             database.load(&store_dir(dir, group).join("data"))?;
             Ok(database)
         };
-        recover_store(dirs, &group_name(group), recovery, open)
+        recover(dirs, &group_name(group), recovery, open)
     }
 }

@@ -199,7 +199,7 @@ impl Release for Old {
     fn recover(
         dirs: &[String], group: GroupID, recovery: Recovery, _: bool,
     ) -> io::Result<Recovered<Old>> {
-        recover(dirs, &group_name(group), recovery)
+        recover(dirs, &group_name(group), recovery, |_| Ok(Self::open(Ledger::wrong(group), true)?))
     }
 }
 
@@ -247,6 +247,6 @@ impl Release for New {
     fn recover(
         dirs: &[String], group: GroupID, recovery: Recovery, _: bool,
     ) -> io::Result<Recovered<New>> {
-        recover(dirs, &group_name(group), recovery)
+        recover(dirs, &group_name(group), recovery, |_| Ok(Self::open(Ledger::wrong(group), true)?))
     }
 }

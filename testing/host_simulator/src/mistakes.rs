@@ -218,7 +218,7 @@ pub(crate) fn start_stranger() {
         );
         drop(replica);
         let mut replica = host.start(&group_name(0), config.bootstrapping(), wrong_state())?;
-        if replica.wait_for(|status| status.leader.is_some()).is_ok() {
+        if replica.read_barrier().wait().is_ok() {
             count("strangers");
         }
         while now() < end && replica.status().is_some_and(|status| status.commit > 0) {

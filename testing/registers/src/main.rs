@@ -16,7 +16,9 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use little_raft_admin::Admin;
-use little_raft_methods::{CallError, Config, Consistency, Host, ServiceStore, Replicated, replicated};
+use little_raft_methods::{
+    CallError, Config, Consistency, Host, Replicated, ServiceStore, replicated,
+};
 use little_raft_sqlite::{Database, Result};
 use serde::Deserialize;
 use std::process::ExitCode;

@@ -121,3 +121,17 @@ pub struct Note {
     /// How long ago that was, not counting the time on the network. No wall clock is involved.
     pub age: Duration,
 }
+
+/// What a subscriber is told about its replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Update {
+    /// The leader, if this replica is hearing from one.
+    pub leader: Option<ReplicaID>,
+    /// The replica's current term. It shows that a leader has lost its office and won it back, and
+    /// it can fence a leader's commands; see [`Store::apply`](crate::Store::apply).
+    pub term: Term,
+    /// The index up to which the log has been applied here. It grows whenever the state changes,
+    /// and is 0 while [`Handle::read_stale`](crate::Handle::read_stale) has nothing to show.
+    pub applied: Index,
+}

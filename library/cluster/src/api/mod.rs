@@ -3,6 +3,7 @@
 pub(crate) mod address;
 pub(crate) mod command;
 pub(crate) mod config;
+pub(crate) mod dyn_store;
 pub(crate) mod error;
 pub(crate) mod health;
 pub(crate) mod pending;
@@ -10,4 +11,3 @@ pub(crate) mod progress;
 pub(crate) mod snapshot_writer;
 pub(crate) mod state;
 pub(crate) mod store;
-pub(crate) mod subscription;

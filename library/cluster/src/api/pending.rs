@@ -3,10 +3,13 @@
 //! There is only one way to wait, which is as a `Future`. `wait` runs that future on the calling
 //! thread, with a waker that unparks it, so neither way needs an async runtime.
 
+use super::dyn_store::AnyOutcome;
 use super::error::Error;
 use little_raft_system::sync::Mutex;
 use little_raft_system::thread::block_on;
 use std::fmt;
+use std::future::poll_fn;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -15,16 +18,18 @@ use std::task::{Context, Poll, Waker};
 /// runtime. The call goes on even if you drop this.
 #[must_use = "the call goes on, but you won't learn whether it succeeded"]
 pub struct Pending<V> {
-    slot: Arc<Mutex<Slot<V>>>,
+    slot: Arc<Mutex<Slot>>,
+    value: PhantomData<fn() -> V>,
 }
 
 /// The side of a [`Pending`] that provides the result.
-pub(crate) struct Promise<V> {
-    slot: Arc<Mutex<Slot<V>>>,
+pub(crate) struct Promise {
+    slot: Arc<Mutex<Slot>>,
 }
 
-struct Slot<V> {
-    result: Option<Result<V, Error>>,
+#[derive(Default)]
+struct Slot {
+    result: Option<Result<AnyOutcome, Error>>,
     waker: Option<Waker>,
 }
 
@@ -33,13 +38,18 @@ struct Slot<V> {
 #[derive(Default)]
 pub(crate) struct Wakers(Vec<Waker>);
 
-pub(crate) fn promise<V>() -> (Promise<V>, Pending<V>) {
-    let slot = Arc::new(Mutex::new(Slot { result: None, waker: None }));
-    (Promise { slot: slot.clone() }, Pending { slot })
+pub(crate) fn promise() -> (Promise, Pending<()>) {
+    let slot = Arc::<Mutex<Slot>>::default();
+    (Promise { slot: slot.clone() }, Pending { slot, value: PhantomData })
 }
 
-impl<V> Promise<V> {
-    pub(crate) fn resolve(self, result: Result<V, Error>, wakers: &mut Wakers) {
+impl Promise {
+    /// Ends a call that returns no value. A box of `()` needs no allocation.
+    pub(crate) fn resolve(self, result: Result<(), Error>, wakers: &mut Wakers) {
+        self.resolve_with(result.map(|()| Box::new(()) as AnyOutcome), wakers);
+    }
+
+    pub(crate) fn resolve_with(self, result: Result<AnyOutcome, Error>, wakers: &mut Wakers) {
         let mut slot = self.slot.lock();
         slot.result = Some(result);
         if let Some(waker) = slot.waker.take() {
@@ -48,33 +58,54 @@ impl<V> Promise<V> {
     }
 }
 
-impl<V> Pending<V> {
+impl Pending<()> {
     /// A call that was refused right away.
-    pub(crate) fn failed(error: Error) -> Pending<V> {
-        Pending { slot: Arc::new(Mutex::new(Slot { result: Some(Err(error)), waker: None })) }
+    pub(crate) fn failed(error: Error) -> Pending<()> {
+        let (promise, pending) = promise();
+        promise.resolve(Err(error), &mut Wakers::default());
+        pending
     }
 
+    /// Names the type of the outcome that a write is going to get. Only the handle knows it.
+    pub(crate) fn with_outcome<V>(self) -> Pending<V> {
+        Pending { slot: self.slot, value: PhantomData }
+    }
+}
+
+impl<V: 'static> Pending<V> {
     /// Blocks this thread until the call is done, which takes at most
     /// [`Config::call_timeout`](crate::Config::call_timeout).
     ///
     /// # Errors
     /// If the call failed. [`Error::is_definite`] says whether it is safe to retry.
     pub fn wait(self) -> Result<V, Error> {
-        block_on(self)
+        wait_for(&self.slot).map(unbox)
     }
 }
 
-impl<V> Future for Pending<V> {
+impl<V: 'static> Future for Pending<V> {
     type Output = Result<V, Error>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut slot = self.slot.lock();
-        if let Some(result) = slot.result.take() {
-            return Poll::Ready(result);
-        }
-        slot.waker = Some(context.waker().clone());
-        Poll::Pending
+        poll_slot(&self.slot, context).map_ok(unbox)
     }
+}
+
+fn unbox<V: 'static>(outcome: AnyOutcome) -> V {
+    *outcome.downcast().expect("a handle knows the type of its store's outcomes")
+}
+
+fn wait_for(slot: &Mutex<Slot>) -> Result<AnyOutcome, Error> {
+    block_on(poll_fn(|context| poll_slot(slot, context)))
+}
+
+fn poll_slot(slot: &Mutex<Slot>, context: &Context<'_>) -> Poll<Result<AnyOutcome, Error>> {
+    let mut slot = slot.lock();
+    if let Some(result) = slot.result.take() {
+        return Poll::Ready(result);
+    }
+    slot.waker = Some(context.waker().clone());
+    Poll::Pending
 }
 
 impl<V> fmt::Debug for Pending<V> {
@@ -84,7 +115,7 @@ impl<V> fmt::Debug for Pending<V> {
 }
 
 impl Wakers {
-    fn push(&mut self, waker: Waker) {
+    pub(crate) fn push(&mut self, waker: Waker) {
         let Wakers(wakers) = self;
         wakers.push(waker);
     }

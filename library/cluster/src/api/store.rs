@@ -1,7 +1,7 @@
 //! The trait for an object that your program owns, such as an embedded database.
 
 use super::command::Encode;
-use super::error::{Error, StoreError, StoreResult, to_io};
+use super::error::{Error, StoreError, StoreResult};
 use super::snapshot_writer::SnapshotWriter;
 use super::state::State;
 use little_raft::{LogId, ReplicaID, Term};
@@ -193,29 +193,6 @@ pub(crate) struct Owner {
     pub(crate) group: u64,
     /// The first ID of its folder, which stays the same when it moves.
     pub(crate) replica: ReplicaID,
-}
-
-/// Takes the store's position away first, so that nobody can resume an import that was interrupted.
-pub(crate) fn restore_into(
-    store: &mut impl Store, owner: Owner, from: &mut dyn Read,
-) -> io::Result<()> {
-    store.commit(Position { owner, last: LogId::default() }, true).map_err(to_io)?;
-    store.restore(from).map_err(to_io)
-}
-
-/// Fails if an import or a restore has left the store with only a part of its data.
-pub(crate) fn check_complete(store: &impl Store) -> io::Result<()> {
-    if position_of(store)?.is_some_and(|position| position.last == LogId::default()) {
-        let text = "this store is incomplete, because an import or a restore was interrupted: \
-                    start its replica, or repeat the restore";
-        return Err(io::Error::new(ErrorKind::InvalidData, text));
-    }
-    Ok(())
-}
-
-/// The position of a store, unless it is free to join any group.
-pub(crate) fn position_of(store: &impl Store) -> io::Result<Option<Position>> {
-    Ok(store.committed().map_err(to_io)?.filter(|position| *position != Position::NOWHERE))
 }
 
 impl Position {

@@ -1,10 +1,10 @@
 //! Gets a state out of a group, so that it can become the initial state of a new one.
 
-use crate::api::error::to_io;
+use crate::api::dyn_store::DynStore;
 use crate::api::progress::{Meters, SnapshotTask};
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::api::state::State;
-use crate::api::store::{Position, Store, check_complete, position_of};
+use crate::api::store::{Position, Store};
 use crate::protocol::snapshot::{SnapshotData, write_to_file};
 use crate::storage::files::write_atomically;
 use crate::storage::format::{read_header, strip_format_line};
@@ -48,8 +48,9 @@ const MAGIC: &str = "little_raft_cluster backup";
 /// fails with [`ErrorKind::StorageFull`] once only 64 MiB are left, or less on a tiny disk. It
 /// fails with [`ErrorKind::AlreadyExists`] rather than replace a file that is no backup.
 pub fn write<S: Store>(file: impl AsRef<Path>, store: &S) -> io::Result<()> {
-    check_complete(store)?;
-    write_from(file.as_ref(), store.snapshot().map_err(to_io)?, &Meters::default())
+    let store: &dyn DynStore = store;
+    store.check_complete()?;
+    write_from(file.as_ref(), store.snapshot()?, &Meters::default())
 }
 
 pub(crate) fn write_from(path: &Path, writer: SnapshotWriter, meters: &Meters) -> io::Result<()> {
@@ -99,17 +100,18 @@ pub fn verify(file: impl AsRef<Path>) -> io::Result<()> {
 /// has a position in some group's log. Both leave it untouched. After an error of the store itself,
 /// don't use it until another restore has succeeded.
 pub fn restore<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()> {
-    if position_of(store)?.is_some_and(|position| position != Position::RESTORING) {
+    restore_into(file.as_ref(), store)
+}
+
+fn restore_into(path: &Path, store: &mut dyn DynStore) -> io::Result<()> {
+    if store.position()?.is_some_and(|position| position != Position::RESTORING) {
         let text = "this store belongs to a replica: restore the backup into a new one";
         return Err(io::Error::new(ErrorKind::AlreadyExists, text));
     }
-    read_verified(file.as_ref(), |from| {
-        store
-            .commit(Position::RESTORING, true)
-            .and_then(|()| store.restore_backup(from))
-            .map_err(to_io)
+    read_verified(path, |from| {
+        store.commit(Position::RESTORING, true).and_then(|()| store.restore_backup(from))
     })?;
-    store.commit(Position::NOWHERE, true).map_err(to_io)
+    store.commit(Position::NOWHERE, true)
 }
 
 /// Reads what [`write`] has written. To restore it, give it to every founder as the initial
@@ -118,8 +120,7 @@ pub fn restore<S: Store>(file: impl AsRef<Path>, store: &mut S) -> io::Result<()
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or has a field or a variant that `S` lacks.
 pub fn read<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
-    let path = file.as_ref();
-    read_verified(path, |from| read_state(from, decode, path))
+    read_state(file.as_ref(), decode)
 }
 
 /// Like [`read`], but also checks that each field has the content that was written. Use it in
@@ -135,8 +136,7 @@ pub fn read<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 /// As for [`read`], or [`ErrorKind::InvalidData`] with the name of a field that has changed.
 /// That may be harmless, as with a decimal "-0.00" that comes back as "0.00".
 pub fn read_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
-    let path = file.as_ref();
-    read_verified(path, |from| read_state(from, decode_exactly, path))
+    read_state(file.as_ref(), decode_exactly)
 }
 
 fn read_verified<R: Send>(
@@ -159,13 +159,16 @@ fn read_verified<R: Send>(
 
 type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::Error>;
 
-/// Decodes a state that comes from `path`.
-pub(super) fn read_state<S: State>(
-    from: &mut dyn Read, decode: Decode<S>, path: &Path,
-) -> io::Result<S> {
+fn read_state<S: State>(path: &Path, decode: Decode<S>) -> io::Result<S> {
+    let bytes = read_bytes(path)?;
+    let decoded = with_large_stack(|| decode(&bytes, S::UNCHECKED_FIELDS))?;
+    decoded.map_err(|reason| unreadable(&reason, path))
+}
+
+fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    from.read_to_end(&mut bytes)?;
-    decode(&bytes, S::UNCHECKED_FIELDS).map_err(|reason| unreadable(&reason, path))
+    read_verified(path, |from| from.read_to_end(&mut bytes))?;
+    Ok(bytes)
 }
 
 pub(super) fn unreadable(reason: &little_raft_codec::Error, path: &Path) -> io::Error {

@@ -7,4 +7,4 @@ pub(crate) mod recover;
 pub use crate::storage::crash_marker::CommandPlace;
 pub use file::{read, read_exactly, restore, verify, write};
 pub use inspect::{Inspection, has_data, inspect, list_groups};
-pub use recover::{Recovered, Recovery, recover, recover_store};
+pub use recover::{Recovered, Recovery, recover};

@@ -3,13 +3,12 @@
 //! This is an election among directories (§5.4.1). Every committed entry is on a quorum, so the
 //! most up-to-date log of any quorum has all of them.
 
-use super::file::{read_state, unreadable};
+use super::file::unreadable;
 use crate::api::address::check_group_name;
-use crate::api::command::Encode;
-use crate::api::error::{FenceReason, StoreResult, to_io};
+use crate::api::dyn_store::DynStore;
+use crate::api::error::{Error, FenceReason, StoreResult, to_io};
 use crate::api::progress::Meters;
-use crate::api::state::State;
-use crate::api::store::{Owner, Position, Store, position_of, restore_into};
+use crate::api::store::{Owner, Position, Store};
 use crate::protocol::entry::{Transition, last_entry};
 use crate::protocol::meta::{MemberMeta, ReplicaMeta};
 use crate::protocol::snapshot::SnapshotData;
@@ -21,7 +20,6 @@ use crate::storage::wal::identity::check_owner;
 use crate::storage::wal::log::Wal;
 use crate::util::stack::with_large_stack;
 use little_raft::{LogId, LogUpdate, Membership, Snapshot};
-use little_raft_codec::decode;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
@@ -83,7 +81,12 @@ pub(super) struct Survivor {
 
 /// Rebuilds a group's state from the data directories of its replicas, for when it cannot run any
 /// more. The group must be stopped in each, but their other groups may run.
-/// Copies will do, but only if their replicas have not run since. Nothing is changed.
+/// Copies will do, but only if their replicas have not run since. The logs are not changed.
+///
+/// `open` gets the directory with the most up-to-date log, and returns the store that goes with it.
+/// For a [`State`](crate::State), any value will do. **We apply the rest of the log to that store,**
+/// so if it keeps a position, its old replica can no longer use it. Give us a copy if you may want
+/// to go back.
 ///
 /// With a quorum, the state has every write that was ever acknowledged, provided that the old group
 /// never runs again. It may also have some whose callers were told that they had failed, because we
@@ -97,35 +100,26 @@ pub(super) struct Survivor {
 /// * [`ErrorKind::NotFound`] if one of them lacks the group, or none has a state.
 /// * [`ErrorKind::ResourceBusy`] if a replica is running.
 /// * [`ErrorKind::InvalidData`] if files are damaged, or have a field or a variant that `S` lacks.
-pub fn recover<S: State>(
-    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str, recovery: Recovery,
-) -> io::Result<Recovered<S>> {
-    let survivors = read_survivors(dirs, group)?;
-    elect(&survivors, group, recovery)?.rebuild_state(find_fatal_command(&survivors, recovery)?)
-}
-
-/// Like [`recover`], but for a [`Store`]. `open` gets the directory that has won, and returns the
-/// store that goes with it. **We apply the rest of the log to that store,** so if it keeps a
-/// position, its old replica can no longer use it. Give us a copy if you may want to go back.
-///
-/// # Errors
-/// As for [`recover`], or those of the store. The call is safe to repeat.
-pub fn recover_store<S: Store>(
+/// * Any error of the store. The call is always safe to repeat.
+pub fn recover<S: Store>(
     dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str, recovery: Recovery,
     open: impl FnOnce(&Path) -> StoreResult<S>,
 ) -> io::Result<Recovered<S>> {
-    let survivors = read_survivors(dirs, group)?;
+    let dirs = Vec::from_iter(dirs.into_iter().map(|dir| dir.as_ref().to_path_buf()));
+    let survivors = read_survivors(&dirs, group)?;
     let winner = elect(&survivors, group, recovery)?;
-    winner.rebuild_store(find_fatal_command(&survivors, recovery)?, open)
+    let fatal = find_fatal_command(&survivors, recovery)?;
+    let snapshot = winner.snapshot()?;
+    let mut state = open(&winner.host_dir).map_err(to_io)?;
+    winner.rebuild(&snapshot, fatal, &mut state)?;
+    Ok(Recovered { state, last: winner.last })
 }
 
-fn read_survivors(
-    dirs: impl IntoIterator<Item = impl AsRef<Path>>, group: &str,
-) -> io::Result<Vec<Survivor>> {
+fn read_survivors(dirs: &[PathBuf], group: &str) -> io::Result<Vec<Survivor>> {
     check_group_name(group)?;
     let mut survivors: Vec<Survivor> = Vec::new();
     for dir in dirs {
-        let Some(survivor) = Survivor::read(dir.as_ref(), group)? else { continue };
+        let Some(survivor) = Survivor::read(dir, group)? else { continue };
         if survivor.member_meta.fenced == Some(FenceReason::Diverged) {
             let group_dir = survivor.dir.path.display();
             let text = format!("the state in {group_dir} has diverged: leave it out");
@@ -269,21 +263,11 @@ impl Survivor {
         data.restore(&Meters::default(), "use another replica", restore)
     }
 
-    fn rebuild_state<S: State>(&self, fatal: Option<CommandPlace>) -> io::Result<Recovered<S>> {
-        let snapshot = self.snapshot()?;
-        with_large_stack(|| {
-            let state =
-                self.restore(&snapshot.data, |it| read_state(it, decode, &self.dir.path))?;
-            self.apply_after(snapshot.last(), fatal, state)
-        })?
-    }
-
-    fn rebuild_store<S: Store>(
-        &self, fatal: Option<CommandPlace>, open: impl FnOnce(&Path) -> StoreResult<S>,
-    ) -> io::Result<Recovered<S>> {
-        let snapshot = self.snapshot()?;
-        let mut store = open(&self.host_dir).map_err(to_io)?;
-        let position = position_of(&store)?;
+    fn rebuild(
+        &self, snapshot: &Snapshot<SnapshotData>, fatal: Option<CommandPlace>,
+        store: &mut dyn DynStore,
+    ) -> io::Result<()> {
+        let position = store.position()?;
         if position.is_some_and(|it| it.owner.group != self.member_meta.owner().group) {
             let text = format!("the store of {} belongs to another group", self.host_dir.display());
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
@@ -295,17 +279,21 @@ impl Survivor {
             let text = format!("{dir} is older than its store: use the current directory");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
-        with_large_stack(|| match position {
+        let result = with_large_stack(|| match position {
             Some(position) if position.continues(self.log()?, snapshot.last()) => {
                 self.apply_after(position.last, fatal, store)
             }
             _ => {
                 self.restore(&snapshot.data, |from| {
-                    restore_into(&mut store, self.recovery_owner(), from)
+                    store.restore_for(self.recovery_owner(), from)
                 })?;
                 self.apply_after(snapshot.last(), fatal, store)
             }
-        })?
+        })?;
+        result.map_err(|error| match Error::inside(&error) {
+            Some(Error::Outdated(reason)) => unreadable(reason, &self.dir.path),
+            _ => error,
+        })
     }
 
     /// We apply entries that may not be committed, so the old replica must not take the result for
@@ -315,9 +303,9 @@ impl Survivor {
         Owner { replica: !own.replica, ..own }
     }
 
-    fn apply_after<S: Store>(
-        &self, applied: LogId, fatal: Option<CommandPlace>, mut store: S,
-    ) -> io::Result<Recovered<S>> {
+    fn apply_after(
+        &self, applied: LogId, fatal: Option<CommandPlace>, store: &mut dyn DynStore,
+    ) -> io::Result<()> {
         let log = self.log()?;
         let mut position = Position { owner: self.recovery_owner(), last: applied };
         'log: for entry in log.entries.iter().skip(applied.index - log.base.index) {
@@ -329,16 +317,13 @@ impl Survivor {
                     break 'log;
                 }
                 if let Transition::Command { command, .. } = transition {
-                    let command = Encode::decode(command, S::UNCHECKED_FIELDS);
-                    let command = command.map_err(|reason| unreadable(&reason, &self.dir.path))?;
-                    store.apply(command, entry.term).map_err(to_io)?;
+                    store.apply(command, entry.term)?;
                 }
             }
             position.last = LogId { term: entry.term, index: place.index };
-            store.commit(position, false).map_err(to_io)?;
+            store.commit(position, false)?;
         }
-        store.commit(position, true).map_err(to_io)?;
-        Ok(Recovered { state: store, last: self.last })
+        store.commit(position, true)
     }
 }
 

@@ -36,7 +36,7 @@ struct Call {
     goal: Goal,
     /// Whether a successful `Change::Add` continues as a `Change::Promote`.
     wants_voter: bool,
-    promise: Promise<()>,
+    promise: Promise,
     deadline: Instant,
     /// When we last asked a leader, if we ever have.
     asked_at: Option<Instant>,

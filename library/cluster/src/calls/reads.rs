@@ -35,7 +35,7 @@ pub(crate) struct Reads {
 }
 
 struct Read {
-    promise: Promise<()>,
+    promise: Promise,
     deadline: Instant,
     /// The number of the first request that we send after this read began.
     request: u64,

@@ -14,7 +14,7 @@ pub(crate) struct SnapshotCalls {
 }
 
 struct Call {
-    promise: Promise<()>,
+    promise: Promise,
     deadline: Instant,
     /// The index that its snapshot has to reach, once the replica has seen the call.
     goal: Option<Index>,

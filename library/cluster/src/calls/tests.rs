@@ -8,6 +8,7 @@ use super::reconfigure::{ChangeRequest, Reconfigurer};
 use super::writes::Writes;
 use crate::api::address::Address;
 use crate::api::config::Config;
+use crate::api::dyn_store::AnyOutcome;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Wakers};
 use crate::protocol::discovery::Newcomer;
@@ -36,7 +37,7 @@ fn newcomer(id: ReplicaID) -> Newcomer {
     Newcomer { id, address, former_ids: Vec::new(), is_initialized: false, may_replace: true }
 }
 
-fn result_of<V>(pending: &mut Pending<V>) -> Option<Result<V, Error>> {
+fn result_of<V: 'static>(pending: &mut Pending<V>) -> Option<Result<V, Error>> {
     match Pin::new(pending).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => Some(result),
         Poll::Pending => None,
@@ -47,7 +48,7 @@ fn result_of<V>(pending: &mut Pending<V>) -> Option<Result<V, Error>> {
 struct World {
     random: StdRng,
     now: Instant,
-    writes: Writes<u32>,
+    writes: Writes,
     calls: Vec<Pending<u32>>,
     /// The term whose leader the follower has last heard from.
     known_term: Term,
@@ -77,7 +78,8 @@ impl World {
 
     fn submit(&mut self) {
         let command = (self.calls.len() as u32).to_le_bytes().to_vec();
-        self.calls.push(self.writes.begin(command.into(), self.now + TIMEOUT).unwrap());
+        self.calls
+            .push(self.writes.begin(command.into(), self.now + TIMEOUT).unwrap().with_outcome());
     }
 
     /// Does one of the things that a healthy cluster does.
@@ -109,13 +111,15 @@ impl World {
             4 => self.known_term = self.leader.term(),
             _ => self.apply(&mut output.wakers),
         }
-        self.in_flight.extend(output.messages.into_iter().map(|(_, peer_message)| peer_message));
+        self.in_flight.extend(output.messages.into_iter().map(|(_, message)| message));
     }
 
     fn apply(&mut self, wakers: &mut Wakers) {
         for (term, transition) in &self.log[self.applied..self.commit] {
             let outcome = match transition {
-                Transition::Command { stream, command } => Some((*stream, number(command))),
+                Transition::Command { stream, command } => {
+                    Some((*stream, Box::new(number(command)) as AnyOutcome))
+                }
                 _ => None,
             };
             self.writes.on_applied(*term, outcome, wakers);
@@ -128,9 +132,9 @@ impl World {
             return;
         }
         let position = self.random.random_range(0..self.in_flight.len());
-        let peer_message = self.in_flight.remove(position);
+        let message = self.in_flight.remove(position);
         for _ in 0..self.random.random_range(0..3) {
-            self.in_flight.push(peer_message.clone());
+            self.in_flight.push(message.clone());
         }
     }
 
@@ -275,10 +279,8 @@ fn a_late_refusal_does_not_fail_a_change_that_the_next_leader_was_asked_for() {
     changes.send(Leadership { leader: LEADER, term: 1 }, now, &mut output);
     changes.send(Leadership { leader: LEADER, term: 2 }, now + TIMEOUT, &mut output);
     let results = [Err(ChangeError::NotVoter), Ok(())];
-    for ((_, peer_message), result) in output.messages.into_iter().zip(results) {
-        let PeerMessage::Change { id, .. } = peer_message else {
-            panic!("it only asks for changes")
-        };
+    for ((_, message), result) in output.messages.into_iter().zip(results) {
+        let PeerMessage::Change { id, .. } = message else { panic!("it only asks for changes") };
         changes.on_result(id, result, now + TIMEOUT, &mut Wakers::default());
     }
     assert_eq!(result_of(&mut pending), Some(Ok(())));

@@ -16,6 +16,7 @@
 //! A new stream only begins once the previous one is settled, which keeps the commands in order.
 
 use crate::api::config::Config;
+use crate::api::dyn_store::AnyOutcome;
 use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
 use crate::protocol::entry::{StreamID, queued_size};
@@ -33,10 +34,10 @@ use std::time::{Duration, Instant};
 /// network queues, and about as much as TCP has in flight at most.
 const WINDOW_BYTES: Limit = Limit::new("unsettled bytes", 4 << 20, 128);
 
-pub(crate) struct Writes<O> {
+pub(crate) struct Writes {
     /// The commands that are in no stream, and so cannot be applied. Oldest first.
-    waiting: Queue<O>,
-    stream: Option<Stream<O>>,
+    waiting: Queue,
+    stream: Option<Stream>,
     /// The term of the last entry that we have applied. No earlier leader can commit anything more.
     applied_term: Term,
     max_bytes: usize,
@@ -44,11 +45,11 @@ pub(crate) struct Writes<O> {
     probe_interval: Duration,
 }
 
-struct Stream<O> {
+struct Stream {
     id: StreamID,
     leadership: Leadership,
     /// The commands that we have sent but not applied yet. Oldest first.
-    unsettled: Queue<O>,
+    unsettled: Queue,
     /// The position of the oldest unsettled command.
     position: u64,
     /// How many times we have gone back to fill a gap.
@@ -57,20 +58,20 @@ struct Stream<O> {
     idle_since: Option<Instant>,
 }
 
-struct Queue<O> {
-    writes: VecDeque<Write<O>>,
+struct Queue {
+    writes: VecDeque<Write>,
     bytes: usize,
 }
 
-struct Write<O> {
+struct Write {
     command: Bytes,
     /// `None` if the caller has timed out. The command keeps its place in the stream all the same.
-    promise: Option<Promise<O>>,
+    promise: Option<Promise>,
     deadline: Instant,
 }
 
-impl<O> Writes<O> {
-    pub(crate) fn new(config: &Config) -> Writes<O> {
+impl Writes {
+    pub(crate) fn new(config: &Config) -> Writes {
         Writes {
             waiting: Queue::new(),
             stream: None,
@@ -80,7 +81,9 @@ impl<O> Writes<O> {
         }
     }
 
-    pub(crate) fn begin(&mut self, command: Bytes, deadline: Instant) -> Result<Pending<O>, Error> {
+    pub(crate) fn begin(
+        &mut self, command: Bytes, deadline: Instant,
+    ) -> Result<Pending<()>, Error> {
         let unsettled = self.stream.as_ref().map_or(0, |stream| stream.unsettled.bytes);
         if self.waiting.bytes + unsettled >= self.max_bytes {
             return Err(Error::Busy);
@@ -125,7 +128,7 @@ impl<O> Writes<O> {
     /// Takes the stream and the outcome of each command that was applied since the previous call.
     /// `term` is that of the last complete entry.
     pub(crate) fn on_applied(
-        &mut self, term: Term, outcomes: impl IntoIterator<Item = (StreamID, O)>,
+        &mut self, term: Term, outcomes: impl IntoIterator<Item = (StreamID, AnyOutcome)>,
         wakers: &mut Wakers,
     ) {
         self.on_outcomes(outcomes, wakers);
@@ -143,7 +146,7 @@ impl<O> Writes<O> {
     /// Like [`on_applied`](Self::on_applied), but we have not seen all commands up to there,
     /// because a snapshot has taken their place, or the store has stopped applying them.
     pub(crate) fn on_skipped(
-        &mut self, term: Term, outcomes: impl IntoIterator<Item = (StreamID, O)>,
+        &mut self, term: Term, outcomes: impl IntoIterator<Item = (StreamID, AnyOutcome)>,
         wakers: &mut Wakers,
     ) {
         self.on_outcomes(outcomes, wakers);
@@ -153,15 +156,16 @@ impl<O> Writes<O> {
         }
     }
 
-    fn on_outcomes(
-        &mut self, outcomes: impl IntoIterator<Item = (StreamID, O)>, wakers: &mut Wakers,
+    /// Gives the callers of the applied commands their outcomes.
+    pub(crate) fn on_outcomes(
+        &mut self, outcomes: impl IntoIterator<Item = (StreamID, AnyOutcome)>, wakers: &mut Wakers,
     ) {
         for (id, outcome) in outcomes {
             self.on_command(id, outcome, wakers);
         }
     }
 
-    fn on_command(&mut self, id: StreamID, outcome: O, wakers: &mut Wakers) {
+    fn on_command(&mut self, id: StreamID, outcome: AnyOutcome, wakers: &mut Wakers) {
         if let Some(stream) = &mut self.stream
             && stream.id == id
             && let Some(mut write) = stream.unsettled.pop()
@@ -193,8 +197,8 @@ impl<O> Writes<O> {
     }
 }
 
-impl<O> Stream<O> {
-    fn new(leadership: Leadership) -> Stream<O> {
+impl Stream {
+    fn new(leadership: Leadership) -> Stream {
         let id = StreamID(system::random().max(1));
         Stream {
             id,
@@ -207,7 +211,7 @@ impl<O> Stream<O> {
     }
 
     /// Takes as many commands from `waiting` as there is room for, and sends them.
-    fn send_new(&mut self, waiting: &mut Queue<O>, now: Instant, output: &mut Output) {
+    fn send_new(&mut self, waiting: &mut Queue, now: Instant, output: &mut Output) {
         // If the group cannot even settle a command before it times out, more would only add to the
         // backlog, and all later ones would time out too.
         if self.unsettled.writes.front().is_some_and(Write::has_timed_out) {
@@ -262,17 +266,17 @@ impl<O> Stream<O> {
     }
 }
 
-impl<O> Queue<O> {
-    fn new() -> Queue<O> {
+impl Queue {
+    fn new() -> Queue {
         Queue { writes: VecDeque::new(), bytes: 0 }
     }
 
-    fn push(&mut self, write: Write<O>) {
+    fn push(&mut self, write: Write) {
         self.bytes += queued_size(&write.command);
         self.writes.push_back(write);
     }
 
-    fn pop(&mut self) -> Option<Write<O>> {
+    fn pop(&mut self) -> Option<Write> {
         let write = self.writes.pop_front()?;
         self.bytes -= queued_size(&write.command);
         Some(write)
@@ -285,14 +289,14 @@ impl<O> Queue<O> {
     }
 }
 
-impl<O> Write<O> {
+impl Write {
     fn has_timed_out(&self) -> bool {
         self.promise.is_none()
     }
 
-    fn resolve(&mut self, result: Result<O, Error>, wakers: &mut Wakers) {
+    fn resolve(&mut self, result: Result<AnyOutcome, Error>, wakers: &mut Wakers) {
         if let Some(promise) = self.promise.take() {
-            promise.resolve(result, wakers);
+            promise.resolve_with(result, wakers);
         }
     }
 }

@@ -14,19 +14,23 @@ impl Config {
     /// [`release`](Self::release), or else of the executable and that type. Replicas only compare
     /// their states if theirs are equal.
     pub fn release_hash<S>(&self) -> u64 {
+        self.release_hash_of(type_name::<S>())
+    }
+
+    pub(crate) fn release_hash_of(&self, store_type: &str) -> u64 {
         if let Some(name) = &self.release {
             return mix_bytes(name.as_bytes());
         }
         let program = *PROGRAM.get().lock().get_or_insert_with(checksum);
-        mix(program, mix_bytes(type_name::<S>().as_bytes()))
+        mix(program, mix_bytes(store_type.as_bytes()))
     }
 }
 
 /// Call this at a start. An upgrade may replace the executable while we run, and only on Linux can
 /// we still read the old one then.
-pub(crate) fn pin_release<S>(config: &Config) {
+pub(crate) fn pin_release(config: &Config, store_type: &str) {
     if !cfg!(target_os = "linux") && config.consistency_check_interval.is_some() {
-        config.release_hash::<S>();
+        config.release_hash_of(store_type);
     }
 }
 

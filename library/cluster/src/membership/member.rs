@@ -10,7 +10,8 @@ use crate::api::address::Address;
 use crate::api::config::{Config, Joining};
 use crate::api::error::FenceReason;
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
-use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMarks, MemberMeta};
+use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMark};
+use crate::protocol::meta::{HighWaterMarks, MemberMeta};
 use crate::protocol::stats::PeerStats;
 use little_raft::{Body, LogId, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
@@ -207,9 +208,11 @@ impl LocalMember {
     }
 
     /// Call this with each answer from a bound replica of our group.
-    pub(crate) fn on_response(&mut self, header: &Header, committed: &CommittedMembership) {
-        if let Some(mark) = header.marks.get(&header.from) {
-            self.detector.on_verified(header.from, *mark);
+    pub(crate) fn on_response(
+        &mut self, from: ReplicaID, mark: Option<HighWaterMark>, committed: &CommittedMembership,
+    ) {
+        if let Some(mark) = mark {
+            self.detector.on_verified(from, mark);
         }
         if (committed.index, committed.term) > (self.committed.index, self.committed.term) {
             self.committed = committed.clone();

@@ -15,6 +15,7 @@
 //! Each move holds up writes for a moment, so a *cool-down* follows every election. It doubles with
 //! every attempt that fails.
 
+use crate::api::address::Address;
 use crate::api::config::Config;
 use crate::protocol::stats::PeerStats;
 use little_raft::ReplicaID;
@@ -103,6 +104,20 @@ pub(crate) enum Reason {
     Unhealthy,
     Priority,
     Balance,
+}
+
+impl Reason {
+    /// Logs that the replica with this name hands over.
+    pub(crate) fn log(self, name: &str, successor: &Address) {
+        let (level, why) = match self {
+            Reason::SlowDisk => (log::Level::Warn, "its own disk is much slower"),
+            Reason::SlowLink => (log::Level::Warn, "its link to a voter is much slower"),
+            Reason::Unhealthy => (log::Level::Warn, "its store is behind or its snapshots fail"),
+            Reason::Priority => (log::Level::Info, "that replica has a higher priority"),
+            Reason::Balance => (log::Level::Info, "that host leads fewer groups"),
+        };
+        log::log!(level, "{name} hands over to {successor}, because {why}");
+    }
 }
 
 impl HostLoad {

@@ -136,12 +136,23 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub(crate) fn send(&mut self, to: ReplicaID, peer_message: PeerMessage) {
-        self.messages.push((to, peer_message));
+    pub(crate) fn send(&mut self, to: ReplicaID, message: PeerMessage) {
+        self.messages.push((to, message));
     }
 }
 
 impl PeerMessage {
+    /// Discovery is the only exchange that we have with replicas outside our group.
+    pub(crate) fn is_discovery(&self) -> bool {
+        matches!(self, PeerMessage::DiscoveryRequest(_) | PeerMessage::DiscoveryResponse { .. })
+    }
+
+    /// Until a fenced replica stops, it still looks for the leader, to get the result of the call
+    /// that has removed it.
+    pub(crate) fn is_for_fenced_replicas(&self) -> bool {
+        self.is_discovery() || matches!(self, PeerMessage::Changed { .. })
+    }
+
     pub(crate) fn into_packet(self, group_id: u64, header: &Header) -> io::Result<Packet> {
         Ok(Packet::new(group_id, encode_sized(&(header, &self))?))
     }
@@ -149,12 +160,12 @@ impl PeerMessage {
     /// Fails with a description of what was wrong with the packet.
     pub(crate) fn from_packet(packet: Bytes) -> Result<(Header, PeerMessage), &'static str> {
         let decoded = postcard::take_from_bytes::<(Header, PeerMessage)>(&packet);
-        let ((header, mut peer_message), rest) =
+        let ((header, mut message), rest) =
             decoded.map_err(|_| "a packet from another kind of program")?;
-        if let PeerMessage::Chunk(chunk) = &mut peer_message {
+        if let PeerMessage::Chunk(chunk) = &mut message {
             chunk.bytes = packet.slice_ref(rest);
         }
-        Ok((header, peer_message))
+        Ok((header, message))
     }
 }
 

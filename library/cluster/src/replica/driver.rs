@@ -1,23 +1,25 @@
-//! The core's two traits. Each method passes its news on to the part that it concerns.
+//! Implements the core's two traits, and so connects the core to all features.
 //!
-//! Whenever that news may let some work go on, which is after each entry and each status, we run
-//! [`Driver::handle_events`] and [`Driver::begin_work`]. Both only look at how things stand, so it
-//! does no harm to run them at any other time.
+//! In each iteration of its loop, the core asks us for messages and proposals, writes its log, and
+//! gives us the committed entries. Then it reports its status, and we run [`Driver::end_iteration`].
+//! That is the main loop of this library, so begin there.
 
 use super::apply::applier::{Applier, Event};
 use super::apply::snapshot_policy::SnapshotPolicy;
 use super::apply::worker::{ApplyWorker, Work};
+use super::leader::Leader;
+use super::lifecycle::Lifecycle;
 use super::message_bus::MessageBus;
 use super::router::Router;
 use super::shared::Shared;
 use crate::api::error::FenceReason;
-use crate::api::store::{Owner, Store};
-use crate::api::subscription::Update;
+use crate::api::store::Owner;
 use crate::consistency::replica::DigestVerifier;
 use crate::protocol::entry::{CheckResult, Transition, contains, entry_size};
-use crate::protocol::message::{Output, PeerMessage, RaftMessage};
+use crate::protocol::message::{Leadership, Output, PeerMessage, RaftMessage};
 use crate::protocol::meta::ORIGIN;
 use crate::protocol::snapshot::SnapshotData;
+use crate::snapshot::archive::Archive;
 use crate::snapshot::sender::{OfferedSnapshot, SnapshotSender};
 use crate::storage::applied::AppliedFile;
 use crate::storage::crash_marker::CrashMarker;
@@ -29,13 +31,13 @@ use little_raft::{Request, Snapshot, StateMachine, Status, TransitionState};
 use little_raft_system as system;
 use little_raft_system::simulator::{Traffic, observe, simulator};
 use std::io;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(super) struct Driver<S: Store> {
-    shared: Arc<Shared<S>>,
-    worker: ApplyWorker<S>,
+pub(super) struct Driver {
+    shared: Arc<Shared>,
+    worker: ApplyWorker,
     events: Receiver<Event>,
     /// The last entry that the applier has got. For the core, that is the last applied one.
     queued: LogId,
@@ -46,24 +48,27 @@ pub(super) struct Driver<S: Store> {
     /// Whether the core has given us [`Transition::Dissolve`]. The applier gets nothing from then
     /// on.
     is_dissolved: bool,
-    snapshot_policy: SnapshotPolicy<S>,
+    snapshot_policy: SnapshotPolicy,
     /// A snapshot that the core has yet to take from us.
     finished: Option<Snapshot<SnapshotData>>,
     verifier: DigestVerifier,
     applied_file: Option<AppliedFile>,
-    router: Router<S>,
+    router: Router,
+    /// The old entries that we keep in case we are elected. While we lead, the leader has them.
+    archive: Archive,
+    has_known_a_leader: bool,
 }
 
-impl<S: Store> Driver<S> {
+impl Driver {
     /// `last` is the last entry that we may have shown. Only a replica on disk has `files`, a
     /// `applied_file` and a `crash_marker`.
     pub(super) fn new(
-        shared: Arc<Shared<S>>, bus: MessageBus<S>, owner: Owner, last: LogId,
+        shared: Arc<Shared>, bus: MessageBus, owner: Owner, last: LogId,
         files: Option<SnapshotFiles>, applied_file: Option<AppliedFile>,
         crash_marker: Option<CrashMarker>,
-    ) -> io::Result<Driver<S>> {
+    ) -> io::Result<Driver> {
         let (send_event, events) = unbounded();
-        *shared.group_id.lock() = Some(owner.group);
+        shared.status.edit(|status| status.group_id = Some(owner.group));
         let applier =
             Applier::new(shared.clone(), files.clone(), owner, last, crash_marker, send_event);
         Ok(Driver {
@@ -77,6 +82,8 @@ impl<S: Store> Driver<S> {
             finished: None,
             verifier: DigestVerifier::new(shared.config.consistency_check_interval),
             applied_file,
+            archive: Archive::new(files.clone()),
+            has_known_a_leader: false,
             router: Router::new(shared.clone(), bus, files),
             shared,
         })
@@ -121,6 +128,162 @@ impl<S: Store> Driver<S> {
         self.has_changed = true;
     }
 
+    /// Gives each feature its turn. The core's log is durable at this point.
+    fn end_iteration(&mut self, status: Status, now: Instant) {
+        // First we find out who we are. We may have been removed, and a fenced replica follows no
+        // leader. All later steps depend on who leads.
+        self.router.bus.on_status(&status, self.queued.term, now);
+        self.track_leader(&status, now);
+
+        // These are every replica's duties. The applier may report a digest that fences us, and we
+        // have to know that before we send anybody our snapshot.
+        self.router.hints.extend(self.router.monitor.adapt_timeouts(&status, now));
+        self.fetch_snapshot(&status, now);
+        self.send_note(&status, now);
+        self.handle_events(now);
+        self.request_consistency_check(&status, now);
+
+        // These are mostly the leader's. Its decisions come last, because a membership change
+        // depends on the members' health, and a snapshot that waits to be sent makes a consistency
+        // check urgent.
+        self.check_health(&status, now);
+        self.announce_commit(&status);
+        self.catch_up_followers(&status, now);
+        let answers = self.advance_changes_and_checks(&status, now);
+
+        // Now our callers get their results. We publish the status before we answer a change, so
+        // that its caller sees the new members there.
+        self.worker.settle_calls();
+        self.publish(status, now);
+        self.router.flush(answers);
+
+        // Any step above may have left work for the core, so only now do we ask it to come back.
+        self.router.schedule_hints_and_request();
+        self.begin_work(now);
+        self.update_applied_file(now, self.shared.config.heartbeat_interval);
+    }
+
+    /// Takes note of who leads, and begins or ends our own part as the leader.
+    fn track_leader(&mut self, status: &Status, now: Instant) {
+        let term = status.term;
+        if let Some(leader) = &mut self.router.leader {
+            leader.proposals.assert_appended_in_term(term);
+        }
+        let leader = if self.router.bus.is_fenced() { None } else { status.leader };
+        self.has_known_a_leader |= leader.is_some();
+        let leadership = leader.map(|leader| Leadership { leader, term });
+        if leadership == self.router.leadership {
+            return;
+        }
+        self.forget_leader();
+        self.router.leadership = leadership;
+        if leader == Some(self.shared.mailbox.id) {
+            let archive = replace(&mut self.archive, Archive::new(None));
+            self.router.leader = Some(Leader::new(&self.shared, status, archive, now));
+        }
+    }
+
+    /// Forgets the leader, even if that is us.
+    fn forget_leader(&mut self) {
+        self.router.leadership = None;
+        self.router.monitor.on_new_leadership();
+        if let Some(leader) = self.router.leader.take() {
+            self.archive = leader.snapshot_sender.archive;
+        }
+    }
+
+    fn fetch_snapshot(&mut self, status: &Status, now: Instant) {
+        let mut output = Output::default();
+        self.router.snapshot_receiver.on_status(status.term, status.commit, now, &mut output);
+        self.router.flush(output);
+    }
+
+    fn send_note(&mut self, status: &Status, now: Instant) {
+        let interval = self.shared.config.shortest_election_timeout();
+        let Some(update) = self.shared.notes.lock().take_due(now, interval) else { return };
+        let mut output = Output::default();
+        for member in status.membership.members() {
+            output.send(member, PeerMessage::Note(update.clone()));
+        }
+        self.router.flush(output);
+    }
+
+    /// Updates our statistics, and frees the archive if it has to go. If we lead, also tells the
+    /// members how the group is doing, and hands over if another voter would do better.
+    fn check_health(&mut self, status: &Status, now: Instant) {
+        let Router { bus, monitor, leader, .. } = &mut self.router;
+        let is_due = monitor.check(status, now);
+        bus.stats = monitor.own;
+        if !is_due {
+            return;
+        }
+        let Some(leader) = leader else {
+            self.archive.clear_unless_room();
+            if !monitor.has_laggard {
+                self.archive.clear();
+            }
+            return;
+        };
+        leader.snapshot_sender.archive.clear_unless_room();
+        let addresses = bus.local_member.addresses();
+        let mut output = Output::default();
+        leader.report_health(status, addresses, monitor, now, &mut output);
+        let snapshots_fail = self.snapshot_policy.cannot_serve_followers();
+        let handover = leader.hand_over_if_due(status, monitor, snapshots_fail, now);
+        if let Some((successor, reason)) = handover
+            && let Some(address) = addresses.get(&successor)
+        {
+            reason.log(self.shared.mailbox.logger.name(), address);
+        }
+        self.router.flush(output);
+    }
+
+    fn announce_commit(&mut self, status: &Status) {
+        let Some(leader) = &mut self.router.leader else { return };
+        for heartbeat in leader.take_commit_heartbeats(status.commit) {
+            self.router.bus.send_message(heartbeat);
+        }
+    }
+
+    /// Archives what the core has compacted. If we lead, also sends old entries or a snapshot to the
+    /// followers that are too far behind for the log.
+    fn catch_up_followers(&mut self, status: &Status, now: Instant) {
+        // A store that keeps its own position may be too large to send to a follower that has merely
+        // been restarted, so for such a store, we keep entries before anybody asks for them.
+        let is_durable = self.snapshot_policy.is_durable();
+        let Some(leader) = &mut self.router.leader else {
+            return self.archive_as_follower(is_durable);
+        };
+        let messages = leader.catch_up(status, &mut self.shared.log.lock(), is_durable, now);
+        match messages {
+            Ok(messages) => messages.into_iter().for_each(|it| self.router.bus.send_message(it)),
+            Err(error) => self.shared.mailbox.logger.warn(&format!(
+                "cannot keep old entries, so a follower that is behind needs a snapshot: {error}"
+            )),
+        }
+    }
+
+    /// Keeps what we have compacted as a follower, if a member may need it once we lead.
+    fn archive_as_follower(&mut self, is_durable: bool) {
+        let Some(compacted) = self.shared.log.lock().take_compacted() else { return };
+        if is_durable && self.router.monitor.has_laggard {
+            // If this fails, it is the leader's business to warn.
+            let _ = self.archive.append(&compacted, self.shared.config.catch_up_bytes as u64);
+        } else {
+            self.archive.clear();
+        }
+    }
+
+    /// Returns the answers to the changes that are done.
+    fn advance_changes_and_checks(&mut self, status: &Status, now: Instant) -> Output {
+        let mut answers = Output::default();
+        if let Some(leader) = &mut self.router.leader {
+            leader.on_status(status, self.router.bus.local_member.addresses(), now, &mut answers);
+        }
+        answers
+    }
+
+    /// Acts on what the applier has finished. Like `begin_work`, this also runs after each entry.
     fn handle_events(&mut self, now: Instant) {
         while let Ok(event) = self.events.try_recv() {
             match event {
@@ -148,7 +311,9 @@ impl<S: Store> Driver<S> {
                 Event::NoDigest => self.verifier.abstain(),
             }
             if self.verifier.is_outvoted() {
-                self.router.fence(FenceReason::Diverged);
+                self.router.bus.fence(FenceReason::Diverged);
+                // From now on, we neither offer our snapshot nor report our digests.
+                self.forget_leader();
             }
         }
     }
@@ -168,7 +333,7 @@ impl<S: Store> Driver<S> {
     fn on_check_result(&mut self, result: CheckResult, now: Instant) {
         self.verifier.on_check_result(result, now);
         // A dispute in the log that we replay may be long over.
-        if result == CheckResult::Disputed && self.router.has_known_a_leader() {
+        if result == CheckResult::Disputed && self.has_known_a_leader {
             self.shared.mailbox.logger.warn(
                 "sees that the replicas' states differ, and no quorum agrees. All carry on, but \
                  none is sent a snapshot: check that `apply` is deterministic, and remove the \
@@ -210,7 +375,7 @@ impl<S: Store> Driver<S> {
     /// Updates the note, unless we have done that within the last `interval`.
     fn update_applied_file(&mut self, now: Instant, interval: Duration) {
         if let Some(applied_file) = &mut self.applied_file {
-            let survived = self.shared.state.survived();
+            let survived = self.shared.status.read(|status| status.survived);
             applied_file.update(
                 self.queued,
                 survived,
@@ -221,20 +386,13 @@ impl<S: Store> Driver<S> {
         }
     }
 
-    fn publish(&self, mut status: Status, now: Instant) {
-        let (applied, is_current) = self.shared.state.applied();
-        status.applied = applied;
-        let update = Update {
-            leader: status.leader,
-            term: status.term,
-            applied: if is_current { applied } else { 0 },
-        };
-        self.shared.mailbox.status.publish(status, now);
-        self.shared.publisher.publish(|latest| *latest = update);
+    fn publish(&self, core: Status, now: Instant) {
+        let timeout = self.router.monitor.timeouts.shortest();
+        self.shared.status.edit(|status| status.set_core(core, now, timeout));
     }
 }
 
-impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
+impl Cluster<Transition, SnapshotData> for Driver {
     fn send_message(&mut self, _to_id: ReplicaID, message: RaftMessage) {
         self.router.send_message(message);
     }
@@ -260,19 +418,7 @@ impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
 
     // The core calls this at the end of each iteration, when its log is durable.
     fn register_status(&mut self, status: Status) {
-        let now = system::now();
-        self.router.on_status(&status, self.queued.term, now);
-        self.handle_events(now);
-        self.request_consistency_check(&status, now);
-        self.router.check_health(&status, self.snapshot_policy.cannot_serve_followers(), now);
-        let answers = self.router.lead(&status, self.snapshot_policy.is_durable(), now);
-        self.worker.settle_calls();
-        // We publish before we answer, so that our own callers see their change in the status.
-        self.publish(status, now);
-        self.router.flush(answers);
-        self.router.schedule_hints_and_request();
-        self.begin_work(now);
-        self.update_applied_file(now, self.shared.config.heartbeat_interval);
+        self.end_iteration(status, system::now());
     }
 
     fn get_pending_requests(&mut self) -> Vec<Request> {
@@ -291,7 +437,7 @@ impl<S: Store> Cluster<Transition, SnapshotData> for Driver<S> {
     }
 }
 
-impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
+impl StateMachine<Transition, SnapshotData> for Driver {
     fn get_pending_transitions(&mut self) -> Vec<Transition> {
         let now = system::now();
         // If we lead, this turns our own writes into proposals.
@@ -374,7 +520,7 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
         self.has_changed = true;
         self.finished = None;
         // The initial state, or the snapshot that we start from, is not worth a line.
-        if self.queued.index > ORIGIN.index && self.router.has_known_a_leader() {
+        if self.queued.index > ORIGIN.index && self.has_known_a_leader {
             let name = self.shared.mailbox.logger.name();
             log::info!("{name} installed a snapshot up to index {}", self.queued.index);
         }
@@ -393,12 +539,12 @@ impl<S: Store> StateMachine<Transition, SnapshotData> for Driver<S> {
     }
 }
 
-impl<S: Store> Drop for Driver<S> {
+impl Drop for Driver {
     fn drop(&mut self) {
         self.update_applied_file(system::now(), Duration::ZERO);
         self.worker.settle_calls();
         // Our callers should not have to wait for the store, nor for a snapshot to be written.
         self.shared.mailbox.halt();
-        self.shared.close();
+        self.shared.update_lifecycle(Lifecycle::stop);
     }
 }

@@ -1,15 +1,16 @@
 //! Works out a replica's [`Health`] on the caller's thread, so that it also works while the replica
 //! is stuck.
 
+use super::lifecycle::Stage;
 use super::shared::Shared;
-use super::state_lock::Condition;
+use super::status::ReplicaStatus;
 use crate::api::error::{Error, FenceReason, NotMemberReason};
 use crate::api::health::{Health, MemberHealth, Phase};
 use crate::api::progress::{SnapshotProgress, SnapshotTask};
-use crate::api::store::Store;
+use crate::protocol::meta::Addresses;
 use crate::protocol::stats::GroupHealth;
 use crate::storage::space::reserve_of;
-use little_raft::Status;
+use little_raft::{Index, Status};
 use little_raft_system as system;
 use little_raft_system::files::Space;
 use std::time::{Duration, Instant};
@@ -25,95 +26,87 @@ fn is_loading(progress: &SnapshotProgress) -> bool {
     )
 }
 
-impl<S: Store> Shared<S> {
+impl Shared {
     /// What we can tell about ourselves, provided that the replica's thread is running.
     pub(super) fn phase(
-        &self, status: &Status, progress: &[SnapshotProgress], now: Instant,
+        &self, stage: &Stage, status: &Status, progress: &[SnapshotProgress], now: Instant,
     ) -> Phase {
-        match self.state.condition() {
-            Condition::NotMember(NotMemberReason::Joining) => Phase::Joining,
-            Condition::NotMember(_) => Phase::Waiting,
-            Condition::Fenced(FenceReason::Removed) => Phase::Removed,
-            Condition::Fenced(_) | Condition::Broken => Phase::Stopped,
-            Condition::Outdated(_) => Phase::Outdated,
+        match stage {
+            Stage::NotMember(NotMemberReason::Joining) => Phase::Joining,
+            Stage::NotMember(_) => Phase::Waiting,
+            Stage::Fenced(FenceReason::Removed) => Phase::Removed,
+            Stage::Fenced(_) | Stage::Broken => Phase::Stopped,
+            Stage::Outdated(_) => Phase::Outdated,
             _ if self.is_store_stuck(now) => Phase::Stuck,
             _ if status.commit == 0 => Phase::Joining,
             _ if progress.iter().any(is_loading) => Phase::Loading,
             _ if status.leader.is_none() => Phase::Leaderless,
-            Condition::CatchingUp => Phase::Loading,
-            Condition::Current => Phase::Serving,
+            Stage::CatchingUp => Phase::Loading,
+            Stage::Current => Phase::Serving,
         }
     }
 
     fn is_store_stuck(&self, now: Instant) -> bool {
-        self.watch.store_busy_for(now) > self.config.longest_election_timeout() * STUCK_IN_ELECTIONS
+        self.timers.store_busy_for(now)
+            > self.config.longest_election_timeout() * STUCK_IN_ELECTIONS
     }
 
     pub(crate) fn health(&self) -> Health {
         let now = system::now();
-        let status = self.mailbox.status.get();
+        let published = self.status.read(ReplicaStatus::clone);
+        let stage = published.lifecycle.stage();
+        let status = published.core(now);
         let progress = self.mailbox.meters.read();
         let leader = status.as_ref().and_then(|status| status.leader);
-        let group_health = leader.and_then(|_| self.watch.group_health.lock().clone());
-        let group_health =
-            group_health.unwrap_or_else(|| self.group_health_without_leader(status.as_ref()));
+        let group_health = leader.and_then(|_| published.group_health.clone());
+        let group_health = group_health
+            .unwrap_or_else(|| group_health_without_leader(&published.members, status.as_ref()));
         // The replica's own thread exports the initial state, and usually imports a `State`.
         let is_bootstrapping = status.as_ref().is_some_and(|status| status.commit == 0);
         let is_excused = progress.iter().any(|progress| match progress.task {
             SnapshotTask::Writing => is_bootstrapping,
-            task => S::IS_VALUE && task == SnapshotTask::Restoring,
+            task => self.apply_mode.blocks_replica(task),
         });
-        let phase = match status.as_ref().map(|status| self.phase(status, &progress, now)) {
-            None if self.stop_reason() == Error::Fenced(FenceReason::Removed) => Phase::Removed,
+        let phase = match status.as_ref().map(|status| self.phase(stage, status, &progress, now)) {
+            None if *stage == Stage::Fenced(FenceReason::Removed) => Phase::Removed,
             None => Phase::Stopped,
-            Some(_) if self.mailbox.status.is_stuck(now) && !is_excused => Phase::Stuck,
+            Some(_) if published.is_stuck(now) && !is_excused => Phase::Stuck,
             Some(Phase::Serving) if group_health.phase_of(self.mailbox.id) == Phase::Loading => {
                 Phase::Loading
             }
             Some(phase) => phase,
         };
         let space = self.dir.as_ref().and_then(|dir| system::files().space(dir));
-        let (applied, _) = self.state.applied();
         Health {
             address: self.mailbox.address.to_string(),
             phase,
-            reason: self.reason_for(phase, now),
-            warnings: self.warnings(phase, space),
-            snapshot_error: self.watch.snapshot_error.lock().clone(),
-            leader: leader.and_then(|id| Some(self.members.lock().get(&id)?.to_string())),
+            reason: self.reason_for(&published, phase, now),
+            warnings: self.warnings(&published, phase, space),
+            snapshot_error: published.snapshot_error.clone(),
+            leader: published.leader(now),
             term: status.as_ref().map_or(0, |status| status.term),
             commit: status.as_ref().map_or(0, |status| status.commit),
-            applied,
+            applied: published.applied,
             members: group_health.members,
             can_spare_a_voter: group_health.can_spare_a_voter,
             progress,
-            write_time: self.watch.latest_write().map_or(Duration::ZERO, |write| write.time),
+            write_time: self.timers.latest_write().map_or(Duration::ZERO, |write| write.time),
             free_bytes: space.map(|space| space.free),
         }
     }
 
-    fn group_health_without_leader(&self, status: Option<&Status>) -> GroupHealth {
-        let mut members = Vec::new();
-        for (id, address) in self.members.lock().iter() {
-            let is_voter = status.is_some_and(|status| status.membership.voters.contains(id));
-            members.push(MemberHealth::unknown(*id, address.to_string(), is_voter));
-        }
-        members.sort_by(|a, b| a.address.cmp(&b.address));
-        GroupHealth { members, can_spare_a_voter: false }
-    }
-
-    fn reason_for(&self, phase: Phase, now: Instant) -> String {
-        let text = match (phase, self.state.condition()) {
+    fn reason_for(&self, published: &ReplicaStatus, phase: Phase, now: Instant) -> String {
+        let text = match (phase, published.lifecycle.stage().clone()) {
             (Phase::Serving, _) => "",
-            (_, Condition::Fenced(reason)) => return reason.to_string(),
-            (Phase::Stopped, _) => match self.ending.get() {
+            (_, Stage::Fenced(reason)) => return reason.to_string(),
+            (Phase::Stopped, _) => match self.exit.get() {
                 Some(Err(error)) => return error.to_string(),
                 Some(Ok(())) => "the program has stopped it",
                 None => "it is stopping",
             },
-            (Phase::Stuck, _) => return self.why_stuck(now),
-            (_, Condition::NotMember(reason)) => return reason.to_string(),
-            (_, Condition::Outdated(reason)) => return Error::Outdated(reason).to_string(),
+            (Phase::Stuck, _) => return self.why_stuck(published.applied, now),
+            (_, Stage::NotMember(reason)) => return reason.to_string(),
+            (_, Stage::Outdated(reason)) => return Error::Outdated(reason).to_string(),
             (Phase::Joining, _) => "it has been admitted, and waits for the leader's snapshot",
             (Phase::Leaderless, _) => {
                 "it hears from no leader: check that a quorum is running and connected"
@@ -123,38 +116,38 @@ impl<S: Store> Shared<S> {
         text.into()
     }
 
-    fn why_stuck(&self, now: Instant) -> String {
-        let (applied, _) = self.state.applied();
-        if let Some(time) = self.watch.writing_for(now) {
+    fn why_stuck(&self, applied: Index, now: Instant) -> String {
+        if let Some(time) = self.timers.writing_for(now) {
             format!("a write to its log has not returned for {time:.1?}: check the disk")
         } else if self.is_store_stuck(now) {
-            let time = self.watch.store_busy_for(now);
+            let time = self.timers.store_busy_for(now);
             format!(
                 "its store has not got past index {applied} for {time:.1?}: check the disk, and \
                  look for an `apply`, a `commit` or a read that does not return"
             )
         } else {
-            let others = if S::IS_VALUE { "an `apply`, a read or " } else { "" };
+            let code = self.apply_mode.blocking_code();
             format!(
                 "its thread has stopped after index {applied}: check the disk, and look for \
-                 {others}a logger that does not return"
+                 {code} that does not return"
             )
         }
     }
 
-    fn warnings(&self, phase: Phase, space: Option<Space>) -> Vec<String> {
+    fn warnings(
+        &self, published: &ReplicaStatus, phase: Phase, space: Option<Space>,
+    ) -> Vec<String> {
         // In these phases, the log mostly repeats the reason.
         let is_explained = matches!(phase, Phase::Stuck | Phase::Joining | Phase::Waiting);
         let mut warnings = if is_explained { Vec::new() } else { self.mailbox.logger.recent() };
-        warnings.extend(self.watch.snapshot_error.lock().clone());
-        let (applied, _) = self.state.applied();
-        if let Some(command) = *self.watch.fatal_command.lock()
-            && applied < command.index
+        warnings.extend(published.snapshot_error.clone());
+        if let Some(command) = published.fatal_command
+            && published.applied < command.index
         {
             warnings.push(format!("died in its previous run while it applied {command}"));
         }
         if let Some(space) = space {
-            let needed = reserve_of(space).saturating_add(*self.watch.snapshot_bytes.lock());
+            let needed = reserve_of(space).saturating_add(published.snapshot_bytes);
             if space.free < needed {
                 warnings.push(format!(
                     "has {} MB of free space, but needs {} MB for its log and another snapshot: \
@@ -166,4 +159,14 @@ impl<S: Store> Shared<S> {
         }
         warnings
     }
+}
+
+fn group_health_without_leader(addresses: &Addresses, status: Option<&Status>) -> GroupHealth {
+    let mut members = Vec::new();
+    for (id, address) in addresses {
+        let is_voter = status.is_some_and(|status| status.membership.voters.contains(id));
+        members.push(MemberHealth::unknown(*id, address.to_string(), is_voter));
+    }
+    members.sort_by(|a, b| a.address.cmp(&b.address));
+    GroupHealth { members, can_spare_a_voter: false }
 }

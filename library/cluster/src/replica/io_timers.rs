@@ -1,25 +1,15 @@
-//! What a replica's threads are busy with. Other threads can look at this while they hang, so none
-//! of these locks is ever held for long.
+//! Times the writes to the log and the calls to the store. Other threads can see how long one has
+//! been running, which is how we tell a hung disk from a hung store.
 
-use crate::protocol::stats::GroupHealth;
-use crate::storage::crash_marker::CommandPlace;
 use little_raft_system as system;
 use little_raft_system::sync::Mutex;
 use std::time::{Duration, Instant};
 
 #[derive(Default)]
-pub(crate) struct Watch {
+pub(crate) struct IoTimers {
     log: Mutex<LogWrites>,
     /// Since when a store's thread has been working on its current entry or checkpoint.
     store_busy_since: Mutex<Option<Instant>>,
-    /// The latest overview of the current leader.
-    pub(super) group_health: Mutex<Option<GroupHealth>>,
-    /// Why the latest snapshot or export has failed, if it has.
-    pub(super) snapshot_error: Mutex<Option<String>>,
-    /// The size of the latest snapshot or export that had any bytes.
-    pub(super) snapshot_bytes: Mutex<u64>,
-    /// The command in which the previous run died.
-    pub(super) fatal_command: Mutex<Option<CommandPlace>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,7 +24,7 @@ struct LogWrites {
     latest: Option<LogWrite>,
 }
 
-impl Watch {
+impl IoTimers {
     pub(super) fn time_write<R>(&self, write: impl FnOnce() -> R) -> R {
         let began = system::now();
         self.log.lock().busy_since = Some(began);

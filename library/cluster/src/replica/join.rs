@@ -2,14 +2,12 @@
 //! started yet, and the log is not even opened, so nothing that arrives can change our data.
 
 use super::apply::applier::write_snapshot;
+use super::lifecycle::Stage;
 use super::shared::Shared;
-use super::state_lock::Condition;
 use crate::api::address::Address;
 use crate::api::config::Bootstrap;
-use crate::api::error::{Error, FenceReason, NotMemberReason, to_io};
+use crate::api::error::{FenceReason, NotMemberReason};
 use crate::api::snapshot_writer::Encoder;
-use crate::api::store::{Store, check_complete, position_of};
-use crate::calls::Admission;
 use crate::membership::joiner::{Decision, Joiner};
 use crate::protocol::discovery::{BootstrapOffer, DiscoveryRequest};
 use crate::protocol::message::PeerMessage;
@@ -35,9 +33,8 @@ pub(super) struct Joined {
 }
 
 /// Returns once we belong to a group at our address, or `None` if the replica has to stop first.
-pub(super) fn join_group<S: Store>(
-    shared: &Shared<S>, sender: &mut PacketSender, storage: &mut ReplicaStorage,
-    mut meta: ReplicaMeta,
+pub(super) fn join_group(
+    shared: &Shared, sender: &mut PacketSender, storage: &mut ReplicaStorage, mut meta: ReplicaMeta,
 ) -> io::Result<Option<Joined>> {
     let snapshot_bytes = shared.config.snapshot_bytes;
     if let ReplicaMeta::Initialized(member_meta) = &mut meta
@@ -54,7 +51,8 @@ pub(super) fn join_group<S: Store>(
         let log = storage.open_log(&member_meta, snapshot_bytes)?;
         return Ok(Some(Joined { member_meta, log }));
     }
-    let has_had_data = storage.has_had_data() || shared.state.inspect(position_of)?.is_some();
+    let has_had_data =
+        storage.has_had_data() || shared.state.inspect(|store| store.position())?.is_some();
     let offer = prepare_offer(shared, &meta)?;
     let joiner = Joiner::new(
         shared.mailbox.id,
@@ -76,15 +74,14 @@ pub(super) fn join_group<S: Store>(
             return Ok(None);
         }
     };
-    shared.state.set_condition(Condition::CatchingUp);
-    shared.update_calls(|calls, wakers| calls.set_admission(Admission::All, wakers));
+    shared.enter(Stage::CatchingUp);
     if previous.is_none() {
         storage.create_log(&member_meta)?;
     }
     let mut log = storage.open_log(&member_meta, snapshot_bytes)?;
     if is_bootstrapping {
         let result = begin_log(&mut log.log_storage, &member_meta.joined_in, || {
-            let writer = shared.state.inspect(S::snapshot).map_err(to_io)?;
+            let writer = shared.state.inspect(|store| store.snapshot())?;
             let files = log.files.clone();
             let write = || write_snapshot(shared, files, ORIGIN, writer, Encoder::Buffered);
             Ok(with_large_stack(write)??.data)
@@ -105,7 +102,7 @@ pub(super) fn join_group<S: Store>(
 }
 
 /// A restore never replaces data. It is also how the operator decides for a superseded group.
-fn keep_instead_of_restoring<S: Store>(shared: &Shared<S>, member_meta: &mut MemberMeta) {
+fn keep_instead_of_restoring(shared: &Shared, member_meta: &mut MemberMeta) {
     shared.mailbox.logger.warn(
         "has data, and keeps it: switch `restoring` off if the restore is done, and only erase \
          the data if the backup has yet to replace it",
@@ -115,29 +112,25 @@ fn keep_instead_of_restoring<S: Store>(shared: &Shared<S>, member_meta: &mut Mem
 }
 
 /// If we are a founder, returns our offer.
-fn prepare_offer<S: Store>(
-    shared: &Shared<S>, meta: &ReplicaMeta,
-) -> io::Result<Option<BootstrapOffer>> {
+fn prepare_offer(shared: &Shared, meta: &ReplicaMeta) -> io::Result<Option<BootstrapOffer>> {
     let is_listed = shared.seeds.contains(&shared.mailbox.address);
     if shared.config.bootstrap == Bootstrap::Never || !is_listed || meta.member_meta().is_some() {
         return Ok(None);
     }
     let is_restore = shared.config.bootstrap == Bootstrap::Restore;
     if is_restore {
-        shared.state.inspect(check_complete)?;
+        shared.state.inspect(|store| store.check_complete())?;
     }
     // This runs on a short-lived thread, so that the allocator can release its temporary copies.
-    let digest = with_large_stack(|| match shared.state.inspect(S::digest).map_err(to_io)? {
+    let digest = with_large_stack(|| match shared.state.inspect(|store| store.digest())? {
         Some(digest) => Ok(digest),
-        None => {
-            shared.state.inspect(S::snapshot).map_err(to_io)?.fingerprint().map_err(cannot_store)
-        }
+        None => shared.state.inspect(|store| store.snapshot())?.fingerprint().map_err(cannot_store),
     })??;
     Ok(Some(BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore }))
 }
 
-struct Join<'a, S: Store> {
-    shared: &'a Shared<S>,
+struct Join<'a> {
+    shared: &'a Shared,
     sender: &'a mut PacketSender,
     joiner: Joiner,
     group_id: u64,
@@ -153,7 +146,7 @@ enum Outcome {
     Halted,
 }
 
-impl<S: Store> Join<'_, S> {
+impl Join<'_> {
     fn run(&mut self) -> Outcome {
         while !self.shared.mailbox.should_halt() {
             let now = system::now();
@@ -195,9 +188,9 @@ impl<S: Store> Join<'_, S> {
     }
 
     fn handle(&mut self, Received { from, group_id, bytes }: Received, now: Instant) {
-        let Ok((header, peer_message)) = PeerMessage::from_packet(bytes.into()) else { return };
+        let Ok((header, message)) = PeerMessage::from_packet(bytes.into()) else { return };
         self.joiner.on_header(&from, group_id, &header);
-        match peer_message {
+        match message {
             PeerMessage::DiscoveryRequest(request) => {
                 let response = self.joiner.on_request(&from, &request, now);
                 self.send(
@@ -213,9 +206,9 @@ impl<S: Store> Join<'_, S> {
         }
     }
 
-    fn send(&self, to: &Address, group_id: u64, peer_message: PeerMessage) {
+    fn send(&self, to: &Address, group_id: u64, message: PeerMessage) {
         // We repeat our questions, and so does everybody else.
-        if let Ok(packet) = peer_message.into_packet(group_id, &self.joiner.header()) {
+        if let Ok(packet) = message.into_packet(group_id, &self.joiner.header()) {
             let _ = self.sender.send_packet(to, packet);
         }
     }
@@ -224,14 +217,8 @@ impl<S: Store> Join<'_, S> {
     fn publish(&self, reason: NotMemberReason, now: Instant) {
         let shared = self.shared;
         shared.mailbox.logger.warn_of_waiting(&format!("is not a member yet: {reason}"));
-        let error = Error::NotMember(reason.clone());
-        let joined_in = if reason.needs_operator() {
-            Admission::Nothing(error)
-        } else {
-            Admission::Soon(error)
-        };
-        shared.state.set_condition(Condition::NotMember(reason));
-        shared.update_calls(|calls, wakers| calls.set_admission(joined_in, wakers));
-        shared.mailbox.status.publish(Status::default(), now);
+        shared.enter(Stage::NotMember(reason));
+        let timeout = shared.config.shortest_election_timeout();
+        shared.status.edit(|status| status.set_core(Status::default(), now, timeout));
     }
 }

@@ -3,7 +3,6 @@
 use super::monitor::Monitor;
 use super::shared::Shared;
 use crate::api::health::Phase;
-use crate::api::store::Store;
 use crate::calls::batcher::Batcher;
 use crate::calls::commit_notifier::CommitNotifier;
 use crate::calls::proposals::Proposals;
@@ -38,9 +37,7 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new<S: Store>(
-        shared: &Shared<S>, status: &Status, archive: Archive, now: Instant,
-    ) -> Leader {
+    pub(super) fn new(shared: &Shared, status: &Status, archive: Archive, now: Instant) -> Leader {
         let config = &shared.config;
         let id = shared.mailbox.id;
         let patience = config.longest_election_timeout();
@@ -85,8 +82,8 @@ impl Leader {
     }
 
     /// Makes a new overview, and sends it to all members if that is due.
-    pub(super) fn report_health<S: Store>(
-        &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor<S>, now: Instant,
+    pub(super) fn report_health(
+        &mut self, status: &Status, addresses: &Addresses, monitor: &Monitor, now: Instant,
         output: &mut Output,
     ) {
         let timeout = monitor.timeouts.longest();
@@ -99,8 +96,8 @@ impl Leader {
     }
 
     /// Begins a handover if the latest overview calls for one, and returns to whom and why.
-    pub(super) fn hand_over_if_due<S: Store>(
-        &mut self, status: &Status, monitor: &mut Monitor<S>, cannot_serve_followers: bool,
+    pub(super) fn hand_over_if_due(
+        &mut self, status: &Status, monitor: &mut Monitor, cannot_serve_followers: bool,
         now: Instant,
     ) -> Option<(ReplicaID, Reason)> {
         let Role::Leader { peers, .. } = &status.role else { return None };
@@ -175,7 +172,7 @@ impl Leader {
     }
 
     /// The proposals that the core should append now.
-    pub(super) fn offer<S: Store>(&mut self, shared: &Shared<S>, now: Instant) -> Vec<Transition> {
+    pub(super) fn offer(&mut self, shared: &Shared, now: Instant) -> Vec<Transition> {
         if self.proposals.is_empty() || self.is_holding(now) {
             return Vec::new();
         }
@@ -189,7 +186,7 @@ impl Leader {
     }
 
     /// Makes sure that the core asks for our next offer as soon as the pacer allows one.
-    pub(super) fn schedule_offer<S: Store>(&mut self, shared: &Shared<S>, now: Instant) {
+    pub(super) fn schedule_offer(&mut self, shared: &Shared, now: Instant) {
         let has_proposals = !self.proposals.is_empty();
         // During a hold, our own writes stay in their queue. They are not proposals yet, but they
         // need the alarm too.

@@ -4,17 +4,17 @@
 use super::shared::Shared;
 use crate::api::address::Address;
 use crate::api::error::{Error, FenceReason};
-use crate::api::store::Store;
 use crate::membership::member::{LocalMember, Origin};
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
 use crate::protocol::entry::entry_size;
 use crate::protocol::message::{Change, Leadership, PeerMessage, RaftMessage};
-use crate::protocol::meta::{GroupID, founding_of};
+use crate::protocol::meta::{GroupID, HighWaterMark, founding_of};
 use crate::protocol::packet::Packet;
 use crate::protocol::stats::PeerStats;
 use crate::snapshot::sender::Reply;
 use crate::storage::replica_storage::ReplicaStorage;
 use crate::transport::inbox::Received;
+use crate::transport::mailbox::Mailbox;
 use crate::transport::sender::{Dropped, PacketSender};
 use little_raft::{Body, Hint, Membership, ReplicaID, Status, Term};
 use little_raft_system as system;
@@ -23,8 +23,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-pub(super) struct MessageBus<S: Store> {
-    shared: Arc<Shared<S>>,
+pub(super) struct MessageBus {
+    shared: Arc<Shared>,
     sender: PacketSender,
     pub(super) local_member: LocalMember,
     /// It is dropped after the messenger, so whoever gets our folder next can also have our name.
@@ -41,18 +41,28 @@ pub(super) struct MessageBus<S: Store> {
     stop_at: Option<Instant>,
 }
 
-/// An envelope from a replica of our group.
+/// A message that the router may act on.
 pub(super) struct Delivery {
-    pub(super) from: ReplicaID,
-    pub(super) stats: PeerStats,
-    pub(super) peer_message: PeerMessage,
+    pub(super) source: Source,
+    /// How the sender is doing. We only keep track of that for our own group.
+    pub(super) stats: Option<PeerStats>,
+    pub(super) message: PeerMessage,
 }
 
-impl<S: Store> MessageBus<S> {
+/// The replica that has sent a message.
+pub(super) struct Source {
+    pub(super) id: ReplicaID,
+    address: Address,
+    group_id: u64,
+    /// Its high-water mark, according to itself.
+    mark: Option<HighWaterMark>,
+}
+
+impl MessageBus {
     pub(super) fn new(
-        shared: Arc<Shared<S>>, sender: PacketSender, local_member: LocalMember,
+        shared: Arc<Shared>, sender: PacketSender, local_member: LocalMember,
         storage: ReplicaStorage,
-    ) -> MessageBus<S> {
+    ) -> MessageBus {
         MessageBus {
             shared,
             sender,
@@ -95,9 +105,9 @@ impl<S: Store> MessageBus<S> {
         });
     }
 
-    pub(super) fn send(&self, to: ReplicaID, peer_message: PeerMessage) {
+    pub(super) fn send(&self, to: ReplicaID, message: PeerMessage) {
         if let Some(address) = self.local_member.addresses().get(&to) {
-            self.send_to(address, Some(to), peer_message);
+            self.send_to(address, Some(to), message);
         }
     }
 
@@ -112,9 +122,9 @@ impl<S: Store> MessageBus<S> {
     }
 
     /// Calls and inquiries cope with lost envelopes.
-    fn send_to(&self, address: &Address, member: Option<ReplicaID>, peer_message: PeerMessage) {
+    fn send_to(&self, address: &Address, member: Option<ReplicaID>, message: PeerMessage) {
         let header = self.local_member.header(member, BTreeSet::new(), self.stats);
-        if let Ok(packet) = pack(&self.shared, self.group_id(), &header, peer_message) {
+        if let Ok(packet) = pack(&self.shared, self.group_id(), &header, message) {
             let _ = self.sender.send_packet(address, packet);
         }
     }
@@ -123,55 +133,49 @@ impl<S: Store> MessageBus<S> {
     pub(super) fn discover(&self, address: &Address, request: DiscoveryRequest) {
         if *address == self.shared.mailbox.address {
             let response = self.local_member.response(&request);
-            self.identify(address, self.group_id(), self.shared.mailbox.id, response);
+            self.identify(&self.own_source(), response);
         } else {
             self.send_to(address, None, PeerMessage::DiscoveryRequest(request));
         }
     }
 
-    /// Returns what the core and the calls may see of the packets that have arrived. `leadership`
-    /// is what we tell those who ask.
-    pub(super) fn receive(&mut self, leadership: Option<Leadership>) -> Vec<Delivery> {
+    /// The source of the messages that we send to ourselves.
+    pub(super) fn own_source(&self) -> Source {
+        let Mailbox { id, address, .. } = &*self.shared.mailbox;
+        Source { id: *id, address: address.clone(), group_id: self.group_id(), mark: None }
+    }
+
+    /// Checks the packets that have arrived, and returns the messages that we may act on.
+    pub(super) fn receive(&mut self) -> Vec<Delivery> {
         let mut admitted = Vec::new();
         let last = self.shared.log.lock().last();
         let unverified = self.local_member.unverified_count();
         let mailbox = self.shared.mailbox.clone();
         let logger = &mailbox.logger;
         for Received { from, group_id, bytes } in self.sender.receive_packets() {
-            let (header, peer_message) = match PeerMessage::from_packet(bytes.into()) {
+            let (header, message) = match PeerMessage::from_packet(bytes.into()) {
                 Ok(content) => content,
                 Err(what) => {
                     logger.warn(&format!("ignores {what} from {from}"));
                     continue;
                 }
             };
-            let sender = self.local_member.on_header(&from, group_id, &header, last);
-            if sender == Origin::Rival {
+            let origin = self.local_member.on_header(&from, group_id, &header, last);
+            if origin == Origin::Rival {
                 self.on_rival(&from, GroupID(group_id));
             }
-            match peer_message {
-                // An answer would tell a witness that we are the replica that it remembers.
-                _ if self.local_member.fenced() == Some(FenceReason::RolledBack) => {}
-                PeerMessage::DiscoveryRequest(request) => {
-                    self.on_request(&from, group_id, request, leadership)
-                }
-                PeerMessage::DiscoveryResponse { response, leadership } => {
-                    self.on_response(&from, group_id, &header, response, leadership);
-                }
-                peer_message if sender == Origin::Peer => {
-                    admitted.push(Delivery {
-                        from: header.from,
-                        stats: header.stats,
-                        peer_message,
-                    });
-                }
-                _ => {
-                    logger.ignore(format_args!("a packet from {from} that is for another replica"))
-                }
+            if origin != Origin::Peer && !message.is_discovery() {
+                logger.ignore(format_args!("a packet from {from} that is for another replica"));
+                continue;
             }
+            let mark = header.marks.get(&header.from).copied();
+            let source = Source { id: header.from, address: from, group_id, mark };
+            let stats = (!message.is_discovery()).then_some(header.stats);
+            admitted.push(Delivery { source, stats, message: message });
         }
         if self.local_member.unverified_count() > unverified {
-            // A mark stands still until we have the answer, so we ask at once.
+            // We cannot advance a restarted peer's high-water mark until it has answered, so query
+            // it now.
             self.ask_at = system::now();
         }
         if self.sender.dissolved() == Some(self.group_id()) {
@@ -179,8 +183,11 @@ impl<S: Store> MessageBus<S> {
         }
         // The core must not see a membership before its addresses are durable.
         if !self.store_meta() || self.is_fenced() {
-            admitted
-                .retain(|incoming| matches!(incoming.peer_message, PeerMessage::Changed { .. }));
+            admitted.retain(|delivery| delivery.message.is_for_fenced_replicas());
+        }
+        // Any response would make our peers believe that we are the replica that they remember.
+        if self.local_member.fenced() == Some(FenceReason::RolledBack) {
+            admitted.clear();
         }
         admitted
     }
@@ -200,54 +207,52 @@ impl<S: Store> MessageBus<S> {
         ));
     }
 
-    fn on_request(
-        &self, from: &Address, group_id: u64, request: DiscoveryRequest,
-        leadership: Option<Leadership>,
+    /// Tells the sender who we are and who leads, and asks the leader to add it if it wants that.
+    pub(super) fn on_discovery_request(
+        &self, source: &Source, request: DiscoveryRequest, leadership: Option<Leadership>,
     ) {
+        let response = self.local_member.response(&request);
         self.send_to(
-            from,
+            &source.address,
             None,
-            PeerMessage::DiscoveryResponse {
-                response: self.local_member.response(&request),
-                leadership,
-            },
+            PeerMessage::DiscoveryResponse { response, leadership },
         );
         if let Some(joiner) = request.join
-            && joiner.address == *from
-            && self.local_member.supports(&joiner, group_id)
+            && joiner.address == source.address
+            && self.local_member.supports(&joiner, source.group_id)
         {
             self.change_unattended(Change::Add(joiner));
         }
     }
 
-    fn on_response(
-        &mut self, from: &Address, group_id: u64, header: &Header, response: DiscoveryResponse,
-        leadership: Option<Leadership>,
+    pub(super) fn on_discovery_response(
+        &mut self, source: &Source, response: DiscoveryResponse, leadership: Option<Leadership>,
     ) {
         if let Presence::Member(committed) = &response.presence {
-            if GroupID(group_id) == self.local_member.group() {
-                self.local_member.on_response(header, committed);
+            if GroupID(source.group_id) == self.local_member.group() {
+                self.local_member.on_response(source.id, source.mark, committed);
                 self.reported_leadership = self.reported_leadership.max(leadership);
             } else if response.nonce == self.local_member.request().nonce {
-                self.warn_of_rival(from);
+                self.warn_of_rival(&source.address);
             }
         }
-        self.identify(from, group_id, header.from, response);
+        self.identify(source, response);
     }
 
     /// Passes an answer on to the caller that wants to add its sender, if there is one.
-    fn identify(
-        &self, address: &Address, group_id: u64, id: ReplicaID, response: DiscoveryResponse,
-    ) {
+    fn identify(&self, source: &Source, response: DiscoveryResponse) {
         let newcomer = Newcomer {
-            id,
-            address: address.clone(),
+            id: source.id,
+            address: source.address.clone(),
             former_ids: response.former_ids,
             is_initialized: matches!(response.presence, Presence::Member(_)),
             may_replace: true,
         };
-        let found =
-            self.local_member.could_admit(group_id).then_some(newcomer).ok_or(Error::OtherGroup);
+        let found = self
+            .local_member
+            .could_admit(source.group_id)
+            .then_some(newcomer)
+            .ok_or(Error::OtherGroup);
         self.shared
             .update_calls(|calls, wakers| calls.changes.on_found(response.nonce, found, wakers));
     }
@@ -255,7 +260,8 @@ impl<S: Store> MessageBus<S> {
     /// Begins a change that no caller waits for. Whoever wants it keeps asking.
     fn change_unattended(&self, change: Change) {
         let mut calls = self.shared.calls.lock();
-        if calls.admit_change().is_ok() && !calls.changes.is_waiting_for(&change) {
+        if self.shared.lifecycle().admit_change().is_ok() && !calls.changes.is_waiting_for(&change)
+        {
             let _ = calls.changes.begin(change, self.shared.config.deadline());
         }
     }
@@ -275,7 +281,8 @@ impl<S: Store> MessageBus<S> {
         self.store_meta();
         if !Arc::ptr_eq(&self.published, &status.membership) {
             self.published = status.membership.clone();
-            *self.shared.members.lock() = self.local_member.locate(status.membership.members());
+            let members = self.local_member.locate(status.membership.members());
+            self.shared.status.edit(|status| status.members = members);
         }
         if now >= self.ask_at {
             let has_leader = status.leader.is_some() && !self.is_fenced();
@@ -334,10 +341,10 @@ impl<S: Store> MessageBus<S> {
     }
 }
 
-fn pack<S: Store>(
-    shared: &Shared<S>, group_id: u64, header: &Header, peer_message: PeerMessage,
+fn pack(
+    shared: &Shared, group_id: u64, header: &Header, message: PeerMessage,
 ) -> Result<Packet, Dropped> {
-    peer_message.into_packet(group_id, header).map_err(|error| {
+    message.into_packet(group_id, header).map_err(|error| {
         shared.mailbox.logger.warn(&format!("cannot encode a packet: {error}"));
         Dropped
     })

@@ -4,7 +4,6 @@
 use super::io_timers::LogWrite;
 use super::shared::Shared;
 use crate::api::health::MemberHealth;
-use crate::api::store::Store;
 use crate::monitor::peer_stats::StatsByPeer;
 use crate::monitor::timeouts::Timeouts;
 use crate::protocol::stats::{GroupHealth, Measurement, PeerStats};
@@ -17,8 +16,8 @@ use std::time::{Duration, Instant};
 /// become slow needs a while to tell us so.
 const SILENCE_IN_ELECTIONS: u32 = 2;
 
-pub(super) struct Monitor<S: Store> {
-    shared: Arc<Shared<S>>,
+pub(super) struct Monitor {
+    shared: Arc<Shared>,
     pub(super) own: PeerStats,
     pub(super) peers: StatsByPeer,
     pub(super) timeouts: Timeouts,
@@ -34,8 +33,8 @@ pub(super) struct Monitor<S: Store> {
     check_at: Option<Instant>,
 }
 
-impl<S: Store> Monitor<S> {
-    pub(super) fn new(shared: Arc<Shared<S>>) -> Monitor<S> {
+impl Monitor {
+    pub(super) fn new(shared: Arc<Shared>) -> Monitor {
         Monitor {
             own: PeerStats {
                 leader_priority: shared.config.leader_priority,
@@ -71,19 +70,19 @@ impl<S: Store> Monitor<S> {
     /// Call this with each overview of our leader, even if that is us.
     pub(super) fn on_group_health(&mut self, group_health: GroupHealth) {
         self.has_laggard = !group_health.members.iter().all(MemberHealth::is_ready);
-        *self.shared.watch.group_health.lock() = Some(group_health);
+        self.shared.status.edit(|status| status.group_health = Some(group_health));
     }
 
     /// An overview says nothing once its leader is gone.
     pub(super) fn on_new_leadership(&mut self) {
-        *self.shared.watch.group_health.lock() = None;
+        self.shared.status.edit(|status| status.group_health = None);
         self.check_at = None;
     }
 
     /// Call this at the end of each iteration. Returns the hints that the core must get before its
     /// next tick.
     pub(super) fn adapt_timeouts(&mut self, status: &Status, now: Instant) -> Vec<Hint> {
-        let write = self.shared.watch.latest_write();
+        let write = self.shared.timers.latest_write();
         let has_written = replace(&mut self.write, write) != write;
         self.has_written_since_check |= has_written;
         let describe =
@@ -107,7 +106,6 @@ impl<S: Store> Monitor<S> {
         if !has_changed && !needs_time {
             return Vec::new();
         }
-        self.shared.mailbox.status.set_election_timeout(self.timeouts.shortest());
         // The second hint makes a follower renew its leader's lease, with the new length.
         [self.timeouts.hint()].into_iter().chain(status.leader.map(Hint::Streaming)).collect()
     }
@@ -120,8 +118,8 @@ impl<S: Store> Monitor<S> {
         self.check_at = Some(now + self.shared.config.heartbeat_interval / 2);
         self.peers.expire(now, self.timeouts.longest() * SILENCE_IN_ELECTIONS);
         let progress = self.shared.mailbox.meters.read();
-        self.own.phase = self.shared.phase(status, &progress, now);
-        (self.own.applied, _) = self.shared.state.applied();
+        self.own.phase = self.shared.phase(&self.shared.status.stage(), status, &progress, now);
+        self.own.applied = self.shared.status.read(|status| status.applied);
         self.own.progress = progress.first().copied();
         self.own.groups_led = self.shared.host.groups_led();
         self.own.max_rtt = self.max_rtt.map(|(time, at)| Measurement { time, age: now - at });

@@ -1,26 +1,22 @@
-//! Carries envelopes between the network, the core, our own calls, our downloads and, if we
-//! lead, our [`Leader`].
+//! Carries each message to the part of the replica that it is for, or to the network.
 
 use super::leader::Leader;
-use super::message_bus::{Delivery, MessageBus};
+use super::message_bus::{Delivery, MessageBus, Source};
 use super::monitor::Monitor;
 use super::shared::Shared;
-use crate::api::error::FenceReason;
-use crate::api::store::Store;
 use crate::calls::reconfigure::ChangeRequest;
 use crate::consistency::leader::ConsistencyCheck;
-use crate::monitor::placement::Reason;
 use crate::protocol::message::ReadRequestID;
 use crate::protocol::message::{Change, Forward, Leadership, Output, PeerMessage, RaftMessage};
-use crate::snapshot::archive::Archive;
+use crate::protocol::snapshot::{Chunk, Fetch};
 use crate::snapshot::receiver::{Arrival, SnapshotReceiver};
 use crate::storage::snapshot_files::SnapshotFiles;
-use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Status, Term};
+use little_raft::{Body, Hint, Index, LogId, ReadState, ReplicaID, Term};
 use little_raft_system as system;
 use little_raft_system::Limit;
 use std::collections::VecDeque;
 use std::io;
-use std::mem::{replace, take};
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -28,24 +24,25 @@ use std::time::Instant;
 /// changes, which their senders repeat. The value is arbitrary.
 const MAX_UNCONFIRMED: Limit = Limit::new("unconfirmed reads", 1 << 16, 4);
 
-pub(super) struct Router<S: Store> {
-    shared: Arc<Shared<S>>,
-    pub(super) bus: MessageBus<S>,
+pub(super) struct Router {
+    shared: Arc<Shared>,
+    pub(super) bus: MessageBus,
     /// The leader as of the core's latest status, if we hear from one.
-    leadership: Option<Leadership>,
-    has_known_a_leader: bool,
+    pub(super) leadership: Option<Leadership>,
     /// Set if the core's latest status says that we lead. The core may have stepped down since, but
-    /// it never appends our proposals in a later term, which `on_status` asserts.
+    /// it never appends our proposals in a later term, which the driver asserts.
     pub(super) leader: Option<Leader>,
     /// What the core has yet to take from us, and what it is confirming. Oldest first.
     to_confirm: VecDeque<Unconfirmed>,
     confirming: VecDeque<Unconfirmed>,
-    snapshot_receiver: SnapshotReceiver,
-    /// The old entries that we keep in case we are elected. While we lead, `leader` has them.
-    archive: Archive,
-    monitor: Monitor<S>,
+    pub(super) snapshot_receiver: SnapshotReceiver,
+    pub(super) monitor: Monitor,
     /// Our own hints, for the core to take along with those of the network.
-    hints: Vec<Hint>,
+    pub(super) hints: Vec<Hint>,
+    /// The messages for the core that `receive` has collected so far.
+    for_core: Vec<RaftMessage>,
+    /// While the apply queue is full, the last entry in it.
+    full_at: Option<LogId>,
 }
 
 /// What we may only act on once a quorum has confirmed that we still lead. The core does that for
@@ -55,150 +52,28 @@ enum Unconfirmed {
     Change { term: Term, asked: ChangeRequest },
 }
 
-impl<S: Store> Router<S> {
+impl Router {
     pub(super) fn new(
-        shared: Arc<Shared<S>>, bus: MessageBus<S>, files: Option<SnapshotFiles>,
-    ) -> Router<S> {
+        shared: Arc<Shared>, bus: MessageBus, files: Option<SnapshotFiles>,
+    ) -> Router {
         let meters = shared.mailbox.meters.clone();
         Router {
             snapshot_receiver: SnapshotReceiver::new(
-                files.clone(),
+                files,
                 meters,
                 shared.config.heartbeat_interval,
             ),
-            archive: Archive::new(files),
+            for_core: Vec::new(),
+            full_at: None,
             monitor: Monitor::new(shared.clone()),
             hints: Vec::new(),
             shared,
             bus,
             leadership: None,
-            has_known_a_leader: false,
             leader: None,
             to_confirm: VecDeque::new(),
             confirming: VecDeque::new(),
         }
-    }
-
-    pub(super) fn has_known_a_leader(&self) -> bool {
-        self.has_known_a_leader
-    }
-
-    /// Takes note of who leads, and begins or ends our own part as the leader.
-    pub(super) fn on_status(&mut self, status: &Status, applied_term: Term, now: Instant) {
-        let id = self.shared.mailbox.id;
-        let term = status.term;
-        if let Some(leader) = &mut self.leader {
-            leader.proposals.assert_appended_in_term(term);
-        }
-        self.bus.on_status(status, applied_term, now);
-        let leader = if self.bus.is_fenced() { None } else { status.leader };
-        let leadership = leader.map(|leader| Leadership { leader, term });
-        if leadership != self.leadership {
-            self.step_down();
-            self.leadership = leadership;
-            if leader == Some(id) {
-                let archive = replace(&mut self.archive, Archive::new(None));
-                self.leader = Some(Leader::new(&self.shared, status, archive, now));
-            }
-        }
-        self.hints.extend(self.monitor.adapt_timeouts(status, now));
-        self.has_known_a_leader |= leader.is_some();
-        let mut output = Output::default();
-        self.snapshot_receiver.on_status(term, status.commit, now, &mut output);
-        let interval = self.shared.config.shortest_election_timeout();
-        if let Some(update) = self.shared.notes.lock().take_due(now, interval) {
-            for member in status.membership.members() {
-                output.send(member, PeerMessage::Note(update.clone()));
-            }
-        }
-        self.flush(output);
-    }
-
-    /// Forgets the leader, even if that is us.
-    fn step_down(&mut self) {
-        self.leadership = None;
-        self.monitor.on_new_leadership();
-        if let Some(leader) = self.leader.take() {
-            self.archive = leader.snapshot_sender.archive;
-        }
-    }
-
-    /// Updates our vitals. If we lead, also sends an overview, and hands over if we should.
-    pub(super) fn check_health(
-        &mut self, status: &Status, cannot_serve_followers: bool, now: Instant,
-    ) {
-        let is_due = self.monitor.check(status, now);
-        self.bus.stats = self.monitor.own;
-        if !is_due {
-            return;
-        }
-        let Some(leader) = &mut self.leader else {
-            self.archive.clear_unless_room();
-            if !self.monitor.has_laggard {
-                self.archive.clear();
-            }
-            return;
-        };
-        leader.snapshot_sender.archive.clear_unless_room();
-        let addresses = self.bus.local_member.addresses();
-        let mut output = Output::default();
-        leader.report_health(status, addresses, &self.monitor, now, &mut output);
-        let handover =
-            leader.hand_over_if_due(status, &mut self.monitor, cannot_serve_followers, now);
-        if let Some((successor, reason)) = handover
-            && let Some(address) = addresses.get(&successor)
-        {
-            let (level, why) = match reason {
-                Reason::SlowDisk => (log::Level::Warn, "its own disk is much slower"),
-                Reason::SlowLink => (log::Level::Warn, "its link to a voter is much slower"),
-                Reason::Unhealthy => (log::Level::Warn, "its own store is behind or cannot export"),
-                Reason::Priority => (log::Level::Info, "that replica has a higher priority"),
-                Reason::Balance => (log::Level::Info, "that host leads fewer groups"),
-            };
-            let name = self.shared.mailbox.logger.name();
-            log::log!(level, "{name} hands over to {address}, because {why}");
-        }
-        self.flush(output);
-    }
-
-    /// Keeps what we have compacted as a follower, if a member may need it once we lead.
-    fn archive_as_follower(&mut self, is_durable: bool) {
-        let Some(compacted) = self.shared.log.lock().take_compacted() else { return };
-        if is_durable && self.monitor.has_laggard {
-            // If this fails, it is the leader's business to warn.
-            let _ = self.archive.append(&compacted, self.shared.config.catch_up_bytes as u64);
-        } else {
-            self.archive.clear();
-        }
-    }
-
-    /// If we lead, does what is due at the end of an iteration. Returns the answers to changes.
-    pub(super) fn lead(&mut self, status: &Status, is_durable: bool, now: Instant) -> Output {
-        let mut answers = Output::default();
-        let Some(leader) = &mut self.leader else {
-            self.archive_as_follower(is_durable);
-            return answers;
-        };
-        for message in leader.take_commit_heartbeats(status.commit) {
-            self.bus.send_message(message);
-        }
-        // A store that is only exported on demand is too large to send to a follower that has
-        // merely been restarted.
-        let messages = leader.catch_up(status, &mut self.shared.log.lock(), is_durable, now);
-        match messages {
-            Ok(messages) => messages.into_iter().for_each(|it| self.bus.send_message(it)),
-            Err(error) => self.shared.mailbox.logger.warn(&format!(
-                "cannot keep old entries, so a follower that is behind needs a snapshot: {error}"
-            )),
-        }
-        leader.on_status(status, self.bus.local_member.addresses(), now, &mut answers);
-        answers
-    }
-
-    /// Ends this replica, which at once stops offering its snapshot and reporting its digests.
-    pub(super) fn fence(&mut self, reason: FenceReason) {
-        self.bus.fence(reason);
-        self.step_down();
     }
 
     /// Sends a message from the core. A snapshot goes its own way.
@@ -216,10 +91,10 @@ impl<S: Store> Router<S> {
     }
 
     /// Sends an envelope that may get lost.
-    pub(super) fn send_to_leader(&mut self, peer_message: PeerMessage) {
+    pub(super) fn send_to_leader(&mut self, message: PeerMessage) {
         let Some(Leadership { leader, .. }) = self.leadership else { return };
         let mut output = Output::default();
-        output.send(leader, peer_message);
+        output.send(leader, message);
         self.flush(output);
     }
 
@@ -236,38 +111,32 @@ impl<S: Store> Router<S> {
     /// Handles all envelopes that have arrived, and returns the messages for the core. If the
     /// applier is full, `full_at` is the last entry that it has got.
     pub(super) fn receive(&mut self, full_at: Option<LogId>) -> Vec<RaftMessage> {
-        let mut messages = Vec::new();
+        self.full_at = full_at;
         let mut output = Output::default();
         let now = system::now();
-        for Delivery { from, stats, peer_message } in self.bus.receive(self.leadership) {
-            self.monitor.peers.insert(from, stats, now);
-            match peer_message {
-                PeerMessage::Raft(message) if message.from_id == from => {
-                    messages.extend(self.admit(message, full_at, &mut output));
-                }
-                PeerMessage::Chunk(chunk) => {
-                    // Heartbeats queue up behind chunks, so we tell the core that the peer is alive.
-                    self.hints.push(Hint::Streaming(from));
-                    let arrival = self.snapshot_receiver.on_chunk(chunk, now, &mut output);
-                    messages.extend(self.on_arrival(arrival));
-                }
-                peer_message => self.handle(from, peer_message, &mut output),
+        for Delivery { source, stats, message } in self.bus.receive() {
+            if let Some(stats) = stats {
+                self.monitor.peers.insert(source.id, stats, now);
             }
+            self.route(&source, message, &mut output);
         }
         self.flush(output);
-        messages
+        take(&mut self.for_core)
     }
 
     /// Returns what the core gets in the place of a message.
     fn admit(
-        &mut self, mut message: RaftMessage, full_at: Option<LogId>, output: &mut Output,
+        &mut self, from: ReplicaID, mut message: RaftMessage, output: &mut Output,
     ) -> Option<RaftMessage> {
+        if message.from_id != from {
+            return None;
+        }
         if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term() == message.term) {
             leader.snapshot_sender.on_incoming(&message, system::now());
         }
         let logger = &self.shared.mailbox.logger;
         let is_after_our_term = self.leader.as_ref().is_some_and(|it| it.term() < message.term);
-        match (&mut message.body, full_at) {
+        match (&mut message.body, self.full_at) {
             // If the core had asked for this vote, its status would have ended our leadership. A
             // quorum of such votes could elect it while we still hold this term's proposals.
             (Body::Vote { pre_vote: false }, _) if is_after_our_term => {
@@ -337,24 +206,28 @@ impl<S: Store> Router<S> {
     pub(super) fn flush(&mut self, mut output: Output) {
         let id = self.shared.mailbox.id;
         while !output.messages.is_empty() {
-            for (to, peer_message) in take(&mut output.messages) {
+            for (to, message) in take(&mut output.messages) {
                 if to == id {
-                    self.handle(id, peer_message, &mut output);
+                    self.route(&self.bus.own_source(), message, &mut output);
                 } else {
-                    self.bus.send(to, peer_message);
+                    self.bus.send(to, message);
                 }
             }
         }
     }
 
-    /// Handles an envelope that is not for the core.
-    fn handle(&mut self, from: ReplicaID, peer_message: PeerMessage, output: &mut Output) {
+    /// Gives a message to the feature that it belongs to.
+    fn route(&mut self, source: &Source, message: PeerMessage, output: &mut Output) {
+        let from = source.id;
         let calls = &self.shared.calls;
-        match peer_message {
-            PeerMessage::Raft(_)
-            | PeerMessage::Chunk(_)
-            | PeerMessage::DiscoveryRequest(_)
-            | PeerMessage::DiscoveryResponse { .. } => {}
+        match message {
+            // The core
+            PeerMessage::Raft(message) => {
+                let admitted = self.admit(from, message, output);
+                self.for_core.extend(admitted);
+            }
+
+            // Calls
             PeerMessage::Forward(forward) => self.on_forward(from, forward, output),
             PeerMessage::Gap(gap) => calls.lock().writes.on_gap(gap, output),
             PeerMessage::ReadRequest(request) => self.confirm(Unconfirmed::Read { from, request }),
@@ -362,40 +235,42 @@ impl<S: Store> Router<S> {
                 calls.lock().reads.on_read_index(request, index, &mut output.wakers);
             }
             PeerMessage::Change { id, oldest, term, change } => {
-                if let (Change::Add(newcomer), Some(_)) = (&change, &self.leader) {
-                    self.bus.local_member.learn_address(newcomer.id, &newcomer.address);
-                }
-                let asked = ChangeRequest { caller: from, id, oldest, change };
-                self.confirm(Unconfirmed::Change { term, asked });
+                self.on_change(term, ChangeRequest { caller: from, id, oldest, change });
             }
             PeerMessage::Changed { id, result } => {
                 calls.lock().changes.on_result(id, result, system::now(), &mut output.wakers);
             }
-            PeerMessage::Fetch(fetch) => {
-                let meters = &self.shared.mailbox.meters;
-                if let Some(leader) = &mut self.leader
-                    && let Some(reply) =
-                        leader.snapshot_sender.on_fetch(from, fetch, meters, system::now())
-                {
-                    self.hints.push(Hint::Streaming(from));
-                    self.bus.send_chunk(from, reply);
-                }
+
+            // Membership
+            PeerMessage::DiscoveryRequest(request) => {
+                self.bus.on_discovery_request(source, request, self.leadership);
             }
+            PeerMessage::DiscoveryResponse { response, leadership } => {
+                self.bus.on_discovery_response(source, response, leadership);
+            }
+
+            // Snapshots
+            PeerMessage::Fetch(fetch) => self.on_fetch(from, fetch),
+            PeerMessage::Chunk(chunk) => self.on_chunk(from, chunk, output),
             PeerMessage::Corrupt(snapshot) => {
                 if let Some(leader) = &mut self.leader {
                     leader.snapshot_sender.on_corrupt(snapshot);
                 }
             }
+
+            // The consistency check
             PeerMessage::CheckRequest => {
-                if let Some(consistency_check) = self.consistency_check() {
-                    consistency_check.on_request();
+                if let Some(check) = self.consistency_check() {
+                    check.on_request();
                 }
             }
             PeerMessage::Report(report) => {
-                if let Some(consistency_check) = self.consistency_check() {
-                    consistency_check.on_report(from, report, system::now());
+                if let Some(check) = self.consistency_check() {
+                    check.on_report(from, report, system::now());
                 }
             }
+
+            // Monitoring
             PeerMessage::Note(update) => {
                 self.shared.notes.lock().on_update(from, update, system::now());
             }
@@ -405,6 +280,29 @@ impl<S: Store> Router<S> {
                 }
             }
         }
+    }
+
+    fn on_change(&mut self, term: Term, asked: ChangeRequest) {
+        if let (Change::Add(newcomer), Some(_)) = (&asked.change, &self.leader) {
+            self.bus.local_member.learn_address(newcomer.id, &newcomer.address);
+        }
+        self.confirm(Unconfirmed::Change { term, asked });
+    }
+
+    fn on_fetch(&mut self, from: ReplicaID, fetch: Fetch) {
+        let Some(leader) = &mut self.leader else { return };
+        let meters = &self.shared.mailbox.meters;
+        if let Some(reply) = leader.snapshot_sender.on_fetch(from, fetch, meters, system::now()) {
+            self.hints.push(Hint::Streaming(from));
+            self.bus.send_chunk(from, reply);
+        }
+    }
+
+    fn on_chunk(&mut self, from: ReplicaID, chunk: Chunk, output: &mut Output) {
+        // Heartbeats queue up behind chunks, so we tell the core that the peer is alive.
+        self.hints.push(Hint::Streaming(from));
+        let arrival = self.snapshot_receiver.on_chunk(chunk, system::now(), output);
+        self.for_core.extend(self.on_arrival(arrival));
     }
 
     fn on_forward(&mut self, from: ReplicaID, forward: Forward, output: &mut Output) {

@@ -1,17 +1,18 @@
 //! What a replica's thread shares with its callers and with the clock.
 
-use super::io_timers::Watch;
-use super::state_lock::{Condition, StateLock};
+use super::apply::mode::ApplyMode;
+use super::io_timers::IoTimers;
+use super::lifecycle::{Lifecycle, Stage};
+use super::state_lock::StateLock;
+use super::status::StatusWatch;
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::error::{Error, FenceReason, StoreResult};
+use crate::api::dyn_store::DynStore;
+use crate::api::error::{Error, FenceReason};
 use crate::api::pending::Wakers;
-use crate::api::store::Store;
-use crate::api::subscription::Publisher;
-use crate::calls::{Admission, Calls};
+use crate::calls::Calls;
 use crate::monitor::notes::Notes;
 use crate::monitor::placement::HostLoad;
-use crate::protocol::meta::Addresses;
 use crate::snapshot::log_cache::LogCache;
 use crate::transport::mailbox::Mailbox;
 use crate::util::ticker::{Timed, set_alarm};
@@ -30,59 +31,61 @@ use std::time::{Duration, Instant};
 type Stamp = Box<dyn FnMut() -> Option<Bytes> + Send>;
 type WriteObserver = Box<dyn FnMut(Duration) + Send>;
 
-pub(crate) struct Shared<S: Store> {
+pub(crate) struct Shared {
     pub(crate) config: Config,
     pub(crate) seeds: BTreeSet<Address>,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) host: HostLoad,
     /// Our folder, unless we are in memory.
     pub(crate) dir: Option<PathBuf>,
-    pub(crate) watch: Watch,
-    pub(crate) state: StateLock<S>,
+    pub(crate) timers: IoTimers,
+    pub(crate) state: StateLock,
     /// Only ever locked for a moment, so that a call returns at once whatever the replica is doing.
-    pub(crate) calls: Mutex<Calls<S::Outcome>>,
-    pub(crate) publisher: Publisher,
+    pub(crate) calls: Mutex<Calls>,
+    pub(crate) status: StatusWatch,
+    pub(super) apply_mode: ApplyMode,
+    /// The name of the store's type, which is a part of the release.
+    pub(super) store_type: &'static str,
     pub(crate) notes: Mutex<Notes>,
     /// These two are the program's, and are called on the replica's thread.
     pub(crate) stamp: Mutex<Option<Stamp>>,
     pub(crate) write_observer: Mutex<Option<WriteObserver>>,
-    pub(crate) group_id: Mutex<Option<u64>>,
-    /// The addresses of the latest membership.
-    pub(crate) members: Mutex<Addresses>,
     /// The log, as the storage has it.
     pub(crate) log: Mutex<LogCache>,
     /// An error or a panic that the core knows nothing of.
     failure: Mutex<Option<io::Error>>,
     /// Why the replica stopped. It is set once it has let go of its network and its storage.
     /// It has an `Arc` of its own, so that the replica's thread can let go of `Shared` first.
-    pub(crate) ending: Arc<Latch<io::Result<()>>>,
+    pub(crate) exit: Arc<Latch<io::Result<()>>>,
     /// The two ends of the channel that the core calls `recv_transition`.
     notify_transition: Sender<()>,
     pub(crate) recv_transition: Receiver<()>,
 }
 
-impl<S: Store> Shared<S> {
+impl Shared {
     pub(crate) fn new(
-        config: Config, mailbox: Arc<Mailbox>, host: HostLoad, dir: Option<PathBuf>, state: S,
-    ) -> io::Result<Shared<S>> {
+        config: Config, mailbox: Arc<Mailbox>, host: HostLoad, dir: Option<PathBuf>,
+        store: Box<dyn DynStore>,
+    ) -> io::Result<Shared> {
         let (notify_transition, recv_transition) = bounded(1);
+        let status = StatusWatch::default();
         Ok(Shared {
+            apply_mode: ApplyMode::of(&*store),
+            store_type: store.type_name(),
             seeds: config.check()?,
             notes: Mutex::new(Notes::new(mailbox.id)),
             mailbox,
             host,
             dir,
-            watch: Watch::default(),
-            state: StateLock::new(state),
+            timers: IoTimers::default(),
+            state: StateLock::new(store, status.clone()),
             calls: Mutex::new(Calls::new(&config)),
-            publisher: Publisher::default(),
+            status,
             stamp: Mutex::default(),
             write_observer: Mutex::default(),
-            group_id: Mutex::default(),
-            members: Mutex::default(),
             log: Mutex::default(),
             failure: Mutex::default(),
-            ending: Arc::default(),
+            exit: Arc::default(),
             notify_transition,
             recv_transition,
             config,
@@ -98,28 +101,35 @@ impl<S: Store> Shared<S> {
             }
         };
         log::log!(level, "{} has ended: {reason}", self.mailbox.logger.name());
-        // The machine skips commands from now on. If it saw the writes that we have sent before we
-        // have failed them, it would conclude that they are not in the log.
+        self.enter(Stage::Fenced(reason));
+    }
+
+    pub(super) fn enter(&self, stage: Stage) {
+        self.update_lifecycle(|lifecycle| lifecycle.enter(stage));
+    }
+
+    /// Changes the lifecycle, and fails the calls that it no longer allows. Both happen under the
+    /// lock of the calls, so no call can slip in between, and the applier never finds a write still
+    /// waiting whose command it has skipped.
+    pub(super) fn update_lifecycle(&self, update: impl FnOnce(&mut Lifecycle)) {
         self.update_calls(|calls, wakers| {
-            self.state.set_condition(Condition::Fenced(reason));
-            calls.set_admission(Admission::Fenced(reason), wakers);
+            self.status.edit_and_wake_later(wakers, |status| update(&mut status.lifecycle));
+            self.lifecycle().fail_refused(calls, wakers);
         });
-        self.publisher.stop(Error::Fenced(reason));
     }
 
-    /// What calls fail with once the replica has stopped.
-    pub(crate) fn stop_reason(&self) -> Error {
-        match self.state.condition() {
-            Condition::Fenced(reason) => Error::Fenced(reason),
-            _ => Error::Stopped,
+    /// It cannot change while you hold the lock of the calls.
+    pub(crate) fn lifecycle(&self) -> Lifecycle {
+        self.status.read(|status| status.lifecycle.clone())
+    }
+
+    /// Blocks until the replica has let go of its network and its storage, and returns why.
+    pub(crate) fn wait_until_stopped(&self) -> io::Result<()> {
+        match (self.exit.wait(), self.status.stage()) {
+            (Err(error), _) => Err(io::Error::new(error.kind(), error.to_string())),
+            (Ok(()), Stage::Fenced(reason)) => Err(io::Error::other(Error::Fenced(reason))),
+            (Ok(()), _) => Ok(()),
         }
-    }
-
-    /// Fails all calls and subscriptions, because the replica's thread is ending.
-    pub(crate) fn close(&self) {
-        let reason = self.stop_reason();
-        self.publisher.stop(reason.clone());
-        self.update_calls(|calls, wakers| calls.set_admission(Admission::Nothing(reason), wakers));
     }
 
     /// Stops the replica with this error.
@@ -132,16 +142,10 @@ impl<S: Store> Shared<S> {
     /// Stops the replica if `run` panics.
     pub(crate) fn catch_panic<R>(&self, run: impl FnOnce() -> R) -> Option<R> {
         let fail = |panic: Box<dyn Any + Send>| {
-            let (applied, _) = self.state.applied();
+            let applied = self.status.read(|status| status.applied);
             self.fail(describe(&*panic, applied));
         };
         catch_unwind(AssertUnwindSafe(run)).map_err(fail).ok()
-    }
-
-    /// A reader's closure may call `Handle::stop`, which waits for our threads. To avoid a
-    /// deadlock, we stop waiting for readers when we are told to halt.
-    pub(crate) fn modify<R>(&self, modify: impl FnOnce(&mut S) -> StoreResult<R>) -> io::Result<R> {
-        self.state.modify(|| self.mailbox.should_halt(), modify)
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -163,9 +167,7 @@ impl<S: Store> Shared<S> {
     }
 
     /// Runs `update` with the calls locked, and afterwards wakes the callers that got a result.
-    pub(crate) fn update_calls<R>(
-        &self, update: impl FnOnce(&mut Calls<S::Outcome>, &mut Wakers) -> R,
-    ) -> R {
+    pub(crate) fn update_calls<R>(&self, update: impl FnOnce(&mut Calls, &mut Wakers) -> R) -> R {
         let mut wakers = Wakers::default();
         let result = update(&mut self.calls.lock(), &mut wakers);
         drop(wakers);
@@ -183,27 +185,23 @@ fn describe(panic: &(dyn Any + Send), applied: Index) -> io::Error {
     ))
 }
 
-impl<S: Store> Timed for Shared<S> {
+impl Timed for Shared {
     fn tick(&self, now: Instant) {
-        self.update_calls(|calls, wakers| calls.expire(now, wakers));
+        let timeout = self.status.read(|status| status.lifecycle.timeout_error());
+        self.update_calls(|calls, wakers| calls.expire(now, &timeout, wakers));
         self.state.wake_tasks();
         if self.calls.lock().changes.has_waiting() {
             // A change takes several steps, and should not wait for a heartbeat before each.
             self.wake_for_calls();
         }
-        if self.is_stuck(now) {
-            self.publisher.publish(|update| update.leader = None);
-        }
+        self.status.edit(|status| status.on_tick(now));
     }
 
     fn is_stuck(&self, now: Instant) -> bool {
-        self.mailbox.status.is_stuck(now)
+        self.status.read(|status| status.is_stuck(now))
     }
 
     fn warn_stuck(&self) {
-        self.mailbox.logger.warn(match S::IS_VALUE {
-            true => "is stuck on its disk, in `apply` or behind a slow read",
-            false => "is stuck on its disk",
-        });
+        self.mailbox.logger.warn(self.apply_mode.stuck_warning());
     }
 }

@@ -5,7 +5,6 @@
 
 use super::driver::Driver;
 use super::shared::Shared;
-use crate::api::store::Store;
 use crate::protocol::entry::Transition;
 use crate::protocol::snapshot::SnapshotData;
 use crossbeam_channel::Receiver;
@@ -16,24 +15,24 @@ use std::io;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-type Core<S> = Replica<Driver<S>, Transition, Driver<S>, SnapshotData>;
+type Core = Replica<Driver, Transition, Driver, SnapshotData>;
 
-pub(super) struct Simulated<'a, S: Store> {
-    core: Core<S>,
-    shared: &'a Shared<S>,
+pub(super) struct Simulated<'a> {
+    core: Core,
+    shared: &'a Shared,
     recv_msg: Receiver<()>,
     recv_transition: Receiver<()>,
 }
 
-impl<'a, S: Store> Simulated<'a, S> {
-    pub(super) fn new(core: Core<S>, shared: &'a Shared<S>) -> Self {
+impl<'a> Simulated<'a> {
+    pub(super) fn new(core: Core, shared: &'a Shared) -> Self {
         let recv_msg = shared.mailbox.recv_msg.clone();
         let recv_transition = shared.recv_transition.clone();
         Simulated { core, shared, recv_msg, recv_transition }
     }
 }
 
-impl<S: Store> LoadedReplica for Simulated<'_, S> {
+impl LoadedReplica for Simulated<'_> {
     fn raft(&mut self) -> &mut dyn Any {
         &mut self.core.raft
     }

@@ -2,16 +2,19 @@
 
 use super::driver::Driver;
 use super::join::{Joined, join_group};
+use super::lifecycle::Lifecycle;
 use super::message_bus::MessageBus;
 use super::shared::Shared;
 use super::simulated::Simulated;
+use super::status::ReplicaStatus;
 use crate::api::config::{Bootstrap, Config};
-use crate::api::store::{Owner, Store, position_of};
+use crate::api::dyn_store::DynStore;
+use crate::api::error::Error;
+use crate::api::store::Owner;
 use crate::consistency::release::pin_release;
 use crate::membership::member::LocalMember;
 use crate::monitor::placement::HostLoad;
-use crate::protocol::entry::with_snapshot;
-use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks};
+use crate::protocol::entry::{Transition, last_entry, last_entry_before_checks, with_snapshot};
 use crate::protocol::meta::ReplicaMeta;
 use crate::protocol::snapshot::SnapshotData;
 use crate::storage::applied::AppliedFile;
@@ -21,6 +24,7 @@ use crate::transport::sender::PacketSender;
 use crate::util::stack::STACK_BYTES;
 use crate::util::ticker::{self, Timed};
 use little_raft::{Index, LogId, LogUpdate, Replica, Storage};
+use little_raft_system as system;
 use little_raft_system::simulator::{Traffic, observe, simulator};
 use little_raft_system::thread;
 use std::io::{self, ErrorKind};
@@ -39,33 +43,43 @@ pub(crate) struct Resources {
     pub(crate) host: HostLoad,
 }
 
-pub(crate) fn start<S: Store>(
-    config: Config, resources: Resources, initial_state: S,
-) -> io::Result<Arc<Shared<S>>> {
+/// Starts a replica, and returns once it has loaded its storage.
+pub(crate) fn start(
+    config: Config, resources: Resources, store: Box<dyn DynStore>,
+) -> io::Result<Arc<Shared>> {
     let mailbox = resources.sender.mailbox.clone();
-    mailbox.status.set_election_timeout(config.shortest_election_timeout());
-    pin_release::<S>(&config);
+    pin_release(&config, store.type_name());
     let name = mailbox.logger.name().to_string();
     let host = resources.host.clone();
-    let shared =
-        Arc::new(Shared::new(config, mailbox, host, resources.storage.path(), initial_state)?);
+    let shared = Arc::new(Shared::new(config, mailbox, host, resources.storage.path(), store)?);
     ticker::register(Arc::downgrade(&shared) as Weak<dyn Timed>)?;
     thread::spawn_with_stack(&name, STACK_BYTES, {
         let shared = shared.clone();
-        let ending = shared.ending.clone();
+        let exit = shared.exit.clone();
         move || {
             let result = shared.catch_panic(|| run(&shared, resources)).unwrap_or(Ok(()));
-            shared.close();
+            shared.update_lifecycle(Lifecycle::stop);
+            shared.status.edit(ReplicaStatus::clear_core);
             let result = shared.take_failure().map_or(result, Err);
             drop(shared);
-            ending.set(result);
+            exit.set(result);
         }
     })?;
+    shared.status.wait_while_loading();
+    // A fenced replica still gets its handle, whose calls say why it does not run.
+    let has_failed = shared.status.read(|status| {
+        status.core(system::now()).is_none()
+            && status.lifecycle.check_running() == Err(Error::Stopped)
+    });
+    if has_failed && let Err(error) = shared.wait_until_stopped() {
+        shared.state.release();
+        return Err(error);
+    }
     Ok(shared)
 }
 
 /// Only returns the errors of the core, which logs them itself. All others go to [`Shared::fail`].
-fn run<S: Store>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()> {
+fn run(shared: &Arc<Shared>, resources: Resources) -> io::Result<()> {
     match load(shared, resources) {
         Ok(Some((driver, log_storage))) => return run_core(shared, driver, log_storage),
         Ok(None) => {}
@@ -76,9 +90,7 @@ fn run<S: Store>(shared: &Arc<Shared<S>>, resources: Resources) -> io::Result<()
 
 /// Waits until we are a member, loads the stored snapshot, and applies the log as far as the
 /// [`AppliedFile`] allows. Returns `None` if the replica has to stop first.
-fn load<S: Store>(
-    shared: &Arc<Shared<S>>, resources: Resources,
-) -> io::Result<Option<(Driver<S>, Preloaded<S>)>> {
+fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver, Preloaded)>> {
     let Resources { mut sender, mut storage, meta, .. } = resources;
     let Some(Joined { mut member_meta, log }) =
         join_group(shared, &mut sender, &mut storage, meta)?
@@ -124,8 +136,8 @@ fn load<S: Store>(
 }
 
 /// Reports the command in which the previous run died, and begins to watch these entries.
-fn open_crash_marker<S: Store>(
-    shared: &Shared<S>, dir: &Path, watched: RangeInclusive<Index>,
+fn open_crash_marker(
+    shared: &Shared, dir: &Path, watched: RangeInclusive<Index>,
 ) -> Option<CrashMarker> {
     if let Some(command) = CrashMarker::read(dir) {
         log::warn!(
@@ -133,18 +145,18 @@ fn open_crash_marker<S: Store>(
              that, correct the program, or recover the group up to that command",
             shared.mailbox.logger.name()
         );
-        *shared.watch.fatal_command.lock() = Some(command);
+        shared.status.edit(|status| status.fatal_command = Some(command));
     }
     CrashMarker::open(dir, watched)
 }
 
 /// Returns the entry after which the store can go on without an import.
-fn resume_point<S: Store>(
-    shared: &Shared<S>, owner: Owner, stored: Option<&Stored>,
+fn resume_point(
+    shared: &Shared, owner: Owner, stored: Option<&Stored>,
 ) -> io::Result<Option<LogId>> {
     let refuse =
         |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.mailbox.logger.name())));
-    let position = shared.state.inspect(position_of)?;
+    let position = shared.state.inspect(|store| store.position())?;
     let is_foreign = position.is_some_and(|it| it.owner.group != owner.group);
     if is_foreign && shared.config.bootstrap != Bootstrap::Restore {
         let text = "was given the store of another group: start it with its own, or with a new one";
@@ -163,20 +175,11 @@ fn resume_point<S: Store>(
     match position {
         Some(position) if position.continues(log, snapshot.last()) => Ok(Some(position.last)),
         _ if snapshot.data.has_bytes() => Ok(None),
-        _ if S::IS_VALUE => {
-            refuse(ErrorKind::InvalidData, "has lost its snapshot: replace this replica")
-        }
-        _ => {
-            let text = "has no snapshot, and its store is new, an old copy or another replica's: \
-                        start it with the right store, or replace this replica";
-            refuse(ErrorKind::InvalidData, text)
-        }
+        _ => refuse(ErrorKind::InvalidData, shared.apply_mode.missing_state_error()),
     }
 }
 
-fn run_core<S: Store>(
-    shared: &Shared<S>, driver: Driver<S>, log_storage: Preloaded<S>,
-) -> io::Result<()> {
+fn run_core(shared: &Shared, driver: Driver, log_storage: Preloaded) -> io::Result<()> {
     // The core never locks both of its mutexes at once, so they can be the same.
     let driver = Arc::new(Mutex::new(driver));
     // The driver holds our folder, so it has to outlive the storage, which belongs to the core.
@@ -202,13 +205,13 @@ fn run_core<S: Store>(
 /// The storage as the core gets it. We had to load it before the core starts, to check it against
 /// the store and to replay it, so `load` hands over that copy instead of reading the disk again.
 /// `persist` times each write, and mirrors it for followers that are catching up.
-struct Preloaded<S: Store> {
+struct Preloaded {
     log_storage: AnyStorage,
     stored: Option<Stored>,
-    shared: Arc<Shared<S>>,
+    shared: Arc<Shared>,
 }
 
-impl<S: Store> Preloaded<S> {
+impl Preloaded {
     /// Tells the callers who are waiting for a snapshot that the storage has one up to `end`.
     fn report_snapshot(&self, end: Option<LogId>) {
         let Some(end) = end else { return };
@@ -220,7 +223,7 @@ fn snapshot_end(update: &Stored) -> Option<LogId> {
     Some(update.snapshot.as_ref()?.last())
 }
 
-impl<S: Store> Storage<Transition, SnapshotData> for Preloaded<S> {
+impl Storage<Transition, SnapshotData> for Preloaded {
     fn load(&mut self) -> io::Result<Option<Stored>> {
         self.report_snapshot(self.stored.as_ref().and_then(snapshot_end));
         Ok(self.stored.take())
@@ -230,10 +233,10 @@ impl<S: Store> Storage<Transition, SnapshotData> for Preloaded<S> {
         let new_snapshot = snapshot_end(&update);
         let cached = with_snapshot(update.clone(), None);
         observe(Traffic::Writing(&update));
-        self.shared.watch.time_write(|| self.log_storage.persist(update))?;
+        self.shared.timers.time_write(|| self.log_storage.persist(update))?;
         observe(Traffic::Written);
         if let Some(observer) = &mut *self.shared.write_observer.lock()
-            && let Some(write) = self.shared.watch.latest_write()
+            && let Some(write) = self.shared.timers.latest_write()
         {
             observer(write.time);
         }

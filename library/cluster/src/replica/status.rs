@@ -1,114 +1,187 @@
-//! Where a replica publishes its status for other threads.
+//! The one place where other threads see a replica's status, and wait for it to change.
 //!
+//! Its lock is never held during I/O or the user's code, so it can be read while the replica hangs.
 //! A replica that publishes nothing for an election timeout is *stuck*, for example on its disk. If
 //! it was the leader, it may have been replaced, so we show it as a follower without a leader.
 
-use crate::api::error::Error;
-use little_raft::{Role, Status};
-use little_raft_system as system;
-use little_raft_system::sync::{Condvar, Mutex};
+use super::lifecycle::{Lifecycle, Stage};
+use crate::api::health::Update;
+use crate::api::pending::Wakers;
+use crate::protocol::meta::Addresses;
+use crate::protocol::stats::GroupHealth;
+use crate::storage::crash_marker::CommandPlace;
+use little_raft::{Index, Role, Status};
+use little_raft_system::sync::Mutex;
+use little_raft_system::thread::block_on;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::mem::take;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-pub(crate) struct StatusBoard {
-    board: Mutex<Board>,
-    changed: Condvar,
+/// All that a replica has published about itself.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReplicaStatus {
+    pub(crate) lifecycle: Lifecycle,
+    /// `None` until we are a member.
+    pub(crate) group_id: Option<u64>,
+    /// The addresses of the latest membership.
+    pub(crate) members: Addresses,
+    /// The last entry that the store has applied or skipped.
+    pub(super) applied: Index,
+    /// The last one that it has not skipped.
+    pub(super) survived: Index,
+    /// The latest report of the current leader.
+    pub(super) group_health: Option<GroupHealth>,
+    /// Why the latest snapshot has failed, if it has.
+    pub(super) snapshot_error: Option<String>,
+    /// The size of the latest snapshot that had any bytes.
+    pub(super) snapshot_bytes: u64,
+    /// The command in which the previous run died.
+    pub(super) fatal_command: Option<CommandPlace>,
+    /// The core's status at the end of its latest iteration. `None` before the first one, and once
+    /// the replica's thread is done.
+    core: Option<Status>,
+    /// When we count as stuck, unless another iteration ends first.
+    stuck_at: Option<Instant>,
+    /// What subscribers are told.
+    update: Update,
 }
 
-struct Board {
-    stage: Stage,
-    updated_at: Instant,
-    election_timeout: Duration,
+/// Clones refer to the same status.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StatusWatch {
+    watched: Arc<Mutex<Watched>>,
 }
 
-enum Stage {
-    Loading,
-    Running(Status),
-    Stopped,
+#[derive(Debug, Default)]
+struct Watched {
+    status: ReplicaStatus,
+    /// The watchers that are waiting, by their IDs.
+    waiting: BTreeMap<u64, Waker>,
+    next_id: u64,
 }
 
-impl StatusBoard {
-    pub(crate) fn new() -> StatusBoard {
-        let board = Board {
-            stage: Stage::Loading,
-            updated_at: system::now(),
-            election_timeout: Duration::from_millis(500),
-        };
-        StatusBoard { board: Mutex::new(board), changed: Condvar::default() }
+/// Lets one thread or task wait until the replica starts, has a new [`Update`], or stops.
+#[derive(Debug)]
+pub(crate) struct Watcher {
+    id: u64,
+    watch: StatusWatch,
+}
+
+impl ReplicaStatus {
+    /// Takes the core's status, which stays true for at most `election_timeout`.
+    pub(super) fn set_core(&mut self, mut core: Status, now: Instant, election_timeout: Duration) {
+        core.applied = self.applied;
+        let applied = if *self.lifecycle.stage() == Stage::Current { self.applied } else { 0 };
+        self.update = Update { leader: core.leader, term: core.term, applied };
+        self.core = Some(core);
+        self.stuck_at = now.checked_add(election_timeout);
     }
 
-    pub(crate) fn set_election_timeout(&self, shortest: Duration) {
-        self.board.lock().election_timeout = shortest;
+    pub(super) fn clear_core(&mut self) {
+        self.core = None;
+        self.stuck_at = None;
     }
 
-    pub(crate) fn publish(&self, status: Status, now: Instant) {
-        self.update(Stage::Running(status), now);
+    /// The core's status, or `None` unless the replica is running.
+    pub(crate) fn core(&self, now: Instant) -> Option<Status> {
+        let mut core = self.core.clone()?;
+        if self.is_stuck(now) {
+            core.leader = None;
+            core.role = Role::Follower;
+        }
+        Some(core)
     }
 
-    pub(crate) fn publish_stop(&self) {
-        self.update(Stage::Stopped, system::now());
+    /// The address of the leader, if we are hearing from one.
+    pub(crate) fn leader(&self, now: Instant) -> Option<String> {
+        Some(self.members.get(&self.core(now)?.leader?)?.to_string())
     }
 
-    fn update(&self, stage: Stage, now: Instant) {
-        let mut board = self.board.lock();
-        board.stage = stage;
-        board.updated_at = now;
-        self.changed.notify_all();
+    pub(super) fn is_stuck(&self, now: Instant) -> bool {
+        self.stuck_at.is_some_and(|at| now > at)
     }
 
-    /// `None` unless the replica is running.
-    pub(crate) fn get(&self) -> Option<Status> {
-        self.board.lock().status()
+    /// A stuck replica cannot tell its subscribers that it has lost its leader, so the ticker does.
+    pub(super) fn on_tick(&mut self, now: Instant) {
+        if self.is_stuck(now) {
+            self.update.leader = None;
+        }
     }
 
-    pub(crate) fn is_stuck(&self, now: Instant) -> bool {
-        self.board.lock().is_stuck(now)
+    pub(super) fn update(&self) -> Update {
+        self.update
     }
 
-    pub(crate) fn wait_while_loading(&self) {
-        let is_loading = |board: &Board| matches!(board.stage, Stage::Loading);
-        self.changed.wait_while(&mut self.board.lock(), None, is_loading);
+    fn is_loading(&self) -> bool {
+        self.core.is_none() && !self.lifecycle.is_stopped()
     }
 
-    /// Waits for a status that satisfies `condition`. No lock is held while `condition` runs.
-    pub(crate) fn wait_for(
-        &self, deadline: Instant, condition: impl Fn(&Status) -> bool,
-    ) -> Result<Status, Error> {
-        let mut board = self.board.lock();
-        while !matches!(board.stage, Stage::Stopped) {
-            let checked_update = board.updated_at;
-            let status = board.status();
-            drop(board);
-            if let Some(status) = status.filter(&condition) {
-                return Ok(status);
-            }
-            board = self.board.lock();
-            let now = system::now();
-            if now >= deadline {
-                return Err(Error::Timeout);
-            }
-            // The status also changes if the replica gets stuck, which nobody signals.
-            let timeout = (deadline - now).min(board.election_timeout);
-            // If an update came while `condition` ran, we have missed its signal.
-            if board.updated_at == checked_update {
-                self.changed.wait(&mut board, Some(now + timeout));
+    /// Watchers are only woken if this changes, and not after every heartbeat.
+    fn summary(&self) -> impl PartialEq + use<> {
+        (self.is_loading(), self.update, self.lifecycle.check_running())
+    }
+}
+
+impl StatusWatch {
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&ReplicaStatus) -> R) -> R {
+        read(&self.watched.lock().status)
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        self.read(|status| status.lifecycle.stage().clone())
+    }
+
+    pub(super) fn edit(&self, edit: impl FnOnce(&mut ReplicaStatus)) {
+        self.edit_and_wake_later(&mut Wakers::default(), edit);
+    }
+
+    /// For a caller that holds a lock which the watchers may need.
+    pub(super) fn edit_and_wake_later(
+        &self, wakers: &mut Wakers, edit: impl FnOnce(&mut ReplicaStatus),
+    ) {
+        let mut watched = self.watched.lock();
+        let before = watched.status.summary();
+        edit(&mut watched.status);
+        if watched.status.summary() != before {
+            for waker in take(&mut watched.waiting).into_values() {
+                wakers.push(waker);
             }
         }
-        Err(Error::Stopped)
+    }
+
+    pub(crate) fn watcher(&self) -> Watcher {
+        let mut watched = self.watched.lock();
+        watched.next_id += 1;
+        Watcher { id: watched.next_id, watch: self.clone() }
+    }
+
+    /// Blocks until the replica has published its first status, or has stopped.
+    pub(super) fn wait_while_loading(&self) {
+        let watcher = self.watcher();
+        let is_loaded = |status: &ReplicaStatus| (!status.is_loading()).then_some(());
+        block_on(poll_fn(|context| watcher.poll(context, is_loaded)));
     }
 }
 
-impl Board {
-    fn is_stuck(&self, now: Instant) -> bool {
-        matches!(self.stage, Stage::Running(_)) && now - self.updated_at > self.election_timeout
-    }
-
-    fn status(&self) -> Option<Status> {
-        let Stage::Running(status) = &self.stage else { return None };
-        let mut status = status.clone();
-        if self.is_stuck(system::now()) {
-            status.leader = None;
-            status.role = Role::Follower;
+impl Watcher {
+    /// Is ready once `check` returns something.
+    pub(super) fn poll<R>(
+        &self, context: &Context<'_>, check: impl FnOnce(&ReplicaStatus) -> Option<R>,
+    ) -> Poll<R> {
+        let mut watched = self.watch.watched.lock();
+        if let Some(result) = check(&watched.status) {
+            return Poll::Ready(result);
         }
-        Some(status)
+        watched.waiting.insert(self.id, context.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.watch.watched.lock().waiting.remove(&self.id);
     }
 }

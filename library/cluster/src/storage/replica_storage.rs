@@ -4,14 +4,12 @@ use super::group_dir::GroupDir;
 use super::log::GroupStorage;
 use super::snapshot_files::SnapshotFiles;
 use crate::api::address::Address;
-use crate::api::error::to_io;
+use crate::api::dyn_store::DynStore;
 use crate::api::progress::{Meters, SnapshotTask};
 use crate::api::snapshot_writer::Encoder;
-use crate::api::store::Store;
 use crate::protocol::entry::{Transition, snapshot_at};
-use crate::protocol::meta::{
-    Addresses, CommittedMembership, GroupID, MemberMeta, ORIGIN, ReplicaMeta,
-};
+use crate::protocol::meta::ReplicaMeta;
+use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, MemberMeta, ORIGIN};
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use crate::util::stack::with_large_stack;
 use little_raft::{LogUpdate, Membership, ReplicaID, Storage};
@@ -118,7 +116,7 @@ pub(crate) fn begin_log(
 /// founders, it is bound already and has the state, so that a test can begin with a partition.
 pub(crate) fn meta_for_test(
     id: ReplicaID, initial_members: &BTreeSet<Address>, log_storage: &mut AnyStorage,
-    state: &impl Store,
+    state: &dyn DynStore,
 ) -> io::Result<ReplicaMeta> {
     let address = Address::of(id);
     if !initial_members.contains(&address) {
@@ -129,9 +127,8 @@ pub(crate) fn meta_for_test(
     let initial = CommittedMembership::initial(members);
     begin_log(log_storage, &initial, || {
         let meter = Meters::default().start(SnapshotTask::Writing, None);
-        let written = with_large_stack(|| {
-            write_to_memory(state.snapshot().map_err(to_io)?, Encoder::Buffered, meter)
-        });
+        let written =
+            with_large_stack(|| write_to_memory(state.snapshot()?, Encoder::Buffered, meter));
         let (data, _) = written?.map_err(cannot_store)?;
         Ok(data)
     })?;

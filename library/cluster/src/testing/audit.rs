@@ -5,18 +5,20 @@
 //! our own. Two only ever apply commands. The third is loaded from an export before each one.
 //! Nothing here involves Raft, so each difference has few possible causes, and we can name them.
 
-use crate::api::command::Encode;
+use crate::api::dyn_store::DynStore;
 use crate::api::error::StoreResult;
 use crate::api::progress::{Meters, SnapshotTask};
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
-use crate::api::store::{Position, Store};
+use crate::api::store::Position;
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
 use bytes::Bytes;
 use little_raft::{ReplicaID, Term};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use std::any::Any;
 use std::fmt::Debug;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 /// We try this many random histories of this many commands. That is enough for the types that
@@ -36,44 +38,55 @@ pub(super) struct Recorded {
 }
 
 /// Opens stores that no replica uses.
-pub(super) struct Spares<'a, S> {
-    pub(super) open: &'a dyn Fn(ReplicaID) -> StoreResult<S>,
+pub(super) struct Spares<'a> {
+    pub(super) open: &'a dyn Fn(ReplicaID) -> StoreResult<Box<dyn DynStore>>,
     pub(super) next_id: &'a AtomicUsize,
 }
 
-impl<S> Spares<'_, S> {
+impl Spares<'_> {
     fn new_id(&self) -> ReplicaID {
         self.next_id.fetch_add(1, Relaxed)
     }
 
-    fn new_store(&self) -> StoreResult<S> {
+    fn new_store(&self) -> StoreResult<Box<dyn DynStore>> {
         (self.open)(self.new_id())
     }
 }
 
-pub(super) struct Audit<'a, S, V> {
-    stores: &'a Spares<'a, S>,
+pub(super) struct Audit<'a> {
+    stores: &'a Spares<'a>,
     /// How the test looks at a store.
-    view: &'a dyn Fn(&S) -> V,
-    live: S,
-    twin: S,
-    loaded: S,
+    view: &'a dyn Fn(&dyn DynStore) -> Box<dyn View>,
+    live: Box<dyn DynStore>,
+    twin: Box<dyn DynStore>,
+    loaded: Box<dyn DynStore>,
     /// Whether equal data gives equal exports, apart from their order. If a store copies its files,
     /// that may not be so, and we only have its digest and the view.
     compares_snapshots: bool,
 }
 
+/// What the test's view of a store has returned.
+pub(super) trait View: Any + Debug {
+    fn equals(&self, other: &dyn Any) -> bool;
+}
+
+impl<V: Any + Debug + PartialEq> View for V {
+    fn equals(&self, other: &dyn Any) -> bool {
+        other.downcast_ref() == Some(self)
+    }
+}
+
 /// What we can see of a store.
-struct Look<V> {
-    view: V,
+struct Look {
+    view: Box<dyn View>,
     digest: Option<u64>,
     fingerprint: Option<u64>,
     ordered: Option<u64>,
 }
 
 /// The live store at one moment.
-struct Expected<V> {
-    look: Look<V>,
+struct Expected {
+    look: Look,
     saved: SnapshotData,
 }
 
@@ -86,10 +99,11 @@ enum Mistake {
     NotDurable,
 }
 
-impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
+impl<'a> Audit<'a> {
     /// The error names the mistake.
     pub(super) fn run(
-        stores: &'a Spares<'a, S>, view: &'a dyn Fn(&S) -> V, commands: &[Recorded],
+        stores: &'a Spares<'a>, view: &'a dyn Fn(&dyn DynStore) -> Box<dyn View>,
+        commands: &[Recorded],
     ) -> StoreResult<()> {
         let deadline = Instant::now() + BUDGET;
         let mut audit = Audit {
@@ -105,7 +119,7 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(0);
         let mut history = Vec::from_iter(commands.iter().take(HISTORIES * HISTORY_LENGTH));
         for _ in 0..=HISTORIES {
-            for store in [&mut audit.live, &mut audit.twin, &mut audit.loaded] {
+            for store in [&mut *audit.live, &mut *audit.twin, &mut *audit.loaded] {
                 restore(store, &initial)?;
             }
             for recorded in history {
@@ -124,21 +138,21 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
     fn step(&mut self, recorded: &Recorded) -> StoreResult<()> {
         let frozen = self.live.snapshot()?;
         let before = self.expected()?;
-        restore(&mut self.loaded, &before.saved)?;
-        self.expect(&before, &self.look(&self.loaded)?, Mistake::Incomplete)?;
+        restore(&mut *self.loaded, &before.saved)?;
+        self.expect(&before, &self.look(&*self.loaded)?, Mistake::Incomplete)?;
 
-        apply(&mut self.live, recorded)?;
-        apply(&mut self.twin, recorded)?;
-        apply(&mut self.loaded, recorded)?;
+        apply(&mut *self.live, recorded)?;
+        apply(&mut *self.twin, recorded)?;
+        apply(&mut *self.loaded, recorded)?;
         let after = self.expected()?;
-        let after_loading = self.look(&self.loaded)?;
+        let after_loading = self.look(&*self.loaded)?;
 
         // Going back shows whether an import removes what the export does not have.
-        restore(&mut self.loaded, &before.saved)?;
-        self.expect(&before, &self.look(&self.loaded)?, Mistake::OldData)?;
-        restore(&mut self.loaded, &write(frozen)?)?;
-        self.expect(&before, &self.look(&self.loaded)?, Mistake::Late)?;
-        self.expect(&after, &self.look(&self.twin)?, Mistake::NotDeterministic)?;
+        restore(&mut *self.loaded, &before.saved)?;
+        self.expect(&before, &self.look(&*self.loaded)?, Mistake::OldData)?;
+        restore(&mut *self.loaded, &write(frozen)?)?;
+        self.expect(&before, &self.look(&*self.loaded)?, Mistake::Late)?;
+        self.expect(&after, &self.look(&*self.twin)?, Mistake::NotDeterministic)?;
         self.expect(&after, &after_loading, Mistake::Incomplete)
     }
 
@@ -147,21 +161,21 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
         let expected = self.expected()?;
         let id = self.stores.new_id();
         let mut store = (self.stores.open)(id)?;
-        restore(&mut store, &expected.saved)?;
+        restore(&mut *store, &expected.saved)?;
         store.commit(Position::NOWHERE, true)?;
         drop(store);
         let store = (self.stores.open)(id)?;
         if store.committed()?.is_none() {
             return Ok(());
         }
-        self.expect(&expected, &self.look(&store)?, Mistake::NotDurable)
+        self.expect(&expected, &self.look(&*store)?, Mistake::NotDurable)
     }
 
-    fn expected(&self) -> StoreResult<Expected<V>> {
-        Ok(Expected { saved: write(self.live.snapshot()?)?, look: self.look(&self.live)? })
+    fn expected(&self) -> StoreResult<Expected> {
+        Ok(Expected { saved: write(self.live.snapshot()?)?, look: self.look(&*self.live)? })
     }
 
-    fn look(&self, store: &S) -> StoreResult<Look<V>> {
+    fn look(&self, store: &dyn DynStore) -> StoreResult<Look> {
         Ok(Look {
             view: (self.view)(store),
             digest: store.digest()?,
@@ -170,9 +184,9 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
         })
     }
 
-    fn expect(&mut self, live: &Expected<V>, found: &Look<V>, mistake: Mistake) -> StoreResult<()> {
+    fn expect(&mut self, live: &Expected, found: &Look, mistake: Mistake) -> StoreResult<()> {
         let expected = &live.look;
-        let evidence = if found.view != expected.view {
+        let evidence = if !found.view.equals(&*expected.view) {
             format!("it shows {:?} instead of {:?}", found.view, expected.view)
         } else if found.digest != expected.digest {
             "the digests differ".into()
@@ -183,26 +197,26 @@ impl<'a, S: Store, V: PartialEq + Debug> Audit<'a, S, V> {
         } else {
             return Ok(());
         };
-        let (symptom, cause) = mistake.describe(S::IS_VALUE);
+        let (symptom, cause) = mistake.describe(self.live.is_value());
         Err(format!("{symptom} ({evidence}). The likely cause is {cause}").into())
     }
 
     /// A new store has no old data, so only a quirk of the exports can make it look different.
-    fn trusts_snapshots(&mut self, live: &Expected<V>) -> StoreResult<bool> {
-        if self.compares_snapshots && !S::IS_VALUE {
+    fn trusts_snapshots(&mut self, live: &Expected) -> StoreResult<bool> {
+        if self.compares_snapshots && !self.live.is_value() {
             let mut new = self.stores.new_store()?;
-            restore(&mut new, &live.saved)?;
-            self.compares_snapshots = fingerprint(&new)? == live.look.fingerprint;
+            restore(&mut *new, &live.saved)?;
+            self.compares_snapshots = fingerprint(&*new)? == live.look.fingerprint;
         }
         Ok(self.compares_snapshots)
     }
 
     /// Whether a state has its lists in the same order each time that it is loaded. With a
     /// `HashSet`, it does not.
-    fn trusts_order(&self, live: &Expected<V>) -> StoreResult<bool> {
+    fn trusts_order(&self, live: &Expected) -> StoreResult<bool> {
         let mut copy = self.stores.new_store()?;
         for _ in 0..RELOADS {
-            restore(&mut copy, &live.saved)?;
+            restore(&mut *copy, &live.saved)?;
             if copy.snapshot()?.ordered_digest_of_value() != live.look.ordered {
                 return Ok(false);
             }
@@ -255,18 +269,18 @@ impl Mistake {
     }
 }
 
-fn apply<S: Store>(store: &mut S, Recorded { term, command }: &Recorded) -> StoreResult<()> {
-    store.apply(Encode::decode(command, S::UNCHECKED_FIELDS)?, *term)?;
-    store.commit(Position::NOWHERE, false)
+fn apply(store: &mut dyn DynStore, Recorded { term, command }: &Recorded) -> StoreResult<()> {
+    store.apply(command, *term)?;
+    Ok(store.commit(Position::NOWHERE, false)?)
 }
 
-fn restore(store: &mut impl Store, saved: &SnapshotData) -> StoreResult<()> {
+fn restore(store: &mut dyn DynStore, saved: &SnapshotData) -> StoreResult<()> {
     store.restore(&mut saved.reader(0))?;
-    store.commit(Position::NOWHERE, false)
+    Ok(store.commit(Position::NOWHERE, false)?)
 }
 
 /// Fails if the export cannot be written, or if a state would come back changed.
-pub(super) fn write(writer: SnapshotWriter) -> StoreResult<SnapshotData> {
+fn write(writer: SnapshotWriter) -> StoreResult<SnapshotData> {
     let meter = Meters::default().start(SnapshotTask::Writing, None);
     let reason = match write_to_memory(writer, Encoder::Buffered, meter) {
         Ok((data, None)) => return Ok(data),
@@ -276,7 +290,16 @@ pub(super) fn write(writer: SnapshotWriter) -> StoreResult<SnapshotData> {
     Err(format!("the state could not be stored in a snapshot: {reason}").into())
 }
 
-fn fingerprint<S: Store>(store: &S) -> StoreResult<Option<u64>> {
+/// A long test may reach states that the audit does not, so we also write the last one of each
+/// replica. Only a `State` can be checked that way.
+pub(super) fn check_final_state(store: &dyn DynStore) -> StoreResult<()> {
+    if store.is_value() {
+        write(store.snapshot()?)?;
+    }
+    Ok(())
+}
+
+fn fingerprint(store: &dyn DynStore) -> StoreResult<Option<u64>> {
     let writer = store.snapshot()?;
-    if S::IS_VALUE { Ok(writer.digest_of_value()) } else { Ok(Some(writer.fingerprint()?)) }
+    if store.is_value() { Ok(writer.digest_of_value()) } else { Ok(Some(writer.fingerprint()?)) }
 }

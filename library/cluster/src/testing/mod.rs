@@ -1,31 +1,19 @@
 //! A whole cluster in one process.
 
 mod audit;
+mod harness;
 
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::error::{Error, FenceReason, StoreResult};
+use crate::api::error::{Error, StoreResult};
 use crate::api::state::State;
 use crate::api::store::Store;
 use crate::handle::Handle;
-use crate::monitor::placement::HostLoad;
-use crate::protocol::entry::Transition;
-use crate::protocol::meta::ReplicaMeta;
-use crate::protocol::snapshot::SnapshotData;
-use crate::replica::start::Resources;
-use crate::storage::memory::MemoryStorage;
-use crate::storage::replica_storage::{AnyStorage, ReplicaStorage, meta_for_test};
 use crate::transport::memory::ChannelNetwork;
-use audit::{Audit, Recorded, Spares};
-use little_raft::{Index, LogUpdate, ReplicaID, Storage};
-use little_raft_system::sync::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use harness::Harness;
+use little_raft::ReplicaID;
 use std::fmt::{self, Debug};
-use std::io;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::thread;
-use std::time::{Duration, Instant};
 
 /// A cluster in one process, for tests. Each replica runs on its own thread, talks to the others
 /// over a [`ChannelNetwork`], and has an in-memory storage that survives a simulated crash.
@@ -59,39 +47,9 @@ use std::time::{Duration, Instant};
 ///
 /// See the [front page](crate#a-test) for an example.
 pub struct TestCluster<S: Store> {
-    config: Config,
-    open: Open<S>,
-    network: ChannelNetwork,
-    disks: BTreeMap<ReplicaID, Disk>,
-    running: BTreeMap<ReplicaID, Handle<S>>,
-    commands: Commands,
-    /// The last entry that the audit has seen. `None` if it is switched off.
-    audited: Mutex<Option<Index>>,
-    /// The ID that `open` gets for the audit's next store.
-    next_spare: AtomicUsize,
-}
-
-type Open<S> = Box<dyn Fn(ReplicaID) -> StoreResult<S> + Send + Sync>;
-
-/// The commands of the entry that was last persisted at each index, by any replica.
-type Commands = Arc<Mutex<BTreeMap<Index, Vec<Recorded>>>>;
-
-/// The audit's stores get IDs from here on, which no test is likely to give a replica.
-const FIRST_SPARE: ReplicaID = 1_000_000;
-/// The audit would never get to later entries, and a long test should not fill its memory with
-/// them.
-const MAX_RECORDED_INDEX: Index = 4096;
-
-/// A storage that keeps the commands for the audit.
-struct Recorder {
-    storage: MemoryStorage<Transition, SnapshotData>,
-    commands: Commands,
-}
-
-/// What survives the crash of a replica.
-struct Disk {
-    meta: Arc<Mutex<ReplicaMeta>>,
-    storage: MemoryStorage<Transition, SnapshotData>,
+    harness: Harness,
+    /// Ordered by ID. A map would be much more code to compile for each store.
+    running: Vec<Handle<S>>,
 }
 
 impl<S: State> TestCluster<S> {
@@ -123,71 +81,31 @@ impl<S: Store> TestCluster<S> {
     pub fn start_with(
         config: Config, open: impl Fn(ReplicaID) -> StoreResult<S> + Send + Sync + 'static,
     ) -> Self {
-        assert!(!config.seeds.is_empty(), "the cluster has no replicas: set Config::seeds");
-        let mut cluster = TestCluster {
-            config,
-            open: Box::new(open),
-            network: ChannelNetwork::default(),
-            disks: BTreeMap::new(),
-            running: BTreeMap::new(),
-            commands: Commands::default(),
-            audited: Mutex::new(Some(0)),
-            next_spare: AtomicUsize::new(FIRST_SPARE),
-        };
-        for seed in cluster.config.seeds.clone() {
-            cluster.create(seed.parse().expect("the seeds of a test cluster are numbers"));
+        let harness = Harness::new(config, Box::new(move |id| Ok(Box::new(open(id)?))));
+        let mut cluster = TestCluster { harness, running: Vec::new() };
+        for id in cluster.harness.initial_members() {
+            cluster.start_replica(id);
         }
         cluster
+    }
+
+    /// Does nothing if the replica is running.
+    fn start_replica(&mut self, id: ReplicaID) {
+        if let Err(position) = self.find(id) {
+            self.running.insert(position, Handle::new(self.harness.start(id)));
+        }
+    }
+
+    fn find(&self, id: ReplicaID) -> Result<usize, usize> {
+        self.running.binary_search_by_key(&id, Handle::id)
     }
 
     /// Switches the [audit](Self#the-audit) off, for example because your test counts the calls of
     /// `apply`, or makes them fail.
     #[must_use]
     pub fn without_audit(self) -> Self {
-        *self.audited.lock() = None;
+        *self.harness.audited.lock() = None;
         self
-    }
-
-    /// Starts a new replica.
-    fn create(&mut self, id: ReplicaID) {
-        let started = (self.open)(id).and_then(|store| {
-            let storage = MemoryStorage::default();
-            let mut boxed: AnyStorage = Box::new(storage.clone());
-            let meta = meta_for_test(id, &self.config.check()?, &mut boxed, &store)?;
-            self.disks.insert(id, Disk { meta: Arc::new(Mutex::new(meta)), storage });
-            self.run(id, store)
-        });
-        started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
-    }
-
-    fn run(&mut self, id: ReplicaID, store: S) -> StoreResult<()> {
-        let Disk { meta, storage } = &self.disks[&id];
-        let storage = Recorder { storage: storage.clone(), commands: self.commands.clone() };
-        let storage =
-            ReplicaStorage::Memory { meta: meta.clone(), log_storage: Some(Box::new(storage)) };
-        let sender = self.network.attach(id);
-        let meta = meta.lock().clone();
-        let resources = Resources { sender, storage, meta, host: HostLoad::default() };
-        self.running.insert(id, Handle::new(self.config.clone(), resources, store)?);
-        Ok(())
-    }
-
-    /// Panics if the audit finds a mistake. Does nothing unless there are new commands.
-    fn audit<V: PartialEq + Debug>(&self, view: &dyn Fn(&S) -> V) {
-        let recorded = self.commands.lock().clone();
-        let last = recorded.keys().next_back().copied();
-        {
-            let mut audited = self.audited.lock();
-            if audited.is_none() || last <= *audited {
-                return;
-            }
-            *audited = last;
-        }
-        let commands = Vec::from_iter(recorded.into_values().flatten());
-        let stores = Spares { open: &*self.open, next_id: &self.next_spare };
-        if let Err(error) = Audit::run(&stores, view, &commands) {
-            panic!("the audit has failed: {error}");
-        }
     }
 
     /// Returns the handle of a replica.
@@ -195,45 +113,30 @@ impl<S: Store> TestCluster<S> {
     /// # Panics
     /// If the replica is not running.
     pub fn replica(&self, id: ReplicaID) -> &Handle<S> {
-        self.running.get(&id).unwrap_or_else(|| panic!("replica {id} is not running"))
+        let Ok(position) = self.find(id) else { panic!("replica {id} is not running") };
+        &self.running[position]
     }
 
     /// The running replicas, ordered by id.
     pub fn running(&self) -> impl Iterator<Item = &Handle<S>> {
-        self.running.values()
+        self.running.iter()
     }
 
     /// The ids of all replicas that were ever started.
     pub fn ids(&self) -> impl Iterator<Item = ReplicaID> {
-        self.disks.keys().copied()
+        self.harness.ids()
     }
 
     /// The network, for faults other than a [`partition`](Self::partition).
     pub fn network(&self) -> &ChannelNetwork {
-        &self.network
+        &self.harness.network
     }
 
     /// Returns the current leader, provided that a quorum follows it and is connected to it. This
     /// never returns a leader that you have just partitioned, even though it still thinks that it
     /// leads.
     pub fn leader(&self) -> Option<ReplicaID> {
-        let mut statuses = BTreeMap::new();
-        for (id, replica) in &self.running {
-            let Some(status) = replica.status() else {
-                stop(replica);
-                assert!(has_left(replica), "replica {id} stopped unexpectedly");
-                continue;
-            };
-            statuses.insert(*id, status);
-        }
-        statuses.keys().copied().find(|id| {
-            let own = &statuses[id];
-            let follows = |voter| {
-                let view = statuses.get(&voter).map(|status| (status.term, status.leader));
-                view == Some((own.term, Some(*id))) && self.network.is_connected(voter, *id)
-            };
-            own.leader == Some(*id) && own.membership.reached_by_quorum(follows)
-        })
+        self.harness.leader()
     }
 
     /// Waits until there is a [`leader`](Self::leader).
@@ -241,14 +144,7 @@ impl<S: Store> TestCluster<S> {
     /// # Errors
     /// [`Error::Timeout`].
     pub fn wait_for_leader(&self) -> Result<ReplicaID, Error> {
-        let deadline = self.config.deadline();
-        while Instant::now() < deadline {
-            if let Some(leader) = self.leader() {
-                return Ok(leader);
-            }
-            thread::sleep(Duration::from_millis(1));
-        }
-        Err(Error::Timeout)
+        self.harness.wait_for(&|| self.leader())
     }
 
     /// Waits until there is a [`leader`](Self::leader), and returns its handle.
@@ -287,16 +183,16 @@ impl<S: Store> TestCluster<S> {
     /// machine is not deterministic or that its snapshots leave something out.
     pub fn wait_until_converged<V>(&self, view: impl Fn(&S) -> V) -> Result<V, Error>
     where
-        V: PartialEq + Debug,
+        V: PartialEq + Debug + 'static,
     {
-        self.audit(&view);
+        self.harness.audit(&|store| Box::new(view(store.downcast())));
         let leader = self.at_leader()?;
         let expected = leader.read(&view).wait()?;
         let members = leader.status().ok_or(Error::Stopped)?.membership.members();
         for replica in self.running().filter(|replica| members.contains(&replica.id())) {
             let id = replica.id();
             // A replica that has just been added may not know that yet.
-            replica.wait_for(|status| status.leader.is_some())?;
+            self.harness.wait_for(&|| replica.status()?.leader)?;
             assert_eq!(
                 replica.read(&view).wait()?,
                 expected,
@@ -308,41 +204,31 @@ impl<S: Store> TestCluster<S> {
 
     /// Cuts all links between these replicas and the others, in both directions.
     pub fn partition(&self, side: impl IntoIterator<Item = ReplicaID>) {
-        let side = BTreeSet::from_iter(side);
-        for id in &side {
-            self.expect_known(*id);
-            for other in self.ids().filter(|other| !side.contains(other)) {
-                self.network.cut(*id, other);
-                self.network.cut(other, *id);
-            }
-        }
+        self.harness.partition(&Vec::from_iter(side));
     }
 
     /// Restores all links.
     pub fn heal(&self) {
-        self.network.heal();
+        self.harness.network.heal();
     }
 
     /// Stops a replica between two iterations of its loop, leaving only its storage. If it was
     /// running, returns its handle so that you can take a last look at its state. Drop it
     /// before a restart if your store can only be opened once.
     pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S>> {
-        self.expect_known(id);
-        let replica = self.running.remove(&id)?;
-        stop(&replica);
-        Some(replica)
+        self.harness.crash(id);
+        Some(self.running.remove(self.find(id).ok()?))
     }
 
     /// Starts a replica from its storage, crashing it first if necessary.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
-        let started = (self.open)(id).and_then(|store| self.run(id, store));
-        started.unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"));
+        self.start_replica(id);
     }
 
     /// Crashes all running replicas, as a power failure would, and then starts them again.
     pub fn restart_all(&mut self) {
-        let ids = Vec::from_iter(self.running.keys().copied());
+        let ids = Vec::from_iter(self.running().map(Handle::id));
         for id in &ids {
             self.crash(*id);
         }
@@ -357,11 +243,7 @@ impl<S: Store> TestCluster<S> {
     /// # Errors
     /// If the outcome is unknown, or if there is no leader in time.
     pub fn add_member(&mut self, id: ReplicaID) -> Result<(), Error> {
-        if !self.disks.contains_key(&id) {
-            self.create(id);
-        } else if !self.running.contains_key(&id) {
-            self.restart(id);
-        }
+        self.start_replica(id);
         self.at_leader()?.add_voter(Address::of(id).as_str()).wait()
     }
 
@@ -370,66 +252,17 @@ impl<S: Store> TestCluster<S> {
     /// # Errors
     /// If the outcome is unknown, if there is no leader in time, or if no quorum would be left.
     pub fn remove_member(&mut self, id: ReplicaID) -> Result<(), Error> {
-        self.expect_known(id);
+        self.harness.expect_known(id);
         self.at_leader()?.remove_member(Address::of(id).as_str()).wait()?;
         self.crash(id);
         Ok(())
-    }
-
-    fn expect_known(&self, id: ReplicaID) {
-        assert!(self.disks.contains_key(&id), "there is no replica {id}");
-    }
-}
-
-impl Storage<Transition, SnapshotData> for Recorder {
-    fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
-        self.storage.load()
-    }
-
-    fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
-        for (index, entry) in (update.first..=MAX_RECORDED_INDEX).zip(&update.entries) {
-            let record = |transition: &Transition| {
-                let Transition::Command { command, .. } = transition else { return None };
-                Some(Recorded { term: entry.term, command: command.clone() })
-            };
-            let commands = Vec::from_iter(entry.transitions.iter().filter_map(record));
-            if !commands.is_empty() {
-                self.commands.lock().insert(index, commands);
-            }
-        }
-        self.storage.persist(update)
-    }
-}
-
-fn has_left<S: Store>(replica: &Handle<S>) -> bool {
-    matches!(
-        replica.read_stale(|_| ()),
-        Err(Error::Fenced(FenceReason::Removed | FenceReason::Dissolved))
-    )
-}
-
-/// Panics if the replica had failed.
-fn stop<S: Store>(replica: &Handle<S>) {
-    if let Err(error) = replica.stop() {
-        assert!(has_left(replica), "replica {} had failed: {error}", replica.id());
     }
 }
 
 impl<S: Store> Drop for TestCluster<S> {
     fn drop(&mut self) {
-        if thread::panicking() {
-            return;
-        }
-        self.audit(&|_| ());
-        for replica in self.running.values() {
-            stop(replica);
-            // A long test may reach states that the audit does not.
-            if S::IS_VALUE
-                && let Ok(Ok(writer)) = replica.read_stale(S::snapshot)
-                && let Err(error) = audit::write(writer)
-            {
-                panic!("{error}");
-            }
+        if !thread::panicking() {
+            self.harness.finish();
         }
     }
 }
@@ -437,6 +270,6 @@ impl<S: Store> Drop for TestCluster<S> {
 impl<S: Store> Debug for TestCluster<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("TestCluster");
-        fields.field("running", &self.running).field("network", &self.network).finish()
+        fields.field("running", &self.running).field("network", &self.harness.network).finish()
     }
 }

@@ -3,7 +3,6 @@
 use super::inbox::{Inbox, PeerEventKind, Received};
 use crate::api::address::Address;
 use crate::api::progress::Meters;
-use crate::replica::status::StatusBoard;
 use crate::util::logger::Logger;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use little_raft::ReplicaID;
@@ -16,7 +15,6 @@ pub(crate) struct Mailbox {
     pub(crate) id: ReplicaID,
     pub(crate) address: Address,
     pub(crate) logger: Logger,
-    pub(crate) status: StatusBoard,
     pub(crate) meters: Meters,
     inbox: Mutex<Inbox>,
     should_halt: AtomicBool,
@@ -32,7 +30,6 @@ impl Mailbox {
             id,
             address,
             logger: Logger::new(name),
-            status: StatusBoard::new(),
             meters: Meters::default(),
             inbox: Mutex::default(),
             should_halt: AtomicBool::new(false),

@@ -117,10 +117,3 @@ fn last_entry_in<T, D>(message: &Message<T, D>) -> Option<LogId> {
     let Body::Append { prev, entries, .. } = &message.body else { return None };
     Some(LogId { term: entries.last()?.term, index: prev.index + entries.len() })
 }
-
-// The replica's thread owns the messenger, so this runs however the replica ends.
-impl Drop for PacketSender {
-    fn drop(&mut self) {
-        self.mailbox.status.publish_stop();
-    }
-}

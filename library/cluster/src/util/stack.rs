@@ -10,5 +10,13 @@ pub const STACK_BYTES: usize = 16 << 20;
 
 /// Runs a function on a new thread with such a stack, and waits for it.
 pub(crate) fn with_large_stack<R: Send>(run: impl FnOnce() -> R + Send) -> io::Result<R> {
+    let mut run = Some(run);
+    let mut result = None;
+    run_erased(&mut || result = run.take().map(|run| run()))?;
+    Ok(result.expect("the thread has run"))
+}
+
+/// Starting a thread takes a lot of generic code, which this way is compiled only once.
+fn run_erased(run: &mut (dyn FnMut() + Send)) -> io::Result<()> {
     thread::run_with_stack(STACK_BYTES, run)
 }

@@ -1,6 +1,6 @@
 //! How replicas that go by their IDs learn each other's addresses, and when they forget them.
 
-use crate::support::*;
+use crate::support::{wait_for_status, *};
 use crate::wire::*;
 use little_raft::Hint;
 use little_raft_cluster::transport::TcpNetwork;
@@ -69,7 +69,7 @@ fn the_address_of_a_replica_that_is_down_is_kept_until_it_is_removed() {
     let (learner_network, learner) = start(4713);
     learner_network.set_peer(1, network.local_addr().unwrap().to_string());
     insist(|| leader.add_learner("4713").wait());
-    learner.wait_for(|status| status.commit > 0).unwrap();
+    wait_for_status(&learner, |status| status.commit > 0);
     drop((learner, learner_network));
     wait_for_warning("replica 1 cannot reach 4713 at");
     assert!(passes_on(&network, 4713));

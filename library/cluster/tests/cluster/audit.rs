@@ -13,7 +13,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 /// The test from the guide.
-fn short_test<S: Store, V: PartialEq + Debug>(
+fn short_test<S: Store, V: PartialEq + Debug + 'static>(
     mut cluster: TestCluster<S>, commands: impl IntoIterator<Item = S::Command>, view: fn(&S) -> V,
 ) {
     for command in commands {

@@ -47,17 +47,27 @@ fn recovery_finds_every_acknowledged_write_on_a_survivor_that_has_stored_it() {
         for replica in &replicas {
             replica.read(|_| ()).wait().unwrap();
         }
-        let running = recover::<Sum>([disks.dir(1)], "main", Recovery::accepting_loss());
+        let running =
+            recover([disks.dir(1)], "main", Recovery::accepting_loss(), |_| Ok(Sum::default()));
         assert_eq!(running.err().map(|error| error.kind()), Some(ErrorKind::ResourceBusy));
         drop(replicas);
         for id in [1, 2, 3] {
             // As if this replica had never heard that the last write was committed.
             fs::remove_file(disks.dir(id).join("groups/main/applied")).unwrap();
             let recovered =
-                recover::<Sum>([disks.dir(id)], "main", Recovery::accepting_loss()).unwrap();
+                recover(
+                    [disks.dir(id)],
+                    "main",
+                    Recovery::accepting_loss(),
+                    |_| Ok(Sum::default()),
+                )
+                .unwrap();
             assert_eq!(recovered.state.value, sum);
         }
-        assert!(recover::<Sum>([disks.dir(1)], "other", Recovery::accepting_loss()).is_err());
+        assert!(
+            recover([disks.dir(1)], "other", Recovery::accepting_loss(), |_| Ok(Sum::default()))
+                .is_err()
+        );
     }
 }
 
@@ -73,7 +83,7 @@ fn recovery_notices_that_a_log_has_lost_its_end() {
     drop(replica);
     fs::write(segment, earlier).unwrap();
     assert_eq!(
-        recover::<Sum>([disks.dir(1)], "main", Recovery::from_quorum())
+        recover([disks.dir(1)], "main", Recovery::from_quorum(), |_| Ok(Sum::default()))
             .err()
             .map(|error| error.kind()),
         Some(ErrorKind::InvalidData)
@@ -85,7 +95,7 @@ fn a_founder_that_never_heard_from_a_leader_has_nothing_to_recover() {
     let disks = Disks::new(3, 0);
     drop(disks.try_start(1, Sum { value: 7 }).unwrap());
     assert_eq!(
-        recover::<Sum>([disks.dir(1)], "main", Recovery::from_quorum())
+        recover([disks.dir(1)], "main", Recovery::from_quorum(), |_| Ok(Sum::default()))
             .err()
             .map(|error| error.kind()),
         Some(ErrorKind::NotFound)

@@ -1,7 +1,7 @@
 //! Replicas compare their states.
 
 use crate::rows::*;
-use crate::support::*;
+use crate::support::{wait_for_status, *};
 use little_raft_cluster::backup::{Recovery, recover};
 use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::{Role, Status};
@@ -113,9 +113,9 @@ fn without_a_quorum_that_agrees_all_warn_and_carry_on() {
         Role::Leader { peers, .. } => peers[&third.id()].snapshot_sent_at.is_some(),
         _ => false,
     };
-    let commit = first.wait_for(is_waiting).unwrap().commit;
+    let commit = wait_for_status(&first, is_waiting).commit;
     // With three more entries, a whole round has begun and ended since.
-    first.wait_for(|status| status.applied >= commit + 3).unwrap();
+    wait_for_status(&first, |status| status.applied >= commit + 3);
     assert_eq!(group.machine(3).restore.calls(), imports);
     assert_eq!(first.remove_member(second.address()).wait(), Err(Error::NoQuorum));
     drop(second);
@@ -192,7 +192,9 @@ fn a_state_that_behaves_differently_after_a_restart_ends_and_cannot_be_recovered
     }
     wait_until_diverged(&third);
     drop([first, second, third]);
-    let recovered = recover::<Jobs>([disks.dir(2), disks.dir(3)], "main", Recovery::from_quorum());
+    let recovered = recover([disks.dir(2), disks.dir(3)], "main", Recovery::from_quorum(), |_| {
+        Ok(Jobs::default())
+    });
     assert_eq!(recovered.err().unwrap().kind(), ErrorKind::InvalidInput);
 }
 
@@ -268,7 +270,7 @@ fn an_upgrade_that_makes_the_replicas_differ_is_noticed() {
     // one.
     let commit = old[0].status().unwrap().commit;
     old[0].submit(1).wait().unwrap();
-    old[0].wait_for(|status| status.commit >= commit + 2).unwrap();
+    wait_for_status(&old[0], |status| status.commit >= commit + 2);
     drop(old);
     let replicas = disks.found::<StampedSum, 3>();
     replicas.iter().for_each(wait_for_dispute);

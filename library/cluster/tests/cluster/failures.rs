@@ -1,6 +1,6 @@
 //! Replicas that panic, hang and stop.
 
-use crate::support::*;
+use crate::support::{wait_for_status, *};
 use little_raft::{LogUpdate, Storage};
 use little_raft_cluster::testing::TestCluster;
 use little_raft_cluster::transport::ChannelNetwork;
@@ -11,7 +11,8 @@ use std::collections::HashSet;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -31,7 +32,7 @@ fn a_panic_in_a_closure_reaches_its_caller_and_the_replica_carries_on() {
 #[test]
 fn a_closure_may_call_its_replica_and_even_stop_it() {
     let replica: Handle<Sum> = alone(Config::for_tests(1), Memory::default()).unwrap();
-    replica.wait_for(|_| replica.submit(1).wait().is_ok()).unwrap();
+    replica.submit(1).wait().unwrap();
     let stop_during_a_write = |_: &Sum| {
         let write = replica.submit(1);
         wait_until("the replica to wait for us", || replica.status().unwrap().leader.is_none());
@@ -177,7 +178,7 @@ fn a_leader_whose_disk_hangs_says_so_and_no_longer_claims_to_lead() {
     make_leader(&replicas[2]);
     let mut subscription = replicas[2].subscribe();
     let _gate = storages[2].stall(|| drop(replicas[2].submit(1)));
-    replicas[2].wait_for(|status| status.leader.is_none()).unwrap();
+    wait_for_status(&replicas[2], |status| status.leader.is_none());
     while subscription.changed().wait().unwrap().leader.is_some() {}
     wait_for_warning("replica 3 is stuck");
     insist(|| replicas[0].submit(0).wait());

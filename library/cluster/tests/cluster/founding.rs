@@ -255,7 +255,9 @@ fn a_wiped_lone_founder_that_has_founded_again_ends_when_its_peers_reach_it() {
 
     // The operator saves what the second group has acknowledged, and decides for the first.
     assert_eq!(
-        recover::<Numbers>([disks.dir(1)], "main", Recovery::from_quorum()).unwrap().state,
+        recover([disks.dir(1)], "main", Recovery::from_quorum(), |_| Ok(Numbers::default()))
+            .unwrap()
+            .state,
         numbers(100..105)
     );
     hosts[0].erase("main").unwrap();

@@ -146,7 +146,8 @@ fn a_replica_keeps_the_committed_writes_that_a_copy_and_a_laggard_have_lost() {
     assert!(three.submit(200).wait().is_err());
     assert_eq!(one.read_stale(Numbers::clone), Ok(numbers(0..10)));
     drop(one);
-    let recovered = recover::<Numbers>([disks.dir(1)], "main", Recovery::accepting_loss());
+    let recovered =
+        recover([disks.dir(1)], "main", Recovery::accepting_loss(), |_| Ok(Numbers::default()));
     assert_eq!(recovered.unwrap().state, numbers(0..10));
 }
 
@@ -272,7 +273,10 @@ fn a_copy_at_other_addresses_is_no_member_and_can_become_a_cluster_of_its_own() 
     drop(copy);
 
     let recovered =
-        recover([1, 2, 3].map(|id| staging.dir(id)), "main", Recovery::from_quorum()).unwrap();
+        recover([1, 2, 3].map(|id| staging.dir(id)), "main", Recovery::from_quorum(), |_| {
+            Ok(Numbers::default())
+        })
+        .unwrap();
     let copies = staging.restore([1, 2, 3], &recovered.state);
     write(&copies[2], 20..100);
     write(&three, 25..30);

@@ -180,7 +180,9 @@ fn one_group_is_recovered_while_another_one_runs() {
     write(&other, 200..205);
     write(&run(&host, "main", &disks.config), 0..5);
     assert_eq!(
-        recover::<Numbers>([disks.dir(1)], "main", Recovery::from_quorum()).unwrap().state,
+        recover([disks.dir(1)], "main", Recovery::from_quorum(), |_| Ok(Numbers::default()))
+            .unwrap()
+            .state,
         numbers(0..5)
     );
     assert_has(&other, 200..205);

@@ -1,6 +1,6 @@
 //! Membership changes and leadership transfers.
 
-use crate::support::*;
+use crate::support::{wait_for_status, *};
 use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::health::Role;
 use little_raft_cluster::testing::TestCluster;
@@ -64,7 +64,7 @@ fn a_change_that_cannot_work_is_refused_with_the_reason() {
     assert_eq!(follower.transfer_leadership("7").wait(), Err(Error::NotVoter));
     let transfer = follower.transfer_leadership(&down_address);
     let is_transferring = |role: &Role| matches!(role, Role::Leader { transferee: Some(_), .. });
-    cluster.replica(leader).wait_for(|status| is_transferring(&status.role)).unwrap();
+    wait_for_status(cluster.replica(leader), |status| is_transferring(&status.role));
     // The leader takes no commands now, so this one has to wait.
     assert_eq!(follower.submit(1).wait(), Ok(1));
     assert_eq!(transfer.wait(), Err(Error::TransferFailed));
@@ -101,7 +101,7 @@ fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
     let _gate = storage.close();
     let replica = cluster.at_leader().unwrap();
     let adding = replica.add_voter("4");
-    replica.wait_for(|status| status.membership.learners.contains(&4)).unwrap();
+    wait_for_status(&replica, |status| status.membership.learners.contains(&4));
     let removing = replica.remove_member("4");
     assert_eq!(adding.wait(), Err(Error::Removed));
     assert_eq!(removing.wait(), Ok(()));
@@ -170,7 +170,10 @@ fn a_dissolved_group_ends_at_all_members_even_at_one_that_was_down() {
     assert_eq!(cluster.replica(1).dissolve().wait(), Ok(()));
     let dissolved = Error::Fenced(FenceReason::Dissolved);
     for id in [1, 2] {
-        assert_eq!(cluster.replica(id).wait_for(|_| false).unwrap_err(), dissolved);
+        assert_eq!(
+            cluster.replica(id).wait_until_stopped().unwrap_err().downcast::<Error>().unwrap(),
+            dissolved
+        );
     }
     cluster.restart_all();
     cluster.restart(3);
@@ -197,5 +200,5 @@ fn a_crashed_leader_is_replaced_without_an_election_timeout() {
     }
     let leader = replicas[0].status().unwrap().leader.unwrap();
     replicas.retain(|replica| replica.id() != leader);
-    replicas[0].wait_for(|status| status.leader.is_some_and(|id| id != leader)).unwrap();
+    wait_for_status(&replicas[0], |status| status.leader.is_some_and(|id| id != leader));
 }

@@ -118,7 +118,9 @@ fn a_renamed_sole_replica_is_recovered_and_restored() {
     assert!(moved.to_string().contains("`recover`"));
     assert_eq!(disks.boot_with(2, disks.listing(&[2])).submit(100).wait(), Err(moved));
 
-    let recovered = recover([disks.dir(2)], "main", Recovery::from_quorum()).unwrap();
+    let recovered =
+        recover([disks.dir(2)], "main", Recovery::from_quorum(), |_| Ok(Numbers::default()))
+            .unwrap();
     let [renamed] = disks.restore([2], &recovered.state);
     write(&renamed, 50..55);
     drop(renamed);
@@ -136,7 +138,7 @@ fn with_a_laggard(others: usize) -> Disks {
 }
 
 fn recover_from(dirs: &[PathBuf]) -> Result<Numbers, ErrorKind> {
-    recover(dirs, "main", Recovery::from_quorum())
+    recover(dirs, "main", Recovery::from_quorum(), |_| Ok(Numbers::default()))
         .map(|found| found.state)
         .map_err(|error: io::Error| error.kind())
 }
@@ -181,7 +183,8 @@ fn recovery_refuses_a_minority_unless_it_may_lose_writes() {
     for padding in [laggard.clone(), copy, blank] {
         assert_eq!(recover_from(&[laggard.clone(), padding]), Err(ErrorKind::InvalidInput));
     }
-    let recovered = recover::<Numbers>([laggard], "main", Recovery::accepting_loss()).unwrap();
+    let recovered =
+        recover([laggard], "main", Recovery::accepting_loss(), |_| Ok(Numbers::default())).unwrap();
     assert_eq!(recovered.state, numbers(0..10));
 }
 
@@ -189,7 +192,8 @@ fn recovery_refuses_a_minority_unless_it_may_lose_writes() {
 fn recovery_does_not_pass_over_a_mistyped_path() {
     let disks = with_a_laggard(0);
     let dirs = [disks.dir(1).with_file_name("mistyped"), disks.dir(3)];
-    let error = recover::<Numbers>(&dirs, "main", Recovery::accepting_loss()).unwrap_err();
+    let error =
+        recover(&dirs, "main", Recovery::accepting_loss(), |_| Ok(Numbers::default())).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
 }
 
@@ -215,6 +219,7 @@ fn recovery_refuses_the_directories_of_different_foundings() {
     write(&disks.boot_with(2, disks.listing(&[2])), 100..110);
     let dirs = [disks.dir(1), disks.dir(2)];
     assert_eq!(recover_from(&dirs), Err(ErrorKind::InvalidInput));
-    let error = recover::<Numbers>(&dirs, "main", Recovery::accepting_loss()).unwrap_err();
+    let error =
+        recover(&dirs, "main", Recovery::accepting_loss(), |_| Ok(Numbers::default())).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
 }

@@ -1,6 +1,6 @@
 //! What an operator does to the machines of a cluster, and what they check afterwards.
 
-use crate::support::*;
+use crate::support::{wait_for_status, *};
 use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::{Config, Error, Handle, Host, State};
 use serde::{Deserialize, Serialize};
@@ -177,7 +177,7 @@ pub(crate) fn wait_for_end(replica: &Replica, end: FenceReason) {
     assert_eq!(replica.read(|_| ()).wait(), Err(ended.clone()));
     assert_eq!(replica.snapshot().wait(), Err(ended.clone()));
     assert_eq!(replica.add_voter(replica.address()).wait(), Err(ended.clone()));
-    assert_eq!(replica.wait_for(|_| false).unwrap_err(), ended);
+    assert_eq!(replica.wait_until_stopped().unwrap_err().downcast::<Error>().unwrap(), ended);
     assert_eq!(replica.subscribe().changed().wait(), Err(ended.clone()));
     assert_eq!(replica.wait_until_stopped().unwrap_err().downcast::<Error>().unwrap(), ended);
 }

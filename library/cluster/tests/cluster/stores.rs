@@ -2,8 +2,8 @@
 
 use crate::operator::Image;
 use crate::rows::*;
-use crate::support::*;
-use little_raft_cluster::backup::{self, Recovery, recover_store};
+use crate::support::{wait_for_status, *};
+use little_raft_cluster::backup::{self, Recovery, recover};
 use little_raft_cluster::error::NotMemberReason;
 use little_raft_cluster::health::SnapshotTask;
 use little_raft_cluster::storage::Wal;
@@ -226,7 +226,7 @@ fn a_store_that_is_ahead_of_its_log_is_refused() {
     copy.write_to(&group.disks.dir(1));
     let error = group.disks.try_start(1, group.machine(1).open()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidData);
-    let recovered = recover_store([group.disks.dir(1)], "main", Recovery::from_quorum(), |_| {
+    let recovered = recover([group.disks.dir(1)], "main", Recovery::from_quorum(), |_| {
         Ok(group.machine(1).open())
     });
     assert_eq!(recovered.err().unwrap().kind(), ErrorKind::InvalidData);
@@ -304,7 +304,7 @@ fn a_follower_whose_store_hangs_holds_back_entries_and_catches_up_from_the_log()
         first.submit("x".repeat(1 << 20)).wait().unwrap();
     }
     let commit = first.status().unwrap().commit;
-    let status = third.wait_for(|status| status.leader.is_some()).unwrap();
+    let status = wait_for_status(&third, |status| status.leader.is_some());
     assert!(status.commit + 8 < commit, "it has taken {} of {commit}", status.commit);
     drop(gate);
     assert_eq!(rows_at(&third), 40);
@@ -466,22 +466,15 @@ fn a_store_is_recovered_from_its_log_and_then_no_longer_fits_its_replica() {
         let id_of = |dir: &Path| (1..=3).find(|id| group.disks.dir(*id) == dir).unwrap();
         let open = |dir: &Path| Ok(group.machine(id_of(dir)).open());
         let dirs = |ids: &[usize]| Vec::from_iter(ids.iter().map(|id| group.disks.dir(*id)));
-        let too_few =
-            recover_store(dirs(&[1]), "main", Recovery::from_quorum(), open).err().unwrap();
+        let too_few = recover(dirs(&[1]), "main", Recovery::from_quorum(), open).err().unwrap();
         assert_eq!(too_few.kind(), ErrorKind::InvalidInput);
         assert_eq!(
-            recover_store(dirs(&[2, 3]), "main", Recovery::from_quorum(), open)
-                .unwrap()
-                .state
-                .len(),
+            recover(dirs(&[2, 3]), "main", Recovery::from_quorum(), open).unwrap().state.len(),
             3
         );
         for _ in 0..2 {
             assert_eq!(
-                recover_store(dirs(&[1]), "main", Recovery::accepting_loss(), open)
-                    .unwrap()
-                    .state
-                    .len(),
+                recover(dirs(&[1]), "main", Recovery::accepting_loss(), open).unwrap().state.len(),
                 3
             );
         }

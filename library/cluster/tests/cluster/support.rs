@@ -1,6 +1,7 @@
 //! States, storages and clusters for the tests, and the log lines that they produce.
 
 use little_raft::{LogUpdate, Storage};
+use little_raft_cluster::health::Status;
 use little_raft_cluster::storage::{ClusterID, Identity, MemoryStorage};
 use little_raft_cluster::transport::ChannelNetwork;
 use little_raft_cluster::{Config, Error, Handle, Host, SnapshotData, State, Store, Transition};
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::task::Wake;
 use std::time::{Duration, Instant};
@@ -78,6 +80,19 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
         assert!(began.elapsed() < DEADLINE, "waited {DEADLINE:?} for {what}");
         thread::sleep(Duration::from_millis(1));
     }
+}
+
+/// Returns the first status of a replica that meets a condition.
+#[track_caller]
+pub(crate) fn wait_for_status<S: Store>(
+    replica: &Handle<S>, condition: impl Fn(&Status) -> bool,
+) -> Status {
+    let mut found = None;
+    wait_until("a status", || {
+        found = replica.status().filter(&condition);
+        found.is_some()
+    });
+    found.unwrap()
 }
 
 /// Waits until `observe` returns `expected`.

@@ -1,23 +1,23 @@
 //! Calls the user's store: it applies the log, imports snapshots, and begins exports and digests.
-//! It also keeps track of the store's [`Condition`], and gives callers their results.
+//! It also keeps track of the store's [`Stage`], and gives callers their results.
 //!
 //! Each export gets a thread of its own, so that a large or stuck group does not keep the others
 //! from compacting their logs. For a `State`, that thread also makes the clone, which we have to
 //! wait for. Allocators keep memory by thread, so this lets each copy reuse the memory of the one
 //! before.
 
+use super::mode::ApplyMode;
 use super::snapshot_policy::Taken;
-use crate::api::command::Encode;
-use crate::api::error::{Error, to_io};
+use crate::api::dyn_store::{AnyOutcome, DynStore};
+use crate::api::error::Error;
 use crate::api::progress::SnapshotTask;
 use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
-use crate::api::store::{Owner, Position, Store, outdated, restore_into};
-use crate::calls::Admission;
+use crate::api::store::{Owner, Position};
 use crate::protocol::entry::{CheckResult, Digest, RoundID, StreamID, Transition, snapshot_at};
 use crate::protocol::message::Report;
 use crate::protocol::snapshot::{SnapshotData, write_to_memory};
+use crate::replica::lifecycle::Stage;
 use crate::replica::shared::Shared;
-use crate::replica::state_lock::Condition;
 use crate::storage::crash_marker::{CommandPlace, CrashMarker};
 use crate::storage::snapshot_files::SnapshotFiles;
 use crate::util::stack::STACK_BYTES;
@@ -28,7 +28,7 @@ use little_raft_system::sync::Latch;
 use little_raft_system::thread::{self, JoinHandle};
 use std::io;
 use std::mem::take;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -47,8 +47,8 @@ pub(crate) enum Event {
     NoDigest,
 }
 
-pub(crate) struct Applier<S: Store> {
-    shared: Arc<Shared<S>>,
+pub(crate) struct Applier {
+    shared: Arc<Shared>,
     /// Where snapshots go. Without files, they stay in memory.
     files: Option<SnapshotFiles>,
     owner: Owner,
@@ -62,7 +62,7 @@ pub(crate) struct Applier<S: Store> {
     commands_begun: usize,
     crash_marker: Option<CrashMarker>,
     /// The outcomes of the commands that we have applied since we last settled our calls.
-    outcomes: Vec<(StreamID, S::Outcome)>,
+    outcomes: Vec<(StreamID, AnyOutcome)>,
     /// The round that the current entry begins.
     round: Option<RoundID>,
     snapshot_thread: Option<JoinHandle>,
@@ -72,11 +72,11 @@ pub(crate) struct Applier<S: Store> {
     has_begun_snapshot: bool,
 }
 
-impl<S: Store> Applier<S> {
+impl Applier {
     pub(crate) fn new(
-        shared: Arc<Shared<S>>, files: Option<SnapshotFiles>, owner: Owner, last_at_start: LogId,
+        shared: Arc<Shared>, files: Option<SnapshotFiles>, owner: Owner, last_at_start: LogId,
         crash_marker: Option<CrashMarker>, events: Sender<Event>,
-    ) -> Applier<S> {
+    ) -> Applier {
         Applier {
             shared,
             files,
@@ -97,7 +97,7 @@ impl<S: Store> Applier<S> {
     }
 
     fn is_applying(&self) -> bool {
-        self.shared.state.condition().is_applying()
+        self.shared.status.stage().is_applying()
     }
 
     fn send(&self, event: Event) {
@@ -136,25 +136,51 @@ impl<S: Store> Applier<S> {
         }
         let index = self.applied.index + 1;
         self.shared.state.begin(index);
-        let result = self.shared.modify(|store| {
+        let result = self.modify(|applier, store| {
             for transition in transitions {
                 if let Transition::Command { stream, command } = transition {
-                    self.commands_begun += 1;
-                    if let Some(crash_marker) = &mut self.crash_marker {
-                        crash_marker.begin(CommandPlace { index, number: self.commands_begun });
+                    applier.commands_begun += 1;
+                    if let Some(crash_marker) = &mut applier.crash_marker {
+                        crash_marker.begin(CommandPlace { index, number: applier.commands_begun });
                     }
-                    let command = Encode::decode(command, S::UNCHECKED_FIELDS).map_err(outdated)?;
-                    self.outcomes.push((*stream, store.apply(command, term)?));
+                    applier.outcomes.push((*stream, store.apply(command, term)?));
                 }
             }
             position.map_or(Ok(()), |position| store.commit(position, false))
         });
         self.check(result, "apply the log");
         if let Some(crash_marker) = &mut self.crash_marker
-            && self.shared.state.condition() != Condition::Broken
+            && self.shared.status.stage() != Stage::Broken
         {
             crash_marker.end();
         }
+    }
+
+    /// Changes the store under its lock. After an error or a panic, we leave the stage `Current`
+    /// before we unlock it, so that no reader sees a change that is half done.
+    fn modify<R>(
+        &mut self, change: impl FnOnce(&mut Applier, &mut dyn DynStore) -> io::Result<R>,
+    ) -> io::Result<R> {
+        let shared = self.shared.clone();
+        // A reader's closure may call `Handle::stop`, which waits for our threads. To avoid a
+        // deadlock, we stop waiting for readers when we are told to halt.
+        let should_give_up = || shared.mailbox.should_halt();
+        shared.state.modify(should_give_up, |store| {
+            match catch_unwind(AssertUnwindSafe(|| change(self, store))) {
+                Ok(result) => result.inspect_err(|error| self.stop_applying(Stage::after(error))),
+                Err(panic) => {
+                    self.stop_applying(Stage::Broken);
+                    resume_unwind(panic)
+                }
+            }
+        })
+    }
+
+    /// The commands that were applied before the trouble still get their outcomes.
+    fn stop_applying(&mut self, stage: Stage) {
+        let outcomes = take(&mut self.outcomes);
+        self.shared.update_calls(|calls, wakers| calls.writes.on_outcomes(outcomes, wakers));
+        self.shared.enter(stage);
     }
 
     pub(crate) fn finish_entry(&mut self, id: LogId) {
@@ -168,7 +194,16 @@ impl<S: Store> Applier<S> {
         if let Some(round) = self.round.take() {
             self.report_digest(round);
         }
-        self.shared.state.advance(id, id >= self.last_at_start);
+        let stage = self.shared.status.stage();
+        self.shared.status.edit(|status| {
+            status.applied = id.index;
+            if stage.is_applying() {
+                status.survived = id.index;
+            }
+        });
+        if stage == Stage::CatchingUp && id >= self.last_at_start {
+            self.shared.enter(Stage::Current);
+        }
         self.settle_calls();
     }
 
@@ -176,21 +211,14 @@ impl<S: Store> Applier<S> {
     pub(crate) fn settle_calls(&mut self) {
         let Applier { shared, applied, outcomes, .. } = self;
         shared.update_calls(|calls, wakers| {
-            let condition = shared.state.condition();
-            if condition.is_applying() {
+            let stage = shared.status.stage();
+            if stage.is_applying() {
                 calls.writes.on_applied(applied.term, outcomes.drain(..), wakers);
             } else {
                 calls.writes.on_skipped(applied.term, outcomes.drain(..), wakers);
             }
-            match condition {
-                Condition::Broken => {
-                    calls.set_admission(Admission::Nothing(Error::Stopped), wakers)
-                }
-                Condition::Outdated(reason) => {
-                    calls.set_admission(Admission::OnlyChanges(Error::Outdated(reason)), wakers);
-                }
-                Condition::Current => calls.reads.on_applied(applied.index, wakers),
-                Condition::NotMember(_) | Condition::CatchingUp | Condition::Fenced(_) => {}
+            if stage == Stage::Current {
+                calls.reads.on_applied(applied.index, wakers);
             }
         });
     }
@@ -203,35 +231,34 @@ impl<S: Store> Applier<S> {
         self.round = None;
         let shared = self.shared.clone();
         shared.update_calls(|calls, wakers| calls.writes.on_skipped(last.term, [], wakers));
-        let condition = shared.state.condition();
-        if matches!(condition, Condition::Broken | Condition::Fenced(_)) {
+        let stage = shared.status.stage();
+        if matches!(stage, Stage::Broken | Stage::Fenced(_)) {
             return;
         }
         // This may take minutes, and readers should hear why rather than run into their timeout.
-        if !S::IS_VALUE && condition == Condition::Current {
-            shared.state.set_condition(Condition::CatchingUp);
+        if self.shared.apply_mode == ApplyMode::Background && stage == Stage::Current {
+            shared.enter(Stage::CatchingUp);
         }
         shared.state.begin(last.index);
         let result =
             snapshot.data.restore(&shared.mailbox.meters, "replace this replica", |from| {
-                shared.modify(|store| Ok(restore_into(store, self.owner, from)?))
+                self.modify(|applier, store| store.restore_for(applier.owner, from))
             });
         // Only now do we know that the store has not overlooked an error of its reader.
         let result = result.and_then(|()| self.checkpoint(last));
-        if self.check(result, "import a snapshot").is_some() && !condition.is_applying() {
-            shared.state.set_condition(Condition::CatchingUp);
-            shared.calls.lock().admit_use_of_state_again();
+        if self.check(result, "import a snapshot").is_some() && !stage.is_applying() {
+            shared.enter(Stage::CatchingUp);
         }
         self.finish_entry(last);
     }
 
     /// Asks the store to become durable, and returns whether it is able to.
-    fn checkpoint(&self, last: LogId) -> io::Result<bool> {
-        if S::IS_VALUE {
+    fn checkpoint(&mut self, last: LogId) -> io::Result<bool> {
+        if self.shared.apply_mode == ApplyMode::Inline {
             return Ok(false);
         }
         let position = Position { owner: self.owner, last };
-        let committed = self.shared.modify(|store| {
+        let committed = self.modify(|_, store| {
             store.commit(position, true)?;
             store.committed()
         })?;
@@ -304,13 +331,13 @@ impl<S: Store> Applier<S> {
         let report =
             move |digest| Event::Report(Report { round, digest, cost: system::now() - began });
         // A log that we replay has rounds that are long over.
-        let is_current = self.shared.state.condition() == Condition::Current;
+        let is_current = self.shared.status.stage() == Stage::Current;
         let is_on = self.shared.config.consistency_check_interval.is_some();
         if !is_on || !is_current || self.is_digesting.load(SeqCst) {
             return self.send(report(None));
         }
-        if !S::IS_VALUE {
-            let result = self.shared.state.inspect(S::digest).map_err(to_io);
+        if self.shared.apply_mode == ApplyMode::Background {
+            let result = self.shared.state.inspect(|store| store.digest());
             let state = self.check(result, "compute its digest");
             self.send(report(with_release(&self.shared, state.flatten())));
             if state == Some(None) {
@@ -335,7 +362,7 @@ impl<S: Store> Applier<S> {
     /// the store, so that we cannot change it too early. Whatever happens, one event follows.
     fn snapshot_in_background<R>(
         &mut self, name: &str,
-        job: impl FnOnce(&Shared<S>, SnapshotWriter) -> io::Result<R> + Send + 'static,
+        job: impl FnOnce(&Shared, SnapshotWriter) -> io::Result<R> + Send + 'static,
         to_event: impl Fn(io::Result<R>) -> Event + Clone + Send + 'static,
     ) -> Option<JoinHandle> {
         let locked = Arc::new(Latch::default());
@@ -350,7 +377,7 @@ impl<S: Store> Applier<S> {
                         locked.set(());
                         store.snapshot()
                     });
-                    job(&shared, writer.map_err(to_io)?)
+                    job(&shared, writer?)
                 };
                 let result = catch_unwind(AssertUnwindSafe(take_and_use));
                 let result =
@@ -384,7 +411,7 @@ impl<S: Store> Applier<S> {
             Ok(value) => return Some(value),
             Err(error) => error,
         };
-        self.shared.state.set_condition(Condition::after(&error));
+        self.stop_applying(Stage::after(&error));
         let index = self.applied.index;
         match Error::inside(&error) {
             Some(Error::Stopped) if self.shared.mailbox.should_halt() => {}
@@ -403,7 +430,7 @@ impl<S: Store> Applier<S> {
 }
 
 // Once the replica has stopped, another one may use its directory and its store.
-impl<S: Store> Drop for Applier<S> {
+impl Drop for Applier {
     fn drop(&mut self) {
         join(self.snapshot_thread.take());
         join(self.follower_thread.take());
@@ -418,17 +445,17 @@ fn join(thread: Option<JoinHandle>) {
 }
 
 /// If we are stopping, that has cut the export short, which is not worth an error.
-fn failure<S: Store>(shared: &Shared<S>, error: io::Error) -> Taken {
+fn failure(shared: &Shared, error: io::Error) -> Taken {
     if shared.mailbox.should_halt() { Taken::Skipped } else { Taken::Failed(error) }
 }
 
-fn with_release<S: Store>(shared: &Shared<S>, state: Option<u64>) -> Option<Digest> {
-    state.map(|state| Digest { release: shared.config.release_hash::<S>(), state })
+fn with_release(shared: &Shared, state: Option<u64>) -> Option<Digest> {
+    state.map(|state| Digest { release: shared.config.release_hash_of(shared.store_type), state })
 }
 
 /// Writes the state after the entry `last` to a file or, without `files`, to memory.
-pub(crate) fn write_snapshot<S: Store>(
-    shared: &Shared<S>, files: Option<SnapshotFiles>, last: LogId, writer: SnapshotWriter,
+pub(crate) fn write_snapshot(
+    shared: &Shared, files: Option<SnapshotFiles>, last: LogId, writer: SnapshotWriter,
     encoder: Encoder,
 ) -> io::Result<Snapshot<SnapshotData>> {
     let meter = shared.mailbox.meters.start(SnapshotTask::Writing, None);

@@ -7,13 +7,13 @@
 //! short however large the store is. It is only exported when a follower needs that. Such an export
 //! is none of the core's business, and checkpoints go on while it is being written.
 
+use super::mode::ApplyMode;
 use crate::api::error::Error;
 use crate::api::snapshot_writer::Encoder;
-use crate::api::store::Store;
 use crate::protocol::entry::ENTRY_BYTES;
 use crate::protocol::snapshot::SnapshotData;
+use crate::replica::lifecycle::Stage;
 use crate::replica::shared::Shared;
-use crate::replica::state_lock::Condition;
 use little_raft::{LogId, Snapshot};
 use std::io::{self, ErrorKind};
 use std::mem::take;
@@ -27,8 +27,8 @@ const CATCH_UP_INTERVAL_BYTES: usize = 4 << 20;
 /// a failure, up to this many times.
 const MAX_DOUBLINGS: u32 = 6;
 
-pub(crate) struct SnapshotPolicy<S: Store> {
-    shared: Arc<Shared<S>>,
+pub(crate) struct SnapshotPolicy {
+    shared: Arc<Shared>,
     /// The last entry and the size of the latest snapshot.
     latest: LogId,
     latest_size: usize,
@@ -55,8 +55,8 @@ pub(crate) enum Taken {
     Failed(io::Error),
 }
 
-impl<S: Store> SnapshotPolicy<S> {
-    pub(crate) fn new(shared: Arc<Shared<S>>) -> Self {
+impl SnapshotPolicy {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
         SnapshotPolicy {
             shared,
             latest: LogId::default(),
@@ -102,15 +102,15 @@ impl<S: Store> SnapshotPolicy<S> {
     }
 
     fn record_success(&self, snapshot: &Snapshot<SnapshotData>) {
-        *self.shared.watch.snapshot_error.lock() = None;
+        self.shared.status.edit(|status| status.snapshot_error = None);
         if snapshot.data.has_bytes() {
-            *self.shared.watch.snapshot_bytes.lock() = snapshot.data.size;
+            self.shared.status.edit(|status| status.snapshot_bytes = snapshot.data.size);
         }
     }
 
     fn record_failure(&self, text: String) {
         log::error!("{} {text}", self.shared.mailbox.logger.name());
-        *self.shared.watch.snapshot_error.lock() = Some(text);
+        self.shared.status.edit(|status| status.snapshot_error = Some(text));
     }
 
     /// Returns an encoder if a snapshot is due, or a caller is waiting for one. It has to be queued
@@ -118,13 +118,13 @@ impl<S: Store> SnapshotPolicy<S> {
     pub(crate) fn begin_snapshot(
         &mut self, queued: LogId, is_catching_up: bool,
     ) -> Option<Encoder> {
-        let condition = self.shared.state.condition();
-        if self.is_taking || queued.index == 0 || !condition.is_applying() {
+        let stage = self.shared.status.stage();
+        if self.is_taking || queued.index == 0 || !stage.is_applying() {
             return None;
         }
         let is_wanted = self.shared.update_calls(|calls, wakers| {
             // After a restart, a caller may have seen commands that we have yet to apply again.
-            if condition == Condition::Current {
+            if stage == Stage::Current {
                 calls.snapshots.set_goals(queued.index, wakers);
             }
             calls.snapshots.has_goal_after(self.latest.index)
@@ -182,7 +182,9 @@ impl<S: Store> SnapshotPolicy<S> {
     /// Whether the frugal encoder has failed on the state itself. A full disk is no reason to use
     /// more memory for all later snapshots.
     fn needs_buffered_encoder(&self, error: &io::Error) -> bool {
-        S::IS_VALUE && self.encoder == Encoder::Streaming && error.kind() == ErrorKind::Unsupported
+        self.shared.apply_mode == ApplyMode::Inline
+            && self.encoder == Encoder::Streaming
+            && error.kind() == ErrorKind::Unsupported
     }
 
     /// Whether an export is not to be expected, because the last two failed.
@@ -193,8 +195,7 @@ impl<S: Store> SnapshotPolicy<S> {
     /// Call this while a follower needs an export. Returns whether to begin one.
     pub(crate) fn begin_for_follower(&mut self, now: Instant) -> bool {
         let is_pausing = self.retry_at.is_some_and(|at| now < at);
-        if self.is_taking_for_follower || is_pausing || !self.shared.state.condition().is_applying()
-        {
+        if self.is_taking_for_follower || is_pausing || !self.shared.status.stage().is_applying() {
             return false;
         }
         self.is_taking_for_follower = true;

@@ -8,8 +8,8 @@
 //! still locked a while after a clone has begun, its machine moves to a thread too, for good.
 
 use super::applier::Applier;
+use super::mode::ApplyMode;
 use crate::api::snapshot_writer::Encoder;
-use crate::api::store::Store;
 use crate::protocol::entry::{ENTRY_BYTES, Transition};
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
@@ -30,12 +30,12 @@ const MAX_QUEUED_BYTES: Limit = Limit::new("bytes to apply", 16 << 20, 1024);
 /// We wait for a clone for this fraction of the shortest election timeout.
 const CLONE_FRACTION: u32 = 4;
 
-pub(crate) struct ApplyWorker<S: Store> {
-    shared: Arc<Shared<S>>,
+pub(crate) struct ApplyWorker {
+    shared: Arc<Shared>,
     /// `None` while the machine runs on the replica's thread.
     background: Option<Background>,
     /// A worker keeps this locked.
-    applier: Arc<Mutex<Applier<S>>>,
+    applier: Arc<Mutex<Applier>>,
 }
 
 struct Background {
@@ -66,13 +66,11 @@ pub(crate) enum Work {
     SnapshotForFollower(Arc<Membership>),
 }
 
-impl<S: Store> ApplyWorker<S> {
-    pub(crate) fn start(
-        shared: &Arc<Shared<S>>, applier: Applier<S>,
-    ) -> io::Result<ApplyWorker<S>> {
+impl ApplyWorker {
+    pub(crate) fn start(shared: &Arc<Shared>, applier: Applier) -> io::Result<ApplyWorker> {
         let applier = Arc::new(Mutex::new(applier));
         let mut worker = ApplyWorker { shared: shared.clone(), background: None, applier };
-        if !S::IS_VALUE {
+        if shared.apply_mode == ApplyMode::Background {
             worker.move_to_background()?;
         }
         Ok(worker)
@@ -116,7 +114,7 @@ impl<S: Store> ApplyWorker<S> {
     }
 
     /// Runs work that leaves the machine between two entries, and may have begun a clone.
-    fn run_inline(&mut self, work: impl FnOnce(&mut Applier<S>)) {
+    fn run_inline(&mut self, work: impl FnOnce(&mut Applier)) {
         let mut applier = self.applier.lock();
         work(&mut applier);
         let is_cloning = applier.take_has_begun_snapshot();
@@ -141,13 +139,13 @@ impl<S: Store> ApplyWorker<S> {
     }
 }
 
-fn run<S: Store>(shared: &Shared<S>, queue: &Queue, applier: &mut Applier<S>) {
+fn run(shared: &Shared, queue: &Queue, applier: &mut Applier) {
     shared.catch_panic(|| {
         while let Some(work) = queue.pop() {
             // An import may take as long as it likes, and shows its progress instead.
             match work {
                 Work::Restore(_) => work.run(applier),
-                _ => shared.watch.time_store(|| work.run(applier)),
+                _ => shared.timers.time_store(|| work.run(applier)),
             }
             // The replica has a new status to publish, and may have room for more.
             shared.mailbox.wake();
@@ -157,7 +155,7 @@ fn run<S: Store>(shared: &Shared<S>, queue: &Queue, applier: &mut Applier<S>) {
 }
 
 impl Work {
-    fn run<S: Store>(self, applier: &mut Applier<S>) {
+    fn run(self, applier: &mut Applier) {
         match self {
             Work::Resume(last) => applier.resume(last),
             Work::Entry(id, transitions) => applier.apply_entry(id, &transitions),

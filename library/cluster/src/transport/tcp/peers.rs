@@ -162,16 +162,8 @@ impl Peers {
         true
     }
 
-    /// While a group is loading its log or waiting to be added, we don't know its members, and have
-    /// to assume that the replica is one.
-    fn may_be_member(&self, id: ReplicaID) -> bool {
-        let groups = self.groups.read();
-        let may_have_it = |group: &Arc<Group>| {
-            let Some(status) = group.mailbox.status.get() else { return true };
-            let members = status.membership.members();
-            members.is_empty() || members.contains(&id)
-        };
-        groups.is_empty() || groups.values().any(may_have_it)
+    fn may_be_member(&self, _id: ReplicaID) -> bool {
+        true
     }
 
     /// What to dial in order to reach a peer, the most trusted first.

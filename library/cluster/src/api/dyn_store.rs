@@ -1,0 +1,103 @@
+//! The user's store, with its type erased.
+//!
+//! Generic code is compiled again for every store, in every program and test. So the rest of the
+//! library only sees a [`DynStore`], whose commands are bytes, and whose outcomes are boxed.
+
+use super::command::Encode;
+use super::error::to_io;
+use super::snapshot_writer::SnapshotWriter;
+use super::store::{Owner, Position, Store, outdated};
+use bytes::Bytes;
+use little_raft::{LogId, Term};
+use std::any::{Any, type_name};
+use std::io::{self, ErrorKind, Read};
+
+/// The outcome of a command. Its caller's [`Pending`](crate::Pending) knows the type.
+pub(crate) type AnyOutcome = Box<dyn Any + Send>;
+
+/// The methods of [`Store`] that can be called through a trait object.
+pub(crate) trait DynStore: Any + Send + Sync {
+    /// Decodes a command and applies it. If it cannot be decoded, the error is [`outdated`].
+    fn apply(&mut self, command: &Bytes, term: Term) -> io::Result<AnyOutcome>;
+    fn snapshot(&self) -> io::Result<SnapshotWriter>;
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
+    fn restore_backup(&mut self, from: &mut dyn Read) -> io::Result<()>;
+    fn commit(&mut self, position: Position, sync: bool) -> io::Result<()>;
+    fn committed(&self) -> io::Result<Option<Position>>;
+    fn digest(&self) -> io::Result<Option<u64>>;
+    /// Whether it is a [`State`](crate::State).
+    fn is_value(&self) -> bool;
+    fn type_name(&self) -> &'static str;
+}
+
+impl<S: Store> DynStore for S {
+    fn apply(&mut self, command: &Bytes, term: Term) -> io::Result<AnyOutcome> {
+        let command = Encode::decode(command, S::UNCHECKED_FIELDS).map_err(undecodable)?;
+        Ok(Box::new(Store::apply(self, command, term).map_err(to_io)?))
+    }
+
+    fn snapshot(&self) -> io::Result<SnapshotWriter> {
+        Store::snapshot(self).map_err(to_io)
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        Store::restore(self, from).map_err(to_io)
+    }
+
+    fn restore_backup(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        Store::restore_backup(self, from).map_err(to_io)
+    }
+
+    fn commit(&mut self, position: Position, sync: bool) -> io::Result<()> {
+        Store::commit(self, position, sync).map_err(to_io)
+    }
+
+    fn committed(&self) -> io::Result<Option<Position>> {
+        Store::committed(self).map_err(to_io)
+    }
+
+    fn digest(&self) -> io::Result<Option<u64>> {
+        Store::digest(self).map_err(to_io)
+    }
+
+    fn is_value(&self) -> bool {
+        S::IS_VALUE
+    }
+
+    fn type_name(&self) -> &'static str {
+        type_name::<S>()
+    }
+}
+
+fn undecodable(reason: little_raft_codec::Error) -> io::Error {
+    to_io(outdated(reason))
+}
+
+impl dyn DynStore {
+    /// Gives the store its type back.
+    pub(crate) fn downcast<S: Store>(&self) -> &S {
+        (self as &dyn Any).downcast_ref().expect("a store never changes its type")
+    }
+
+    /// The position of the store, unless it is free to join any group.
+    pub(crate) fn position(&self) -> io::Result<Option<Position>> {
+        Ok(self.committed()?.filter(|position| *position != Position::NOWHERE))
+    }
+
+    /// Restores a snapshot for this replica. We reset the store's position first, so that an
+    /// interrupted restore cannot pass for a complete one.
+    pub(crate) fn restore_for(&mut self, owner: Owner, from: &mut dyn Read) -> io::Result<()> {
+        self.commit(Position { owner, last: LogId::default() }, true)?;
+        self.restore(from)
+    }
+
+    /// Fails if an interrupted restore has left the store with only a part of its data.
+    pub(crate) fn check_complete(&self) -> io::Result<()> {
+        if self.position()?.is_some_and(|position| position.last == LogId::default()) {
+            let text = "this store is incomplete, because it was interrupted while it loaded a \
+                        snapshot or a backup: start its replica, or repeat the restore";
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+        Ok(())
+    }
+}

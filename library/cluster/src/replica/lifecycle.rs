@@ -1,0 +1,135 @@
+//! The stages that a replica goes through, and which calls it accepts in each.
+//!
+//! ```text
+//!     NotMember ──► CatchingUp ◄──► Current
+//!                      ▲   │           │
+//!                      │   ▼           │          From any stage: Broken, and Fenced
+//!                     Outdated ◄───────┘
+//! ```
+//!
+//! Only `Shared::update_lifecycle` changes it.
+
+use crate::api::error::{Error, FenceReason, NotMemberReason};
+use crate::api::pending::Wakers;
+use crate::calls::Calls;
+use std::io;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lifecycle {
+    stage: Stage,
+    /// This is no stage of its own, because a stopped replica still allows stale reads if it was
+    /// `Current`.
+    is_stopped: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    NotMember(NotMemberReason),
+    /// We have no state yet, are restoring one, or may have shown a later one before our restart.
+    #[default]
+    CatchingUp,
+    /// Users may read the store.
+    Current,
+    /// Our program cannot read a command or a snapshot, so we skip the log until a state arrives
+    /// that it can read. The core does not notice, and goes on storing, voting and leading.
+    Outdated(little_raft_codec::Error),
+    /// A change of the store has failed, panicked or been cut short, and the replica is stopping.
+    Broken,
+    /// This one is final.
+    Fenced(FenceReason),
+}
+
+impl Stage {
+    /// The stage that follows an error of the store.
+    pub(super) fn after(error: &io::Error) -> Stage {
+        match Error::inside(error) {
+            Some(Error::Outdated(reason)) => Stage::Outdated(reason.clone()),
+            _ => Stage::Broken,
+        }
+    }
+
+    pub(super) fn is_applying(&self) -> bool {
+        matches!(self, Stage::CatchingUp | Stage::Current)
+    }
+}
+
+impl Lifecycle {
+    pub(super) fn stage(&self) -> &Stage {
+        &self.stage
+    }
+
+    pub(super) fn enter(&mut self, stage: Stage) {
+        if !matches!(self.stage, Stage::Fenced(_)) {
+            self.stage = stage;
+        }
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.is_stopped = true;
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.is_stopped
+    }
+
+    /// Fails once the replica is fenced or stopped.
+    pub(crate) fn check_running(&self) -> Result<(), Error> {
+        match self.stage {
+            Stage::Fenced(reason) => Err(Error::Fenced(reason)),
+            _ if self.is_stopped => Err(Error::Stopped),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless we accept changes of members or of the leader. If we may become a member without
+    /// an operator's help, calls are queued until then.
+    pub(crate) fn admit_change(&self) -> Result<(), Error> {
+        self.check_running()?;
+        match &self.stage {
+            Stage::NotMember(why) if why.needs_operator() => Err(Error::NotMember(why.clone())),
+            Stage::Broken => Err(Error::Stopped),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless we accept writes, reads and calls for a snapshot.
+    pub(crate) fn admit_store_call(&self) -> Result<(), Error> {
+        self.admit_change()?;
+        match &self.stage {
+            Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails the queued calls that we would no longer accept.
+    pub(super) fn fail_refused(&self, calls: &mut Calls, wakers: &mut Wakers) {
+        if let Err(error) = self.admit_store_call() {
+            calls.fail_store_calls(&error, wakers);
+        }
+        // A replica that has asked for its own removal may be fenced before it gets the answer.
+        let awaits_answers = matches!(self.stage, Stage::Fenced(_)) && !self.is_stopped;
+        if !awaits_answers && let Err(error) = self.admit_change() {
+            calls.changes.fail_all(&error, wakers);
+        }
+    }
+
+    /// Fails unless users may look at the store right now.
+    pub(super) fn check_readable(&self) -> Result<(), Error> {
+        match &self.stage {
+            Stage::NotMember(reason) => Err(Error::NotMember(reason.clone())),
+            Stage::CatchingUp => Err(Error::NotCurrent),
+            Stage::Current => Ok(()),
+            Stage::Outdated(reason) => Err(Error::Outdated(reason.clone())),
+            Stage::Broken => Err(Error::Stopped),
+            Stage::Fenced(reason) => Err(Error::Fenced(*reason)),
+        }
+    }
+
+    /// The error for a call that times out without any effect.
+    pub(super) fn timeout_error(&self) -> Error {
+        match &self.stage {
+            Stage::NotMember(reason) => Error::NotMember(reason.clone()),
+            _ => Error::Timeout,
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Tells any number of subscribers that the leader or the state has changed.
+//!
+//! We only keep the latest update. A slow subscriber therefore costs no memory and holds up nobody.
+
+use super::status::Watcher;
+use crate::api::error::Error;
+use crate::api::health::Update;
+use little_raft_system::thread::block_on;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+/// A subscription to the changes of a replica's leader and state.
+///
+/// ```
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Sum { value: i64 }
+/// # impl little_raft_cluster::State for Sum {
+/// #     type Command = i64;
+/// #     type Outcome = ();
+/// #     fn apply(&mut self, amount: i64) { self.value += amount; }
+/// # }
+/// # let cluster = little_raft_cluster::testing::TestCluster::of(Sum::default(), 3);
+/// # let replica = cluster.replica(1);
+/// let mut subscription = replica.subscribe();
+/// cluster.submit(42)?;
+/// while replica.read_stale(|sum| sum.value) != Ok(42) {
+///     subscription.changed().wait()?;
+/// }
+/// # Ok::<(), little_raft_cluster::Error>(())
+/// ```
+#[derive(Debug)]
+pub struct Subscription {
+    watcher: Watcher,
+    seen: Option<Update>,
+}
+
+/// The next update of a [`Subscription`]. Either [`wait`](Self::wait) for it, or `.await` it.
+/// Dropping it loses no update.
+#[derive(Debug)]
+#[must_use = "this does nothing unless you wait for it"]
+pub struct PendingUpdate<'a> {
+    subscription: &'a mut Subscription,
+}
+
+impl Subscription {
+    pub(crate) fn new(watcher: Watcher) -> Subscription {
+        Subscription { watcher, seen: None }
+    }
+
+    /// Resolves with the latest update, as soon as that differs from the one that it returned last.
+    /// The first call resolves right away. Updates in between are skipped, and there is no timeout.
+    /// Once the replica has stopped, the result is [`Error::Stopped`] or [`Error::Fenced`].
+    pub fn changed(&mut self) -> PendingUpdate<'_> {
+        PendingUpdate { subscription: self }
+    }
+}
+
+impl PendingUpdate<'_> {
+    /// Blocks this thread until there is an update.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] or [`Error::Fenced`].
+    pub fn wait(self) -> Result<Update, Error> {
+        block_on(self)
+    }
+}
+
+impl Future for PendingUpdate<'_> {
+    type Output = Result<Update, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Subscription { watcher, seen } = &mut *self.subscription;
+        let update = ready!(watcher.poll(context, |status| {
+            let update = status.lifecycle.check_running().map(|()| status.update());
+            let is_seen = update.as_ref().is_ok_and(|update| Some(*update) == *seen);
+            (!is_seen).then_some(update)
+        }))?;
+        *seen = Some(update);
+        Poll::Ready(Ok(update))
+    }
+}

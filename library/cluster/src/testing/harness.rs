@@ -1,0 +1,230 @@
+//! All of a [`TestCluster`](super::TestCluster) that does not depend on the type of its store.
+
+use super::audit::{Audit, Recorded, Spares, View, check_final_state};
+use crate::api::config::Config;
+use crate::api::dyn_store::DynStore;
+use crate::api::error::{Error, FenceReason, StoreResult};
+use crate::monitor::placement::HostLoad;
+use crate::protocol::entry::Transition;
+use crate::protocol::meta::ReplicaMeta;
+use crate::protocol::snapshot::SnapshotData;
+use crate::replica::shared::Shared;
+use crate::replica::start::{Resources, start};
+use crate::storage::memory::MemoryStorage;
+use crate::storage::replica_storage::{AnyStorage, ReplicaStorage, meta_for_test};
+use crate::transport::memory::ChannelNetwork;
+use little_raft::{Index, LogUpdate, ReplicaID, Storage};
+use little_raft_system::sync::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::thread;
+use std::time::{Duration, Instant};
+
+pub(super) struct Harness {
+    config: Config,
+    open: Open,
+    pub(super) network: ChannelNetwork,
+    disks: BTreeMap<ReplicaID, Disk>,
+    running: BTreeMap<ReplicaID, Arc<Shared>>,
+    commands: Commands,
+    /// The last entry that the audit has seen. `None` if it is switched off.
+    pub(super) audited: Mutex<Option<Index>>,
+    /// The ID that `open` gets for the audit's next store.
+    next_spare: AtomicUsize,
+}
+
+type Open = Box<dyn Fn(ReplicaID) -> StoreResult<Box<dyn DynStore>> + Send + Sync>;
+/// The commands of the entry that was last persisted at each index, by any replica.
+type Commands = Arc<Mutex<BTreeMap<Index, Vec<Recorded>>>>;
+
+/// The audit's stores get IDs from here on, which no test is likely to give a replica.
+const FIRST_SPARE: ReplicaID = 1_000_000;
+
+/// The audit would never get to later entries, and a long test should not fill its memory with
+/// them.
+const MAX_RECORDED_INDEX: Index = 4096;
+
+/// A storage that keeps the commands for the audit.
+struct Recorder {
+    storage: MemoryStorage<Transition, SnapshotData>,
+    commands: Commands,
+}
+
+/// What survives the crash of a replica.
+struct Disk {
+    meta: Arc<Mutex<ReplicaMeta>>,
+    storage: MemoryStorage<Transition, SnapshotData>,
+}
+
+impl Harness {
+    pub(super) fn new(config: Config, open: Open) -> Harness {
+        assert!(!config.seeds.is_empty(), "the cluster has no replicas: set Config::seeds");
+        Harness {
+            config,
+            open,
+            network: ChannelNetwork::default(),
+            disks: BTreeMap::new(),
+            running: BTreeMap::new(),
+            commands: Commands::default(),
+            audited: Mutex::new(Some(0)),
+            next_spare: AtomicUsize::new(FIRST_SPARE),
+        }
+    }
+
+    pub(super) fn initial_members(&self) -> Vec<ReplicaID> {
+        let parse = |seed: &String| seed.parse().expect("the seeds of a test cluster are numbers");
+        self.config.seeds.iter().map(parse).collect()
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = ReplicaID> {
+        self.disks.keys().copied()
+    }
+
+    /// Starts a replica from its storage, which is created at its first start.
+    pub(super) fn start(&mut self, id: ReplicaID) -> Arc<Shared> {
+        self.try_start(id).unwrap_or_else(|error| panic!("replica {id} cannot start: {error}"))
+    }
+
+    fn try_start(&mut self, id: ReplicaID) -> StoreResult<Arc<Shared>> {
+        let store = (self.open)(id)?;
+        if !self.disks.contains_key(&id) {
+            let storage = MemoryStorage::default();
+            let mut boxed: AnyStorage = Box::new(storage.clone());
+            let meta = meta_for_test(id, &self.config.check()?, &mut boxed, &*store)?;
+            self.disks.insert(id, Disk { meta: Arc::new(Mutex::new(meta)), storage });
+        }
+        let Disk { meta, storage } = &self.disks[&id];
+        let recorder = Recorder { storage: storage.clone(), commands: self.commands.clone() };
+        let storage =
+            ReplicaStorage::Memory { meta: meta.clone(), log_storage: Some(Box::new(recorder)) };
+        let sender = self.network.attach(id);
+        let meta = meta.lock().clone();
+        let resources = Resources { sender, storage, meta, host: HostLoad::default() };
+        let replica = start(self.config.clone(), resources, store)?;
+        self.running.insert(id, replica.clone());
+        Ok(replica)
+    }
+
+    pub(super) fn crash(&mut self, id: ReplicaID) {
+        self.expect_known(id);
+        if let Some(replica) = self.running.remove(&id) {
+            stop(&replica);
+        }
+    }
+
+    /// Panics if the audit finds a mistake. Does nothing unless there are new commands.
+    pub(super) fn audit(&self, view: &dyn Fn(&dyn DynStore) -> Box<dyn View>) {
+        let recorded = self.commands.lock().clone();
+        let last = recorded.keys().next_back().copied();
+        {
+            let mut audited = self.audited.lock();
+            if audited.is_none() || last <= *audited {
+                return;
+            }
+            *audited = last;
+        }
+        let commands = Vec::from_iter(recorded.into_values().flatten());
+        let stores = Spares { open: &*self.open, next_id: &self.next_spare };
+        if let Err(error) = Audit::run(&stores, view, &commands) {
+            panic!("the audit has failed: {error}");
+        }
+    }
+
+    pub(super) fn leader(&self) -> Option<ReplicaID> {
+        let mut statuses = BTreeMap::new();
+        for (id, replica) in &self.running {
+            let Some(status) = replica.core_status() else {
+                stop(replica);
+                assert!(has_left(replica), "replica {id} stopped unexpectedly");
+                continue;
+            };
+            statuses.insert(*id, status);
+        }
+        statuses.keys().copied().find(|id| {
+            let own = &statuses[id];
+            let follows = |voter| {
+                let known = statuses.get(&voter).map(|status| (status.term, status.leader));
+                known == Some((own.term, Some(*id))) && self.network.is_connected(voter, *id)
+            };
+            own.leader == Some(*id) && own.membership.reached_by_quorum(follows)
+        })
+    }
+
+    /// Waits until `find` returns a leader.
+    pub(super) fn wait_for(
+        &self, find: &dyn Fn() -> Option<ReplicaID>,
+    ) -> Result<ReplicaID, Error> {
+        let deadline = self.config.deadline();
+        while Instant::now() < deadline {
+            if let Some(leader) = find() {
+                return Ok(leader);
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        Err(Error::Timeout)
+    }
+
+    pub(super) fn partition(&self, side: &[ReplicaID]) {
+        for id in side {
+            self.expect_known(*id);
+            for other in self.ids().filter(|other| !side.contains(other)) {
+                self.network.cut(*id, other);
+                self.network.cut(other, *id);
+            }
+        }
+    }
+
+    pub(super) fn expect_known(&self, id: ReplicaID) {
+        assert!(self.disks.contains_key(&id), "there is no replica {id}");
+    }
+
+    /// The checks at the end of a test.
+    pub(super) fn finish(&self) {
+        self.audit(&|_| Box::new(()));
+        for replica in self.running.values() {
+            stop(replica);
+            if let Ok(store) = replica.state.read(self.config.deadline())
+                && let Err(error) = check_final_state(&*store)
+            {
+                panic!("{error}");
+            }
+        }
+    }
+}
+
+impl Storage<Transition, SnapshotData> for Recorder {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<Transition, SnapshotData>>> {
+        self.storage.load()
+    }
+
+    fn persist(&mut self, update: LogUpdate<Transition, SnapshotData>) -> io::Result<()> {
+        for (index, entry) in (update.first..=MAX_RECORDED_INDEX).zip(&update.entries) {
+            let record = |transition: &Transition| {
+                let Transition::Command { command, .. } = transition else { return None };
+                Some(Recorded { term: entry.term, command: command.clone() })
+            };
+            let commands = Vec::from_iter(entry.transitions.iter().filter_map(record));
+            if !commands.is_empty() {
+                self.commands.lock().insert(index, commands);
+            }
+        }
+        self.storage.persist(update)
+    }
+}
+
+fn has_left(replica: &Shared) -> bool {
+    matches!(
+        replica.lifecycle().check_running(),
+        Err(Error::Fenced(FenceReason::Removed | FenceReason::Dissolved))
+    )
+}
+
+/// Panics if the replica had failed.
+fn stop(replica: &Shared) {
+    replica.mailbox.halt();
+    if let Err(error) = replica.wait_until_stopped() {
+        assert!(has_left(replica), "replica {} had failed: {error}", replica.mailbox.id);
+    }
+}
