@@ -214,7 +214,7 @@ impl Replica {
     /// Makes a call at once, and returns its result later.
     pub(super) fn call<T: 'static, F: FnOnce(&Handle<DurableStore>) -> Pending<T>>(
         &self, begin: F,
-    ) -> impl Future<Output = Result<T: 'static, Error>> + use<T, F> {
+    ) -> impl Future<Output = Result<T, Error>> + use<T, F> {
         let pending = self.with(begin);
         async move { pending.ok_or(Error::Stopped)?.await }
     }

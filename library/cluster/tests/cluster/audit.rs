@@ -206,7 +206,7 @@ impl Store for Set {
     }
 }
 
-fn test_store<V: PartialEq + Debug>(quirk: Quirk, view: fn(&Set) -> V) {
+fn test_store<V: PartialEq + Debug + 'static>(quirk: Quirk, view: fn(&Set) -> V) {
     let positions = Mutex::new(BTreeMap::new());
     let open = move |id| {
         let position = Arc::clone(positions.lock().entry(id).or_default());
