@@ -2,25 +2,24 @@
 //!
 //! ```text
 //!     the core's Replica
-//!     └── Driver            implements the core's two traits
-//!         ├── ApplyWorker       queues the log for the applier, on a thread of its own if need be
-//!         │   └── Applier   calls the user's store
-//!         ├── SnapshotPolicy   decides when to take a snapshot
-//!         ├── DigestVerifier    checks our digests against those of a quorum
-//!         └── Router        sends and receives messages
-//!             ├── MessageBus      decides which packets we may act on, and whether we have ended
-//!             ├── SnapshotReceiver fetches a snapshot from the leader
-//!             ├── Monitor   knows how we and our peers are doing, and adapts the timeouts
-//!             └── Leader    our part in calls, transfers, comparisons and placement, while we lead
-//!                 └── Batcher decides when to propose
+//!     └── Driver                    implements the core's two traits, and ends each iteration
+//!         ├── ApplyWorker           queues the log, for a thread of its own if need be
+//!         │   └── Applier           calls the user's store
+//!         ├── SnapshotPolicy        decides when to take a snapshot
+//!         ├── DigestVerifier        checks our digests against those of a quorum
+//!         └── Router                gives each message to the part that it is for
+//!             ├── MessageBus        decides which packets we may act on, and whether we are fenced
+//!             ├── SnapshotReceiver  fetches a snapshot from the leader
+//!             ├── Monitor           knows how we and our peers are doing, and adapts the timeouts
+//!             └── Leader            the leader's side of each feature, while we lead
 //! ```
 //!
 //! The core sleeps on two channels, and only asks for what belongs to a channel that was notified:
 //!
 //! | method                   | the core then asks for       | who calls it                       |
 //! | ------------------------ | ---------------------------- | ---------------------------------- |
-//! | `Mailbox::wake`     | messages, hints and requests | the network, and background work   |
-//! | `Shared::wake_for_calls` | transitions and reads        | a `Handle`, and the clock          |
+//! | `Mailbox::wake`          | messages, hints and requests | the network, and background work   |
+//! | `Shared::wake_for_calls` | transitions and reads        | a `Handle`, and the ticker         |
 //!
 //! Whoever leaves work for the core notifies it afterwards. That includes the core's own thread,
 //! which does so in the router's two `schedule_` methods, and when it has a snapshot to persist.
@@ -28,10 +27,9 @@
 //! notification too many only costs an iteration. A missing one may leave the work lying until the
 //! next message or call, because the core's timers alone don't make it ask.
 //!
-//! Begin with `state_lock`, `watch`, `shared` and `health`, which are all that other threads see.
-//! `storage` and `admission` get a replica as far as being a member. Then read `snapshot_policy`,
-//! `applier`, `applier`, `monitor`, `batcher`, `leader`, `bus`, `router`, `driver`, and `start`,
-//! which puts them together. Only the simulator needs `simulated`.
+//! Begin with `driver` and `router`. `start` puts the parts together, once `join` has made the
+//! replica a member. Other threads only see `shared`, with its `status`, `lifecycle`, `state_lock`
+//! and `io_timers`. Only the simulator needs `simulated`.
 
 mod apply;
 mod driver;

@@ -26,7 +26,7 @@ pub(crate) trait Timed: Send + Sync {
 }
 
 #[derive(Default)]
-struct Clock {
+struct Ticker {
     schedule: Mutex<Schedule>,
     new_alarm: Condvar,
     /// Signals that a replica is stuck, or that none is left.
@@ -49,18 +49,18 @@ struct Alarm {
     notify: Sender<()>,
 }
 
-static CLOCK: PerProcess<Clock> = PerProcess::new();
+static TICKER: PerProcess<Ticker> = PerProcess::new();
 
 /// Gives `replica` ticks for as long as it exists.
 pub(crate) fn register(replica: Weak<dyn Timed>) -> io::Result<()> {
-    let clock = CLOCK.get();
-    let mut schedule = clock.schedule.lock();
+    let ticker = TICKER.get();
+    let mut schedule = ticker.schedule.lock();
     if !schedule.has_ticker {
-        thread::spawn("raft clock", || CLOCK.get().run_ticker())?;
+        thread::spawn("raft ticker", || TICKER.get().run_ticker())?;
         schedule.has_ticker = true;
     }
     if !schedule.has_warner {
-        thread::spawn("raft warnings", || CLOCK.get().run_warner())?;
+        thread::spawn("raft warnings", || TICKER.get().run_warner())?;
         schedule.has_warner = true;
     }
     schedule.replicas.push(replica);
@@ -69,12 +69,12 @@ pub(crate) fn register(replica: Weak<dyn Timed>) -> io::Result<()> {
 
 /// Sends a notification to a registered replica at the given time.
 pub(crate) fn set_alarm(at: Instant, notify: Sender<()>) {
-    let clock = CLOCK.get();
-    clock.schedule.lock().alarms.push(Alarm { at, notify });
-    clock.new_alarm.notify_one();
+    let ticker = TICKER.get();
+    ticker.schedule.lock().alarms.push(Alarm { at, notify });
+    ticker.new_alarm.notify_one();
 }
 
-impl Clock {
+impl Ticker {
     fn run_ticker(&self) {
         let mut schedule = self.schedule.lock();
         let mut tick_at = system::now();

@@ -27,6 +27,50 @@ fn no_modules_of_kv_import_each_other_in_a_cycle() {
     assert!(cycles.is_empty(), "{cycles:#?}");
 }
 
+/// The modules of the library, from the top layer down, as `docs/design.md` shows them.
+const LAYERS: [&[&str]; 7] = [
+    &["lib"],
+    &["host", "handle", "endpoint", "testing"],
+    &["replica"],
+    &["calls", "membership", "snapshot", "consistency", "monitor", "backup"],
+    &["transport", "storage"],
+    &["protocol"],
+    &["api", "util"],
+];
+
+#[test]
+fn a_module_of_the_library_only_imports_from_lower_layers() {
+    let depth = |module| {
+        let depth = LAYERS.iter().position(|layer| layer.contains(&module));
+        depth.unwrap_or_else(|| panic!("`{module}` is in no layer"))
+    };
+    let all = imports("library/cluster");
+    let mut found = Vec::new();
+    for (file, imports) in &all {
+        let own = module_of(file);
+        for import in imports.iter().filter(|import| module_of(import) != own) {
+            let returns_a_handle = matches!(own, "host" | "testing") && import == "handle";
+            if depth(module_of(import)) <= depth(own) && !returns_a_handle {
+                found.push(format!("{file} imports {import}"));
+            }
+        }
+    }
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+/// Code that is generic over the store is compiled again for each store of each program.
+#[test]
+fn only_the_public_api_knows_the_type_of_the_store() {
+    let src = root().join("library/cluster/src");
+    let public = ["api", "backup", "handle.rs", "host.rs", "testing"].map(|it| src.join(it));
+    for file in files(&src, ".rs").iter().filter(|it| !public.iter().any(|dir| it.starts_with(dir)))
+    {
+        let text = std::fs::read_to_string(file).unwrap();
+        let is_generic = ["S: Store", "S: State", "impl Store"].iter().any(|it| text.contains(it));
+        assert!(!is_generic, "{} should use `DynStore`", file.display());
+    }
+}
+
 /// A file is a part of the modules that contain it, so it may use what their `mod.rs` or `lib.rs`
 /// itself defines, typically a struct to which it adds methods. All other imports count, including
 /// those of a parent from its children.
@@ -68,22 +112,21 @@ fn the_library_only_reaches_the_operating_system_through_one_package() {
         "std::sync::Condvar",
     ];
     // The simulator does not run these.
-    const EXEMPT: [&str; 6] = [
+    const EXEMPT: [&str; 7] = [
         "certificates.rs",
         "tls.rs",
-        "test_cluster/mod.rs",
-        "test_cluster/audit.rs",
-        "channels.rs",
+        "testing/mod.rs",
+        "testing/harness.rs",
+        "testing/audit.rs",
+        "transport/memory.rs",
         "tests.rs",
     ];
-    for dir in ["library/cluster/src", "library/disk/src"] {
-        for file in files(&root().join(dir), ".rs") {
-            let text = std::fs::read_to_string(&file).unwrap().replace("fs::TryLockError", "");
-            let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            let code = String::from_iter(code.lines().filter(|it| !it.trim().starts_with("//")));
-            let found = FORBIDDEN.iter().find(|call| code.contains(**call));
-            let is_exempt = EXEMPT.iter().any(|name| file.ends_with(name));
-            assert!(is_exempt || found.is_none(), "{} uses {found:?}", file.display());
-        }
+    for file in files(&root().join("library/cluster/src"), ".rs") {
+        let text = std::fs::read_to_string(&file).unwrap().replace("fs::TryLockError", "");
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let code = String::from_iter(code.lines().filter(|it| !it.trim().starts_with("//")));
+        let found = FORBIDDEN.iter().find(|call| code.contains(**call));
+        let is_exempt = EXEMPT.iter().any(|name| file.ends_with(name));
+        assert!(is_exempt || found.is_none(), "{} uses {found:?}", file.display());
     }
 }

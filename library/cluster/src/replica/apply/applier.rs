@@ -246,7 +246,7 @@ impl Applier {
             });
         // Only now do we know that the store has not overlooked an error of its reader.
         let result = result.and_then(|()| self.checkpoint(last));
-        if self.check(result, "import a snapshot").is_some() && !stage.is_applying() {
+        if self.check(result, "restore a snapshot").is_some() && !stage.is_applying() {
             shared.enter(Stage::CatchingUp);
         }
         self.finish_entry(last);
