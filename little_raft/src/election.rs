@@ -22,8 +22,8 @@
 //! Only a replica that suspects the leader grants an early pre-vote. So an early election needs a
 //! whole quorum that suspects it, and one wrong hint does no harm.
 
-use crate::{Body, Hint, LogId, Message, ReplicaID, Role, Term, raft::Raft};
-use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};
+use crate::{Body, Hint, LogId, Membership, Message, ReplicaID, Role, Term, raft::Raft};
+use {rand::RngExt, std::collections::BTreeMap, std::collections::BTreeSet, std::time::Duration};
 
 /// A follower that suspects its leader divides its election timeout by this. A timeout of 500 to
 /// 1,000 ms becomes 16 to 31 ms, which is still enough to keep two candidates apart.
@@ -92,7 +92,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // Forget the leader and restart the timer, so that we try again if this attempt fails.
             self.follow(None);
             // Ask for pre-votes. The request is early if we suspect that the leader is down.
-            self.request_votes(true, self.suspects());
+            self.request_votes(/* pre_vote */ true, self.suspects());
             // A pre-vote promises nothing, so our own counts without waiting for the disk.
             self.dispatch(self.id, Body::Vote { pre_vote: true });
         }
@@ -106,7 +106,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     pub(crate) fn start_election(&mut self, early: bool) {
         self.enter_term(self.term.saturating_add(1));
         self.voted_for = Some(self.id);
-        self.request_votes(false, early);
+        self.request_votes(/* pre_vote */ false, early);
     }
 
     /// Begins one round of an election.
@@ -137,7 +137,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Counts a vote or a pre-vote, provided that it is the kind we are currently collecting.
+    /// Counts a vote or a pre-vote, provided that it is the kind we are currently collecting. A
+    /// quorum of pre-votes starts the election, and a quorum of votes makes us the leader.
     pub(crate) fn on_vote(&mut self, from: ReplicaID, is_pre_vote: bool) {
         let Role::Candidate { pre_vote, votes } = &mut self.role else { return };
         if *pre_vote == is_pre_vote {
@@ -147,7 +148,15 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         if is_won && *pre_vote {
             self.start_election(self.suspects());
         } else if is_won {
-            self.become_leader();
+            log::info!("{} is the leader for term {}", self.name, self.term);
+            self.leader = Some(self.id);
+            let since = self.log.last().index + 1;
+            self.role = Role::Leader { since, peers: BTreeMap::new(), transferee: None };
+            // A leader can only commit what earlier leaders left behind by committing an entry of
+            // its own term (§5.4.2). That entry repeats the membership, because the initial
+            // membership is not in the log, and replicas that join later would have no way to learn
+            // it. Appending it also fills `peers`.
+            self.append_membership(Membership::clone(self.log.membership()), self.noop.clone());
         }
     }
 

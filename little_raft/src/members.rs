@@ -49,20 +49,16 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Ok(())
     }
 
-    /// Whether the entry that set the latest membership is committed.
-    pub(crate) fn membership_is_committed(&self) -> bool {
-        self.log.membership_index(self.log.last().index) <= self.commit
-    }
-
     /// Appends the second entry of a change once its joint membership is committed, even if an
     /// earlier leader started the change. This is also where a removed leader steps down. Runs on
     /// every heartbeat.
     pub(crate) fn complete_membership_change(&mut self) {
         let current = self.log.membership();
-        if self.membership_is_committed() && !current.outgoing.is_empty() {
+        let is_committed = self.log.membership_index(self.log.last().index) <= self.commit;
+        if is_committed && !current.outgoing.is_empty() {
             let next = Membership { outgoing: BTreeSet::new(), ..Membership::clone(current) };
             self.append_membership(next, Arc::default());
-        } else if self.membership_is_committed() && !current.voters.contains(&self.id) {
+        } else if is_committed && !current.voters.contains(&self.id) {
             // We were removed. The heartbeats that we just queued tell the others it is committed.
             self.follow(None);
         }

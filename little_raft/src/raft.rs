@@ -88,7 +88,7 @@ pub struct Raft<T, D = Vec<u8>> {
     pub has_new_snapshot: bool,
     /// The commit index, as far as this replica knows.
     pub commit: Index,
-    /// The index up to which the log has been applied.
+    /// The index up to which the log has been applied. The driver advances it after each entry.
     pub applied: Index,
     /// Messages that promise nothing about our disk, and so need not wait for it.
     pub before_persist: Vec<Message<T, D>>,
@@ -196,24 +196,27 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             }
             Body::RequestVote { last, pre_vote, .. } => self.on_request_vote(from, last, pre_vote),
             Body::Vote { pre_vote } => self.on_vote(from, pre_vote),
-            Body::Append { .. } => self.on_append(from, body),
+            Body::Append { prev, entries, commit, sent_at } => {
+                self.on_append(from, prev, entries, commit, sent_at);
+            }
             Body::InstallSnapshot { snapshot, membership, sent_at } => {
                 let prev = snapshot.last();
                 self.install(snapshot, membership);
                 // Now we can respond as if to a heartbeat that follows the snapshot's last entry.
-                let heartbeat = Body::Append { prev, entries: vec![], commit: prev.index, sent_at };
-                self.on_append(from, heartbeat);
+                self.on_append(from, prev, Vec::new(), prev.index, sent_at);
             }
-            // We cannot have sent a message in the future, so this response must be corrupt.
-            Body::AppendResponse { sent_at, .. } if sent_at > self.now => {}
-            Body::AppendResponse { .. } => self.on_append_response(from, body),
+            // We cannot have sent a message in the future, so a later `sent_at` must be corrupt.
+            Body::AppendResponse { success, last, commit, sent_at } if sent_at <= self.now => {
+                self.on_append_response(from, success, last, commit, sent_at);
+            }
             // A delayed handover may arrive when we are no longer a voter. We could not win then,
             // and our new term would only depose a healthy leader.
             Body::TimeoutNow if !self.log.membership().voters.contains(&self.id) => {}
             // Our leader is handing over, so we skip the pre-vote and mark the election as early.
             Body::TimeoutNow if self.leader == Some(from) => self.start_election(true),
-            // `NewerTerm` carries nothing but its term, which `step` has already adopted.
-            Body::TimeoutNow | Body::NewerTerm => {}
+            // `NewerTerm` carries nothing but its term, which `step` has already adopted. The other
+            // two have failed their checks above.
+            Body::AppendResponse { .. } | Body::TimeoutNow | Body::NewerTerm => {}
         }
     }
 
@@ -228,16 +231,15 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// has changed.
     pub fn take_update(&mut self) -> Option<LogUpdate<T, D>> {
         let Raft { term, voted_for, ref log, .. } = *self;
-        let has_entries = log.durable < log.last().index;
-        if (term, voted_for) == self.prev_hard_state && !has_entries && !self.has_new_snapshot {
+        // If a snapshot has replaced the log, nothing is durable, and we begin after its base.
+        let first = log.durable.max(log.base.index) + 1;
+        let entries = log.entries_from(first, usize::MAX);
+        let snapshot = if take(&mut self.has_new_snapshot) { log.snapshot.clone() } else { None };
+        if (term, voted_for) == self.prev_hard_state && entries.is_empty() && snapshot.is_none() {
             return None;
         }
         self.prev_hard_state = (term, voted_for);
         let membership = log.membership_at(log.base.index).clone();
-        let snapshot = if take(&mut self.has_new_snapshot) { log.snapshot.clone() } else { None };
-        // If a snapshot has replaced the log, nothing is durable, and we begin after its base.
-        let first = log.durable.max(log.base.index) + 1;
-        let entries = log.entries_from(first, usize::MAX);
         Some(LogUpdate { term, voted_for, base: log.base, membership, first, entries, snapshot })
     }
 
@@ -267,27 +269,22 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.log.snapshot.clone()
     }
 
-    /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
+    /// The next entry to apply, and its id. Once it is applied, set `applied` to its index. Do that
+    /// before the next [`step`](Self::step), which might replace the entry with a snapshot.
     ///
     /// An entry must be durable here as well as committed. Otherwise, a state machine that keeps
     /// its state on disk could be ahead of the log after a crash.
-    pub fn next_to_apply(&self) -> Option<&Entry<T>> {
+    pub fn next_to_apply(&self) -> Option<(LogId, &Entry<T>)> {
         let is_ready = self.applied < self.commit.min(self.log.durable);
-        if is_ready { self.log.entry(self.applied + 1) } else { None }
-    }
-
-    /// Reports that the next entry has been applied, and returns its term and index. Call this
-    /// before the next [`step`](Self::step), which might replace the entry with a snapshot.
-    pub fn entry_applied(&mut self) -> LogId {
-        self.applied += 1;
-        self.log.id(self.applied).unwrap_or_default()
+        is_ready.then_some((self.log.id(self.applied + 1)?, self.log.entry(self.applied + 1)?))
     }
 
     /// A copy of what this replica knows about itself and its cluster.
     pub fn status(&self) -> Status {
         let Raft { term, leader, commit, applied, .. } = *self;
         let membership = self.log.membership().clone();
-        let is_changing = !self.membership_is_committed() || !membership.outgoing.is_empty();
+        let is_committed = self.log.membership_index(self.log.last().index) <= commit;
+        let is_changing = !is_committed || !membership.outgoing.is_empty();
         Status { term, leader, role: self.role.clone(), membership, is_changing, commit, applied }
     }
 

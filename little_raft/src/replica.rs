@@ -59,6 +59,8 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     state_machine: Arc<Mutex<S>>,
     storage: Option<Box<dyn Storage<T, D>>>,
     snapshot_delta: usize,
+    /// Guards against a second `start`, which would reuse a storage that may have failed.
+    is_started: bool,
     /// The transitions that were proposed here and are neither applied nor abandoned yet, by entry.
     proposals: BTreeMap<LogId, Arc<Vec<T>>>,
     /// The reads that were started here and are still waiting for an answer.
@@ -96,6 +98,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
             state_machine: machine,
             storage: None,
             snapshot_delta: usize::MAX,
+            is_started: false,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             since_snapshot: 0,
@@ -177,14 +180,15 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     }
 
     /// The main loop. It sleeps unless there is work to do, reads the clock, starts a time slice if
-    /// necessary, and runs an iteration.
+    /// necessary, and runs an iteration. `peers` notifies us of messages, and `users` of
+    /// transitions and reads.
     ///
     /// The flag `alarm` is set whenever no slice is running. `apply` checks it before every
     /// transition, which is far cheaper than reading the clock. If that leaves entries unapplied,
     /// we come round without sleeping, start a slice with a new flag, and have the timer set that
     /// flag when the slice is over. We don't wait for the timer before we start the next one,
     /// because it follows the wall clock, and rings late if that is set back.
-    fn run(&mut self, mut messages: Receiver<()>, mut transitions: Receiver<()>) -> Result<()> {
+    fn run(&mut self, mut peers: Receiver<()>, mut users: Receiver<()>) -> Result<()> {
         let began = std::time::Instant::now();
         // A heartbeat waits for two slices at most, which is half of its timeout.
         let slice = self.raft.heartbeat_timeout / 4;
@@ -194,13 +198,16 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         let mut wake_at = Duration::ZERO;
         while !lock(&self.cluster)?.halt() {
             let until = if self.raft.next_to_apply().is_some() { Duration::ZERO } else { wake_at };
+            // Waiting consumes the notification that wakes us, so we have to remember its source.
+            let mut from_peer = false;
+            let mut from_user = false;
             // We neither spin nor yield, or on a busy machine we would lose our turn for each
             // message. A disconnected channel is always ready, so we stop listening to it.
-            let (got_message, got_transition) = select! {
-                recv(messages) -> got => (got.map_err(|_| messages = never()).is_ok(), false),
-                recv(transitions) -> got => (false, got.map_err(|_| transitions = never()).is_ok()),
-                default(until.saturating_sub(began.elapsed())) => (false, false),
-            };
+            select! {
+                recv(peers) -> got => if got.is_ok() { from_peer = true } else { peers = never() },
+                recv(users) -> got => if got.is_ok() { from_user = true } else { users = never() },
+                default(until.saturating_sub(began.elapsed())) => {}
+            }
             self.raft.now = self.raft.now.max(began.elapsed());
             // Any entry that is not applied yet may get committed in this iteration.
             if self.raft.now >= slice_ends_at && self.raft.applied < self.raft.log.last().index {
@@ -209,8 +216,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 let flag = alarm.clone();
                 TIMER.schedule_with_delay(delay, move || flag.store(true, Relaxed)).ignore();
             }
-            let has_messages = take_notifications(&messages) || got_message;
-            let has_transitions = || take_notifications(&transitions) || got_transition;
+            let has_messages = take_notifications(&peers) || from_peer;
+            let has_transitions = || take_notifications(&users) || from_user;
             wake_at = self.iterate(has_messages, has_transitions, &alarm)?;
         }
         Ok(())
@@ -260,11 +267,10 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         let Raft { heartbeat_timeout: heartbeat, election_timeout: election, .. } = &self.raft;
         if heartbeat.is_zero() || heartbeat >= election.start() || election.is_empty() {
             return Err(Error::other("timeouts must satisfy 0 < heartbeat < election"));
-        } else if self.raft.now > Duration::ZERO {
-            // The protocol's clock stays at zero until the first call sets it, just below.
+        } else if self.is_started {
             return Err(Error::other("a replica can be started only once"));
         }
-        self.raft.now = Duration::from_nanos(1);
+        self.is_started = true;
         let stored = self.storage.as_mut().map_or(Ok(None), |storage| storage.load())?;
         let mut state_machine = lock(&self.state_machine)?;
         self.raft.load(stored, state_machine.get_applied_index())?;
@@ -344,8 +350,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// Applies committed entries, but pauses when the slice is over, even in the middle of an
     /// entry, so that heartbeats leave on time.
     fn apply(&mut self, state_machine: &mut S, alarm: &AtomicBool) {
-        while let Some(entry) = self.raft.next_to_apply() {
-            self.applying = LogId { term: entry.term, index: self.raft.applied + 1 };
+        while let Some((last, entry)) = self.raft.next_to_apply() {
+            self.applying = last;
             for transition in &entry.transitions[self.applied_in_entry..] {
                 if alarm.load(Relaxed) {
                     return;
@@ -356,7 +362,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 self.applied_in_entry += 1;
             }
             self.since_snapshot += std::mem::take(&mut self.applied_in_entry);
-            let last = self.raft.entry_applied();
+            self.raft.applied = last.index;
             state_machine.register_applied_index(last.index, last.term);
             self.proposals.remove(&last);
             // Ids are ordered by term and then by index, so they only grow along a log. Any

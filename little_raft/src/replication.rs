@@ -19,7 +19,7 @@
 //! what a linearizable read needs (thesis §6.4).
 
 use crate::{ReadState, ReplicaID, Snapshot, log::Log, message::*, raft::Raft, raft::ReadIndex};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 /// How long we wait for new entries that can carry a new commit index, before we send a heartbeat
 /// just to announce it. A busy leader therefore sends no extra messages, and the followers of an
@@ -36,19 +36,6 @@ const CHECK_QUORUM_TIMEOUTS: u32 = 3;
 const SNAPSHOT_HEARTBEATS: u32 = 100;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// Takes over as leader, and appends the first entry of the new term. That entry also fills
-    /// `peers`.
-    pub(crate) fn become_leader(&mut self) {
-        log::info!("{} is the leader for term {}", self.name, self.term);
-        self.leader = Some(self.id);
-        let since = self.log.last().index + 1;
-        self.role = Role::Leader { since, peers: BTreeMap::new(), transferee: None };
-        // A leader can only commit what earlier leaders left behind by committing an entry of its
-        // own term (§5.4.2). That entry repeats the membership, because the initial membership is
-        // not in the log, and replicas that join later would have no way to learn it.
-        self.append_membership(Membership::clone(self.log.membership()), self.noop.clone());
-    }
-
     /// Appends the transitions to the log as one entry, and returns its id. They will be applied if
     /// and only if the entry with exactly this id is committed. Returns `None` if this replica is
     /// not the leader, or is about to step down.
@@ -89,7 +76,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// On the leader, returns the highest `value` that a quorum has reached, counting `own` for the
     /// leader itself.
     fn quorum<V: Ord + Copy + Default>(&self, own: V, value: impl Fn(&Progress) -> V) -> V {
-        let Role::Leader { peers, .. } = &self.role else { unreachable!() };
+        let Role::Leader { peers, .. } = &self.role else { unreachable!("not the leader") };
         // The only member that is missing from `peers` is the leader itself.
         self.log.membership().reached_by_quorum(|id| peers.get(&id).map_or(own, &value))
     }
@@ -102,7 +89,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // Give up on a leadership transfer that takes too long.
         transferee.take_if(|_| self.now >= self.transfer_until);
         if self.now < self.deadline() {
-            return self.send_appends(false);
+            return self.send_appends(/* is_heartbeat */ false);
         }
         // If a quorum has gone silent, it may have elected another leader (check-quorum,
         // thesis §6.2).
@@ -111,7 +98,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             log::warn!("{} is stepping down: it cannot reach a quorum", self.name);
             return self.follow(None);
         }
-        self.send_appends(true);
+        self.send_appends(/* is_heartbeat */ true);
         self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
         self.announce_commit_at = Duration::MAX;
         // Keep restarting the election timer, or we would campaign the moment we are deposed.
@@ -133,7 +120,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Sends each peer the entries that it has not been sent yet. If `is_heartbeat` is set, every
     /// peer gets a message, even an empty one.
     fn send_appends(&mut self, is_heartbeat: bool) {
-        let Role::Leader { peers, .. } = &mut self.role else { unreachable!() };
+        let Role::Leader { peers, .. } = &mut self.role else { unreachable!("not the leader") };
         for (&to_id, peer) in peers {
             // If `prev` has been compacted, fall back to the base. A peer that doesn't have the
             // base will reject the message, and then we send it a snapshot.
@@ -153,8 +140,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Appends the leader's entries, provided that our log contains the entry just before them.
-    pub(crate) fn on_append(&mut self, from: ReplicaID, body: Body<T, D>) {
-        let Body::Append { prev, entries, commit, sent_at } = body else { unreachable!() };
+    pub(crate) fn on_append(
+        &mut self, from: ReplicaID, prev: LogId, entries: Vec<Entry<T>>, commit: Index,
+        sent_at: Duration,
+    ) {
         self.follow(Some(from));
         // A compacted `prev` counts as a match: it was committed, so the leader has the same entry.
         if !self.log.contains_or_compacted(prev) {
@@ -189,8 +178,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// After a rejection, the paper backs up one entry at a time (§5.3). We go straight back to
     /// where the logs are known to agree. That is at least the peer's commit index, because a
     /// leader has every committed entry (§5.4).
-    pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
-        let Body::AppendResponse { success, last, commit, sent_at } = body else { unreachable!() };
+    pub(crate) fn on_append_response(
+        &mut self, from: ReplicaID, success: bool, last: LogId, commit: Index, sent_at: Duration,
+    ) {
         let Role::Leader { peers, transferee, .. } = &mut self.role else { return };
         let Some(peer) = peers.get_mut(&from) else { return };
         peer.acked_at = peer.acked_at.max(sent_at);

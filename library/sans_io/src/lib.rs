@@ -167,13 +167,14 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
 
     /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
     pub fn next_to_apply(&self) -> Option<&Entry<T>> {
-        self.raft.next_to_apply()
+        self.raft.next_to_apply().map(|(_, entry)| entry)
     }
 
     /// Reports that the next entry has been applied, and returns its term and index. Call this
     /// before the next [`step`](Self::step).
     pub fn entry_applied(&mut self) -> LogId {
-        self.raft.entry_applied()
+        self.raft.applied += 1;
+        self.raft.log.id(self.raft.applied).unwrap_or_default()
     }
 
     /// Stores a snapshot of your state machine, and compacts the log up to the previous snapshot

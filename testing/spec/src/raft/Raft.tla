@@ -163,7 +163,7 @@ Grant(i, m) ==
 Extended(n, value, membership) ==
     [n EXCEPT !.log = Append(@, [term |-> n.term, value |-> value, membership |-> membership])]
 
-\* `on_vote` and `become_leader`. Here and below, `heard` is the part of `net` that has reached this
+\* `on_vote`, when it wins. Here and below, `heard` is the part of `net` that has reached this
 \* replica. The code sums it up in `votes` and in `Progress`.
 Win(i, heard) ==
     LET n == node[i]
