@@ -5,7 +5,7 @@
 //! hand out the results. The rules of Raft are in `election`, `replication` and `members`.
 //!
 //! **This module is not part of the public API,** and may change in any release. Only tests,
-//! simulators and their wrapper `little_raft_sans_io::Protocol` use it.
+//! simulators, the benchmarks and the lab use it.
 
 pub use crate::log::Log;
 use crate::{ReplicaID, Snapshot, message::*};

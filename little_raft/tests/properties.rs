@@ -3,17 +3,17 @@
 mod common;
 
 use common::{NOOP, Write};
-use little_raft::raft::Log;
+use little_raft::raft::{Log, Raft};
 use little_raft::{Body, Entry, Index, LogId, LogUpdate, Membership, Message, Snapshot};
-use little_raft_sans_io::Protocol;
-use little_raft_sans_io::append;
+use little_raft_cluster::storage::append;
+use little_raft_simulator::ready;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-type Replica = Protocol<Write, ()>;
+type Replica = Raft<Write, ()>;
 
 fn entry(term: usize, numbers: &[usize], learner: Option<usize>) -> Entry<Write> {
     let transitions = Arc::new(numbers.iter().copied().map(Write).collect());
@@ -150,7 +150,7 @@ struct Driver {
 
 fn new_raft() -> Replica {
     let ms = Duration::from_millis;
-    Protocol::new(3, [1, 2, 3].into(), Write(NOOP), ms(50), ms(200)..=ms(400), 1)
+    Raft::new(3, [1, 2, 3].into(), Write(NOOP), ms(50), ms(200)..=ms(400), 1)
 }
 
 impl Driver {
@@ -167,15 +167,16 @@ impl Driver {
     /// messages that the replica sends.
     fn step(&mut self, from_id: usize, term: usize, body: Body<Write, ()>) -> Vec<Body<Write, ()>> {
         let commit = self.raft.commit;
-        self.raft.step(self.now, Message::new(from_id, 3, term, body));
-        let ready = self.raft.ready(self.now);
+        self.raft.now = self.now;
+        self.raft.step(Message::new(from_id, 3, term, body));
+        let ready = ready(&mut self.raft, self.now);
         if let Some(change) = ready.update {
             append(&mut self.persisted, change);
         }
         self.raft.persisted();
         self.raft.take_restore();
-        while self.raft.next_to_apply().is_some() {
-            self.raft.entry_applied();
+        while let Some((id, _)) = self.raft.next_to_apply() {
+            self.raft.applied = id.index;
         }
         assert!(self.raft.commit >= commit, "the commit index went back");
         self.check_committed();

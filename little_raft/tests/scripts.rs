@@ -17,8 +17,9 @@
 
 mod runner;
 
+use little_raft::raft::Raft;
 use little_raft::{Body, Message, ReadState, Role, Snapshot};
-use little_raft_sans_io::Protocol;
+use little_raft_simulator::ready;
 use runner::Cluster;
 use std::{collections::BTreeSet, env, fs, panic::*, path::Path, sync::Arc, time::Duration};
 
@@ -98,7 +99,7 @@ fn scripts() {
 /// Replica 1 in a cluster of three. In a script, every command ends an iteration, but here the test
 /// decides when that happens.
 struct Iterations {
-    raft: Protocol<&'static str>,
+    raft: Raft<&'static str>,
     now: Duration,
 }
 
@@ -107,7 +108,7 @@ impl Iterations {
     fn candidate() -> Iterations {
         let voters = BTreeSet::from([1, 2, 3]);
         let election = Duration::from_millis(100)..=Duration::from_millis(200);
-        let raft = Protocol::new(1, voters, "noop", Duration::from_millis(10), election, 7);
+        let raft = Raft::new(1, voters, "noop", Duration::from_millis(10), election, 7);
         let mut iterations = Iterations { raft, now: Duration::from_millis(500) };
         iterations.end();
         iterations.receive(0, Body::Vote { pre_vote: true });
@@ -118,15 +119,16 @@ impl Iterations {
 
     /// Handles a message from replica 2.
     fn receive(&mut self, term: usize, body: Body<&'static str>) {
-        self.raft.step(self.now, Message::new(2, 1, term, body));
+        self.raft.now = self.now;
+        self.raft.step(Message::new(2, 1, term, body));
     }
 
     fn end(&mut self) {
         self.now += Duration::from_millis(1);
-        self.raft.ready(self.now);
+        ready(&mut self.raft, self.now);
         self.raft.persisted();
-        while self.raft.next_to_apply().is_some() {
-            self.raft.entry_applied();
+        while let Some((id, _)) = self.raft.next_to_apply() {
+            self.raft.applied = id.index;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Little Raft from this repository.
 //!
 //! With several threads, this uses `Replica::start`. With one thread, it uses the sans-I/O
-//! protocol, `Protocol`, in a loop like that in its documentation. Both take snapshots, so that memory
+//! protocol, `Raft`, in a loop like that in its documentation. Both take snapshots, so that memory
 //! stays bounded. Replica 0 is the first to stand for election. The others have such long
 //! election timeouts that they practically never get in its way.
 
@@ -9,10 +9,10 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
+use little_raft::raft::Raft;
 use little_raft::{
     Cluster, Message, Replica, Snapshot, StateMachine, StateMachineTransition, TransitionState,
 };
-use little_raft_sans_io::Protocol;
 
 use super::{RETAINED, System, with_command};
 use crate::blocking::{self, Machine, Network, Parts, Transition};
@@ -32,7 +32,7 @@ const TICK: Duration = Duration::from_millis(10);
 pub fn system() -> System {
     System {
         name: "little-raft",
-        about: "this repository's library: `Replica` in threads, `Protocol` in one thread",
+        about: "this repository's library: `Replica` in threads, `Raft` in one thread",
         package: "little_raft",
         supports: |_| true,
         measure: |setup| with_command!(setup.scenario.payload, measure(setup)),
@@ -43,7 +43,7 @@ pub fn system() -> System {
 pub fn pure_in_threads() -> System {
     System {
         name: "little-raft-pure",
-        about: "the same protocol, `Protocol`, in threads with the loop of the other sans-I/O \
+        about: "the same protocol, `Raft`, in threads with the loop of the other sans-I/O \
                 protocols",
         package: "little_raft",
         supports: |scenario| scenario.placement != Placement::AllInOne,
@@ -136,8 +136,7 @@ impl<C: Command> Cluster<Transition<C>, State> for Network<Message<Transition<C>
 
 /// The sans-I/O protocol of one replica. A snapshot is a copy of the state machine, which is small.
 struct Pure<C> {
-    raft: Protocol<Transition<C>, State>,
-    now: Duration,
+    raft: Raft<Transition<C>, State>,
     has_input: bool,
     /// How many commands have been applied since the last snapshot.
     applied_since_snapshot: usize,
@@ -149,8 +148,7 @@ impl<C: Command> Pure<C> {
         let voters = (0..node::REPLICAS).collect();
         let noop = Transition::noop();
         Self {
-            raft: Protocol::new(id, voters, noop, HEARTBEAT_TIMEOUT, least..=greatest, id as u64),
-            now: Duration::ZERO,
+            raft: Raft::new(id, voters, noop, HEARTBEAT_TIMEOUT, least..=greatest, id as u64),
             has_input: false,
             applied_since_snapshot: 0,
         }
@@ -160,14 +158,14 @@ impl<C: Command> Pure<C> {
         if let Some(snapshot) = self.raft.take_restore() {
             *state = snapshot.data;
         }
-        while let Some(entry) = self.raft.next_to_apply() {
+        while let Some((last, entry)) = self.raft.next_to_apply() {
             for transition in entry.transitions.iter() {
                 if !transition.is_noop() {
                     state.apply(transition.0.as_slice());
                 }
             }
             self.applied_since_snapshot += entry.transitions.len();
-            let last = self.raft.entry_applied();
+            self.raft.applied = last.index;
             if self.applied_since_snapshot >= SNAPSHOT_DELTA {
                 self.applied_since_snapshot = 0;
                 self.raft.compact(Snapshot {
@@ -189,7 +187,7 @@ impl<C: Command> Node for Pure<C> {
     }
 
     fn tick(&mut self) {
-        self.now += TICK;
+        self.raft.now += TICK;
         self.has_input = true;
     }
 
@@ -199,7 +197,7 @@ impl<C: Command> Node for Pure<C> {
     }
 
     fn receive(&mut self, message: Self::Message) {
-        self.raft.step(self.now, message);
+        self.raft.step(message);
         self.has_input = true;
     }
 
@@ -208,11 +206,13 @@ impl<C: Command> Node for Pure<C> {
         if !take(&mut self.has_input) {
             return;
         }
-        let ready = self.raft.ready(self.now);
+        self.raft.tick();
+        // Nothing is stored, but building the update is a part of the work that we measure.
+        self.raft.take_update();
         let addressed = |message: Self::Message| (message.to_id, message);
-        outgoing.extend(ready.before_persist.into_iter().map(addressed));
+        outgoing.extend(self.raft.before_persist.drain(..).map(addressed));
         self.raft.persisted();
-        outgoing.extend(ready.after_persist.into_iter().map(addressed));
+        outgoing.extend(self.raft.after_persist.drain(..).map(addressed));
         self.apply_committed(state);
     }
 }

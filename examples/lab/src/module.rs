@@ -15,8 +15,7 @@ const TARGET: &str = "wasm32-unknown-unknown";
 /// The functions that the page calls.
 const EXPORTS: [&str; 3] = ["prepare", "call", "answer"];
 /// The directories that contain the module's sources.
-const SOURCES: [&str; 3] =
-    ["little_raft/src", "library/sans_io/src", "examples/lab/simulation/src"];
+const SOURCES: [&str; 2] = ["little_raft/src", "examples/lab/simulation/src"];
 const MODULE: &str = "examples/lab/page/lab.wasm";
 const LIST: &str = "examples/lab/page/lab.wasm.sources";
 

@@ -31,7 +31,7 @@ pub struct Bounds {
         value_parser = clap::value_parser!(u8).range(1..=MAX_REPLICAS as i64)
     )]
     pub servers: u8,
-    /// Run the iterations of `Replica` instead of driving `Protocol`. This also checks the outcomes
+    /// Run the iterations of `Replica` instead of driving `Raft`. This also checks the outcomes
     /// of proposals.
     #[arg(long)]
     pub replica: bool,

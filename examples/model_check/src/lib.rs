@@ -1,4 +1,4 @@
-//! A model checker for [`little_raft_sans_io::Protocol`] and [`little_raft::Replica`]. It runs the
+//! A model checker for [`little_raft::raft::Raft`] and [`little_raft::Replica`]. It runs the
 //! real code, not a model of it.
 //!
 //! A state consists of the replicas, what they have persisted, and the messages in flight. An

@@ -1,17 +1,17 @@
 //! One replica: the real code, its disk and its state machine. The code is either a
-//! [`little_raft_sans_io::Protocol`], which we drive step by step, or a [`little_raft::Replica`].
+//! [`little_raft::raft::Raft`], which we drive step by step, or a [`little_raft::Replica`].
 
 use crate::bounds::Bounds;
 use crate::clients::Clients;
 use crate::hosted::{Call, Hosted};
 use crate::input::Input;
 use crate::setup::{
-    Applied, ELECTION, Entry, HEARTBEAT, LogUpdate, Message, Protocol, Raft, TICK, Transition,
-    due_snapshot,
+    Applied, ELECTION, Entry, HEARTBEAT, LogUpdate, Message, Raft, TICK, Transition, due_snapshot,
 };
+use little_raft::raft::ReadIndex;
 use little_raft::{LogId, ReplicaID, Role};
-use little_raft_sans_io::{ReadIndex, append_to};
 use little_raft_simulator::invariants::Monitor;
+use little_raft_simulator::{append_to, ready};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,14 +61,14 @@ pub struct Running {
 
 #[derive(Clone)]
 enum Driver {
-    Protocol(Box<Driven>),
+    Raft(Box<Driven>),
     Replica(Hosted),
 }
 
-/// A `Protocol`, and what the loop around it has to keep.
+/// A `Raft`, and what the loop around it has to keep.
 #[derive(Clone)]
 struct Driven {
-    raft: Protocol,
+    raft: Raft,
     applied: Applied,
     /// The open reads, by number.
     reads: BTreeMap<u8, ReadIndex>,
@@ -78,7 +78,7 @@ impl Running {
     /// The state of the protocol.
     pub fn raft(&self) -> &Raft {
         match &self.driver {
-            Driver::Protocol(driven) => &driven.raft,
+            Driver::Raft(driven) => &driven.raft,
             Driver::Replica(hosted) => &hosted.current.raft,
         }
     }
@@ -86,7 +86,7 @@ impl Running {
     /// The state machine.
     pub fn applied(&self) -> &[Entry] {
         match &self.driver {
-            Driver::Protocol(driven) => &driven.applied,
+            Driver::Raft(driven) => &driven.applied,
             Driver::Replica(hosted) => &hosted.current.applied,
         }
     }
@@ -142,7 +142,7 @@ impl Replica {
             next.clients.read(*number, running.raft(), history);
         }
         let sent = match &mut running.driver {
-            Driver::Protocol(driven) => next.run_protocol(driven, input, crash, bounds, history)?,
+            Driver::Raft(driven) => next.run_raft(driven, input, crash, bounds, history)?,
             Driver::Replica(hosted) => next.run_replica(hosted, input, crash, bounds, history)?,
         };
         if crash.is_none() {
@@ -154,15 +154,15 @@ impl Replica {
         Some(next.end_iteration(sent))
     }
 
-    /// Takes a `Protocol` through an iteration, up to the crash. Returns the messages that it sends.
-    fn run_protocol(
+    /// Takes a `Raft` through an iteration, up to the crash. Returns the messages that it sends.
+    fn run_raft(
         &mut self, driven: &mut Driven, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds,
         history: &mut Monitor,
     ) -> Option<Vec<Message>> {
         let now = driven.take_in(input, bounds, history)?;
         let raft = &mut driven.raft;
         history.check(|invariants| invariants.observe(raft));
-        let ready = raft.ready(now);
+        let ready = ready(raft, now);
         history.check(|invariants| invariants.ready(raft, &ready));
         for message in &ready.before_persist {
             history.check(|invariants| invariants.sends(self.id, message));
@@ -261,10 +261,11 @@ impl Replica {
     fn start(&self, bounds: &Bounds, history: &mut Monitor) -> Running {
         let voters = BTreeSet::new();
         let mut raft =
-            Protocol::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
-        raft.set_limits(bounds.limit, bounds.limit);
+            Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
+        raft.max_batch = bounds.limit;
+        raft.max_inflight = bounds.limit;
         // By default, the first election comes at a random time, which could be right away.
-        raft.campaign_at(ELECTION);
+        raft.election_at = ELECTION;
         raft.load(Some(self.disk.clone()), 0)
             .expect("a replica must start with what it has persisted");
         history.invariants.starts(&raft);
@@ -272,7 +273,7 @@ impl Replica {
             return Running { driver: Driver::Replica(Hosted::new(Raft::clone(&raft))) };
         }
         let driven = Driven { raft, applied: Vec::new(), reads: BTreeMap::new() };
-        Running { driver: Driver::Protocol(Box::new(driven)) }
+        Running { driver: Driver::Raft(Box::new(driven)) }
     }
 
     fn end_iteration(mut self, sent: Vec<Message>) -> Iteration {
@@ -294,7 +295,10 @@ impl Driven {
         let now = raft.now + TICK;
         match input {
             Input::Start | Input::Tick => {}
-            Input::Message(packet) => raft.step(now, packet.message.clone()),
+            Input::Message(packet) => {
+                raft.now = now;
+                raft.step(packet.message.clone());
+            }
             Input::Timeout => return Some(now + HEARTBEAT),
             Input::Propose(number) => {
                 raft.propose(Arc::new(vec![Transition::Proposal(*number)]))?;
@@ -318,10 +322,10 @@ impl Driven {
             history.check(|invariants| invariants.restores(id, snapshot.last(), &snapshot.data));
             self.applied = snapshot.data;
         }
-        while let Some(entry) = self.raft.next_to_apply() {
+        while let Some((last, entry)) = self.raft.next_to_apply() {
             history.check(|invariants| invariants.applies(id, entry));
             self.applied.push(entry.clone());
-            let last = self.raft.entry_applied();
+            self.raft.applied = last.index;
             history.check(|invariants| invariants.applied(id, last.index, &self.applied));
         }
         let previous = self.raft.log.snapshot_last().index;

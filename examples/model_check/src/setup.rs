@@ -27,7 +27,6 @@ pub type Entry = little_raft::Entry<Transition>;
 /// Our state machine is simply the list of all entries that it has applied.
 pub(crate) type Applied = Vec<Entry>;
 pub(crate) type Raft = little_raft::raft::Raft<Transition, Applied>;
-pub(crate) type Protocol = little_raft_sans_io::Protocol<Transition, Applied>;
 pub(crate) type Log = little_raft::raft::Log<Transition, Applied>;
 pub(crate) type LogUpdate = little_raft::LogUpdate<Transition, Applied>;
 pub(crate) type Message = little_raft::Message<Transition, Applied>;

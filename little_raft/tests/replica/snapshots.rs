@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use little_raft::{LogId, LogUpdate, Snapshot, StateMachine, Storage};
-use little_raft_sans_io::founding_membership;
+use little_raft_simulator::initial_membership;
 use std::sync::{Arc, Mutex};
 
 /// Runs a single-voter cluster until it has written a number, and returns its whole state.
@@ -29,7 +29,7 @@ fn a_state_to_begin_with_survives_restarts() {
                     term: 3,
                     voted_for: Some(2),
                     base: LogId::default(),
-                    membership: Arc::new(founding_membership([1])),
+                    membership: Arc::new(initial_membership([1])),
                     first: 1,
                     entries: vec![],
                     snapshot: None,

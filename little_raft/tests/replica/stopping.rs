@@ -3,7 +3,7 @@
 use crate::support::*;
 use crossbeam_channel::never;
 use little_raft::{Body, Entry, LogId, LogUpdate, Replica, Snapshot, Storage};
-use little_raft_sans_io::founding_membership;
+use little_raft_simulator::initial_membership;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -78,7 +78,7 @@ fn stored_state() -> LogUpdate<Write, Data> {
         term: 1,
         voted_for: Some(1),
         base: LogId::default(),
-        membership: Arc::new(founding_membership([1])),
+        membership: Arc::new(initial_membership([1])),
         first: 1,
         entries: vec![entry.clone(), entry],
         snapshot: None,

@@ -48,7 +48,7 @@
 
 use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, require, text::*};
 use little_raft::{Hint, LogId, Membership, ReplicaID, Request, Role, Snapshot};
-use little_raft_sans_io::founding_membership;
+use little_raft_simulator::initial_membership;
 use std::{collections::*, mem::take, sync::Arc, time::Duration};
 
 impl Cluster {
@@ -182,7 +182,7 @@ impl Cluster {
         let mut ids = vec![LogId::default()];
         ids.extend(entries.iter().map(|(id, _)| *id));
         let voters = self.node(id).voters.clone();
-        let mut membership = Arc::new(founding_membership(voters));
+        let mut membership = Arc::new(initial_membership(voters));
         let mut committed = Vec::new();
         let mut state = Vec::new();
         for (id, entry) in &entries[..snapshot] {
@@ -323,8 +323,8 @@ impl Cluster {
     }
 
     fn hint(&mut self, id: ReplicaID, hint: Hint) {
-        let now = self.now(id);
-        self.raft(id).hint(now, hint);
+        self.raft(id).now = self.now(id);
+        self.raft(id).hint(hint);
         self.iterate(id);
     }
 

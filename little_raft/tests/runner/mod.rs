@@ -1,4 +1,4 @@
-//! A cluster of [`Protocol`]s in one thread. The script decides when messages arrive, when time passes
+//! A cluster of [`Raft`]s in one thread. The script decides when messages arrive, when time passes
 //! and how long an fsync takes.
 
 mod commands;
@@ -7,11 +7,11 @@ mod record;
 mod text;
 
 use disk::Disk;
-use little_raft::raft::Raft;
+use little_raft::raft::{Raft, ReadIndex};
 use little_raft::{Index, LogId, ReadState, ReplicaID, Role};
-use little_raft_sans_io::{Protocol, ReadIndex, founding_membership};
 use little_raft_simulator::invariants::{Invariants, Violation};
 use little_raft_simulator::trace::Recorder;
+use little_raft_simulator::{initial_membership, ready};
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
 use text::*;
 
@@ -21,7 +21,7 @@ type Message = little_raft::Message<String, State>;
 type Body = little_raft::Body<String, State>;
 type Entry = little_raft::Entry<String>;
 type LogUpdate = little_raft::LogUpdate<String, State>;
-type Ready = little_raft_sans_io::Ready<String, State>;
+type Ready = little_raft_simulator::Ready<String, State>;
 
 /// Scripts name the replicas n1 to n9.
 const MAX_ID: ReplicaID = 9;
@@ -30,7 +30,7 @@ const MAX_ID: ReplicaID = 9;
 #[derive(Default)]
 struct Node {
     /// The protocol, unless the replica is down.
-    raft: Option<Protocol<String, State>>,
+    raft: Option<Raft<String, State>>,
     /// The voters of the new cluster. Empty if the replica is waiting to be added to an existing
     /// one.
     voters: BTreeSet<ReplicaID>,
@@ -64,7 +64,7 @@ struct Envelope {
 #[derive(Default)]
 pub(crate) struct Cluster {
     nodes: BTreeMap<ReplicaID, Node>,
-    /// [`Protocol::set_limits`].
+    /// The `max_batch` and the `max_inflight` of every replica.
     limit: Option<usize>,
     /// Messages in flight, in the order in which they were sent.
     sent: Vec<Envelope>,
@@ -94,7 +94,7 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no n{id}"))
     }
 
-    fn raft(&mut self, id: ReplicaID) -> &mut Protocol<String, State> {
+    fn raft(&mut self, id: ReplicaID) -> &mut Raft<String, State> {
         self.node(id).raft.as_mut().unwrap_or_else(|| panic!("n{id} is down"))
     }
 
@@ -104,7 +104,7 @@ impl Cluster {
 
     /// Begins the history of a cluster with these voters.
     fn begin_history(&mut self, voters: BTreeSet<ReplicaID>) {
-        let membership = founding_membership(voters);
+        let membership = initial_membership(voters);
         self.invariants = Some(Invariants::new(MAX_ID + 1, membership, LogId::default()));
     }
 
@@ -132,9 +132,10 @@ impl Cluster {
         let heartbeat = Duration::from_millis(10);
         let election = Duration::from_millis(100)..=Duration::from_millis(200);
         let noop = "noop".to_string();
-        let mut raft = Protocol::new(id, node.voters.clone(), noop, heartbeat, election, seed);
+        let mut raft = Raft::new(id, node.voters.clone(), noop, heartbeat, election, seed);
         if let Some(limit) = limit {
-            raft.set_limits(limit, limit);
+            raft.max_batch = limit;
+            raft.max_inflight = limit;
         }
         raft.load(node.disk.persisted.clone(), 0).expect("what was persisted is consistent");
         node.state = State::new();
@@ -165,7 +166,7 @@ impl Cluster {
         if self.node(id).persisting.is_some() {
             return;
         }
-        let mut ready = self.raft(id).ready(now);
+        let mut ready = ready(self.raft(id), now);
         self.check(id, |invariants, raft| invariants.ready(raft, &ready));
         self.send(id, take(&mut ready.before_persist));
         self.node(id).persisting = Some(ready);
@@ -220,11 +221,11 @@ impl Cluster {
             node.state = snapshot.data;
         }
         while !node.applies_slowly
-            && let Some(entry) = raft.next_to_apply()
+            && let Some((last, entry)) = raft.next_to_apply()
         {
             require(invariants.applies(id, entry));
             node.state.extend(entry.transitions.iter().cloned());
-            let last = raft.entry_applied();
+            raft.applied = last.index;
             require(invariants.applied(id, last.index, &node.state));
         }
         for (read, last_committed) in take(&mut node.reads) {
@@ -270,8 +271,8 @@ impl Cluster {
         if self.node(id).persisting.is_some() {
             return self.node(id).inbox.push(message);
         }
-        let now = self.now(id);
-        self.raft(id).step(now, message);
+        self.raft(id).now = self.now(id);
+        self.raft(id).step(message);
         self.check(id, Invariants::observe);
     }
 

@@ -22,7 +22,7 @@ use little_raft::{
     Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Snapshot, StateMachineTransition,
     Storage, Term,
 };
-use little_raft_sans_io::append;
+use little_raft_cluster::storage::append;
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -31,7 +31,7 @@ pub type PerMillion = u32;
 #[non_exhaustive]
 pub struct Faults {
     /// Whether to run the real [`Replica`](little_raft::Replica), through its three traits.
-    /// Otherwise the simulator drives a [`Protocol`](little_raft_sans_io::Protocol) in a loop of
+    /// Otherwise the simulator drives a [`Raft`](little_raft::raft::Raft) in a loop of
     /// its own. This is never drawn at random.
     pub runs_replica: bool,
     /// The number of initial voters. They are the replicas 0 to `voters - 1`.
@@ -46,9 +46,9 @@ pub struct Faults {
     pub heartbeat_timeout: Duration,
     /// The minimum and maximum election timeout.
     pub election_timeout_range: (Duration, Duration),
-    /// See [`Protocol::set_limits`](little_raft_sans_io::Protocol::set_limits).
+    /// A message is full when its entries hold this many transitions. At least 1.
     pub max_batch: usize,
-    /// See [`Protocol::set_limits`](little_raft_sans_io::Protocol::set_limits).
+    /// A peer that has this many unacknowledged entries gets only heartbeats. At least 1.
     pub max_inflight: usize,
     /// The number of transitions between snapshots, or zero for no snapshots.
     pub snapshot_delta: usize,

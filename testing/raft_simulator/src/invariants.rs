@@ -1,20 +1,18 @@
 //! The invariants of Raft. The simulator, the model checker, the lab and the test scripts all check
 //! this one set.
 //!
-//! Whoever drives a cluster of [`Protocol`]s reports to [`Invariants`] what each replica persists,
+//! Whoever drives a cluster of [`Raft`]s reports to [`Invariants`] what each replica persists,
 //! sends and applies. The checks keep their own history, and share no logic with the code under
 //! test. The constants of this module name the invariants. The first five are those of Figure 3 of
 //! the Raft paper.
 
+use crate::driving::Ready;
 use crate::durable::{Digest, Durable, Map, Summary, digest_of};
 use crate::violation::violation;
 use little_raft::raft::{Log, Raft};
 use little_raft::{
     Body, Entry, Index, LogId, LogUpdate, Membership, Message, ReplicaID, Request, Role, Term,
 };
-#[cfg(doc)]
-use little_raft_sans_io::Protocol;
-use little_raft_sans_io::Ready;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
 use std::sync::Arc;
@@ -122,18 +120,16 @@ struct Replica {
 ///
 /// | event | method |
 /// | --- | --- |
-/// | [`Protocol::load`] has returned | [`starts`](Self::starts) |
-/// | [`Protocol::step`], [`Protocol::hint`], [`Protocol::request`] or [`Protocol::persisted`] has returned | [`observe`](Self::observe) |
+/// | [`Raft::load`] has returned | [`starts`](Self::starts) |
+/// | [`Raft::step`], [`Raft::hint`], [`Raft::request`] or [`Raft::persisted`] has returned | [`observe`](Self::observe) |
 /// | a request was accepted | [`requested`](Self::requested) |
-/// | [`Protocol::ready`] has returned | [`ready`](Self::ready) |
+/// | [`ready`](crate::ready) has returned | [`ready`](Self::ready) |
 /// | a message leaves | [`sends`](Self::sends) |
 /// | an update is durable | [`persists`](Self::persists) |
 /// | a snapshot was loaded into the state machine | [`restores`](Self::restores) |
 /// | an entry is about to be applied, and has been applied | [`applies`](Self::applies), [`applied`](Self::applied) |
 /// | a read is answered | [`reads`](Self::reads) |
 /// | an iteration of the loop ends | [`ends_iteration`](Self::ends_iteration) |
-///
-/// Where a method takes `raft`, pass a reference to the [`Protocol`].
 ///
 /// A method that returns a `Result` fails with the first violation that it finds. After that, the
 /// history is unreliable.

@@ -1,7 +1,8 @@
-//! One iteration of a loop around `Protocol`, with crashes at any point. The steps that it has in
+//! One iteration of a loop around `Raft`, with crashes at any point. The steps that it has in
 //! common with `Replica` are also used by the module `replica`.
 
 use crate::clock::{Time, nanos};
+use crate::driving::ready;
 use crate::durable::{Durable, digest_of};
 use crate::invariants::Observed;
 use crate::node::{CrashPoint, MessageOf, OpenReads, Persisting, Running, UpdateOf};
@@ -47,7 +48,7 @@ impl<S: Subject> Simulation<S> {
             return Ok(());
         }
         let now = self.nodes[id].clock.read(self.now);
-        let mut ready = replica.raft().ready(now);
+        let mut ready = ready(replica.raft(), now);
         self.invariants.ready(replica.raft(), &ready)?;
         let observed = Observed::of(replica.raft());
         self.count_changes(id, &mut replica, observed);
@@ -174,13 +175,14 @@ impl<S: Subject> Simulation<S> {
     fn take_inputs(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
         for message in take(&mut replica.messages) {
             note!(self, "{} -> {id}: {}", message.from_id, crate::trace::message(&message));
-            let now = self.nodes[id].clock.read(self.now);
-            replica.raft().step(now, message);
+            replica.raft().now = self.nodes[id].clock.read(self.now);
+            replica.raft().step(message);
             self.observe(id, replica)?;
         }
         for hint in take(&mut replica.hints) {
             note!(self, "transport -> {id}: {hint:?}");
-            replica.raft().hint(self.nodes[id].clock.read(self.now), hint);
+            replica.raft().now = self.nodes[id].clock.read(self.now);
+            replica.raft().hint(hint);
             self.observe(id, replica)?;
         }
         for request in take(&mut replica.requests) {
@@ -378,16 +380,14 @@ impl<S: Subject> Simulation<S> {
         &mut self, id: ReplicaID, replica: &mut Running<S>, crash: Option<CrashPoint>,
     ) -> Result<Fate, Violation> {
         let mut left = self.faults.applied_at_once;
-        while let Some(entry) = replica.raft().next_to_apply() {
+        while let Some((last, entry)) = replica.raft().next_to_apply() {
             let entry = entry.clone();
-            let index = replica.raft().applied + 1;
             self.invariants.applies(id, &entry)?;
             for transition in &entry.transitions[replica.applied_in_entry..] {
                 if left == 0 {
                     self.counters.half_applied_entries += u64::from(replica.applied_in_entry > 0);
                     // If a snapshot comes before the rest is applied, only the rest has no outcome.
-                    let id = LogId { term: entry.term, index };
-                    if let Some(waiting) = replica.proposals.get_mut(&id) {
+                    if let Some(waiting) = replica.proposals.get_mut(&last) {
                         *waiting = Arc::new(entry.transitions[replica.applied_in_entry..].to_vec());
                     }
                     return Ok(Survives);
@@ -399,7 +399,7 @@ impl<S: Subject> Simulation<S> {
                 self.apply_transition(id, replica, transition);
                 replica.applied_in_entry += 1;
             }
-            let last = replica.raft().entry_applied();
+            replica.raft().applied = last.index;
             self.finish_entry(id, replica, last)?;
             replica.proposals.remove(&last);
             self.end(id, replica, ..=last, ConflictWithLeader)?;

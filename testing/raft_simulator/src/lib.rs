@@ -4,7 +4,7 @@
 //! each failure can be reproduced.
 //!
 //! The simulator runs the code that you use, not a model of it: either the
-//! [`Protocol`](little_raft_sans_io::Protocol), or with [`Simulation::of_replicas`] the whole
+//! [`Raft`](little_raft::raft::Raft), or with [`Simulation::of_replicas`] the whole
 //! [`Replica`](little_raft::Replica). After each event it checks the [`invariants`] of Raft. It
 //! also checks these properties:
 //!
@@ -42,7 +42,7 @@
 //! # Parts that can be used alone
 //!
 //! * [`MemoryStorage`] keeps what a replica persists in memory.
-//! * [`invariants`] checks any cluster of `Raft`s that you drive yourself.
+//! * [`invariants`] checks any cluster of `Raft`s that you drive yourself with [`ready`].
 //! * [`conformance`] is a test suite for storages.
 //! * [`linearizability`] checks what the clients of your program have seen.
 //! * [`trace`] records what a cluster does, also outside the simulator.
@@ -50,6 +50,7 @@
 mod clock;
 pub mod conformance;
 mod counters;
+mod driving;
 mod durable;
 mod faults;
 mod host;
@@ -71,8 +72,10 @@ pub mod trace;
 mod violation;
 
 pub use counters::Counters;
+pub use driving::{Ready, initial_membership, ready};
 pub use faults::{Faults, PerMillion};
 pub use little_raft_cluster::storage::MemoryStorage;
+pub use little_raft_cluster::storage::{append, append_to};
 pub use registers::{Access, Bank, REGISTERS, Register, Registers, Value, Values, Write};
 pub use shrink::shrink;
 pub use simulation::Simulation;

@@ -15,7 +15,7 @@ struct Arguments {
     /// The seeds to run, as FROM..TO.
     #[arg(long, value_parser = parse_range, default_value = "0..1000")]
     seeds: Range<u64>,
-    /// Runs the real `Replica` through its traits, instead of `Protocol` in the simulator's loop.
+    /// Runs the real `Replica` through its traits, instead of `Raft` in the simulator's loop.
     #[arg(long)]
     replica: bool,
     /// Runs only this seed.

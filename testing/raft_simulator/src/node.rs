@@ -5,8 +5,8 @@ use crate::durable::{Digest, Map};
 use crate::hosted::Hosted;
 use crate::invariants::Observed;
 use crate::subject::Subject;
+use little_raft::raft::{Raft, ReadIndex};
 use little_raft::{Hint, Index, LogId, LogUpdate, Message, Request, Snapshot, Status};
-use little_raft_sans_io::{Protocol, ReadIndex};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub(crate) struct Persisting<S: Subject> {
 /// What runs the protocol; see [`Faults::runs_replica`](crate::Faults::runs_replica).
 pub(crate) enum Driver<S: Subject> {
     /// The loop in `iteration.rs`.
-    Protocol(Box<Protocol<S::Transition, S::Data>>),
+    Raft(Box<Raft<S::Transition, S::Data>>),
     Replica(Box<Hosted<S>>),
 }
 
@@ -85,7 +85,7 @@ pub(crate) struct Running<S: Subject> {
 impl<S: Subject> Running<S> {
     pub(crate) fn new(driver: Driver<S>, storage: S::Storage, machine: S::Machine) -> Running<S> {
         let observed = match &driver {
-            Driver::Protocol(raft) => Observed::of(raft),
+            Driver::Raft(raft) => Observed::of(raft),
             Driver::Replica(hosted) => Observed::of(hosted.raft()),
         };
         Running {
@@ -108,26 +108,26 @@ impl<S: Subject> Running<S> {
         }
     }
 
-    pub(crate) fn raft(&mut self) -> &mut Protocol<S::Transition, S::Data> {
-        let Driver::Protocol(raft) = &mut self.driver else { panic!("this run uses `Replica`") };
+    pub(crate) fn raft(&mut self) -> &mut Raft<S::Transition, S::Data> {
+        let Driver::Raft(raft) = &mut self.driver else { panic!("this run uses `Replica`") };
         raft
     }
 
     pub(crate) fn hosted(&mut self) -> &mut Hosted<S> {
-        let Driver::Replica(hosted) = &mut self.driver else { panic!("this run uses `Protocol`") };
+        let Driver::Replica(hosted) = &mut self.driver else { panic!("this run uses `Raft`") };
         hosted
     }
 
     pub(crate) fn status(&self) -> Status {
         match &self.driver {
-            Driver::Protocol(raft) => raft.status(),
+            Driver::Raft(raft) => raft.status(),
             Driver::Replica(hosted) => hosted.raft().status(),
         }
     }
 
     pub(crate) fn has_open_reads(&self) -> bool {
         match &self.driver {
-            Driver::Protocol(_) => !self.reads.is_empty(),
+            Driver::Raft(_) => !self.reads.is_empty(),
             Driver::Replica(hosted) => hosted.has_open_reads(),
         }
     }

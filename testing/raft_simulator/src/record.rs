@@ -50,7 +50,7 @@ impl<S: Subject> Recording<S> {
     fn view(&mut self, id: ReplicaID, node: &Node<S>, disk: &Durable) -> ReplicaView {
         if let Some(replica) = &node.replica {
             let view = match &replica.driver {
-                Driver::Protocol(raft) => ReplicaView::of(raft, self.text),
+                Driver::Raft(raft) => ReplicaView::of(raft, self.text),
                 Driver::Replica(hosted) => ReplicaView::of(hosted.raft(), self.text),
             };
             self.seen.insert(id, view.clone());

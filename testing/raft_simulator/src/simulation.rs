@@ -2,6 +2,7 @@
 
 use crate::clock::{Clock, Time, nanos};
 use crate::counters::Counters;
+use crate::driving::initial_membership;
 use crate::durable::Map;
 use crate::invariants::Invariants;
 use crate::network::{Network, Packet};
@@ -11,8 +12,8 @@ use crate::subject::{ProposalOutcome, Subject};
 use crate::trace::Recorder;
 use crate::violation::{Violation, panic_message, violation};
 use crate::{Faults, Random};
+use little_raft::raft::Raft;
 use little_raft::{Hint, Index, LogId, LogUpdate, ReadState, ReplicaID, StateMachine, Storage};
-use little_raft_sans_io::{Protocol, founding_membership};
 use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -104,7 +105,7 @@ impl<S: Subject> Simulation<S> {
     pub fn with_faults(mut subject: S, faults: Faults, seed: u64) -> Self {
         subject.begin(&faults);
         let replicas = faults.voters + faults.joining;
-        let membership = founding_membership(0..faults.voters);
+        let membership = initial_membership(0..faults.voters);
         let mut base = LogId::default();
         if let Some(snapshot) = subject.machine(0).get_snapshot() {
             base.index = snapshot.last_included_index.max(1);
@@ -355,7 +356,7 @@ impl<S: Subject> Simulation<S> {
         // A replica that joins begins without members. It gets them from the leader.
         let voters = if id < self.faults.voters { self.faults.voters } else { 0 };
         let (least, greatest) = self.faults.election_timeout_range;
-        let mut raft = Protocol::new(
+        let mut raft = Raft::new(
             id,
             (0..voters).collect(),
             self.subject.noop(),
@@ -363,13 +364,14 @@ impl<S: Subject> Simulation<S> {
             least..=greatest,
             self.random.random(),
         );
-        raft.set_limits(self.faults.max_batch, self.faults.max_inflight);
+        raft.max_batch = self.faults.max_batch;
+        raft.max_inflight = self.faults.max_inflight;
         if let Err(error) = raft.load(persisted, applied) {
             return violation("start", format!("{id}: {error}"));
         }
         self.invariants.starts(&raft);
         note!(self, "{id} starts with {:?}, applied {applied}", raft.log.last());
-        Ok(Driver::Protocol(Box::new(raft)))
+        Ok(Driver::Raft(Box::new(raft)))
     }
 
     /// The first start of a replica whose state machine has a state to begin with.
@@ -379,7 +381,7 @@ impl<S: Subject> Simulation<S> {
         let Some(mut snapshot) = machine.get_snapshot() else { return Ok(None) };
         snapshot.last_included_term = 0;
         snapshot.last_included_index = snapshot.last_included_index.max(1);
-        let membership = founding_membership(0..self.faults.voters);
+        let membership = initial_membership(0..self.faults.voters);
         let update = LogUpdate {
             term: 0,
             voted_for: None,

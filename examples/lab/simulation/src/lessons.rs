@@ -3,8 +3,8 @@
 
 use crate::action::{Action, CrashPoint, LinkState};
 use crate::world::{Lesson, Step, World};
+use little_raft::raft::Raft;
 use little_raft::{Body, Membership, ReplicaID, Role};
-use little_raft_sans_io::Protocol;
 use std::collections::BTreeSet;
 
 /// The lesson with this name.
@@ -20,7 +20,7 @@ fn never(_: &World) -> bool {
     false
 }
 
-fn raft(world: &World, id: ReplicaID) -> Option<&Protocol<String, String>> {
+fn raft(world: &World, id: ReplicaID) -> Option<&Raft<String, String>> {
     world.node(id)?.raft.as_ref()
 }
 

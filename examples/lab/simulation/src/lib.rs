@@ -1,6 +1,6 @@
 //! The simulated cluster behind the lab's page.
 //!
-//! The replicas are the library's real [`Protocol`](little_raft_sans_io::Protocol), surrounded by
+//! The replicas are the library's real [`Raft`](little_raft::raft::Raft), surrounded by
 //! a simulated clock, network and disks. Everything is deterministic, which lets a run go back in
 //! time, and lets a link point to any moment in it.
 //!

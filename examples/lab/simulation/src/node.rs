@@ -1,16 +1,16 @@
-//! One machine: a [`Protocol`], its disk, its clock, and the state machine. It does what
+//! One machine: a [`Raft`], its disk, its clock, and the state machine. It does what
 //! [`little_raft::Replica`] does in each iteration, but an fsync takes simulated time, and a
 //! visitor may crash it in the middle of one.
 
 use crate::action::{CrashPoint, Time};
 use crate::{warnings, why};
+use little_raft::raft::{Raft, ReadIndex};
 use little_raft::{
     Body, Index, LogId, LogUpdate, Message, ReadState, RejectionReason, ReplicaID, Request, Role,
     Snapshot, Term,
 };
-use little_raft_sans_io::append;
-use little_raft_sans_io::{Protocol, ReadIndex, Ready};
 use little_raft_simulator::invariants::Monitor;
+use little_raft_simulator::{Ready, append, ready};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
@@ -97,7 +97,7 @@ pub struct Node {
     /// The id of its replica.
     pub id: ReplicaID,
     /// The protocol, unless the replica is down.
-    pub raft: Option<Protocol<Letter, Text>>,
+    pub raft: Option<Raft<Letter, Text>>,
     /// Everything that the replica has persisted.
     pub disk: Option<LogUpdate<Letter, Text>>,
     /// The state of the state machine.
@@ -158,7 +158,7 @@ impl Node {
         self.started_at = now;
         self.ahead = 0;
         let (least, greatest) = ELECTION;
-        let mut raft = Protocol::new(
+        let mut raft = Raft::new(
             self.id,
             self.first_voters.clone(),
             Letter::new(),
@@ -166,7 +166,8 @@ impl Node {
             Duration::from_micros(least)..=Duration::from_micros(greatest),
             self.seed.wrapping_add(self.starts.wrapping_mul(SEED_STEP)),
         );
-        raft.set_limits(self.limit, self.limit);
+        raft.max_batch = self.limit;
+        raft.max_inflight = self.limit;
         // The state was only in memory, so nothing has been applied yet.
         if let Err(error) = raft.load(self.disk.clone(), 0) {
             // Only this file writes to the disk, so this would be a bug in this file.
@@ -181,14 +182,15 @@ impl Node {
         self.update_state_machine(&mut Effects::new(monitor));
     }
 
-    /// Makes the replicas in `first_candidates` campaign first. `limit` is used for both arguments
-    /// of [`Protocol::set_limits`], including after a restart.
+    /// Makes the replicas in `first_candidates` campaign first. `limit` is used for both
+    /// `max_batch` and `max_inflight`, including after a restart.
     pub(crate) fn prepare(&mut self, first_candidates: &[ReplicaID], limit: usize) {
         self.limit = limit;
         let Some(raft) = &mut self.raft else { return };
-        raft.set_limits(limit, limit);
+        raft.max_batch = limit;
+        raft.max_inflight = limit;
         let is_first = first_candidates.contains(&self.id);
-        raft.campaign_at(Duration::from_micros(if is_first { 30_000 } else { ELECTION.1 }));
+        raft.election_at = Duration::from_micros(if is_first { 30_000 } else { ELECTION.1 });
     }
 
     /// Stops the replica immediately. Anything that it has not persisted is lost.
@@ -286,7 +288,7 @@ impl Node {
         let Some(raft) = &mut self.raft else { return };
         let before = Observed::of(raft);
         // A message can only confirm a read if its timestamp is later than the read's.
-        let mut ready = raft.ready(clock + Duration::from_nanos(1));
+        let mut ready = ready(raft, clock + Duration::from_nanos(1));
         before.compare(raft, effects);
         effects.monitor.check(|invariants| invariants.ready(raft, &ready));
         effects.send(self.id, take(&mut ready.before_persist));
@@ -340,14 +342,15 @@ impl Node {
         effects: &mut Effects,
     ) {
         let Some(raft) = &mut self.raft else { return };
+        raft.now = raft.now.max(clock);
         let from = message.from_id;
         let term = message.term;
         let Body::RequestVote { pre_vote, .. } = message.body else {
-            return raft.step(clock, message);
+            return raft.step(message);
         };
         // `step` may change the state, so work out the reason first.
         let reason = why_refused(raft, &message, clock);
-        raft.step(clock, message);
+        raft.step(message);
         let answer = raft.after_persist.last();
         let is_granted = answer
             .is_some_and(|answer| answer.to_id == from && answer.body == Body::Vote { pre_vote });
@@ -402,12 +405,12 @@ impl Node {
                 .check(|invariants| invariants.restores(id, snapshot.last(), &snapshot.data));
             self.state = snapshot.data;
         }
-        while let Some(entry) = raft.next_to_apply() {
+        while let Some((applied, entry)) = raft.next_to_apply() {
             effects.monitor.check(|invariants| invariants.applies(id, entry));
             for letter in entry.transitions.iter() {
                 self.state += letter;
             }
-            let applied = raft.entry_applied();
+            raft.applied = applied.index;
             effects.monitor.check(|invariants| invariants.applied(id, applied.index, &self.state));
             if let Some(letter) = self.proposals.remove(&applied) {
                 effects.notes.push(format!("Replica {id} tells the client that {letter} is done."));
@@ -466,7 +469,7 @@ fn why_rejected(reason: RejectionReason) -> &'static str {
 /// Explains why a replica in this state would refuse a candidate its vote. This only produces the
 /// text; the library makes the actual decision.
 fn why_refused(
-    raft: &Protocol<Letter, Text>, message: &Message<Letter, Text>, clock: Duration,
+    raft: &Raft<Letter, Text>, message: &Message<Letter, Text>, clock: Duration,
 ) -> String {
     let Body::RequestVote { last, pre_vote, early } = &message.body else {
         return String::new();
@@ -507,7 +510,7 @@ struct Observed {
     commit: usize,
 }
 
-fn role_of(raft: &Protocol<Letter, Text>) -> &'static str {
+fn role_of(raft: &Raft<Letter, Text>) -> &'static str {
     match &raft.role {
         Role::Candidate { pre_vote: true, .. } => "pre-candidate",
         Role::Candidate { .. } => "candidate",
@@ -517,12 +520,12 @@ fn role_of(raft: &Protocol<Letter, Text>) -> &'static str {
 }
 
 impl Observed {
-    fn of(raft: &Protocol<Letter, Text>) -> Observed {
+    fn of(raft: &Raft<Letter, Text>) -> Observed {
         Observed { term: raft.term, role: role_of(raft), commit: raft.commit }
     }
 
     /// Adds a note for everything that has changed since `self` was observed.
-    fn compare(&self, raft: &Protocol<Letter, Text>, effects: &mut Effects) {
+    fn compare(&self, raft: &Raft<Letter, Text>, effects: &mut Effects) {
         let id = &raft.id;
         let term = &raft.term;
         let role = role_of(raft);

@@ -7,7 +7,7 @@ use crate::action::{Action, CrashPoint, LinkState, Setup, Time};
 use crate::node::{Effects, Input, Letter, Node, Text};
 use crate::{warnings, why};
 use little_raft::{LogId, Membership, Message, ReplicaID, Request, Role};
-use little_raft_sans_io::founding_membership;
+use little_raft_simulator::initial_membership;
 use little_raft_simulator::invariants::{Invariants, Monitor};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -71,7 +71,7 @@ pub struct Lesson {
     pub replicas: usize,
     /// The replicas whose timers expire first.
     pub first_candidates: &'static [ReplicaID],
-    /// See [`Protocol::set_limits`](little_raft_sans_io::Protocol::set_limits).
+    /// The `max_batch` and the `max_inflight` of every replica.
     pub limit: usize,
     /// Its steps.
     pub steps: &'static [Step],
@@ -118,7 +118,7 @@ impl World {
     pub fn new(setup: &Setup, lesson: Option<&'static Lesson>) -> World {
         warnings::install();
         let voters: BTreeSet<ReplicaID> = (1..=setup.replicas).collect();
-        let membership = founding_membership(voters.clone());
+        let membership = initial_membership(voters.clone());
         let invariants = Invariants::new(MAX_MACHINES + 1, membership, LogId::default());
         let mut world = World {
             now: 0,

@@ -5,7 +5,7 @@ use lab_simulation::lessons::{LESSONS, find};
 use lab_simulation::run::Run;
 use lab_simulation::world::World;
 use little_raft::Role;
-use little_raft_sans_io::Protocol;
+use little_raft::raft::Raft;
 use std::collections::BTreeSet;
 
 /// The longest simulated time that a lesson may take.
@@ -42,7 +42,7 @@ fn end_of(name: &str, check: impl Fn(&World)) {
     });
 }
 
-fn raft(world: &World, id: usize) -> &Protocol<String, String> {
+fn raft(world: &World, id: usize) -> &Raft<String, String> {
     world.node(id).and_then(|node| node.raft.as_ref()).expect("the replica runs")
 }
 

@@ -16,8 +16,8 @@ use crate::protocol::entry::Transition;
 use crate::protocol::message::ReadRequestID;
 use crate::protocol::message::{Change, ChangeError, ChangeID, Leadership, Output, PeerMessage};
 use crate::protocol::meta::Addresses;
+use little_raft::raft::Raft;
 use little_raft::{ReplicaID, Term};
-use little_raft_sans_io::Protocol;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::pin::Pin;
@@ -308,13 +308,14 @@ fn a_refusal_is_not_definite_if_an_earlier_leader_may_have_made_the_change() {
 /// Asks a lone leader for changes, each with its number and the oldest open one. Returns its
 /// answers, after checking that no learner is left.
 fn ask_leader(changes: impl IntoIterator<Item = (u64, u64, Change)>) -> Output {
-    let mut raft = Protocol::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
+    let mut raft = Raft::<()>::new(LEADER, [LEADER].into(), (), TIMEOUT, TIMEOUT..=TIMEOUT, 0);
     let addresses = Addresses::from([LEADER, 4].map(|id| (id, Address::of(id))));
     let mut reconfigurer = Reconfigurer::default();
     let mut output = Output::default();
     for (number, oldest, change) in changes {
         while raft.status().leader.is_none() || raft.status().is_changing {
-            raft.ready(raft.deadline());
+            raft.now = raft.now.max(raft.deadline());
+            raft.tick();
             raft.persisted();
         }
         let id = ChangeID { incarnation: 7, number };

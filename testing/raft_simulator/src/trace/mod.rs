@@ -5,18 +5,18 @@
 //! [`Trace::parse`] rebuilds the states from them.
 //!
 //! ```
-//! use little_raft_sans_io::Protocol;
+//! use little_raft::raft::Raft;
 //! use little_raft_simulator::trace::{Recorder, ReplicaView, Trace};
 //! use std::{collections::BTreeSet, time::Duration};
 //!
 //! let heartbeat = Duration::from_millis(100);
 //! let election = Duration::from_millis(500)..=Duration::from_millis(1000);
-//! let mut raft: Protocol<String> =
-//!     Protocol::new(1, BTreeSet::from([1]), String::new(), heartbeat, election, 7);
+//! let mut raft: Raft<String> =
+//!     Raft::new(1, BTreeSet::from([1]), String::new(), heartbeat, election, 7);
 //! let mut recorder = Recorder::new("a single replica");
 //! for iteration in 0..25 {
 //!     let now = iteration * Duration::from_millis(50);
-//!     let ready = raft.ready(now);
+//!     little_raft_simulator::ready(&mut raft, now);
 //!     raft.persisted();
 //!     let replicas = vec![ReplicaView::of(&raft, String::clone)];
 //!     recorder.add(now, vec!["an iteration".into()], replicas, vec![]);

@@ -5,4 +5,5 @@ mod record;
 mod simulation;
 mod storages;
 mod subjects;
+mod traces;
 mod your_state_machine;

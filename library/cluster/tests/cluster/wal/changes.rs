@@ -1,8 +1,9 @@
 //! A sequence of updates that includes every kind.
 
 use little_raft::{Entry, LogId, LogUpdate, Snapshot, Term};
-use little_raft_sans_io::{append, founding_membership};
+use little_raft_cluster::storage::append;
 use little_raft_simulator::conformance::Write;
+use little_raft_simulator::initial_membership;
 use std::sync::Arc;
 
 pub(crate) type Update = LogUpdate<Write>;
@@ -57,7 +58,7 @@ pub(crate) fn next_update(persisted: &Option<Update>) -> Update {
 /// Replaces the whole log with a snapshot.
 fn take_snapshot(update: &mut Update) {
     update.base = LogId { term: update.term, index: update.first - 1 };
-    update.membership = Arc::new(founding_membership([1, 2, update.term]));
+    update.membership = Arc::new(initial_membership([1, 2, update.term]));
     update.snapshot = Some(Snapshot {
         last_included_index: update.base.index,
         last_included_term: update.base.term,

@@ -3,8 +3,7 @@
 use super::changes::{Update, entry, next_update, next_vote};
 use super::files::{Files, identity, load, new_dir, read_files, write_files};
 use little_raft::Storage;
-use little_raft_cluster::storage::DiskStorage;
-use little_raft_sans_io::append;
+use little_raft_cluster::storage::{DiskStorage, append};
 use little_raft_simulator::conformance::Write;
 use tempfile::TempDir;
 

@@ -4,8 +4,7 @@
 use super::changes::{entry, next_update, next_vote, persisted_after};
 use super::files::{create, identity, load, new_dir, open};
 use little_raft::Storage;
-use little_raft_cluster::storage::DiskStorage;
-use little_raft_sans_io::append;
+use little_raft_cluster::storage::{DiskStorage, append};
 use little_raft_simulator::conformance::Write as Transition;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};

@@ -1,9 +1,10 @@
 //! The real code of one replica, from its start until it crashes.
 
-use crate::host::{Core, Disk, Host, Message, Output, Push, Update, Values};
+use super::host::{Core, Disk, Host, Message, Output, Push, Update, Values};
 use crossbeam_channel::never;
+use little_raft::raft::{Raft, ReadIndex};
 use little_raft::{Hint, Replica, ReplicaID, Request, StateMachine};
-use little_raft_sans_io::{Protocol, ReadIndex};
+use little_raft_simulator::ready;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use spec::raft::NOOP;
@@ -37,7 +38,7 @@ enum Driver {
     /// Writes within an iteration.
     Replica(Box<Replica<Host, Push, Host, Values>>),
     /// Takes several inputs in an iteration, and can crash during a write.
-    Protocol(Box<EventLoop>),
+    Raft(Box<EventLoop>),
 }
 
 pub(crate) struct Process {
@@ -48,7 +49,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts either a `Replica` or a `Protocol`, with random limits.
+    /// Starts either a `Replica` or a `Raft`, with random limits.
     pub(crate) fn start(
         id: ReplicaID, founders: &BTreeSet<ReplicaID>, host: Host, random: &mut Random,
     ) -> Process {
@@ -78,12 +79,12 @@ impl Process {
             Driver::Replica(Box::new(replica))
         } else {
             let host = host.lock().unwrap();
-            let mut protocol =
-                Protocol::new(id, voters, noop, HEARTBEAT, min..=max, random.random());
-            protocol.set_limits(max_batch, max_inflight);
-            protocol.load(host.stored.clone(), host.applied).unwrap();
-            Driver::Protocol(Box::new(EventLoop {
-                protocol,
+            let mut raft = Raft::new(id, voters, noop, HEARTBEAT, min..=max, random.random());
+            raft.max_batch = max_batch;
+            raft.max_inflight = max_inflight;
+            raft.load(host.stored.clone(), host.applied).unwrap();
+            Driver::Raft(Box::new(EventLoop {
+                raft,
                 snapshot_delta,
                 writing: None,
                 reads: Vec::new(),
@@ -95,12 +96,12 @@ impl Process {
     pub(crate) fn core(&self) -> &Core {
         match &self.driver {
             Driver::Replica(replica) => &replica.raft,
-            Driver::Protocol(event_loop) => &event_loop.protocol,
+            Driver::Raft(event_loop) => &event_loop.raft,
         }
     }
 
     pub(crate) fn is_writing(&self) -> bool {
-        matches!(&self.driver, Driver::Protocol(event_loop) if event_loop.writing.is_some())
+        matches!(&self.driver, Driver::Raft(event_loop) if event_loop.writing.is_some())
     }
 
     /// If `is_busy` is set, the state machine gets no time to apply transitions.
@@ -123,19 +124,25 @@ impl Process {
                 replica.raft.now = replica.raft.now.max(self.now);
                 replica.iterate(true, || true, &AtomicBool::new(is_busy)).unwrap();
             }
-            Driver::Protocol(event_loop) => {
+            Driver::Raft(event_loop) => {
                 let mut host = self.host.lock().unwrap();
-                let protocol = &mut event_loop.protocol;
+                let raft = &mut event_loop.raft;
                 match input {
-                    Input::Message(message) => protocol.step(self.now, message),
-                    Input::Hint(hint) => protocol.hint(self.now, hint),
-                    Input::Request(request) => _ = protocol.request(request),
+                    Input::Message(message) => {
+                        raft.now = raft.now.max(self.now);
+                        raft.step(message);
+                    }
+                    Input::Hint(hint) => {
+                        raft.now = raft.now.max(self.now);
+                        raft.hint(hint);
+                    }
+                    Input::Request(request) => _ = raft.request(request),
                     Input::Propose { value } => {
-                        if protocol.propose(Arc::new(vec![Push { value }])).is_none() {
+                        if raft.propose(Arc::new(vec![Push { value }])).is_none() {
                             host.outputs.push(Output::Refused { value });
                         }
                     }
-                    Input::Read => event_loop.reads.push((self.reads, protocol.read_index())),
+                    Input::Read => event_loop.reads.push((self.reads, raft.read_index())),
                     Input::Work => event_loop.work(self.now, is_busy, &mut host),
                     Input::Fsync => event_loop.end_write(&mut host),
                 }
@@ -146,7 +153,7 @@ impl Process {
 }
 
 struct EventLoop {
-    protocol: Protocol<Push, Values>,
+    raft: Raft<Push, Values>,
     snapshot_delta: usize,
     /// The write in flight, and the messages that wait for it.
     writing: Option<(Update, Vec<Message>)>,
@@ -156,7 +163,7 @@ struct EventLoop {
 
 impl EventLoop {
     fn work(&mut self, now: Duration, is_busy: bool, host: &mut Host) {
-        let ready = self.protocol.ready(now);
+        let ready = ready(&mut self.raft, now);
         host.outputs.extend(ready.before_persist.into_iter().map(Output::Send));
         if let Some(update) = ready.update {
             host.outputs.push(Output::BeginWrite);
@@ -168,7 +175,7 @@ impl EventLoop {
             self.apply(host);
         }
         for (number, read) in take(&mut self.reads) {
-            match self.protocol.read_state(read) {
+            match self.raft.read_state(read) {
                 Some(state) => host.register_read_state(number, state),
                 None => self.reads.push((number, read)),
             }
@@ -176,17 +183,17 @@ impl EventLoop {
     }
 
     fn apply(&mut self, host: &mut Host) {
-        if let Some(snapshot) = self.protocol.take_restore() {
+        if let Some(snapshot) = self.raft.take_restore() {
             host.set_snapshot(snapshot);
         }
-        while let Some(entry) = self.protocol.next_to_apply() {
+        while let Some((last, entry)) = self.raft.next_to_apply() {
             for push in entry.transitions.iter() {
                 host.apply_borrowed(push);
             }
-            let last = self.protocol.entry_applied();
+            self.raft.applied = last.index;
             host.register_applied_index(last.index, last.term);
             if last.index.is_multiple_of(self.snapshot_delta) {
-                self.protocol.compact(host.create_snapshot(last.index, last.term));
+                self.raft.compact(host.create_snapshot(last.index, last.term));
             }
         }
     }
@@ -195,6 +202,6 @@ impl EventLoop {
         let Some((update, messages)) = self.writing.take() else { return };
         host.end_write(update);
         host.outputs.extend(messages.into_iter().map(Output::Send));
-        self.protocol.persisted();
+        self.raft.persisted();
     }
 }

@@ -6,8 +6,8 @@
 //! You need not trust the way in which we pick the steps. The specification's state only changes in
 //! `try_step`, which asks the specification first, so a wrong guess can only cause a false alarm.
 
-use crate::host::{Core, Message, Output, Push, Update, Values};
-use crate::process::Input;
+use super::host::{Core, Message, Output, Push, Update, Values};
+use super::process::Input;
 use little_raft::{Body, Entry, Index, LogId, Membership, ReplicaID, Role, Term};
 use spec::raft::{self as model, Invariant, Messages, NOOP, Raft, State, Step};
 use std::collections::{BTreeMap, BTreeSet};

@@ -55,7 +55,7 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn end_write(&mut self, update: Update) {
-        little_raft_sans_io::append(&mut self.stored, update);
+        little_raft_simulator::append(&mut self.stored, update);
         self.outputs.extend(self.stored.clone().map(|stored| Output::EndWrite { stored }));
     }
 }

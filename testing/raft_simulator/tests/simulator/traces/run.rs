@@ -1,8 +1,8 @@
 //! One random run of a cluster, in which the validator sees every input and output.
 
-use crate::host::{Host, Message, Output};
-use crate::process::{HEARTBEAT, Input, Process, Random};
-use crate::validator::{Validator, Verdict};
+use super::host::{Host, Message, Output};
+use super::process::{HEARTBEAT, Input, Process, Random};
+use super::validator::{Validator, Verdict};
 use little_raft::{Body, Hint, ReplicaID, Request};
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};

@@ -1,8 +1,8 @@
-//! Trace validation: everything that the real `Replica` and `Protocol` do in random runs must be a
+//! Trace validation: everything that the real `Replica` and `Raft` do in random runs must be a
 //! behaviour of the specification in `testing/spec/src/raft/Raft.tla`.
 //!
-//! These runs share no code with the simulator, and check none of its invariants, so the two are
-//! independent witnesses. `TRACE_SEEDS=10000` makes more runs.
+//! These runs only share `ready` and `append` with the simulator, and check none of its invariants,
+//! so a mistake in one is unlikely to hide a bug from both. `TRACE_SEEDS=10000` makes more runs.
 
 mod host;
 mod process;
