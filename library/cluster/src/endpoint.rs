@@ -1,43 +1,232 @@
-//! A ready-made [`Cluster`] for users of the core's two traits. A `State` needs none of this file.
+//! A ready-made [`Cluster`] for those who implement the core's two traits. A `State` needs none of
+//! this module.
 //!
-//! A packet is a [`EndpointHeader`], followed by one of the core's messages, encoded by name.
+//! Get an [`Endpoint`] from a [`TcpNetwork`] or a [`ChannelNetwork`], and pass it to your
+//! [`Replica`](little_raft::Replica). `examples/tcp_counter` in the repository is a whole program.
+
+// The core sends messages to IDs, and the transport sends bytes to addresses. This module only
+// translates between the two, and nothing else in the library depends on it.
 
 use crate::api::address::Address;
+use crate::api::config::Config;
+use crate::api::store::Store;
+use crate::handle::Handle;
+use crate::monitor::placement::HostLoad;
+use crate::protocol::entry::Transition;
+use crate::protocol::identity::Identity;
 use crate::protocol::packet::Packet;
-use crate::transport::inbox::{PeerEvent, Received};
+use crate::protocol::snapshot::SnapshotData;
+use crate::replica::start::{Resources, start};
+use crate::storage::replica_storage::{AnyStorage, ReplicaStorage, meta_for_test};
+use crate::transport::inbox::Received;
 use crate::transport::mailbox::Mailbox;
+use crate::transport::memory::ChannelNetwork;
 use crate::transport::sender::{Dropped, PacketSender};
+use crate::transport::tcp::Multiplexer;
+use crate::transport::tcp::transport::Transport;
 use crossbeam_channel::Receiver;
-use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Status, Term};
+use little_raft::{Body, Cluster, Entry, Hint, Message, ReplicaID, Role, Status, Storage, Term};
 use little_raft_codec::{decode, encode};
+use little_raft_system as system;
+use little_raft_system::streams::Stream;
 use little_raft_system::sync::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 /// Tells our packets from those of a program that uses `State`.
 const MAGIC: u8 = 0xff;
+/// How often a replica without a leader introduces itself. Arbitrary, but about one election.
+const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The start of a packet. A message follows, encoded by name, unless the packet is an introduction.
 #[derive(Serialize, Deserialize)]
 struct EndpointHeader {
     magic: u8,
+    from_id: ReplicaID,
+    to_id: ReplicaID,
     /// The message's term, which we need even if we cannot decode the message.
     term: Term,
 }
 
+/// A network between processes, over TCP unless you choose another [`Transport`]. You choose the
+/// IDs here, and must never reuse that of a replica whose disk was lost. A [`Host`](crate::Host)
+/// takes care of that for you.
+///
+/// ```
+/// use little_raft_cluster::endpoint::TcpNetwork;
+/// use little_raft_cluster::storage::{ClusterID, Identity};
+///
+/// let identity = Identity { cluster: ClusterID::random(), replica: 1 };
+/// let network = TcpNetwork::bind(identity, "127.0.0.1:0")?;
+/// network.set_peer(2, "127.0.0.1:7002")?;
+/// // This is the `Cluster` for your `Replica`.
+/// let endpoint = network.endpoint("orders", [1, 2])?;
+/// # Ok::<(), std::io::Error>(())
+/// ```
+///
+/// The network connects and reconnects in the background, resolves host names again on every
+/// attempt, and gives its replicas [`Hint`]s about their peers. It learns the address of any replica
+/// that writes to it. So you only have to tell a new member where all the others are, and they can
+/// keep their old arguments.
+///
+/// We close a connection with a warning if it delivers a corrupt frame, or comes from another
+/// cluster. **Without TLS, anybody who can reach the port and knows the cluster ID can pose as a
+/// replica.**
+///
+/// Clones refer to the same network. The port is closed once they and all endpoints are dropped.
+#[derive(Clone)]
+pub struct TcpNetwork {
+    id: ReplicaID,
+    multiplexer: Multiplexer,
+    contacts: Contacts,
+}
+
+impl TcpNetwork {
+    /// Starts listening as the given replica. `address` is the `host:port` that the others pass to
+    /// [`set_peer`](Self::set_peer), and port 0 stands for a free port.
+    ///
+    /// # Errors
+    /// If the address is malformed, is one like `0.0.0.0:7000`, or cannot be bound.
+    pub fn bind(identity: Identity, address: &str) -> io::Result<TcpNetwork> {
+        TcpNetwork::bind_with(identity, address, Transport::tcp())
+    }
+
+    /// Like [`bind`](Self::bind), but with TLS, with streams of your own, or listening at another
+    /// address.
+    ///
+    /// # Errors
+    /// The same as for [`bind`](Self::bind).
+    pub fn bind_with(identity: Identity, address: &str, transport: Transport) -> io::Result<Self> {
+        let address = Address::parse_own(address)?;
+        let multiplexer = Multiplexer::open(&identity.cluster.to_string(), address, transport)?;
+        Ok(TcpNetwork { id: identity.replica, multiplexer, contacts: Contacts::default() })
+    }
+
+    /// The address by which the others know us. If you asked for port 0, it has the real one.
+    pub fn address(&self) -> &str {
+        self.multiplexer.own_address().as_str()
+    }
+
+    /// Sets the address of a replica. We then ignore any other process that claims its ID, so call
+    /// this again if the replica moves. Our own ID is skipped, so that every process can loop over
+    /// the same list.
+    ///
+    /// # Errors
+    /// If the address is malformed.
+    pub fn set_peer(&self, id: ReplicaID, address: &str) -> io::Result<()> {
+        let contact = Contact { address: Address::parse(address)?, is_configured: true };
+        if id != self.id {
+            self.contacts.lock().insert(id, contact);
+        }
+        Ok(())
+    }
+
+    /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
+    /// and returns at once.
+    ///
+    /// # Errors
+    /// If no thread can be started for the stream. It is dropped then, and the peer dials again.
+    pub fn accept(&self, stream: impl Stream + 'static) -> io::Result<()> {
+        self.multiplexer.accept(stream)
+    }
+
+    /// Returns the endpoint for this process's replica of a group. It ignores, with a warning, any
+    /// peer that was given other initial members for that group.
+    ///
+    /// # Errors
+    /// If the group already has an endpoint, or if its name is not 1 to 64 lowercase letters,
+    /// digits, hyphens and underscores.
+    pub fn endpoint(
+        &self, group: &str, initial_members: impl IntoIterator<Item = ReplicaID>,
+    ) -> io::Result<Endpoint> {
+        let initial_members = postcard::to_stdvec(&BTreeSet::from_iter(initial_members));
+        let checksum = crc32fast::hash(&initial_members.map_err(io::Error::other)?);
+        let sender = self.multiplexer.attach(group, self.id)?;
+        Ok(Endpoint::new(sender, checksum.into(), AddressBook::Tcp(self.contacts.clone())))
+    }
+}
+
+impl ChannelNetwork {
+    /// Connects a replica to the network, and returns its endpoint.
+    ///
+    /// # Panics
+    /// If another endpoint with this id still exists.
+    pub fn endpoint(&self, id: ReplicaID) -> Endpoint {
+        Endpoint::new(self.attach(id), 0, AddressBook::Channels)
+    }
+}
+
+/// Which replica is at which address.
+enum AddressBook {
+    /// A replica's ID is its address.
+    Channels,
+    Tcp(Contacts),
+}
+
+/// All endpoints of a [`TcpNetwork`] share these.
+type Contacts = Arc<Mutex<BTreeMap<ReplicaID, Contact>>>;
+
+struct Contact {
+    address: Address,
+    /// Whether the user has set the address. Otherwise we have learned it from a packet.
+    is_configured: bool,
+}
+
+impl AddressBook {
+    fn address_of(&self, id: ReplicaID) -> Option<Address> {
+        let AddressBook::Tcp(contacts) = self else { return Some(Address::of(id)) };
+        Some(contacts.lock().get(&id)?.address.clone())
+    }
+
+    /// There can be several, because a machine that loses its disk comes back with a new ID.
+    fn ids_at(&self, address: &Address) -> Vec<ReplicaID> {
+        let AddressBook::Tcp(contacts) = self else { return Vec::from_iter(address.as_id()) };
+        contacts.lock().iter().filter(|(_, it)| it.address == *address).map(|(id, _)| *id).collect()
+    }
+
+    fn configured(&self) -> Vec<(ReplicaID, Address)> {
+        let AddressBook::Tcp(contacts) = self else { return Vec::new() };
+        let contacts = contacts.lock();
+        let configured = contacts.iter().filter(|(_, contact)| contact.is_configured);
+        configured.map(|(id, contact)| (*id, contact.address.clone())).collect()
+    }
+
+    /// Notes where a packet from replica `id` came from. Without this, a process that is restarted
+    /// with its old arguments could not answer a leader that was added since.
+    ///
+    /// Fails with the address that the user has set, if that is another one. If two processes
+    /// passed for one replica, one of them could acknowledge an entry, and the other vote for a
+    /// candidate that lacks it.
+    fn learn(&self, id: ReplicaID, address: &Address) -> Result<(), Address> {
+        let AddressBook::Tcp(contacts) = self else { return Ok(()) };
+        let mut contacts = contacts.lock();
+        match contacts.get(&id) {
+            Some(known) if known.address == *address => return Ok(()),
+            Some(known) if known.is_configured => return Err(known.address.clone()),
+            _ => {}
+        }
+        // We learn one ID per address, so that a faulty peer cannot fill our memory with them.
+        contacts.retain(|_, contact| contact.is_configured || contact.address != *address);
+        contacts.insert(id, Contact { address: address.clone(), is_configured: false });
+        Ok(())
+    }
+}
+
 /// The [`Cluster`] for a [`Replica`](little_raft::Replica) that you run yourself. You get it from a
-/// [`TcpNetwork`](crate::transport::TcpNetwork) or a [`ChannelNetwork`](crate::transport::ChannelNetwork). It encodes
-/// your transitions and snapshots by name. Dropping it disconnects the replica.
+/// [`TcpNetwork`] or a [`ChannelNetwork`]. It encodes your transitions and snapshots by name.
+/// Dropping it disconnects the replica.
 ///
 /// ```
 /// use little_raft_cluster::transport::ChannelNetwork;
 /// use std::sync::{Arc, Mutex};
 ///
 /// let endpoint = ChannelNetwork::default().endpoint(1);
-/// // Keep this, to watch and stop the mailbox.
+/// // Keep this, to watch and stop the replica.
 /// let control = endpoint.control();
 /// // Pass these to `Replica::start` and `Replica::new`.
 /// let recv_msg = endpoint.notifications();
@@ -45,10 +234,13 @@ struct EndpointHeader {
 /// ```
 ///
 /// It only carries messages and hints. To change the members or transfer the leadership, wrap it in
-/// a `Cluster` of your own that also implements `get_pending_requests`.
+/// a `Cluster` of your own that passes on all calls, including `register_status`, and also
+/// implements `get_pending_requests`.
 pub struct Endpoint {
-    pub(crate) sender: PacketSender,
-    status: Arc<Mutex<Option<Status>>>,
+    sender: PacketSender,
+    addresses: AddressBook,
+    status: StatusWriter,
+    next_introduction: Instant,
     /// As in `Packet`.
     group_id: u64,
     /// The user's unchecked fields, with their paths from the top of a message.
@@ -60,21 +252,43 @@ pub struct Endpoint {
     /// leader's heartbeats, it would stay in office without ever committing anything. So we ignore
     /// it for the rest of its term. If a quorum does that, it elects another leader, which replaces
     /// those entries.
-    unreadable_leader: Option<(Address, Term)>,
+    unreadable_leader: Option<(ReplicaID, Term)>,
 }
 
 /// Lets other threads watch and stop the replica that uses an [`Endpoint`].
 #[derive(Clone)]
 pub struct Control {
     mailbox: Arc<Mailbox>,
-    status: Arc<Mutex<Option<Status>>>,
+    latest: Arc<Mutex<LatestStatus>>,
+}
+
+struct LatestStatus {
+    status: Option<Status>,
+    reported_at: Instant,
+    election_timeout: Duration,
+}
+
+/// The endpoint's side of a [`Control`]. It withdraws the status however the replica ends.
+struct StatusWriter {
+    latest: Arc<Mutex<LatestStatus>>,
+}
+
+impl Drop for StatusWriter {
+    fn drop(&mut self) {
+        self.latest.lock().status = None;
+    }
 }
 
 impl Endpoint {
-    pub(crate) fn new(sender: PacketSender, group_id: u64) -> Endpoint {
+    fn new(sender: PacketSender, group_id: u64, addresses: AddressBook) -> Endpoint {
+        let now = system::now();
+        let election_timeout = Duration::from_millis(500);
+        let latest = LatestStatus { status: None, reported_at: now, election_timeout };
         Endpoint {
-            status: Arc::default(),
             sender,
+            addresses,
+            status: StatusWriter { latest: Arc::new(Mutex::new(latest)) },
+            next_introduction: now,
             group_id,
             unchecked_fields: Vec::new(),
             unreadable_leader: None,
@@ -94,7 +308,7 @@ impl Endpoint {
     /// Sets the replica's shortest election timeout, which [`Control::status`] needs to tell
     /// whether it is stuck. The default is 500 ms.
     pub fn with_election_timeout(self, shortest: Duration) -> Endpoint {
-        let _ = shortest;
+        self.status.latest.lock().election_timeout = shortest;
         self
     }
 
@@ -110,32 +324,62 @@ impl Endpoint {
 
     /// Returns a [`Control`] for this endpoint's replica.
     pub fn control(&self) -> Control {
-        Control { status: self.status.clone(), mailbox: self.sender.mailbox.clone() }
+        Control { mailbox: self.sender.mailbox.clone(), latest: self.status.latest.clone() }
     }
 
-    /// Returns the message in a packet, unless we have to ignore it.
+    /// Tells the configured peers where we are. Joiners and learners never speak first, so a leader
+    /// that was not given their address would never reach them otherwise.
+    fn introduce(&self) {
+        for (to_id, address) in self.addresses.configured() {
+            let header = EndpointHeader { magic: MAGIC, from_id: self.id(), to_id, term: 0 };
+            let Ok(bytes) = postcard::to_stdvec(&header) else { continue };
+            // If it is dropped, the next introduction will do.
+            let _ = self.sender.send_packet(&address, Packet::new(self.group_id, bytes));
+        }
+    }
+
+    /// Learns who has sent a packet, and returns its header and the rest, or why we refuse it.
+    fn admit<'a>(&self, packet: &'a Received) -> Result<(EndpointHeader, &'a [u8]), String> {
+        let Ok((header @ EndpointHeader { magic: MAGIC, from_id, to_id, .. }, rest)) =
+            postcard::take_from_bytes(&packet.bytes)
+        else {
+            return Err("runs another program: check its addresses".into());
+        };
+        if packet.group_id != self.group_id {
+            return Err("has other initial members: replace the replica that is wrong".into());
+        }
+        if to_id != self.id() {
+            return Err(format!("takes it for replica {to_id}: check its addresses"));
+        }
+        self.addresses.learn(from_id, &packet.from).map_err(|configured| {
+            format!(
+                "claims to be replica {from_id}, whose address is {configured}: correct the ID or \
+                 the address"
+            )
+        })?;
+        Ok((header, rest))
+    }
+
+    /// Returns the message in a packet, unless it has none or we have to ignore it.
     fn unpack<T, D>(&mut self, packet: Received) -> Option<Message<T, D>>
     where
         Message<T, D>: Serialize + DeserializeOwned,
     {
-        let Received { from, group_id, bytes } = packet;
+        let from = &packet.from;
         let logger = &self.sender.mailbox.logger;
-        let Ok((EndpointHeader { magic: MAGIC, term }, message)) =
-            postcard::take_from_bytes(&bytes)
-        else {
-            logger.warn(&format!("ignores replica {from}, which runs another program"));
-            return None;
+        let (EndpointHeader { from_id, term, .. }, message) = match self.admit(&packet) {
+            Ok((_introduction, [])) => return None,
+            Ok(parts) => parts,
+            Err(reason) => {
+                logger.warn(&format!("ignores {from}, which {reason}"));
+                return None;
+            }
         };
-        if group_id != self.group_id {
-            let advice = "replace the one that is wrong";
-            logger.warn(&format!("ignores {from}, which has other founders: {advice}"));
-            return None;
-        }
         let unchecked = Vec::from_iter(self.unchecked_fields.iter().map(String::as_str));
         match decode::<Message<T, D>>(message, &unchecked) {
             Ok(message) => {
                 let is_append = matches!(message.body, Body::Append { .. });
-                if is_append && self.unreadable_leader == Some((from, term)) {
+                if is_append && self.unreadable_leader == Some((from_id, term)) {
                     logger.ignore(format_args!("the leader of term {term}, which it cannot read"));
                     return None;
                 }
@@ -144,7 +388,7 @@ impl Endpoint {
             Err(error) => {
                 let advice = "upgrade this replica's program";
                 logger.warn(&format!("cannot read what {from} sends ({error}): {advice}"));
-                self.unreadable_leader = Some((from, term));
+                self.unreadable_leader = Some((from_id, term));
                 None
             }
         }
@@ -155,7 +399,8 @@ fn pack<T, D>(group_id: u64, message: &Message<T, D>) -> Result<Packet, Box<dyn 
 where
     Message<T, D>: Serialize + DeserializeOwned,
 {
-    let header = postcard::to_stdvec(&EndpointHeader { magic: MAGIC, term: message.term })?;
+    let Message { from_id, to_id, term, .. } = *message;
+    let header = postcard::to_stdvec(&EndpointHeader { magic: MAGIC, from_id, to_id, term })?;
     Ok(Packet::new(group_id, [header, encode(message)?].concat()))
 }
 
@@ -166,9 +411,14 @@ where
 {
     fn send_message(&mut self, to_id: ReplicaID, message: Message<T, D>) {
         let mailbox = self.sender.mailbox.clone();
+        let Some(address) = self.addresses.address_of(to_id) else {
+            let advice = "call `set_peer` on either side";
+            mailbox.logger.warn(&format!("has no address for replica {to_id}: {advice}"));
+            return;
+        };
         let size_of = |entry: &Entry<T>| encode(entry).map_or(0, |bytes| bytes.len());
         let group_id = self.group_id;
-        self.sender.send_message(&Address::of(to_id), message, size_of, |part| {
+        self.sender.send_message(&address, message, size_of, |part| {
             pack(group_id, &part).map_err(|error| {
                 mailbox.logger.warn(&format!("cannot send a transition or a snapshot: {error}"));
                 Dropped
@@ -191,12 +441,22 @@ where
     fn register_leader(&mut self, _leader_id: Option<ReplicaID>) {}
 
     fn register_status(&mut self, status: Status) {
-        *self.status.lock() = Some(status);
+        let now = system::now();
+        if status.leader.is_none() && now >= self.next_introduction {
+            self.next_introduction = now + INTRODUCTION_INTERVAL;
+            self.introduce();
+        }
+        let mut latest = self.status.latest.lock();
+        latest.status = Some(status);
+        latest.reported_at = now;
     }
 
     fn get_pending_hints(&mut self) -> Vec<Hint> {
-        let to_hint = |event: PeerEvent| Some(event.hint(event.about.as_id()?));
-        self.sender.take_events().into_iter().filter_map(to_hint).collect()
+        let mut hints = Vec::new();
+        for event in self.sender.take_events() {
+            hints.extend(self.addresses.ids_at(&event.about).into_iter().map(|id| event.hint(id)));
+        }
+        hints
     }
 }
 
@@ -211,7 +471,40 @@ impl Control {
     /// A replica that has been stuck for an election timeout, for example on its disk, may have
     /// been replaced. Its status then shows a follower without a leader.
     pub fn status(&self) -> Option<Status> {
-        self.status.lock().clone()
+        let latest = self.latest.lock();
+        let mut status = latest.status.clone()?;
+        if system::now() - latest.reported_at > latest.election_timeout {
+            status.leader = None;
+            status.role = Role::Follower;
+        }
+        Some(status)
+    }
+}
+
+impl<S: Store> Handle<S> {
+    /// Not part of the public API. Our tests use it to run a handle on faulty parts. Each
+    /// replica's address must be its ID.
+    #[doc(hidden)]
+    pub fn start(
+        config: Config, endpoint: Endpoint,
+        storage: impl Storage<Transition, SnapshotData> + 'static, initial_state: S,
+    ) -> io::Result<Handle<S>> {
+        let mut storage: AnyStorage = Box::new(storage);
+        let meta = meta_for_test(endpoint.id(), &config.check()?, &mut storage, &initial_state)?;
+        let storage = ReplicaStorage::Memory {
+            meta: Arc::new(Mutex::new(meta.clone())),
+            log_storage: Some(storage),
+        };
+        let resources =
+            Resources { sender: endpoint.sender, storage, meta, host: HostLoad::default() };
+        start(config, resources, Box::new(initial_state)).map(Handle::new)
+    }
+}
+
+impl fmt::Debug for TcpNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("TcpNetwork");
+        fields.field("id", &self.id).field("address", &self.address()).finish_non_exhaustive()
     }
 }
 

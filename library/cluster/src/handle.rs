@@ -2,27 +2,19 @@
 
 use crate::api::address::Address;
 use crate::api::command::Encode;
-use crate::api::config::Config;
 use crate::api::error::{Error, to_io};
 use crate::api::health::{Health, Note};
 use crate::api::pending::Pending;
 use crate::api::store::Store;
 use crate::backup::file::write_from;
 use crate::calls::Calls;
-use crate::endpoint::Endpoint;
 use crate::monitor::notes::MAX_NOTE_BYTES;
-use crate::monitor::placement::HostLoad;
-use crate::protocol::entry::Transition;
 use crate::protocol::message::Change;
-use crate::protocol::snapshot::SnapshotData;
 use crate::replica::shared::Shared;
-use crate::replica::start::{Resources, start};
 use crate::replica::subscription::Subscription;
-use crate::storage::replica_storage::{AnyStorage, ReplicaStorage, meta_for_test};
 use bytes::Bytes;
-use little_raft::{Index, ReplicaID, Status, Storage};
+use little_raft::{Index, ReplicaID, Status};
 use little_raft_system as system;
-use little_raft_system::sync::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::path::Path;
@@ -37,7 +29,7 @@ use std::{fmt, io};
 ///
 /// All calls work at any member, whether it leads or not. They return right away, with a value that
 /// you can `.wait()` for or `.await`. A call waits out an election if it has to, but gives up after
-/// [`Config::call_timeout`], no matter what the replica is busy with.
+/// [`Config::call_timeout`](crate::Config::call_timeout), no matter what the replica is busy with.
 ///
 /// ```
 /// use little_raft_cluster::{Config, Host};
@@ -89,23 +81,6 @@ impl<S: Store> Handle<S> {
         Handle { shared, store: PhantomData }
     }
 
-    /// Not part of the public API. Our tests use it to run a handle on faulty parts.
-    #[doc(hidden)]
-    pub fn start(
-        config: Config, endpoint: Endpoint,
-        storage: impl Storage<Transition, SnapshotData> + 'static, initial_state: S,
-    ) -> io::Result<Handle<S>> {
-        let mut storage: AnyStorage = Box::new(storage);
-        let meta = meta_for_test(endpoint.id(), &config.check()?, &mut storage, &initial_state)?;
-        let storage = ReplicaStorage::Memory {
-            meta: Arc::new(Mutex::new(meta.clone())),
-            log_storage: Some(storage),
-        };
-        let resources =
-            Resources { sender: endpoint.sender, storage, meta, host: HostLoad::default() };
-        start(config, resources, Box::new(initial_state)).map(Handle::new)
-    }
-
     /// Submits a command. It resolves with the outcome once the command is committed, and this
     /// replica has applied it.
     ///
@@ -125,7 +100,7 @@ impl<S: Store> Handle<S> {
     /// `read` runs on the thread or in the task that waits for the result. Keep it much shorter
     /// than an election timeout. The replica cannot apply anything meanwhile, and for a
     /// [`State`](crate::State), that holds up its heartbeats. If a command is being applied when
-    /// `read` is due, we wait for it for up to another [`Config::call_timeout`].
+    /// `read` is due, we wait for it for up to another [`Config::call_timeout`](crate::Config::call_timeout).
     ///
     /// # Errors
     /// A read is always safe to repeat.

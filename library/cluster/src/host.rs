@@ -14,11 +14,10 @@ use crate::storage::group_dir::GroupDir;
 use crate::storage::replica_storage::ReplicaStorage;
 use crate::storage::space::check_descriptors;
 use crate::transport::tcp::transport::Transport;
-use crate::transport::tcp::{TcpNetwork, Traffic};
+use crate::transport::tcp::{Multiplexer, Traffic};
 use little_raft_system::streams::Stream;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -60,7 +59,7 @@ const MAX_NAME_BYTES: usize = 64;
 /// a replica.**
 #[derive(Clone, Debug)]
 pub struct Host {
-    network: TcpNetwork,
+    network: Multiplexer,
     data_dir: Arc<DataDir>,
     load: HostLoad,
 }
@@ -96,16 +95,9 @@ impl Host {
                 format!("{cluster:?} cannot name a cluster: use 1 to {MAX_NAME_BYTES} bytes");
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
-        if address.parse().is_ok_and(|numeric: SocketAddr| numeric.ip().is_unspecified()) {
-            let text = format!(
-                "no peer can dial {address}: pass the address by which the others know this host, \
-                 and use `Transport::tcp_at` to listen on all interfaces"
-            );
-            return Err(io::Error::new(ErrorKind::InvalidInput, text));
-        }
-        let address = Address::parse(address)?;
+        let address = Address::parse_own(address)?;
         let data_dir = Arc::new(DataDir::open(dir.as_ref(), cluster)?);
-        let network = TcpNetwork::for_host(cluster, address, transport)?;
+        let network = Multiplexer::open(cluster, address, transport)?;
         for GroupID(group_id) in data_dir.manifest().tombstones {
             network.add_tombstone(group_id);
         }
@@ -190,6 +182,6 @@ impl Host {
     /// # Errors
     /// If no thread can be started for the stream. It is dropped then, and the peer dials again.
     pub fn accept(&self, stream: impl Stream + 'static) -> io::Result<()> {
-        self.network.accept(stream, None)
+        self.network.accept(stream)
     }
 }

@@ -38,7 +38,19 @@ impl Address {
         Ok(Address::new(text.into(), canonical.to_ascii_lowercase()))
     }
 
-    /// Where the user chooses the IDs, as for an `Endpoint`, a replica's ID is also its address.
+    /// Parses the address that this process goes by, which its peers must be able to dial.
+    pub(crate) fn parse_own(address: &str) -> io::Result<Address> {
+        if address.parse().is_ok_and(|numeric: SocketAddr| numeric.ip().is_unspecified()) {
+            let text = format!(
+                "no peer can dial {address}: pass the address by which the others know this host, \
+                 and use `Transport::tcp_at` to listen on all interfaces"
+            );
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        Address::parse(address)
+    }
+
+    /// On a `ChannelNetwork`, a replica's ID is also its address.
     pub(crate) fn of(id: ReplicaID) -> Address {
         Address::new(id.to_string(), id.to_string())
     }
@@ -71,7 +83,7 @@ impl Address {
     }
 }
 
-pub(crate) fn is_plausible(text: &str) -> bool {
+fn is_plausible(text: &str) -> bool {
     (1..=MAX_BYTES).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 

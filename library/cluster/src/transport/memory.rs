@@ -4,7 +4,6 @@ use super::inbox::{PeerEventKind, Received};
 use super::mailbox::Mailbox;
 use super::sender::{Attachment, Dropped, PacketSender};
 use crate::api::address::Address;
-use crate::endpoint::Endpoint;
 use crate::protocol::packet::Packet;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
@@ -65,14 +64,6 @@ struct ChannelAttachment {
 }
 
 impl ChannelNetwork {
-    /// Connects a replica to the network, and returns its endpoint.
-    ///
-    /// # Panics
-    /// If another endpoint with this id still exists.
-    pub fn endpoint(&self, id: ReplicaID) -> Endpoint {
-        Endpoint::new(self.attach(id), 0)
-    }
-
     pub(crate) fn attach(&self, id: ReplicaID) -> PacketSender {
         let mut links = self.links.lock();
         let is_free = !links.replicas.contains_key(&id);

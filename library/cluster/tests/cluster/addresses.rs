@@ -1,22 +1,60 @@
-//! How replicas that go by their IDs learn each other's addresses, and when they forget them.
+//! How replicas learn each other's addresses, and when they stop dialing them.
 
-use crate::support::{wait_for_status, *};
+use crate::support::*;
 use crate::wire::*;
-use little_raft::Hint;
-use little_raft_cluster::transport::TcpNetwork;
-use little_raft_cluster::{Config, Handle, Host};
+use little_raft::{Cluster, Hint, Status};
+use little_raft_cluster::endpoint::TcpNetwork;
+use little_raft_cluster::{Config, Host};
 use std::net::{TcpListener, TcpStream};
 use test_support::free_address;
 
 #[test]
-fn replicas_learn_addresses_from_each_other() {
-    let [mut first, mut second, mut third] = [1, 2, 3].map(Peer::new);
-    // The two newer replicas only know the first.
-    second.network.set_peer(1, first.address());
-    third.network.set_peer(1, first.address());
-    third.reach(&mut second);
-    second.reach(&mut third);
-    first.reach(&mut second);
+fn a_replica_answers_a_leader_that_it_was_not_told_about_even_after_that_has_moved() {
+    let mut old = Peer::new(1);
+    for mut leader in [4, 4].map(Peer::new) {
+        leader.set_peer(1, old.address());
+        leader.reach(&mut old);
+        old.reach(&mut leader);
+    }
+}
+
+#[test]
+fn a_replica_without_a_leader_introduces_itself_again_and_again() {
+    let address = free_address();
+    let mut joiner = Peer::new(4);
+    joiner.set_peer(1, &address);
+    for start in 0..2 {
+        let mut leader = Peer::on(TcpNetwork::bind(identity(1), &address).unwrap(), "test");
+        wait_until("a heartbeat", || {
+            Cluster::<String>::register_status(&mut joiner.endpoint, Status::default());
+            leader.poll().send(4, start, Vec::new());
+            joiner.poll().messages.contains(&append(1, 4, start, Vec::new()))
+        });
+    }
+}
+
+#[test]
+fn a_second_process_with_the_id_of_a_configured_peer_is_ignored() {
+    keep_warnings();
+    let [mut peer, mut original, mut copy] = [1, 4712, 4712].map(Peer::new);
+    peer.set_peer(4712, original.address());
+    wait_until("a warning", || {
+        copy.dial(1, peer.address());
+        assert_eq!(peer.poll().messages, []);
+        warnings_with("claims to be replica 4712") > 0
+    });
+    peer.reach(&mut original);
+}
+
+#[test]
+fn a_message_for_another_replica_is_reported() {
+    keep_warnings();
+    let [mut peer, mut confused] = [1, 2].map(Peer::new);
+    wait_until("a warning", || {
+        confused.dial(4713, peer.address());
+        assert_eq!(peer.poll().messages, []);
+        warnings_with("takes it for replica 4713") > 0
+    });
 }
 
 #[test]
@@ -30,74 +68,34 @@ fn a_missing_address_is_reported_once() {
 }
 
 #[test]
-fn messages_to_many_unknown_replicas_do_not_keep_us_from_learning_an_address() {
-    let [mut first, mut second] = [1, 2].map(Peer::new);
-    for unknown in 10_000..11_000 {
-        first.send(unknown, 0, Vec::new());
+fn a_peer_that_claims_many_ids_only_keeps_the_last() {
+    let [mut peer, mut faulty] = [1, 2].map(Peer::new);
+    faulty.set_peer(1, peer.address());
+    faulty.reach(&mut peer);
+    faulty.endpoint.send_message(1, append::<String>(3, 1, 0, Vec::new()));
+    wait_until("the message", || !peer.poll().messages.is_empty());
+    drop(faulty);
+    wait_until("a hint", || peer.poll().hints.contains(&Hint::Down(3)));
+    assert!(!peer.hints.contains(&Hint::Down(2)));
+}
+
+#[test]
+fn we_stop_dialing_a_replica_that_is_down_but_keep_its_address() {
+    keep_warnings();
+    let [configured, learned] = [2, 3].map(|id| (id, free_address()));
+    let start = |(id, address): &(usize, String)| {
+        Peer::on(TcpNetwork::bind(identity(*id), address).unwrap(), "test")
+    };
+    let mut peer = Peer::new(1);
+    peer.dial(2, start(&configured).address());
+    let mut caller = start(&learned);
+    caller.set_peer(1, peer.address());
+    caller.reach(&mut peer);
+    drop(caller);
+    for replica @ (_, address) in &[configured, learned] {
+        wait_for_warning(&format!("{} has stopped dialing {address}", peer.address()));
+        peer.reach(&mut start(replica));
     }
-    second.network.set_peer(1, first.address());
-    first.reach(&mut second);
-}
-
-/// Starts a replica of a group that was founded by replica 1.
-fn start(id: usize) -> (TcpNetwork, Handle<Sum>) {
-    let network = TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap();
-    let endpoint = network.endpoint("main", [1]).unwrap();
-    (
-        network,
-        Handle::start(Config::for_tests(1), endpoint, Memory::default(), Sum::default()).unwrap(),
-    )
-}
-
-/// Whether a replica tells a new peer where the replica `id` is.
-fn passes_on(network: &TcpNetwork, id: usize) -> bool {
-    advertised_by(network).contains_key(&id.to_string())
-}
-
-fn advertised_by(network: &TcpNetwork) -> Locations {
-    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
-    network.set_peer(99, peer.local_addr().unwrap().to_string());
-    let (stream, _) = peer.accept().unwrap();
-    let (.., locations): Hello = postcard::from_bytes(&read_hello(&stream)).unwrap();
-    locations
-}
-
-#[test]
-fn the_address_of_a_replica_that_is_down_is_kept_until_it_is_removed() {
-    keep_warnings();
-    let (network, leader) = start(1);
-    let (learner_network, learner) = start(4713);
-    learner_network.set_peer(1, network.local_addr().unwrap().to_string());
-    insist(|| leader.add_learner("4713").wait());
-    wait_for_status(&learner, |status| status.commit > 0);
-    drop((learner, learner_network));
-    wait_for_warning("replica 1 cannot reach 4713 at");
-    assert!(passes_on(&network, 4713));
-
-    leader.remove_member("4713").wait().unwrap();
-    wait_until("the address to be forgotten", || !passes_on(&network, 4713));
-}
-
-#[test]
-fn the_address_of_a_replica_that_reaches_us_is_kept_even_if_we_cannot_reach_it_yet() {
-    keep_warnings();
-    let (network, _replica) = start(1);
-    let hello = hello(4714, 1, Some(free_address()));
-    let (stream, _) = connect(network.local_addr().unwrap(), &postcard::to_stdvec(&hello).unwrap());
-    wait_for_warning("replica 1 cannot reach 4714");
-    assert!(passes_on(&network, 4714));
-
-    drop(stream);
-    wait_until("the address to be forgotten", || !passes_on(&network, 4714));
-}
-
-#[test]
-fn an_address_that_the_user_has_set_is_kept_even_if_nobody_answers_there() {
-    keep_warnings();
-    let (network, _replica) = start(1);
-    network.set_peer(4715, free_address());
-    wait_for_warning("replica 1 cannot reach 4715");
-    assert!(passes_on(&network, 4715));
 }
 
 #[test]
@@ -115,9 +113,9 @@ fn a_host_on_port_0_advertises_the_port_that_it_got() {
 
 #[test]
 fn a_stale_learned_address_does_not_hide_that_a_peer_is_down() {
-    let [mut peer, new_tenant] = [1, 3].map(Peer::new);
-    let hello = hello(2, 1, Some(new_tenant.address()));
-    connect(peer.network.local_addr().unwrap(), &postcard::to_stdvec(&hello).unwrap());
-    peer.network.set_peer(2, free_address());
+    let [mut peer, mut stale] = [1, 2].map(Peer::new);
+    stale.set_peer(1, peer.address());
+    stale.reach(&mut peer);
+    peer.dial(2, free_address());
     peer.wait_for_hint(Hint::Down(2));
 }

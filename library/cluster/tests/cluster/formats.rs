@@ -1,10 +1,9 @@
 //! The data directories and the connections of this release, of earlier ones, and of later ones.
 
-use crate::proxy::proxy;
 use crate::streams::Switchboard;
 use crate::support::*;
 use crate::wire::*;
-use little_raft_cluster::transport::TcpNetwork;
+use little_raft_cluster::transport::Transport;
 use little_raft_cluster::{Config, Handle, Host};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -62,15 +61,13 @@ fn a_manifest_or_a_seat_that_is_damaged_or_in_a_newer_format_is_refused() {
     assert_eq!(open(dir.path()).unwrap().read_stale(|sum| sum.value), Ok(4321));
 }
 
-/// Starts one of three founders. Whoever receives a recorded handshake dials the ports in it, so
-/// they have IDs that no other test uses.
-fn start(id: usize) -> (TcpNetwork, Handle<Sum>) {
-    let network = TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap();
-    network.set_peer(id, "127.0.0.1:1");
+/// Starts one of three initial members.
+fn start(board: &Switchboard, id: usize, transport: Transport) -> Handle<Sum> {
+    let network = board.numbered(id, transport);
     let endpoint = network.endpoint("recorded", 91..=93).unwrap();
     let mut config = calm(3);
     config.seeds = Vec::from_iter((91..=93).map(|id| id.to_string()));
-    (network, Handle::start(config, endpoint, Memory::default(), Sum { value: 30 }).unwrap())
+    Handle::start(config, endpoint, Memory::default(), Sum { value: 30 }).unwrap()
 }
 
 /// Takes a replica's mark out of each packet of a connection. The mark describes the replica that
@@ -102,21 +99,18 @@ fn without_mark(id: usize, sent: &[u8]) -> Vec<u8> {
 /// Records what a leader sends to a follower that is far behind: its handshake, heartbeats, a
 /// snapshot, entries, and the answers to the follower's calls.
 fn write_connection(dir: &Path) {
-    let address = |network: &TcpNetwork| network.local_addr().unwrap().to_string();
-    let [(network, leader), (other_network, _other)] = [91, 93].map(start);
-    network.set_peer(93, address(&other_network));
-    other_network.set_peer(91, address(&network));
+    let sent = Arc::new(Mutex::new(Vec::new()));
+    let record = sent.clone();
+    let record = Arc::new(move |_, bytes: &mut Vec<u8>| record.lock().extend(&*bytes));
+    let board = Switchboard::default();
+    let leader = start(&board, 91, board.filtering("92", record));
+    let _other = start(&board, 93, board.transport());
     make_leader(&leader);
     for _ in 0..3 {
         leader.submit(3).wait().unwrap();
         leader.snapshot().wait().unwrap();
     }
-    let (late_network, late) = start(92);
-    let sent = Arc::new(Mutex::new(Vec::new()));
-    let record = sent.clone();
-    let record = Arc::new(move |_, bytes: &mut Vec<u8>| record.lock().extend(&*bytes));
-    network.set_peer(92, proxy(address(&late_network), record));
-    late_network.set_peer(91, address(&network));
+    let late = start(&board, 92, board.transport());
     wait_for_warning("replica 92 of recorded installed a snapshot");
     late.add_voter("91").wait().unwrap();
     late.read(|_| ()).wait().unwrap();
@@ -128,25 +122,29 @@ fn write_connection(dir: &Path) {
 fn a_connection_from_every_release_is_understood() {
     keep_warnings();
     for dir in fixtures("tcp", write_connection) {
-        let (network, follower) = start(92);
-        let mut stream = TcpStream::connect(network.local_addr().unwrap()).unwrap();
-        stream.write_all(&fs::read(dir.path().join("sent")).unwrap()).unwrap();
+        let sent = fs::read(dir.path().join("sent")).unwrap();
+        let (.., process, _): Hello = postcard::from_bytes(&sent[MAGIC.len() + 8..]).unwrap();
+        let board = Switchboard::default();
+        let follower = start(&board, 92, board.transport());
+        let mut stream = board.dial_as("91", process, "92");
+        stream.write_all(&sent).unwrap();
         wait_until_eq(|| follower.read_stale(|sum| sum.value), Ok(42));
         assert_eq!(warnings_with("replica 92 of recorded ignores"), 0);
     }
 }
 
-/// The handshake of a release that speaks these versions, and has appended a field.
-fn newer_hello(oldest: u8, newest: u8) -> Vec<u8> {
-    let mut hello = postcard::to_stdvec(&(hello(1, 2, None), "eu")).unwrap();
+/// What a peer answers to a release that speaks these versions, and has appended a field.
+fn answer_to_newer(peer: &Peer, oldest: u8, newest: u8) -> Vec<u8> {
+    let mut hello = [hello("1", &peer.address()), postcard::to_stdvec("eu").unwrap()].concat();
     hello[1..3].copy_from_slice(&[oldest, newest]);
-    hello
+    let (_, answer) = greet(TcpStream::connect(peer.address()).unwrap(), &hello);
+    answer
 }
 
 #[test]
 fn a_newer_release_is_told_to_use_our_version() {
     let peer = Peer::new(2);
-    let (_, answer) = connect(peer.network.local_addr().unwrap(), &newer_hello(1, 2));
+    let answer = answer_to_newer(&peer, 1, 2);
     // The process is random.
     assert_eq!(answer[..2], WELCOME[..2]);
 }
@@ -154,13 +152,13 @@ fn a_newer_release_is_told_to_use_our_version() {
 #[test]
 fn without_a_common_version_both_sides_say_so() {
     keep_warnings();
-    let peer = Peer::new(2);
-    let (_, refusal) = connect(peer.network.local_addr().unwrap(), &newer_hello(2, 3));
+    let mut peer = Peer::new(2);
+    let refusal = answer_to_newer(&peer, 2, 3);
     assert_eq!(refusal[0], REFUSAL);
     wait_for_warning("protocol versions 2 to 3");
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    peer.network.set_peer(3, listener.local_addr().unwrap().to_string());
+    peer.dial(3, listener.local_addr().unwrap().to_string());
     wait_until("the sender's warning", || {
         let (mut stream, _) = listener.accept().unwrap();
         read_hello(&stream);

@@ -1,12 +1,9 @@
 //! Several groups on one port and in one directory.
 
+use crate::streams::Switchboard;
 use crate::support::*;
-use crate::wire::append;
-use little_raft::Cluster;
 use little_raft_cluster::error::NotMemberReason;
-use little_raft_cluster::transport::TcpNetwork;
 use little_raft_cluster::{Error, Handle, Host};
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 
@@ -35,12 +32,8 @@ fn groups_keep_their_own_states_and_go_on_when_another_one_stops() {
 #[test]
 fn a_group_whose_disk_hangs_does_not_hold_up_the_others() {
     keep_warnings();
-    let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
-    for (id, peer) in (1..).zip(&networks) {
-        for network in &networks {
-            network.set_peer(id, peer.local_addr().unwrap().to_string());
-        }
-    }
+    let board = Switchboard::default();
+    let networks = [1, 2, 3].map(|id| board.numbered(id, board.transport()));
     let start = |name, index: usize, storage| {
         let endpoint = networks[index].endpoint(name, 1..=3).unwrap();
         Handle::start(calm(3), endpoint, storage, Text::default()).unwrap()
@@ -101,26 +94,4 @@ fn a_directory_stays_locked_for_as_long_as_one_of_its_groups_runs() {
     assert_eq!(open().unwrap_err().kind(), ErrorKind::ResourceBusy);
     replica.stop().unwrap();
     open().unwrap();
-}
-
-#[test]
-fn an_endpoint_with_other_founders_is_kept_out() {
-    keep_warnings();
-    let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
-    for network in &networks[1..] {
-        network.set_peer(1, networks[0].local_addr().unwrap().to_string());
-    }
-    let [mut ours, mut friend, mut stranger] =
-        [(0, 3), (1, 3), (2, 4)].map(|(index, initial_members)| {
-            networks[index].endpoint("strict", 1..=initial_members).unwrap()
-        });
-    let mut senders = BTreeSet::new();
-    wait_until("a message from each", || {
-        friend.send_message(1, append::<u8>(2, 1, 0, Vec::new()));
-        stranger.send_message(1, append::<u8>(3, 1, 0, Vec::new()));
-        let messages = Cluster::<u8>::receive_messages(&mut ours);
-        senders.extend(messages.iter().map(|message| message.from_id));
-        senders.contains(&2) && warnings_with("replica 1 of strict ignores 3") > 0
-    });
-    assert_eq!(senders, [2].into());
 }

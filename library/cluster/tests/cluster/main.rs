@@ -5,6 +5,7 @@ mod audit;
 mod backups;
 mod calls;
 mod divergence;
+mod endpoints;
 mod failures;
 mod formats;
 mod founding;

@@ -16,15 +16,24 @@ pub(crate) fn proxy(target: String, filter: Arc<Filter>) -> String {
         for (number, client) in listener.incoming().flatten().enumerate() {
             let Ok(server) = TcpStream::connect(&target) else { continue };
             let filter = filter.clone();
-            thread::spawn(move || {
-                thread::scope(|scope| {
-                    scope.spawn(|| pump(&server, &client, |_| {}));
-                    pump(&client, &server, |bytes| filter(number, bytes))
-                })
-            });
+            relay(client, server, move |bytes| filter(number, bytes));
         }
     });
     address
+}
+
+/// Joins two connections in the background, and filters what the client sends.
+pub(crate) fn relay(
+    client: TcpStream, server: TcpStream, filter: impl Fn(&mut Vec<u8>) + Send + 'static,
+) {
+    thread::spawn(move || {
+        client.set_nonblocking(false)?;
+        server.set_nonblocking(false)?;
+        thread::scope(|scope| {
+            scope.spawn(|| pump(&server, &client, |_| {}));
+            pump(&client, &server, filter)
+        })
+    });
 }
 
 fn pump(mut from: &TcpStream, mut to: &TcpStream, filter: impl Fn(&mut Vec<u8>)) -> io::Result<()> {

@@ -1,13 +1,15 @@
 //! Streams that the program supplies.
 
+use crate::proxy::{Filter, relay};
 use crate::support::*;
-use crate::wire::{Peer, wait_until_closed};
+use crate::wire::{Peer, WELCOME, frame, wait_until_closed};
 use little_raft::Hint;
 use little_raft_cluster::Host;
-use little_raft_cluster::transport::{TcpNetwork, Transport};
+use little_raft_cluster::endpoint::TcpNetwork;
+use little_raft_cluster::transport::Transport;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
@@ -64,11 +66,53 @@ impl Switchboard {
         Transport::custom(move |name| board.dial(name))
     }
 
+    /// A transport on which all that we send to `target` goes through the filter.
+    pub(crate) fn filtering(&self, target: &'static str, filter: Arc<Filter>) -> Transport {
+        let board = self.clone();
+        Transport::custom(move |name| {
+            let server = board.dial(name)?;
+            if name != target {
+                return Ok(server);
+            }
+            let [dialed, client] = socket_pair()?;
+            let number = board.connections.load(SeqCst);
+            let filter = filter.clone();
+            relay(client, server, move |bytes| filter(number, bytes));
+            Ok(dialed)
+        })
+    }
+
+    /// A connection on which the test plays this process at the address `from`. The receiver dials
+    /// that address before it reads on, so we answer there too.
+    pub(crate) fn dial_as(&self, from: &str, process: u64, to: &str) -> TcpStream {
+        let [kind, version, _] = WELCOME;
+        let welcome = frame(&postcard::to_stdvec(&(kind, version, process)).unwrap());
+        let kept_open = Mutex::new(Vec::new());
+        let answer = move |mut stream: TcpStream| {
+            stream.write_all(&welcome)?;
+            kept_open.lock().push(stream);
+            Ok(())
+        };
+        self.lines.lock().entry(resolve(from)).or_insert(Box::new(answer));
+        let stream = self.dial(to).unwrap();
+        stream.set_nonblocking(false).unwrap();
+        stream
+    }
+
     pub(crate) fn peer(&self, id: usize, name: &str, transport: Transport) -> Peer {
+        Peer::on(self.network(id, name, transport), "test")
+    }
+
+    /// A network whose address is its ID, as `Handle::start` requires.
+    pub(crate) fn numbered(&self, id: usize, transport: Transport) -> TcpNetwork {
+        self.network(id, &id.to_string(), transport)
+    }
+
+    fn network(&self, id: usize, name: &str, transport: Transport) -> TcpNetwork {
         let network = TcpNetwork::bind_with(identity(id), name, transport).unwrap();
         let line = network.clone();
-        self.lines.lock().insert(resolve(name), Box::new(move |stream| line.accept(stream, None)));
-        Peer::on(network, "test")
+        self.lines.lock().insert(resolve(name), Box::new(move |stream| line.accept(stream)));
+        network
     }
 
     pub(crate) fn plug(&self, host: &Host) -> Plug {
@@ -102,9 +146,9 @@ fn a_refusal_means_that_the_peer_is_down() {
     let board = Switchboard::default();
     let mut one = board.peer(1, "one", board.transport());
     let mut two = board.peer(2, "two", board.transport());
-    one.network.set_peer(2, "two");
+    one.set_peer(2, "two");
     one.reach(&mut two);
-    one.network.set_peer(3, "three");
+    one.dial(3, "three");
     one.wait_for_hint(Hint::Down(3));
 }
 
@@ -126,9 +170,9 @@ fn a_dial_that_hangs_holds_up_no_other_peer() {
         }
     });
     let mut one = board.peer(1, "one", transport);
-    one.network.set_peer(3, "tar-pit");
+    one.dial(3, "tar-pit");
     has_hung.recv_timeout(DEADLINE).unwrap();
-    one.network.set_peer(2, "two");
+    one.set_peer(2, "two");
     one.reach(&mut two);
 }
 
@@ -136,10 +180,9 @@ fn a_dial_that_hangs_holds_up_no_other_peer() {
 fn an_accepted_stream_does_not_keep_its_network_open() {
     let transport = Switchboard::default().transport();
     let network = TcpNetwork::bind_with(identity(1), "one", transport).unwrap();
-    assert_eq!(network.local_addr(), None);
     let [dialed, accepted] = socket_pair().unwrap();
     let same_socket = accepted.try_clone().unwrap();
-    network.accept(accepted, None).unwrap();
+    network.accept(accepted).unwrap();
     drop(network);
     dialed.set_nonblocking(false).unwrap();
     // Our clone keeps the socket open, so only a shutdown ends this wait.
@@ -149,7 +192,7 @@ fn an_accepted_stream_does_not_keep_its_network_open() {
 
 #[test]
 fn an_own_address_that_no_peer_would_learn_is_refused() {
-    for address in ["", "two words", &"long".repeat(100)] {
+    for address in ["", "two words", "0.0.0.0:7000", &"long".repeat(100)] {
         let opened =
             TcpNetwork::bind_with(identity(1), address, Switchboard::default().transport());
         assert_eq!(opened.unwrap_err().kind(), ErrorKind::InvalidInput);

@@ -1,12 +1,14 @@
 //! Connections that break, or that corrupt, delay or drop data.
 
 use crate::proxy::{Filter, proxy};
+use crate::streams::Switchboard;
 use crate::support::*;
 use crate::wire::*;
-use little_raft::{Body, Cluster, Hint, Message};
+use little_raft::{Body, Hint, Message};
 use little_raft_cluster::Handle;
+use little_raft_cluster::endpoint::TcpNetwork;
 use little_raft_cluster::storage::{ClusterID, Identity};
-use little_raft_cluster::transport::{ChannelNetwork, TcpNetwork};
+use little_raft_cluster::transport::Transport;
 use parking_lot::Mutex;
 use std::io::Write;
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -18,10 +20,12 @@ use test_support::free_address;
 
 /// Two connected peers. What the first sends to the second goes through the filter.
 fn pair(filter: Arc<Filter>) -> [Peer; 2] {
-    let [mut first, mut second] = [1, 2].map(Peer::new);
-    let address = proxy(second.address(), filter);
-    first.network.set_peer(2, &address);
-    second.network.set_peer(2, address);
+    let port = free_address();
+    let address = proxy(port.clone(), filter);
+    let network = TcpNetwork::bind_with(identity(2), &address, Transport::tcp_at(port)).unwrap();
+    let mut second = Peer::on(network, "test");
+    let mut first = Peer::new(1);
+    first.set_peer(2, address);
     first.reach(&mut second);
     second.reach(&mut first);
     [first, second]
@@ -29,17 +33,9 @@ fn pair(filter: Arc<Filter>) -> [Peer; 2] {
 
 /// Starts three replicas. What the others send to the first goes through the filter.
 fn cluster(filter: Arc<Filter>) -> [Handle<Text>; 3] {
-    let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
-    let mut addresses =
-        networks.each_ref().map(|network| network.local_addr().unwrap().to_string());
-    addresses[0] = proxy(addresses[0].clone(), filter);
-    for (own, network) in (1..).zip(&networks) {
-        network.set_peer(own, &addresses[own - 1]);
-    }
-    networks.map(|network| {
-        for (id, address) in (1..).zip(&addresses) {
-            network.set_peer(id, address);
-        }
+    let board = Switchboard::default();
+    [1, 2, 3].map(|id| {
+        let network = board.numbered(id, board.filtering("1", filter.clone()));
         let endpoint = network.endpoint("main", 1..=3).unwrap();
         Handle::start(calm(3), endpoint, Memory::default(), Text::default()).unwrap()
     })
@@ -51,7 +47,7 @@ fn a_peer_that_stops_is_reported_as_down_and_is_reached_again_after_its_restart(
     let start = || Peer::on(TcpNetwork::bind(identity(2), &address).unwrap(), "test");
     let mut second = start();
     let mut first = Peer::new(1);
-    first.network.set_peer(2, &address);
+    first.set_peer(2, &address);
     first.reach(&mut second);
     first.poll().hints.clear();
     drop(second);
@@ -88,11 +84,11 @@ fn a_flipped_bit_is_noticed_and_the_entry_is_sent_again() {
 
 #[test]
 fn any_flipped_bit_in_a_frame_closes_the_connection() {
-    let peer = Peer::new(2);
-    let hello = postcard::to_stdvec(&hello(1, 2, None)).unwrap();
+    let board = Switchboard::default();
+    let _network = board.numbered(2, board.transport());
     let report = frame(&[4, 0]);
     for bit in 0..report.len() * 8 {
-        let (mut stream, _) = connect(peer.network.local_addr().unwrap(), &hello);
+        let (mut stream, _) = greet(board.dial_as("1", 0, "2"), &hello("1", "2"));
         let mut damaged = report.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
         stream.write_all(&damaged).unwrap();
@@ -122,8 +118,8 @@ fn a_connection_that_delivers_nothing_is_replaced() {
 #[test]
 fn a_sender_leaves_a_connection_that_stays_open_but_is_never_confirmed() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let peer = Peer::new(1);
-    peer.network.set_peer(2, listener.local_addr().unwrap().to_string());
+    let mut peer = Peer::new(1);
+    peer.dial(2, listener.local_addr().unwrap().to_string());
     let (mut stream, _) = listener.accept().unwrap();
     read_hello(&stream);
     stream.write_all(&frame(&WELCOME)).unwrap();
@@ -198,7 +194,7 @@ fn a_full_queue_drops_entries_and_those_after_them_until_the_leader_goes_back() 
     let closed = gate.lock();
     first.send(2, 0, vec!["A".repeat(600_000); 40]);
     drop(closed);
-    assert!(warnings_with("replica 1 of test has a full queue for 2") > 0);
+    assert!(warnings_with(&format!("has a full queue for {}", second.address())) > 0);
     wait_until("some room", || second.poll().messages.len() >= 5);
 
     first.send(2, 40, vec!["after the gap".into()]);
@@ -211,14 +207,18 @@ fn a_full_queue_drops_entries_and_those_after_them_until_the_leader_goes_back() 
 
 #[test]
 fn a_dropped_heartbeat_does_not_hold_back_the_next_entries() {
-    let [mut first, mut second] = [1, 2].map(Peer::new);
-    // This is dropped for lack of an address.
-    first.send(2, 5, Vec::new());
-    first.network.set_peer(2, second.address());
-    first.wait_for_hint(Hint::Reconnected(2));
-    first.send(2, 5, vec!["next".into()]);
-    wait_until("a message", || !second.poll().messages.is_empty());
-    assert_eq!(entry_counts(&second.messages), [1]);
+    let gate = Arc::new(Mutex::new(()));
+    let proxy_gate = gate.clone();
+    let [mut first, mut second] = pair(Arc::new(move |_, _| drop(proxy_gate.lock())));
+    let closed = gate.lock();
+    first.send(2, 0, vec!["A".repeat(600_000); 40]);
+    // This is dropped because the queue is full.
+    first.send(2, 50, Vec::new());
+    drop(closed);
+    wait_until("some room", || second.poll().messages.len() >= 5);
+    first.send(2, 50, vec!["next".into()]);
+    let next = append(1, 2, 50, vec!["next".into()]);
+    wait_until("the entry", || second.poll().messages.contains(&next));
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn nonsense_and_silence_are_closed_and_idle_connections_keep_no_peer_out() {
     wait_until_closed(&nonsense);
     wait_for_warning("it does not speak our protocol");
     let idle = Vec::from_iter((0..100).map(|_| dial()));
-    first.network.set_peer(2, second.address());
+    first.set_peer(2, second.address());
     first.reach(&mut second);
     idle.iter().for_each(wait_until_closed);
 }
@@ -241,11 +241,13 @@ fn a_peer_of_another_cluster_or_with_a_wrong_address_is_refused_and_both_sides_s
     keep_warnings();
     let peer = Peer::new(61);
     let stranger = Identity { cluster: ClusterID::from(8), replica: 62 };
-    let stranger = TcpNetwork::bind(stranger, "127.0.0.1:0").unwrap();
-    stranger.set_peer(61, peer.address());
-    let confused = Peer::new(63);
-    confused.network.set_peer(64, peer.address());
-    let reasons = ["0000000000000008\" has dialed a process of another cluster", "63 wants 64"];
+    let mut stranger = Peer::on(TcpNetwork::bind(stranger, "127.0.0.1:0").unwrap(), "test");
+    stranger.dial(61, peer.address());
+    let alias = proxy(peer.address(), Arc::new(|_, _| {}));
+    let mut confused = Peer::new(63);
+    confused.dial(61, &alias);
+    let reasons =
+        ["0000000000000008\" has dialed a process of another cluster", &format!("wants {alias}")];
     for reason in reasons {
         wait_until(reason, || warnings_with(reason) >= 2);
     }
@@ -266,42 +268,14 @@ fn a_replica_joins_with_a_snapshot_from_a_file_and_takes_over() {
 }
 
 #[test]
-fn an_endpoint_with_the_users_types_stops_following_a_leader_that_it_cannot_read() {
-    let network = ChannelNetwork::default();
-    let [mut leader, mut follower] = [1, 2].map(|id| network.endpoint(id));
-    leader.send_message(2, append(1, 2, 0, vec![51u32]));
-    assert_eq!(follower.receive_messages(), [append(1, 2, 0, vec![51i8])]);
-    leader.send_message(2, append(1, 2, 1, vec![300u32]));
-    leader.send_message(2, append::<u32>(1, 2, 2, Vec::new()));
-    assert_eq!(Cluster::<i8>::receive_messages(&mut follower), []);
-}
-
-#[test]
-fn an_endpoint_drops_a_field_of_a_transition_only_on_request() {
-    #[derive(serde::Serialize, serde::Deserialize)]
-    struct Letter {
-        body: String,
-    }
-    #[derive(serde::Serialize, serde::Deserialize)]
-    struct Empty {}
-
-    for (unchecked, received) in [("entries", 0), ("body", 1)] {
-        let network = ChannelNetwork::default();
-        let mut follower = network.endpoint(2).with_unchecked_fields(&[unchecked]);
-        network.endpoint(1).send_message(2, append(1, 2, 0, vec![Letter { body: "hello".into() }]));
-        assert_eq!(Cluster::<Empty>::receive_messages(&mut follower).len(), received);
-    }
-}
-
-#[test]
 fn a_handle_ignores_packets_that_make_no_sense() {
     keep_warnings();
-    let network = TcpNetwork::bind(identity(1), "127.0.0.1:0").unwrap();
+    let board = Switchboard::default();
+    let network = board.numbered(1, board.transport());
     let endpoint = network.endpoint("noisy", [1]).unwrap();
     let replica = Handle::start(calm(1), endpoint, Memory::default(), Sum::default()).unwrap();
     assert_eq!(replica.submit(1).wait(), Ok(1));
-    let hello = postcard::to_stdvec(&hello(9, 1, None)).unwrap();
-    let (mut stream, _) = connect(network.local_addr().unwrap(), &hello);
+    let (mut stream, _) = greet(board.dial_as("9", 0, "1"), &hello("9", "1"));
     // This says that replica 9 writes to replica 1, and has neither marks nor addresses for it.
     let header = vec![9, 1, 1, 0, 0];
     for kind in 1..12 {

@@ -5,7 +5,8 @@ use crate::streams::Switchboard;
 use crate::support::*;
 use crate::wire::Peer;
 use little_raft_cluster::Host;
-use little_raft_cluster::transport::{TcpNetwork, Tls, Transport};
+use little_raft_cluster::endpoint::TcpNetwork;
+use little_raft_cluster::transport::{Tls, Transport};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::client::WantsClientCert;
@@ -110,6 +111,11 @@ fn knock(config: Arc<ClientConfig>, peer: &Peer) {
     let _ = stream.write_all(b"LRAFT\n").and_then(|()| stream.read(&mut [0]));
 }
 
+/// The warning with which a peer closes a connection.
+fn closed_by(peer: &Peer, reason: &str) -> String {
+    format!("{} closed a connection from 127.0.0.1: {reason}", peer.address())
+}
+
 fn days(past: u32, left: u32) -> Range<SystemTime> {
     SystemTime::now() - past * DAY..SystemTime::now() + left * DAY
 }
@@ -143,14 +149,14 @@ fn peers_without_a_certificate_from_our_ca_are_refused() {
     let authority = Authority::new();
     let mut ours = authority.peer(71, &authority);
     let mut strangers = [Authority::new().peer(72, &authority), Peer::new(73)];
-    for (id, stranger) in (72..).zip(&mut strangers) {
-        stranger.network.set_peer(71, ours.address());
+    for stranger in &mut strangers {
+        stranger.set_peer(71, ours.address());
         wait_until("a refusal", || {
             stranger.send(71, 0, Vec::new());
-            warnings_with(&format!("replica {id} cannot reach 71")) > 0
+            warnings_with(&format!("{} cannot reach {}", stranger.address(), ours.address())) > 0
         });
     }
-    assert!(warnings_with("replica 71 closed a connection") >= 2);
+    assert!(warnings_with(&closed_by(&ours, "")) >= 2);
     assert_eq!(ours.poll().messages, []);
 }
 
@@ -165,7 +171,7 @@ fn a_certificate_that_our_ca_has_signed_for_another_name_is_refused() {
     );
 
     knock(client_config(&authority), &ours);
-    wait_for_warning("replica 74 closed a connection from 127.0.0.1: the certificate is not valid");
+    wait_for_warning(&closed_by(&ours, "the certificate is not valid"));
 }
 
 #[test]
@@ -174,11 +180,11 @@ fn a_client_without_a_certificate_or_with_an_expired_one_is_refused() {
     let authority = Authority::new();
     let [one, two] = [180, 181].map(|id| authority.peer(id, &authority));
     knock(Arc::new(client_builder(&authority).with_no_client_auth()), &one);
-    wait_for_warning("180 closed a connection from 127.0.0.1: the TLS handshake has failed");
+    wait_for_warning(&closed_by(&one, "the TLS handshake has failed"));
 
     authority.sign(NAME, SystemTime::now() - 2 * DAY..SystemTime::now() - DAY);
     knock(client_config(&authority), &two);
-    wait_for_warning("181 closed a connection from 127.0.0.1: we refuse the peer's certificate");
+    wait_for_warning(&closed_by(&two, "we refuse the peer's certificate"));
 }
 
 #[test]
@@ -189,11 +195,11 @@ fn tls_also_guards_the_streams_of_a_program() {
     let secure = board.transport().with_tls(authority.issue(NAME, &authority).unwrap());
     let mut ours = board.peer(75, "ours", secure.clone());
     let mut friend = board.peer(76, "friend", secure);
-    friend.network.set_peer(75, "ours");
+    friend.set_peer(75, "ours");
     friend.reach(&mut ours);
-    let stranger = board.peer(77, "stranger", board.transport());
-    stranger.network.set_peer(75, "ours");
-    wait_for_warning("replica 77 cannot reach 75");
+    let mut stranger = board.peer(77, "stranger", board.transport());
+    stranger.dial(75, "ours");
+    wait_for_warning("stranger cannot reach ours");
 }
 
 #[test]
@@ -216,11 +222,11 @@ fn certificates_are_renewed_without_a_restart_once_their_files_fit_together() {
         replace(&new, &old, file);
         wait_for_warning(&format!("{}: {reason}", old.path("cert").display()));
         let mut friend = peer_with(id, friend.open().unwrap());
-        friend.network.set_peer(171, ours.address());
+        friend.set_peer(171, ours.address());
         friend.reach(&mut ours);
     }
     replace(&new, &old, "key");
-    renewed.network.set_peer(171, ours.address());
+    renewed.set_peer(171, ours.address());
     renewed.reach(&mut ours);
     ours.reach(&mut renewed);
 }
@@ -255,7 +261,7 @@ fn a_certificate_that_expires_in_use_is_reported_and_can_still_be_renewed() {
     wait_for_warning(&authority.line("has expired"));
     wait_until("a refusal", || authority.open().is_err());
     let mut restarted = authority.peer(176, &authority);
-    restarted.network.set_peer(175, ours.address());
+    restarted.set_peer(175, ours.address());
     restarted.reach(&mut ours);
     ours.reach(&mut restarted);
 }
@@ -271,7 +277,7 @@ fn a_certificate_file_that_hangs_holds_up_no_connection() {
     // This returns when the watcher has opened the file. It then waits for bytes that never come.
     let _writer = fs::File::options().write(true).open(&key).unwrap();
     let [mut one, mut two] = [177, 178].map(|id| peer_with(id, tls.clone()));
-    one.network.set_peer(178, two.address());
+    one.set_peer(178, two.address());
     one.reach(&mut two);
 }
 

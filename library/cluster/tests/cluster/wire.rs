@@ -2,11 +2,9 @@
 
 use crate::support::{DEADLINE, identity, wait_until};
 use little_raft::{Body, Cluster, Entry, Hint, LogId, Message};
-use little_raft_cluster::endpoint::Endpoint;
-use little_raft_cluster::transport::TcpNetwork;
-use std::collections::BTreeMap;
+use little_raft_cluster::endpoint::{Endpoint, TcpNetwork};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,11 +14,9 @@ pub(crate) const WELCOME: [u8; 3] = [1, 1, 0];
 pub(crate) const REFUSAL: u8 = 2;
 pub(crate) const PIECE: u8 = 3;
 
-/// Where each replica listens, by its ID as text.
-pub(crate) type Locations = BTreeMap<String, String>;
 /// The kind of frame, the oldest and the newest version, the cluster, the sender, the receiver, the
-/// process, the connection, and the locations.
-pub(crate) type Hello = (u8, u8, u8, String, String, String, u64, u64, Locations);
+/// process, and the connection.
+pub(crate) type Hello = (u8, u8, u8, String, String, String, u64, u64);
 
 pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
     let length = body.len() as u16;
@@ -49,16 +45,14 @@ pub(crate) fn read_hello(mut stream: &TcpStream) -> Vec<u8> {
     read_frame(stream)
 }
 
-/// The handshake of a replica, which may say where it listens.
-pub(crate) fn hello(from: usize, to: usize, location: Option<String>) -> Hello {
-    let cluster = identity(from).cluster.to_string();
-    let locations = Locations::from_iter(location.map(|location| (from.to_string(), location)));
-    (0, 1, 1, cluster, from.to_string(), to.to_string(), 0, 0, locations)
+/// The handshake of process 0, from one address to another.
+pub(crate) fn hello(from: &str, to: &str) -> Vec<u8> {
+    let hello: Hello = (0, 1, 1, identity(0).cluster.to_string(), from.into(), to.into(), 0, 0);
+    postcard::to_stdvec(&hello).unwrap()
 }
 
 /// Sends a first frame with this body, and returns the connection along with the answer.
-pub(crate) fn connect(address: SocketAddr, hello: &[u8]) -> (TcpStream, Vec<u8>) {
-    let mut stream = TcpStream::connect(address).unwrap();
+pub(crate) fn greet(mut stream: TcpStream, hello: &[u8]) -> (TcpStream, Vec<u8>) {
     stream.write_all(&[MAGIC, &frame(hello)].concat()).unwrap();
     let answer = read_frame(&stream);
     (stream, answer)
@@ -97,7 +91,17 @@ impl Peer {
     }
 
     pub(crate) fn address(&self) -> String {
-        self.network.local_addr().unwrap().to_string()
+        self.network.address().into()
+    }
+
+    pub(crate) fn set_peer(&self, id: usize, address: impl AsRef<str>) {
+        self.network.set_peer(id, address.as_ref()).unwrap();
+    }
+
+    /// Makes the network dial an address, by sending a heartbeat there.
+    pub(crate) fn dial(&mut self, id: usize, address: impl AsRef<str>) {
+        self.set_peer(id, address);
+        self.send(id, 0, Vec::new());
     }
 
     pub(crate) fn send(&mut self, to: usize, prev: usize, texts: Vec<String>) {

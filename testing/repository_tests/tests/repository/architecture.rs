@@ -49,7 +49,8 @@ fn a_module_of_the_library_only_imports_from_lower_layers() {
     for (file, imports) in &all {
         let own = module_of(file);
         for import in imports.iter().filter(|import| module_of(import) != own) {
-            let returns_a_handle = matches!(own, "host" | "testing") && import == "handle";
+            let returns_a_handle =
+                matches!(own, "host" | "endpoint" | "testing") && import == "handle";
             if depth(module_of(import)) <= depth(own) && !returns_a_handle {
                 found.push(format!("{file} imports {import}"));
             }
@@ -62,7 +63,8 @@ fn a_module_of_the_library_only_imports_from_lower_layers() {
 #[test]
 fn only_the_public_api_knows_the_type_of_the_store() {
     let src = root().join("library/cluster/src");
-    let public = ["api", "backup", "handle.rs", "host.rs", "testing"].map(|it| src.join(it));
+    let public =
+        ["api", "backup", "endpoint.rs", "handle.rs", "host.rs", "testing"].map(|it| src.join(it));
     for file in files(&src, ".rs").iter().filter(|it| !public.iter().any(|dir| it.starts_with(dir)))
     {
         let text = std::fs::read_to_string(file).unwrap();

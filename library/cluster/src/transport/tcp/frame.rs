@@ -9,7 +9,6 @@
 
 use crate::api::address::Address;
 use serde::{Deserialize, Serialize, Serializer};
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
 use std::mem::take;
 
@@ -61,8 +60,6 @@ pub(super) struct Hello {
     pub(super) to: Address,
     pub(super) process: ProcessID,
     pub(super) connection: ConnectionID,
-    /// If peers go by their IDs, where each of them listens, as far as the sender knows.
-    pub(super) locations: BTreeMap<Address, String>,
 }
 
 #[derive(Serialize, Deserialize)]

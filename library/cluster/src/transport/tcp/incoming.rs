@@ -5,7 +5,7 @@ use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VER
 use super::frame::{HEADER_BYTES, invalid, read_array};
 use super::link::{Group, Link};
 use super::outgoing::ensure_dialer;
-use super::peers::{Naming, Peers};
+use super::peers::Peers;
 use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
 use crate::protocol::packet::MAX_PACKET_BYTES;
@@ -109,7 +109,7 @@ impl Acceptor {
         self.track(accepted);
         let peers = self.peers.clone();
         thread::spawn("raft reader", move || {
-            if let Err(error) = serve(&peers, &socket, sender, &is_in_handshake)
+            if let Err(error) = serve(&peers, &socket, &is_in_handshake)
                 && error.kind() == ErrorKind::InvalidData
             {
                 let from = sender.map(|ip| format!(" from {ip}")).unwrap_or_default();
@@ -144,8 +144,7 @@ impl Accepted {
 
 /// Answers the handshake, and then delivers packets until the connection ends.
 fn serve(
-    peers: &Arc<Peers>, socket: &Arc<dyn Stream>, sender_ip: Option<IpAddr>,
-    is_in_handshake: &AtomicBool,
+    peers: &Arc<Peers>, socket: &Arc<dyn Stream>, is_in_handshake: &AtomicBool,
 ) -> io::Result<()> {
     let mut wire = peers.transport.prepare_accepted(&**socket)?;
     let hello = read_hello(&mut wire)?;
@@ -160,10 +159,7 @@ fn serve(
     let connection = hello.connection;
     let version = hello.newest_version.min(NEWEST_VERSION);
     answer(&mut wire, &Frame::Welcome { version, process: peers.process })?;
-    match peers.naming {
-        Naming::ByAddress => dial_back(peers, &hello, &link, is_in_handshake)?,
-        Naming::ByID => exchange_locations(peers, hello, sender_ip),
-    }
+    dial_back(peers, &hello, &link, is_in_handshake)?;
     if !peers.admit(&from, &link, socket) {
         return Ok(());
     }
@@ -203,15 +199,6 @@ fn dial_back(
         "it claims to be {from}, but does not answer when we dial that address: check that the \
          address leads to it, and that it is not a copy of another machine"
     )))
-}
-
-/// We dial a replica as soon as we have its location, because the handshake passes on all that we
-/// know. So two replicas that only know the same third one soon know each other.
-fn exchange_locations(peers: &Arc<Peers>, hello: Hello, sender_ip: Option<IpAddr>) {
-    peers.learn_locations(hello, sender_ip);
-    for (name, link) in peers.links() {
-        ensure_dialer(peers, &name, &link);
-    }
 }
 
 fn read_hello(wire: &mut impl Wire) -> io::Result<Hello> {

@@ -33,51 +33,25 @@ pub(crate) mod transport;
 use super::mailbox::Mailbox;
 use super::sender::{Attachment, Dropped, PacketSender};
 use crate::api::address::{Address, check_group_name};
-use crate::endpoint::Endpoint;
-use crate::protocol::identity::Identity;
 use crate::protocol::packet::Packet;
 use incoming::{Acceptor, Listener};
 use link::{Group, Link};
 use little_raft::ReplicaID;
 use little_raft_system::streams::{self, Stream};
 use outgoing::ensure_dialer;
-use peers::{Naming, Peers};
-use std::collections::{BTreeMap, BTreeSet};
+use peers::Peers;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use transport::Transport;
 
-/// The network for a [`Replica`](little_raft::Replica) that you run yourself, over TCP unless you
-/// choose another [`Transport`]. You choose the IDs here, and must never reuse that of a replica
-/// whose disk was lost. A [`Host`](crate::Host) takes care of that for you.
-///
-/// ```
-/// use little_raft_cluster::storage::{ClusterID, Identity};
-/// use little_raft_cluster::transport::TcpNetwork;
-///
-/// let identity = Identity { cluster: ClusterID::random(), replica: 1 };
-/// let network = TcpNetwork::bind(identity, "127.0.0.1:0")?;
-/// network.set_peer(2, "127.0.0.1:7002");
-/// let endpoint = network.endpoint("orders", [1, 2])?;
-/// // This is the `Cluster` for your `Replica`.
-/// # Ok::<(), std::io::Error>(())
-/// ```
-///
-/// The network connects and reconnects in the background, and resolves host names again on every
-/// attempt. Processes tell each other all the addresses that they know, so you only have to tell a
-/// new member where the others are, and not the other way round. The network gives its replicas all
-/// three kinds of [`Hint`](little_raft::Hint).
-///
-/// We close a connection with a warning if it delivers a corrupt frame, comes from another cluster,
-/// or is meant for another replica. **Without TLS, anybody who can reach the port and knows the
-/// cluster ID can pose as a replica.**
-///
-/// Clones refer to the same network. The port is closed once they and all endpoints are dropped.
+/// A process's port and connections, which all of its groups share. The port is closed once all
+/// clones are dropped, along with the senders that they have handed out.
 #[derive(Clone)]
-pub struct TcpNetwork {
+pub(crate) struct Multiplexer {
     port: Arc<Port>,
 }
 
@@ -99,53 +73,27 @@ struct Port {
 }
 
 struct TcpAttachment {
-    network: TcpNetwork,
+    network: Multiplexer,
     group: Arc<Group>,
 }
 
-impl TcpNetwork {
-    /// Starts listening at `address`, which is `host:port`, as the given replica.
-    ///
-    /// # Errors
-    /// If the address cannot be bound, or a thread cannot be started.
-    pub fn bind(identity: Identity, address: &str) -> io::Result<TcpNetwork> {
-        TcpNetwork::bind_with(identity, address, Transport::tcp())
-    }
-
-    /// Like [`bind`](Self::bind), but with TLS or with streams of your own.
-    ///
-    /// # Errors
-    /// The same as for [`bind`](Self::bind).
-    pub fn bind_with(identity: Identity, address: &str, transport: Transport) -> io::Result<Self> {
-        let address = Address::parse(address)?;
-        let socket = listen(&transport, &address)?;
-        let bound = socket.as_ref().map(|socket| socket.local_addr()).transpose()?;
-        let own = Address::of(identity.replica);
-        let peers = Peers::new(identity.cluster.to_string(), own, Naming::ByID, transport);
-        peers.set_own_location(bound.map_or(address.to_string(), |bound| bound.to_string()));
-        TcpNetwork::start(peers, socket)
-    }
-
-    /// The network of a host, on which peers go by their addresses.
-    pub(crate) fn for_host(
+impl Multiplexer {
+    /// Starts listening. `address` is the one by which the peers know us.
+    pub(crate) fn open(
         cluster: &str, mut address: Address, transport: Transport,
-    ) -> io::Result<TcpNetwork> {
+    ) -> io::Result<Multiplexer> {
         let socket = listen(&transport, &address)?;
         if let Some(socket) = &socket {
             address = Address::parse(&with_real_port(address.as_str(), socket.local_addr()?))?;
         }
-        TcpNetwork::start(Peers::new(cluster.into(), address, Naming::ByAddress, transport), socket)
-    }
-
-    fn start(peers: Peers, socket: Option<Box<dyn streams::Port>>) -> io::Result<TcpNetwork> {
-        let peers = Arc::new(peers);
+        let peers = Arc::new(Peers::new(cluster.into(), address, transport));
         let incoming = Arc::new(Acceptor::new(peers.clone()));
         let listener =
             socket.map(|socket| Listener::start(socket, incoming.clone())).transpose()?;
         if let Some(listener) = &listener {
             log::info!("{} is listening at {}", peers.logger.name(), listener.address);
         }
-        Ok(TcpNetwork { port: Arc::new(Port { incoming, peers, listener }) })
+        Ok(Multiplexer { port: Arc::new(Port { incoming, peers, listener }) })
     }
 
     pub(crate) fn own_address(&self) -> &Address {
@@ -165,51 +113,9 @@ impl TcpNetwork {
         self.port.peers.tombstones.write().insert(group_id);
     }
 
-    /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
-    /// and returns at once. We use the `sender` in warnings, and to reach a peer whose own address
-    /// is one like `0.0.0.0:7000`.
-    ///
-    /// # Errors
-    /// If no thread can be started for the stream. It is dropped then, and the peer dials again.
-    pub fn accept(&self, stream: impl Stream + 'static, sender: Option<IpAddr>) -> io::Result<()> {
-        self.port.incoming.add(Arc::new(stream), sender)
-    }
-
-    /// The address at which we listen, or `None` with a [custom](Transport::custom) transport.
-    pub fn local_addr(&self) -> Option<SocketAddr> {
-        self.port.listener.as_ref().map(|listener| listener.address)
-    }
-
-    /// Sets the address of a replica, as `host:port`, and connects to it unless we are connected
-    /// already. If `id` is our own, it sets the address that we advertise to the others, so every
-    /// process can loop over the same list. Port 0 then stands for the port at which we listen.
-    pub fn set_peer(&self, id: ReplicaID, address: impl Into<String>) {
-        let peers = &self.port.peers;
-        let address = address.into();
-        let name = Address::of(id);
-        if name != peers.own {
-            let link = peers.configure(&name, address);
-            ensure_dialer(peers, &name, &link);
-        } else if let Some(bound) = self.local_addr() {
-            peers.set_own_location(with_real_port(&address, bound));
-        } else {
-            peers.set_own_location(address);
-        }
-    }
-
-    /// Returns the endpoint for this process's replica of a group. It ignores, with a warning, any
-    /// peer that was given other founders for that group.
-    ///
-    /// # Errors
-    /// If the group already has an endpoint, or if its name is not 1 to 64 lowercase letters,
-    /// digits, hyphens and underscores.
-    pub fn endpoint(
-        &self, group: &str, initial_members: impl IntoIterator<Item = ReplicaID>,
-    ) -> io::Result<Endpoint> {
-        let initial_members = postcard::to_stdvec(&BTreeSet::from_iter(initial_members));
-        let checksum = crc32fast::hash(&initial_members.map_err(io::Error::other)?);
-        let id = self.own_address().as_id().expect("users only get networks that go by ID");
-        Ok(Endpoint::new(self.attach(group, id)?, checksum.into()))
+    /// Takes over a connection that the program has accepted.
+    pub(crate) fn accept(&self, stream: impl Stream + 'static) -> io::Result<()> {
+        self.port.incoming.add(Arc::new(stream), None)
     }
 
     pub(crate) fn attach(&self, group: &str, id: ReplicaID) -> io::Result<PacketSender> {
@@ -244,11 +150,7 @@ fn with_real_port(address: &str, bound: SocketAddr) -> String {
 impl Attachment for TcpAttachment {
     fn send(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {
         let peers = &self.network.port.peers;
-        let Some(link) = peers.link(to) else {
-            let advice = format!("start replica {to} with the address of this one");
-            self.group.mailbox.logger.warn(&format!("has no address for replica {to}: {advice}"));
-            return Err(Dropped);
-        };
+        let link = peers.link(to);
         ensure_dialer(peers, to, &link);
         let is_queued = link.update(|state| state.push(&self.group, packet));
         if !is_queued {
@@ -284,10 +186,8 @@ impl Drop for Port {
     }
 }
 
-impl fmt::Debug for TcpNetwork {
+impl fmt::Debug for Multiplexer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut fields = f.debug_struct("TcpNetwork");
-        fields.field("name", self.own_address()).field("address", &self.local_addr());
-        fields.finish_non_exhaustive()
+        f.debug_struct("Multiplexer").field("address", self.own_address()).finish_non_exhaustive()
     }
 }

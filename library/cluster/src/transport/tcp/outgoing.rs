@@ -2,7 +2,7 @@
 
 use super::frame::{ConnectionID, Frame, Hello, MAGIC, NEWEST_VERSION, OLDEST_VERSION, Piece};
 use super::link::{Link, LinkState, Sending};
-use super::peers::{Naming, Peers};
+use super::peers::Peers;
 use super::transport::{TIMEOUT, Wire};
 use crate::api::address::Address;
 use crate::transport::inbox::PeerEventKind;
@@ -113,25 +113,21 @@ impl Dialer {
             );
         } else if !outage.is_logged {
             outage.is_logged = true;
-            let place = match peers.naming {
-                Naming::ByAddress => String::new(),
-                Naming::ByID => format!(" at {}", peers.locations_of(to).join(" or ")),
-            };
-            peers.logger.warn(&format!("cannot reach {to}{place}: {error}"));
+            peers.logger.warn(&format!("cannot reach {to}: {error}"));
         }
     }
 
-    /// Tries the peer's addresses in order, and uses the first connection that the peer accepts for
-    /// as long as it works. Fails if there is no such connection.
+    /// Tries each spelling of the peer's address, and uses the first connection that the peer accepts
+    /// for as long as it works. Fails if there is no such connection.
     fn dial_and_serve(&self) -> io::Result<()> {
         let mut last_error = io::Error::other("it has no address");
-        for address in self.peers.locations_of(&self.to) {
+        for address in self.to.spellings() {
             let dialed = self.peers.transport.dial(&address);
             match dialed.and_then(|socket| self.serve(&*socket, &address)) {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error,
             }
-            // We don't wait for the next address, which may be stale and take seconds to fail. If
+            // We don't wait for the next spelling, which may take seconds to fail. If
             // the peer is there after all, the hint costs an election at worst.
             if last_error.kind() == ErrorKind::ConnectionRefused {
                 self.peers.tell_all_groups(&self.to, PeerEventKind::Down);
@@ -176,7 +172,6 @@ impl Dialer {
             to: self.to.clone(),
             process: self.peers.process,
             connection,
-            locations: self.peers.advertised(),
         };
         let mut buffer = MAGIC.to_vec();
         Frame::Hello(hello).write(&mut buffer)?;

@@ -1,0 +1,76 @@
+//! What an `Endpoint` lets through, and what its `Control` shows.
+
+use crate::support::*;
+use crate::wire::append;
+use little_raft::{Cluster, Status};
+use little_raft_cluster::endpoint::TcpNetwork;
+use little_raft_cluster::transport::ChannelNetwork;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+#[test]
+fn an_endpoint_with_the_users_types_stops_following_a_leader_that_it_cannot_read() {
+    let network = ChannelNetwork::default();
+    let [mut leader, mut follower] = [1, 2].map(|id| network.endpoint(id));
+    leader.send_message(2, append(1, 2, 0, vec![51u32]));
+    assert_eq!(follower.receive_messages(), [append(1, 2, 0, vec![51i8])]);
+    leader.send_message(2, append(1, 2, 1, vec![300u32]));
+    leader.send_message(2, append::<u32>(1, 2, 2, Vec::new()));
+    assert_eq!(Cluster::<i8>::receive_messages(&mut follower), []);
+}
+
+#[test]
+fn an_endpoint_drops_a_field_of_a_transition_only_on_request() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Letter {
+        body: String,
+    }
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Empty {}
+
+    for (unchecked, received) in [("entries", 0), ("body", 1)] {
+        let network = ChannelNetwork::default();
+        let mut follower = network.endpoint(2).with_unchecked_fields(&[unchecked]);
+        network.endpoint(1).send_message(2, append(1, 2, 0, vec![Letter { body: "hello".into() }]));
+        assert_eq!(Cluster::<Empty>::receive_messages(&mut follower).len(), received);
+    }
+}
+
+#[test]
+fn an_endpoint_with_other_initial_members_is_kept_out() {
+    keep_warnings();
+    let networks = [1, 2, 3].map(|id| TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap());
+    for network in &networks[1..] {
+        network.set_peer(1, networks[0].address()).unwrap();
+    }
+    let [mut ours, mut friend, mut stranger] =
+        [(0, 3), (1, 3), (2, 4)].map(|(index, initial_members)| {
+            networks[index].endpoint("strict", 1..=initial_members).unwrap()
+        });
+    let warning = format!("of strict ignores {}", networks[2].address());
+    let mut senders = BTreeSet::new();
+    wait_until("a message from each", || {
+        friend.send_message(1, append::<u8>(2, 1, 0, Vec::new()));
+        stranger.send_message(1, append::<u8>(3, 1, 0, Vec::new()));
+        let messages = Cluster::<u8>::receive_messages(&mut ours);
+        senders.extend(messages.iter().map(|message| message.from_id));
+        senders.contains(&2) && warnings_with(&warning) > 0
+    });
+    assert_eq!(senders, [2].into());
+}
+
+#[test]
+fn a_control_shows_no_leader_while_its_replica_is_stuck_and_no_status_once_it_has_stopped() {
+    let mut endpoint = ChannelNetwork::default().endpoint(1).with_election_timeout(DEADLINE);
+    let control = endpoint.control();
+    let leader = || control.status().map(|status| status.leader);
+    assert_eq!(leader(), None);
+    let mut status = Status::default();
+    status.leader = Some(1);
+    Cluster::<u8>::register_status(&mut endpoint, status);
+    assert_eq!(leader(), Some(Some(1)));
+    let endpoint = endpoint.with_election_timeout(Duration::from_millis(1));
+    wait_until_eq(leader, Some(None));
+    drop(endpoint);
+    assert_eq!(leader(), None);
+}
