@@ -2,7 +2,7 @@
 
 use crate::proxy::{Filter, relay};
 use crate::support::*;
-use crate::wire::{Peer, WELCOME, frame, wait_until_closed};
+use crate::wire::{Peer, WELCOME, frame, greet, hello, wait_until_closed};
 use little_raft::Hint;
 use little_raft_cluster::Host;
 use little_raft_cluster::endpoint::TcpNetwork;
@@ -174,6 +174,31 @@ fn a_dial_that_hangs_holds_up_no_other_peer() {
     has_hung.recv_timeout(DEADLINE).unwrap();
     one.set_peer(2, "two");
     one.reach(&mut two);
+}
+
+#[test]
+fn a_peer_that_we_cannot_reach_is_only_forgotten_once_it_stops_reaching_us() {
+    keep_warnings();
+    let board = Switchboard::default();
+    let mut one = board.peer(1, "one", board.transport());
+    one.set_peer(2, "talker");
+    let (mut stream, _) = greet(board.dial_as("talker", 0, "one"), &hello("talker", "one"));
+    one.wait_for_hint(Hint::Reconnected(2));
+    board.lines.lock().remove("talker");
+    let mut talk_until = |warning| {
+        wait_until(warning, || {
+            let report = frame(&[4, 0]);
+            stream.write_all(&report).unwrap();
+            warnings_with(warning) > 0
+        })
+    };
+    talk_until("cannot reach talker");
+    // This outage begins a second later, so by its end, the first one has lasted long enough too.
+    one.dial(3, "nobody");
+    talk_until("stopped dialing nobody");
+    assert_eq!(warnings_with("stopped dialing talker"), 0);
+    drop(stream);
+    wait_for_warning("stopped dialing talker");
 }
 
 #[test]
