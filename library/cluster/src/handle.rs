@@ -220,7 +220,7 @@ impl<S: Store> Handle<S> {
 
     /// Makes the voter at `address` the leader (thesis §3.10). Commands have to wait during the
     /// transfer. Until the next election, it then only hands over if it is unhealthy, whatever its
-    /// [priority](Config::leader_priority), and however many groups its host leads.
+    /// [priority](crate::Config::leader_priority), and however many groups its host leads.
     ///
     /// # Errors
     /// [`Error::NotVoter`] or [`Error::TransferFailed`].
