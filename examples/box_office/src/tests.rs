@@ -30,7 +30,6 @@ fn each_show_has_a_group_of_its_own() -> Result<()> {
     let matinee = host.start("matinee", config.clone(), Show::new(0))?;
     let evening = host.start("evening", config, Show::new(80))?;
     assert_eq!(matinee.submit(buy("ann")).wait()?, None);
-    matinee.dissolve().wait()?;
     drop(matinee);
     host.erase("matinee")?;
     assert_eq!(evening.submit(buy("ann")).wait()?, Some(1));

@@ -264,16 +264,6 @@ impl<S: Store> Handle<S> {
         self.shared.change(Ok(Change::Probe))
     }
 
-    /// **Deletes the group.** Every member [ends](crate::error::FenceReason), even one that is off right now, but
-    /// keeps its data until you [erase](crate::Host::erase) it. Then the name can be used again.
-    ///
-    /// # Errors
-    /// After [`Error::OutcomeUnknown`], repeat the call. If the first one has worked after all, you
-    /// get [`Error::Fenced`].
-    pub fn dissolve(&self) -> Pending<()> {
-        self.shared.change(Ok(Change::Dissolve))
-    }
-
     /// Takes a snapshot of this replica's state now. The replica never decodes the commands before
     /// it again. After a start, this waits until the replica has caught up with what it had shown.
     ///

@@ -6,7 +6,6 @@ use crate::api::dyn_store::DynStore;
 use crate::api::store::Store;
 use crate::handle::Handle;
 use crate::monitor::placement::HostLoad;
-use crate::protocol::meta::GroupID;
 use crate::replica::shared::Shared;
 use crate::replica::start::{Resources, start};
 use crate::storage::data_dir::DataDir;
@@ -49,7 +48,6 @@ const MAX_NAME_BYTES: usize = 64;
 /// assert_eq!(apples.submit(3).wait()?, 3);
 /// assert_eq!(pears.submit(4).wait()?, 4);
 ///
-/// pears.dissolve().wait()?;
 /// drop(pears);
 /// host.erase("pears")?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -106,9 +104,6 @@ impl Host {
         let address = Address::parse(address)?;
         let data_dir = Arc::new(DataDir::open(dir.as_ref(), cluster)?);
         let network = TcpNetwork::for_host(cluster, address, transport)?;
-        for GroupID(group_id) in data_dir.manifest().tombstones {
-            network.add_tombstone(group_id);
-        }
         Ok(Host { network, data_dir, load: HostLoad::default() })
     }
 
@@ -153,7 +148,11 @@ impl Host {
 
     /// **Deletes this host's data of a group,** even if it is damaged. Nothing else ever does that.
     /// If you start the group here again, it is a new replica. The other members are not told, so
-    /// first [remove](Handle::remove_member) this one, or [dissolve](Handle::dissolve) the group.
+    /// [remove](Handle::remove_member) this one first if the group is to go on without it.
+    ///
+    /// To delete a group, stop it on every host, and then erase it on each. That frees its name. A
+    /// member that was off can be erased when it comes back. Until then, it cannot harm a new
+    /// group of that name, but no replica that hears from it bootstraps one.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] if the group is running, or any error of the disk. The call is

@@ -1,6 +1,6 @@
 //! The threads that call a replica, and check what they are told.
 
-use crate::history::{self, CommandID, DONE, HEALTHY, History, Summary};
+use crate::history::{self, CommandID, HEALTHY, History, Summary};
 use crate::ledger::{Item, Release, dawdle};
 use crate::logs;
 use crate::members::{self, Change};
@@ -41,8 +41,6 @@ pub(crate) trait AnyClient {
     fn process(&self) -> ProcessID;
 
     fn change(&self, change: &Change);
-
-    fn dissolve(&self);
 
     /// Where this replica thinks that a member is.
     fn machine_of(&self, id: ReplicaID) -> Option<MachineID>;
@@ -365,13 +363,6 @@ impl<S: Release> AnyClient for Client<S> {
             trace!("{change:?} of g{}: {result:?}", self.group);
             self.accept(result, "changes")
         });
-    }
-
-    fn dissolve(&self) {
-        if self.handle.dissolve().wait().is_ok() {
-            let is_dissolved = logs::with(self.group, |logs| logs.is_dissolved());
-            check!(is_dissolved, DONE, "the group has not been dissolved");
-        }
     }
 
     fn machine_of(&self, id: ReplicaID) -> Option<MachineID> {

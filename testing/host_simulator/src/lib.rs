@@ -23,7 +23,7 @@
 //! | the status is true | neither it nor a subscription is ahead of the state |
 //! | done means done | a change that succeeds has been committed, and a snapshot or a backup is durable |
 //! | the disk keeps its promises | a replica starts with the term, vote and entries that it had persisted, and `recover` finds all that it has shown. With damaged files, either may refuse instead |
-//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; founders that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded, dissolved or outvoted ends |
+//! | mistakes are noticed | a bad name, another cluster, a second process and a copy get nowhere; founders that differ wait; a wiped or moved replica has a new ID, and one that is rolled back, superseded or outvoted ends; a deleted group frees its name |
 //! | healthy replicas run | a replica only stops, ends, fails to start or is outdated for a reason that we gave it |
 //! | calls end in time | whatever their replica is doing |
 //! | queues are bounded | no call, proposal or packet is added to a queue that has reached its limit |

@@ -50,8 +50,6 @@ struct Entry {
     commands: Vec<CommandID>,
     membership: Option<Arc<Membership>>,
     state: Summary,
-    /// Whether this entry or an earlier one ends the group.
-    is_dissolved: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -128,10 +126,6 @@ impl Logs {
     pub(crate) fn was_removed(&self, id: ReplicaID) -> bool {
         let is_member = |it: &CommittedMembership| it.membership.members().contains(&id);
         self.memberships.iter().skip_while(|it| !is_member(it)).any(|it| !is_member(it))
-    }
-
-    pub(crate) fn is_dissolved(&self) -> bool {
-        self.entries[&self.last_committed()].is_dissolved
     }
 
     pub(crate) fn latest_leader(&self) -> Option<MachineID> {
@@ -223,22 +217,15 @@ impl Logs {
                         .eq(encoded_commands(&entry.transitions));
                 check!(is_same, LOG_MATCHING, "two logs differ at or before {id:?}");
             } else {
-                let was_dissolved = self.entries.get(&previous).is_some_and(|it| it.is_dissolved);
-                let end =
-                    entry.transitions.iter().position(|it| matches!(it, Transition::Dissolve));
-                let end = if was_dissolved { Some(0) } else { end };
-                let applied = &entry.transitions[..end.unwrap_or(entry.transitions.len())];
-                let commands = Vec::from_iter(encoded_commands(applied).filter_map(id_of));
-                let is_dissolved = end.is_some();
+                let commands =
+                    Vec::from_iter(encoded_commands(&entry.transitions).filter_map(id_of));
                 let before = self.state_after(previous).unwrap_or_default();
                 let state = history::with(self.group, |history| {
                     commands.iter().fold(before, |state, id| history.after(state, *id))
                 });
                 let little_raft::Entry { transitions, membership, .. } = entry.clone();
-                self.entries.insert(
-                    id,
-                    Entry { previous, transitions, commands, membership, state, is_dissolved },
-                );
+                self.entries
+                    .insert(id, Entry { previous, transitions, commands, membership, state });
             }
             previous = id;
         }

@@ -38,6 +38,9 @@ pub(crate) struct Machine {
     /// The last end that one of its replicas has come to.
     pub(crate) end: Option<FenceReason>,
     pub(crate) is_shutting_down: bool,
+    /// Whether the program erases its groups instead of starting them, and whether it has done so.
+    pub(crate) should_erase: bool,
+    pub(crate) has_erased: bool,
     clients: BTreeMap<GroupID, Weak<dyn AnyClient>>,
 }
 
@@ -158,9 +161,8 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     let is_bound = |machine| replicas::folder(group, machine).is_bound;
     // If all founders were blank and willing, nothing could tell them from a new cluster.
     let is_founded = logs::with(group, |logs| logs.membership()).is_some();
-    let is_dissolved = logs::with(group, |logs| logs.is_dissolved());
     let has_witness = (1..=scenario.initial_members).any(|other| other != id && is_bound(other));
-    if !is_founded || (has_witness && !is_dissolved) {
+    if !is_founded || has_witness {
         config = config.bootstrapping();
     }
     // Nothing keeps a replica from consenting, so an operator only allows that for the first time.
@@ -190,6 +192,11 @@ fn run_replica<S: Release>(
 ) -> io::Result<()> {
     let scenario = scenario();
     let id = machine();
+    if with(id, |machine| machine.should_erase) {
+        erase(host, group)?;
+        with(id, |machine| machine.has_erased |= is_alive());
+        return Ok(());
+    }
     let (config, ledger) = configure(group, is_mistyped);
     let former_ids = replicas::folder(group, id).former_ids;
     let handle = host.start(&group_name(group), config, S::open(ledger, is_new)?)?;
@@ -249,7 +256,6 @@ fn on_end(host: &Host, group: GroupID, id: ReplicaID, end: FenceReason) -> io::R
     let mut ids = folder.former_ids.iter().chain(&folder.id).chain([&id]);
     let has_reason = logs::with(group, |logs| match end {
         FenceReason::Removed => ids.any(|id| logs.was_removed(*id)),
-        FenceReason::Dissolved => logs.is_dissolved(),
         FenceReason::RolledBack => folder.is_rolled_back,
         FenceReason::Diverged => folder.is_rotten,
         _ => false,
@@ -264,6 +270,10 @@ fn on_end(host: &Host, group: GroupID, id: ReplicaID, end: FenceReason) -> io::R
     if is_stormy() && chance(0.5) {
         return Ok(());
     }
+    erase(host, group)
+}
+
+fn erase(host: &Host, group: GroupID) -> io::Result<()> {
     forget_promises(machine(), group);
     host.erase(&group_name(group))?;
     if is_alive() {

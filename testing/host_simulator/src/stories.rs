@@ -1,21 +1,21 @@
 //! The mistakes that are only survivable in the right setting, and the end of a group. Each story
 //! begins with a healthy cluster that has a single group, and ends the run.
 
-use crate::history::{self, FOLLOWS_LOG, MISTAKES};
-use crate::ledger::ROTS_ON;
+use crate::history::{self, MISTAKES};
+use crate::ledger::{New, ROTS_ON};
 use crate::logs;
 use crate::mistakes::{self, Image};
-use crate::os;
 use crate::os::dice::{self, chance};
 use crate::os::network::{self, name_of};
 use crate::os::scheduler::{self, MachineID, NEVER, Time, check, count, trace};
+use crate::os::{self, disk};
 use crate::program::{self, CLUSTER};
 use crate::replicas::{self, Folder};
 use crate::scenario::{FIRST_CLONE, scenario, set_quiet};
 use crate::service::{expect, expect_repair, expect_service, machines};
-use little_raft_cluster::Error;
 use little_raft_cluster::config::Joining;
 use little_raft_cluster::error::{FenceReason, NotMemberReason};
+use little_raft_cluster::{Error, Handle};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -34,8 +34,10 @@ pub(crate) fn tell_one() {
         diverge(&voters);
     } else if voters.len() >= 3 && chance(0.7) {
         roll_back(&voters);
+    } else if voters.len() >= 3 && chance(0.5) {
+        erase_one_member(&voters);
     } else {
-        dissolve(&members, &voters);
+        delete_group(&members, &voters);
     }
 }
 
@@ -135,34 +137,91 @@ fn diverge(voters: &BTreeSet<MachineID>) {
     expect_service(&BTreeSet::new());
 }
 
-/// The only founder is replaced by an empty machine with the same name and the same command.
+/// The only initial member is replaced by an empty machine with the same name and the same command.
 fn wipe_lone_founder() {
     count("wiped lone founders");
     switch_off(1);
+    bootstrap_alone(1, expect_to_yield);
+}
+
+/// One voter is erased while the others go on, and is then told to bootstrap alone.
+fn erase_one_member(voters: &BTreeSet<MachineID>) {
+    count("erased members");
+    let victim = dice::any(voters.iter().copied()).expect("there are three");
+    erase_on(&[victim].into());
+    hand_over_disk(victim);
+    bootstrap_alone(victim, |replica, is_reached_early| {
+        // It has seen a leader, so it must not take the silence for a deletion.
+        scenario().machines().for_each(switch_off);
+        scheduler::sleep(2 * SETTLING_TIME);
+        expect_to_yield(replica, is_reached_early);
+    });
+}
+
+/// The group is stopped and erased under load, if possible while a member is off. That straggler
+/// comes back before or after one of the others has bootstrapped the next group of that name.
+fn delete_group(members: &BTreeSet<MachineID>, voters: &BTreeSet<MachineID>) {
+    count("deleted groups");
+    let can_be_absent = |machine: &MachineID| voters.len() >= 2 || !voters.contains(machine);
+    let absent = BTreeSet::from_iter(dice::any(members.iter().copied().filter(can_be_absent)));
+    let heir = dice::any(members.difference(&absent).copied()).expect("a voter is present");
+    absent.iter().copied().for_each(switch_off);
+    erase_on(&scenario().machines().filter(|it| !absent.contains(it)).collect());
+    hand_over_disk(heir);
+    absent.iter().copied().for_each(switch_on);
+    bootstrap_alone(heir, move |replica, is_reached_early| {
+        if is_reached_early && !absent.is_empty() {
+            expect_to_yield(replica, is_reached_early);
+            erase_on(&absent);
+            scheduler::sleep(2 * SETTLING_TIME);
+        }
+        let result = replica.read_stale(|_| ());
+        check!(result.is_ok(), MISTAKES, "the next group of that name reads {result:?}");
+    });
+}
+
+/// Stops the group on these machines, and waits until they have erased it.
+fn erase_on(machines: &BTreeSet<MachineID>) {
+    for &machine in machines {
+        program::with(machine, |machine| machine.should_erase = true);
+        program::shut_down(machine);
+    }
+    expect(MISTAKES, || {
+        let busy = machines.iter().filter(|it| !program::with(**it, |it| it.has_erased));
+        busy.map(|machine| format!("m{machine} has not erased the group")).collect()
+    });
+}
+
+/// Switches a machine off, and gives its disk to [`bootstrap_alone`] as a power cut would leave it.
+fn hand_over_disk(machine: MachineID) {
+    switch_off(machine);
+    let volume = disk::with(machine, |disk| disk.volume.after_power_cut());
+    disk::with(FIRST_CLONE, |disk| disk.volume = volume);
+}
+
+/// Starts a lone initial member under the name of a machine that is off. It runs on an outsider,
+/// because its group is no part of the history. Once the others have had time to reach it, `judge`
+/// gets the replica, and whether they could do so before it was due to bootstrap.
+fn bootstrap_alone(machine: MachineID, judge: impl FnOnce(&Handle<New>, bool) + 'static) {
     network::with(|wires| wires.private_names.clear());
     scheduler::sleep(SETTLING_TIME);
-    let take_name = || network::with(|wires| wires.stale_names.insert(1, (FIRST_CLONE, NEVER)));
     let is_reached_early = chance(0.5);
     let is_done = Rc::new(Cell::new(false));
     mistakes::run_outsider(FIRST_CLONE, {
         let is_done = is_done.clone();
         move || {
             let mut config = scenario().config.clone().bootstrapping();
+            config.seeds = vec![name_of(machine)];
             config.joining = Joining::Never;
             config.election_timeout_range = (SETTLING_TIME / 2, SETTLING_TIME / 2);
-            let (_host, replica) = mistakes::start(CLUSTER, &name_of(1), config)?;
+            let (_host, replica) = mistakes::start(CLUSTER, &name_of(machine), config)?;
             if !is_reached_early {
                 scheduler::sleep(SETTLING_TIME);
-                check!(replica.read_stale(|_| ()).is_ok(), history::HEALTHY, "it has not founded");
+                check!(replica.read_stale(|_| ()).is_ok(), history::HEALTHY, "it has no group");
             }
-            take_name();
+            network::with(|wires| wires.stale_names.insert(machine, (FIRST_CLONE, NEVER)));
             scheduler::sleep(2 * SETTLING_TIME);
-            let refusal = match is_reached_early {
-                true => Error::NotMember(NotMemberReason::Wiped),
-                false => Error::Fenced(FenceReason::Superseded),
-            };
-            let result = replica.read_stale(|_| ());
-            check!(result == Err(refusal), MISTAKES, "a wiped founder reads {result:?}");
+            judge(&replica, is_reached_early);
             is_done.set(true);
             Ok(())
         }
@@ -172,28 +231,11 @@ fn wipe_lone_founder() {
     }
 }
 
-/// The group is dissolved under load, perhaps while a member is off. By the time that it comes
-/// back, the others have been restarted, and may have erased their folders.
-fn dissolve(members: &BTreeSet<MachineID>, voters: &BTreeSet<MachineID>) {
-    count("dissolved groups");
-    let can_be_absent = |machine: &MachineID| voters.len() >= 3 || !voters.contains(machine);
-    let absent = dice::any(members.iter().copied().filter(can_be_absent));
-    let present = members - &absent.into_iter().collect();
-    absent.into_iter().for_each(switch_off);
-    expect(MISTAKES, || {
-        if logs::with(0, |logs| logs.is_dissolved()) {
-            return Vec::new();
-        }
-        let caller = dice::any(present.iter().copied()).expect("a quorum is present");
-        program::call(caller, 0, "operator", |client| client.dissolve());
-        vec!["the group is not dissolved".into()]
-    });
-    expect_end(&present, FenceReason::Dissolved);
-    scheduler::sleep(dice::up_to(SETTLING_TIME));
-    present.iter().copied().for_each(os::cut_power);
-    absent.into_iter().for_each(switch_on);
-    expect_end(members, FenceReason::Dissolved);
-    let last = logs::with(0, |logs| logs.commands_up_to(usize::MAX));
-    let applied = history::with(0, |history| history.applied);
-    check!(applied <= last, FOLLOWS_LOG, "a command was applied after the dissolution");
+fn expect_to_yield(replica: &Handle<New>, is_reached_early: bool) {
+    let refusal = match is_reached_early {
+        true => Error::NotMember(NotMemberReason::Wiped),
+        false => Error::Fenced(FenceReason::Superseded),
+    };
+    let result = replica.read_stale(|_| ());
+    check!(result == Err(refusal), MISTAKES, "a lone initial member reads {result:?}");
 }

@@ -106,8 +106,6 @@ pub enum NotMemberReason {
 pub enum FenceReason {
     /// It was removed from the group, or replaced.
     Removed,
-    /// The group was [dissolved](crate::Handle::dissolve).
-    Dissolved,
     /// Its directory is an old copy. A peer remembers a start or an entry that it lacks.
     RolledBack,
     /// It founded its group alone, and has since been reached by an earlier group of that name,
@@ -248,7 +246,8 @@ impl fmt::Display for NotMemberReason {
             NotMemberReason::Wiped => f.write_str(
                 "the group has a member at this address, but its data is not here: restart it \
                  with the right volume. If the data is lost, call `add_voter` at another member, or \
-                 `recover` if no quorum is left",
+                 `recover` if no quorum is left. If you are deleting the group, erase it on the \
+                 other hosts too",
             ),
             NotMemberReason::EarlierGroup { member } => write!(
                 f,
@@ -278,7 +277,6 @@ impl fmt::Display for FenceReason {
                 "this replica was removed from the group: ask a member. To add it again, erase it, \
                  and start it with a member among its seeds"
             }
-            FenceReason::Dissolved => "the group was dissolved: erase this replica",
             FenceReason::RolledBack => {
                 "this replica's directory is an old copy, and may lack writes that it has \
                  acknowledged: put the current one back, or erase it and call `add_voter` at \

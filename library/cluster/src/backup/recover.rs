@@ -312,7 +312,7 @@ impl Survivor {
             let mut place = CommandPlace { index: position.last.index + 1, number: 0 };
             for transition in entry.transitions.iter() {
                 place.number += usize::from(matches!(transition, Transition::Command { .. }));
-                if matches!(transition, Transition::Dissolve) || Some(place) == fatal {
+                if Some(place) == fatal {
                     position.last = self.last;
                     break 'log;
                 }

@@ -7,7 +7,7 @@
 
 use crate::api::address::Address;
 use crate::api::config::Config;
-use crate::api::error::{Error, FenceReason};
+use crate::api::error::Error;
 use crate::api::pending::{Pending, Promise, Wakers, promise};
 use crate::protocol::discovery::{DiscoveryRequest, Newcomer};
 use crate::protocol::message::{Change, ChangeError, ChangeID, Leadership, Output, PeerMessage};
@@ -207,14 +207,9 @@ impl Changes {
         }
     }
 
-    /// The error `Ended(Dissolved)` is just what a call for the dissolution has been waiting for.
     pub(crate) fn fail_all(&mut self, error: &Error, wakers: &mut Wakers) {
         for call in self.waiting.drain(..) {
-            if *error == Error::Fenced(FenceReason::Dissolved) && call.wants(&Change::Dissolve) {
-                call.promise.resolve(Ok(()), wakers);
-            } else {
-                call.give_up(error.clone(), wakers);
-            }
+            call.give_up(error.clone(), wakers);
         }
     }
 }

@@ -71,7 +71,6 @@ enum Step {
     Probe,
     Transfer(ReplicaID),
     ChangeMembers(Membership),
-    Dissolve,
     Finish(Result<(), ChangeError>),
 }
 
@@ -122,7 +121,6 @@ impl Reconfigurer {
             Step::ChangeMembers(Membership { voters, learners, .. }) => {
                 self.request = Some((Some(id), Request::ChangeMembers { voters, learners }));
             }
-            Step::Dissolve => self.proposals.push(Transition::Dissolve),
             Step::Finish(result) => {
                 self.is_chosen |= result.is_ok() && matches!(change, Change::Transfer(_));
                 self.finish(id, result, output);
@@ -192,7 +190,6 @@ fn next_step(
     let current = &status.membership;
     let mut wanted = Membership::clone(current);
     match change {
-        Change::Dissolve => return Step::Dissolve,
         Change::Probe => {
             let Some(probe) = record.probe else { return Step::Probe };
             let is_done = current.voters.iter().all(|id| has_stored(*id, probe, status, peers));

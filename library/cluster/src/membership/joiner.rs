@@ -17,6 +17,7 @@ use crate::api::error::NotMemberReason;
 use crate::protocol::discovery::{
     BootstrapOffer, DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence,
 };
+use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, HighWaterMarks, MemberMeta};
 use crate::protocol::stats::PeerStats;
 use little_raft::ReplicaID;
@@ -46,6 +47,9 @@ pub(crate) struct Joiner {
     /// even if all its members turn blank, because that is just what a rollout looks like that
     /// mounts the wrong volumes.
     existing: BTreeMap<GroupID, Address>,
+    /// The exception: the groups that our host has left, and that have not shown us a leader. Each
+    /// comes with the time at which we last heard from it.
+    presumed_deleted: BTreeMap<GroupID, Instant>,
     /// How the offer of somebody who counts us as a founder differed from ours, and when.
     dissent: Option<(NotMemberReason, Instant)>,
 }
@@ -93,6 +97,7 @@ impl Joiner {
             answer_lifetime: longest,
             heard: BTreeMap::new(),
             existing: BTreeMap::new(),
+            presumed_deleted: BTreeMap::new(),
             dissent: None,
         }
     }
@@ -115,14 +120,19 @@ impl Joiner {
         known.filter(|address| **address != self.own.address).collect()
     }
 
-    pub(crate) fn existing(&self) -> impl Iterator<Item = GroupID> {
-        self.existing.keys().copied()
+    /// Takes the groups that our host has left.
+    pub(crate) fn presume_deleted(&mut self, groups: BTreeSet<GroupID>, now: Instant) {
+        self.presumed_deleted.extend(groups.into_iter().map(|group| (group, now)));
     }
 
-    pub(crate) fn on_dissolved(&mut self, dissolved: GroupID) {
-        self.existing.remove(&dissolved);
-        self.heard
-            .retain(|_, it| !matches!(it, Heard::Member { group, .. } if *group == dissolved));
+    /// Forgets the groups that we presume deleted, once they have fallen silent. While we still
+    /// hear from one, it may just be electing a leader, so we must not bootstrap beside it.
+    pub(crate) fn forget_deleted_groups(&mut self, now: Instant) {
+        let is_gone = |group: &GroupID| {
+            self.presumed_deleted.get(group).is_some_and(|at| now - *at >= self.answer_lifetime)
+        };
+        self.existing.retain(|group, _| !is_gone(group));
+        self.heard.retain(|_, it| !matches!(it, Heard::Member { group, .. } if is_gone(group)));
     }
 
     pub(crate) fn request(&self) -> DiscoveryRequest {
@@ -164,12 +174,20 @@ impl Joiner {
         self.consent == Consent::ToAny && self.offer.is_none() && !self.is_lost
     }
 
-    /// Call this for each packet.
-    pub(crate) fn on_header(&mut self, from: &Address, group_id: u64, header: &Header) {
+    pub(crate) fn on_packet(
+        &mut self, from: &Address, group_id: u64, header: &Header, message: &PeerMessage,
+        now: Instant,
+    ) {
+        let group = GroupID(group_id);
+        if message.shows_leader() {
+            self.presumed_deleted.remove(&group);
+        } else if let Some(heard_at) = self.presumed_deleted.get_mut(&group) {
+            *heard_at = now;
+        }
         let Some(expected) = header.to else { return };
         // Whoever restores a backup knows that there was an earlier group.
         if !self.is_restore || expected == self.own.id {
-            self.existing.insert(GroupID(group_id), from.clone());
+            self.existing.insert(group, from.clone());
         }
     }
 

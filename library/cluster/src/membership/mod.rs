@@ -5,7 +5,7 @@
 //! IDs. A replica is one group's folder at one address, and it goes through these stages:
 //!
 //! ```text
-//!                    founds the group, or is added            removed, dissolved, ...
+//!                    founds the group, or is added            removed, rolled back, ...
 //!     joiner ─────────────────────────────────► local ─────────────────────────────► ended
 //!       ▲   ▲                                        │                                    │
 //!       │   └────────── starts at another address ───┘                                    │

@@ -16,8 +16,6 @@ pub(crate) const ENTRY_BYTES: usize = 512;
 pub enum Transition {
     /// What the core appends for each new leader.
     Noop,
-    /// The end of the group. Nothing after it is ever applied.
-    Dissolve,
     /// A command of the user's.
     Command {
         /// Lets the replica at which the command was submitted recognize it.

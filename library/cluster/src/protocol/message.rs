@@ -105,8 +105,6 @@ pub(crate) enum Change {
     Set { voters: BTreeSet<Address>, learners: BTreeSet<Address> },
     /// This voter is the leader.
     Transfer(Address),
-    /// The group is dissolved. No leader answers this, because the caller's replica stops too.
-    Dissolve,
     /// Every voter has written a new entry.
     Probe,
 }
@@ -151,6 +149,17 @@ impl PeerMessage {
     /// that has removed it.
     pub(crate) fn is_for_fenced_replicas(&self) -> bool {
         self.is_discovery() || matches!(self, PeerMessage::Changed { .. })
+    }
+
+    /// Whether this message shows that its sender's group has a leader.
+    pub(crate) fn shows_leader(&self) -> bool {
+        match self {
+            PeerMessage::Raft(message) => {
+                matches!(message.body, Body::Append { .. } | Body::InstallSnapshot { .. })
+            }
+            PeerMessage::DiscoveryResponse { leadership, .. } => leadership.is_some(),
+            _ => false,
+        }
     }
 
     pub(crate) fn into_packet(self, group_id: u64, header: &Header) -> io::Result<Packet> {

@@ -45,9 +45,6 @@ pub(super) struct Driver {
     is_in_entry: bool,
     /// Whether the state needs a comparison that `verifier` does not know of yet.
     has_changed: bool,
-    /// Whether the core has given us [`Transition::Dissolve`]. The applier gets nothing from then
-    /// on.
-    is_dissolved: bool,
     snapshot_policy: SnapshotPolicy,
     /// A snapshot that the core has yet to take from us.
     finished: Option<Snapshot<SnapshotData>>,
@@ -77,7 +74,6 @@ impl Driver {
             queued: LogId::default(),
             is_in_entry: false,
             has_changed: false,
-            is_dissolved: false,
             snapshot_policy: SnapshotPolicy::new(shared.clone()),
             finished: None,
             verifier: DigestVerifier::new(shared.config.consistency_check_interval),
@@ -346,7 +342,7 @@ impl Driver {
     fn begin_work(&mut self, now: Instant) {
         self.router.send_calls(now);
         self.router.schedule_work(now, self.worker.is_full());
-        if self.is_in_entry || self.is_dissolved || self.finished.is_some() {
+        if self.is_in_entry || self.finished.is_some() {
             return;
         }
         let snapshot_sender = self.router.leader.as_ref().map(|leader| &leader.snapshot_sender);
@@ -475,7 +471,6 @@ impl StateMachine<Transition, SnapshotData> for Driver {
         match transition {
             // A new leader knows nothing of the round that its predecessor may have begun.
             Transition::Command { .. } | Transition::Noop => self.has_changed = true,
-            Transition::Dissolve => self.is_dissolved = true,
             Transition::ComputeHash(round) => {
                 self.has_changed = false;
                 self.verifier.on_compute_hash();
@@ -485,21 +480,14 @@ impl StateMachine<Transition, SnapshotData> for Driver {
             }
             Transition::VerifyHash(_) => {}
         }
-        if !self.is_dissolved {
-            self.worker.add_transition(transition);
-        }
+        self.worker.add_transition(transition);
     }
 
     fn register_applied_index(&mut self, index: usize, term: usize) {
         self.queued = LogId { term, index };
         self.is_in_entry = false;
         self.snapshot_policy.count_entry();
-        if self.is_dissolved {
-            self.worker.settle_calls();
-            self.router.bus.fence(FenceReason::Dissolved);
-        } else {
-            self.worker.finish_entry(self.queued);
-        }
+        self.worker.finish_entry(self.queued);
         let now = system::now();
         self.handle_events(now);
         self.begin_work(now);

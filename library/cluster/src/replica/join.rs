@@ -9,9 +9,9 @@ use crate::api::config::Bootstrap;
 use crate::api::error::{FenceReason, NotMemberReason};
 use crate::api::snapshot_writer::Encoder;
 use crate::membership::joiner::{Decision, Joiner};
-use crate::protocol::discovery::{BootstrapOffer, DiscoveryRequest};
+use crate::protocol::discovery::BootstrapOffer;
 use crate::protocol::message::PeerMessage;
-use crate::protocol::meta::{GroupID, MemberMeta, ORIGIN, ReplicaMeta, founding_of};
+use crate::protocol::meta::{MemberMeta, ORIGIN, ReplicaMeta, founding_of};
 use crate::storage::replica_storage::{OpenLog, ReplicaStorage, begin_log, cannot_store};
 use crate::transport::inbox::Received;
 use crate::transport::sender::PacketSender;
@@ -54,7 +54,7 @@ pub(super) fn join_group(
     let has_had_data =
         storage.has_had_data() || shared.state.inspect(|store| store.position())?.is_some();
     let offer = prepare_offer(shared, &meta)?;
-    let joiner = Joiner::new(
+    let mut joiner = Joiner::new(
         shared.mailbox.id,
         shared.mailbox.address.clone(),
         previous.cloned(),
@@ -63,16 +63,13 @@ pub(super) fn join_group(
         offer,
         has_had_data,
     );
+    joiner.presume_deleted(storage.left_groups(), system::now());
     let group_id = founding_of(previous.map(|member_meta| member_meta.group));
     let mut join = Join { shared, sender, joiner, group_id, ask_at: None };
     let (member_meta, is_bootstrapping) = match join.run() {
         Outcome::Join(member_meta) => (member_meta, false),
         Outcome::Bootstrap(member_meta) => (member_meta, true),
         Outcome::Halted => return Ok(None),
-        Outcome::Dissolved => {
-            shared.fence(FenceReason::Dissolved);
-            return Ok(None);
-        }
     };
     shared.enter(Stage::CatchingUp);
     if previous.is_none() {
@@ -141,8 +138,6 @@ struct Join<'a> {
 enum Outcome {
     Join(MemberMeta),
     Bootstrap(MemberMeta),
-    /// The group whose data we have no longer exists.
-    Dissolved,
     Halted,
 }
 
@@ -154,11 +149,7 @@ impl Join<'_> {
                 self.handle(packet, now);
             }
             self.sender.take_events();
-            match self.sender.dissolved() {
-                Some(group_id) if group_id == self.group_id => return Outcome::Dissolved,
-                Some(group_id) => self.joiner.on_dissolved(GroupID(group_id)),
-                None => {}
-            }
+            self.joiner.forget_deleted_groups(now);
             match self.joiner.decide(now) {
                 Decision::Wait(reason) => self.publish(reason, now),
                 Decision::Join(member_meta) => return Outcome::Join(member_meta),
@@ -167,19 +158,7 @@ impl Join<'_> {
             if self.ask_at.is_none_or(|at| now >= at) {
                 self.ask_at = Some(now + self.shared.config.heartbeat_interval);
                 for address in self.joiner.whom_to_ask() {
-                    self.send(
-                        address,
-                        self.group_id,
-                        PeerMessage::DiscoveryRequest(self.joiner.request()),
-                    );
-                    // A host only tells us of a dissolution if we name the group.
-                    for GroupID(group_id) in self.joiner.existing() {
-                        self.send(
-                            address,
-                            group_id,
-                            PeerMessage::DiscoveryRequest(DiscoveryRequest::default()),
-                        );
-                    }
+                    self.send(address, PeerMessage::DiscoveryRequest(self.joiner.request()));
                 }
             }
             thread::sleep(POLL_INTERVAL);
@@ -189,15 +168,11 @@ impl Join<'_> {
 
     fn handle(&mut self, Received { from, group_id, bytes }: Received, now: Instant) {
         let Ok((header, message)) = PeerMessage::from_packet(bytes.into()) else { return };
-        self.joiner.on_header(&from, group_id, &header);
+        self.joiner.on_packet(&from, group_id, &header, &message, now);
         match message {
             PeerMessage::DiscoveryRequest(request) => {
                 let response = self.joiner.on_request(&from, &request, now);
-                self.send(
-                    &from,
-                    self.group_id,
-                    PeerMessage::DiscoveryResponse { response, leadership: None },
-                );
+                self.send(&from, PeerMessage::DiscoveryResponse { response, leadership: None });
             }
             PeerMessage::DiscoveryResponse { response, .. } => {
                 self.joiner.on_response(from, group_id, &header, response, now);
@@ -206,9 +181,9 @@ impl Join<'_> {
         }
     }
 
-    fn send(&self, to: &Address, group_id: u64, message: PeerMessage) {
+    fn send(&self, to: &Address, message: PeerMessage) {
         // We repeat our questions, and so does everybody else.
-        if let Ok(packet) = message.into_packet(group_id, &self.joiner.header()) {
+        if let Ok(packet) = message.into_packet(self.group_id, &self.joiner.header()) {
             let _ = self.sender.send_packet(to, packet);
         }
     }

@@ -162,7 +162,7 @@ impl MessageBus {
             };
             let origin = self.local_member.on_header(&from, group_id, &header, last);
             if origin == Origin::Rival {
-                self.on_rival(&from, GroupID(group_id));
+                self.on_rival(&from, GroupID(group_id), &message);
             }
             if origin != Origin::Peer && !message.is_discovery() {
                 logger.ignore(format_args!("a packet from {from} that is for another replica"));
@@ -178,9 +178,6 @@ impl MessageBus {
             // it now.
             self.ask_at = system::now();
         }
-        if self.sender.dissolved() == Some(self.group_id()) {
-            self.local_member.fence(FenceReason::Dissolved);
-        }
         // The core must not see a membership before its addresses are durable.
         if !self.store_meta() || self.is_fenced() {
             admitted.retain(|delivery| delivery.message.is_for_fenced_replicas());
@@ -192,10 +189,12 @@ impl MessageBus {
         admitted
     }
 
-    fn on_rival(&mut self, from: &Address, rival: GroupID) {
+    fn on_rival(&mut self, from: &Address, rival: GroupID, message: &PeerMessage) {
         self.warn_of_rival(from);
-        // If the rival has removed us, only a member that has not heard of that still calls.
-        if self.local_member.yields_to(rival) && !self.storage.has_left(rival) {
+        // The sender may have been off while its group was deleted, or while we were removed.
+        let is_straggler =
+            || !message.shows_leader() && self.storage.left_groups().contains(&rival);
+        if self.local_member.yields_to(rival) && !is_straggler() {
             self.local_member.fence(FenceReason::Superseded);
         }
     }
@@ -330,9 +329,6 @@ impl MessageBus {
 
     fn begin_to_stop(&mut self, reason: FenceReason) {
         self.shared.fence(reason);
-        if reason == FenceReason::Dissolved {
-            self.sender.add_tombstone(self.group_id());
-        }
         // If we lead, our last heartbeats tell the others that the deciding entry is committed.
         self.stop_at = Some(system::now() + 2 * self.shared.config.heartbeat_interval);
         if matches!(reason, FenceReason::RolledBack | FenceReason::Superseded) {

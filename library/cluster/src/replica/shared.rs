@@ -95,7 +95,7 @@ impl Shared {
     /// Fails all reads, writes and subscriptions from now on.
     pub(crate) fn fence(&self, reason: FenceReason) {
         let level = match reason {
-            FenceReason::Removed | FenceReason::Dissolved => log::Level::Warn,
+            FenceReason::Removed => log::Level::Warn,
             FenceReason::RolledBack | FenceReason::Superseded | FenceReason::Diverged => {
                 log::Level::Error
             }

@@ -29,10 +29,9 @@ pub(crate) struct Manifest {
     pub(crate) cluster: String,
     /// The groups that have data here, so that we can tell a lost folder from a new one.
     pub(crate) groups: BTreeSet<String>,
-    /// The groups that were dissolved. A member that was off may come back at any time, and has to
-    /// be told, so we keep these for good.
-    pub(crate) tombstones: BTreeSet<GroupID>,
-    /// The groups from which our replica was removed.
+    /// The groups that this host has left on purpose, because its replica was removed or erased.
+    /// We presume that such a group was deleted, unless it shows that it has a leader. A member
+    /// that was off may come back at any time, so an ID stays here until we join that group again.
     pub(crate) left: BTreeSet<GroupID>,
 }
 

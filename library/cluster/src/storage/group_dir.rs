@@ -13,6 +13,7 @@ use crate::protocol::identity::Identity;
 use crate::protocol::meta::{GroupID, MemberMeta, ReplicaMeta};
 use little_raft_system::files;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -71,9 +72,9 @@ impl GroupDir {
         self.reservation.data_dir.manifest().groups.contains(&self.reservation.name)
     }
 
-    /// Whether a replica of this host was removed from a group, and none has joined it since.
-    pub(crate) fn has_left(&self, group: GroupID) -> bool {
-        self.reservation.data_dir.manifest().left.contains(&group)
+    /// As in `Manifest::left`.
+    pub(crate) fn left_groups(&self) -> BTreeSet<GroupID> {
+        self.reservation.data_dir.manifest().left
     }
 
     pub(crate) fn store(&self, meta: &ReplicaMeta) -> io::Result<()> {
@@ -89,7 +90,6 @@ impl GroupDir {
         self.reservation.data_dir.edit(|manifest| {
             manifest.groups.insert(self.reservation.name.clone());
             match fenced {
-                Some(FenceReason::Dissolved) => _ = manifest.tombstones.insert(*group),
                 Some(FenceReason::Removed) => _ = manifest.left.insert(*group),
                 Some(FenceReason::RolledBack | FenceReason::Superseded | FenceReason::Diverged) => {
                 }
@@ -121,6 +121,12 @@ impl GroupDir {
     pub(crate) fn erase(&self) -> io::Result<()> {
         let Reservation { data_dir, name } = &self.reservation;
         data_dir.write(|| settle(&self.path))?;
+        // A replica that is fenced or unreadable is erased for repair, so its group lives on.
+        if let Ok(Some(ReplicaMeta::Initialized(member_meta))) = read_meta(&self.path, name)
+            && member_meta.fenced.is_none()
+        {
+            data_dir.edit(|manifest| _ = manifest.left.insert(member_meta.group))?;
+        }
         self.store(&ReplicaMeta::uninitialized())?;
         data_dir.edit(|manifest| _ = manifest.groups.remove(name))?;
         data_dir.write(|| self.delete_log())?;

@@ -46,8 +46,9 @@ impl ReplicaStorage {
         matches!(self, ReplicaStorage::Disk(group_dir) if group_dir.has_had_data())
     }
 
-    pub(crate) fn has_left(&self, group: GroupID) -> bool {
-        matches!(self, ReplicaStorage::Disk(group_dir) if group_dir.has_left(group))
+    pub(crate) fn left_groups(&self) -> BTreeSet<GroupID> {
+        let ReplicaStorage::Disk(group_dir) = self else { return BTreeSet::new() };
+        group_dir.left_groups()
     }
 
     pub(crate) fn store(&self, member_meta: MemberMeta) -> io::Result<()> {

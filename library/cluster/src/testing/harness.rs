@@ -215,10 +215,7 @@ impl Storage<Transition, SnapshotData> for Recorder {
 }
 
 fn has_left(replica: &Shared) -> bool {
-    matches!(
-        replica.lifecycle().check_running(),
-        Err(Error::Fenced(FenceReason::Removed | FenceReason::Dissolved))
-    )
+    matches!(replica.lifecycle().check_running(), Err(Error::Fenced(FenceReason::Removed)))
 }
 
 /// Panics if the replica had failed.

@@ -15,8 +15,6 @@ const MAX_UNREAD_BYTES: Limit = Limit::new("unread bytes", 16 << 20, 1024);
 pub(crate) struct Inbox {
     pub(super) packets: Vec<Received>,
     pub(super) events: Vec<PeerEvent>,
-    /// The founding of which a peer has last told us that it was dissolved.
-    pub(crate) dissolved: Option<u64>,
     bytes: usize,
 }
 

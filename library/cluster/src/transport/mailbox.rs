@@ -58,11 +58,6 @@ impl Mailbox {
         self.wake();
     }
 
-    pub(crate) fn tell_dissolved(&self, group_id: u64) {
-        self.inbox.lock().dissolved = Some(group_id);
-        self.wake();
-    }
-
     pub(crate) fn take_inbox(&self) -> Inbox {
         take(&mut self.inbox.lock())
     }

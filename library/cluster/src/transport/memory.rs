@@ -44,8 +44,6 @@ struct Links {
     replicas: BTreeMap<ReplicaID, Arc<Mailbox>>,
     /// The links that drop all packets, as `(sender, receiver)`.
     cuts: BTreeSet<(ReplicaID, ReplicaID)>,
-    /// Which replica knows of which dissolved founding.
-    tombstones: BTreeSet<(ReplicaID, u64)>,
     is_unreliable: bool,
     /// A packet that we are holding back so that later ones overtake it.
     delayed: Option<InFlight>,
@@ -130,11 +128,7 @@ impl Links {
         if self.cuts.contains(&(from, to)) {
             return;
         }
-        if self.tombstones.contains(&(to, group_id)) {
-            if let Some(sender) = self.replicas.get(&from) {
-                sender.tell_dissolved(group_id);
-            }
-        } else if let Some(receiver) = self.replicas.get(&to) {
+        if let Some(receiver) = self.replicas.get(&to) {
             receiver.deliver(Received { from: Address::of(from), group_id, bytes: packet });
         }
     }
@@ -174,10 +168,6 @@ impl Attachment for ChannelAttachment {
             links.deliver(delivery);
         }
         Ok(())
-    }
-
-    fn add_tombstone(&self, group_id: u64) {
-        self.links.lock().tombstones.insert((self.mailbox.id, group_id));
     }
 }
 

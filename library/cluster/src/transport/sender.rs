@@ -14,10 +14,6 @@ use std::sync::Arc;
 pub(crate) trait Attachment: Send {
     /// Queues a packet, without blocking.
     fn send(&self, to: &Address, packet: Packet) -> Result<(), Dropped>;
-
-    /// From now on, whoever sends us a packet of this founding is told that it was dissolved, even
-    /// after this replica has stopped.
-    fn add_tombstone(&self, group_id: u64);
 }
 
 /// A packet was not sent, for example because its queue is full. The reason has been logged.
@@ -28,40 +24,23 @@ pub(crate) struct PacketSender {
     attachment: Box<dyn Attachment>,
     /// What came with the packets that we have received.
     events: Vec<PeerEvent>,
-    dissolved: Option<u64>,
     /// For each peer for which we have dropped entries, the last one of them.
     missed: BTreeMap<ReplicaID, LogId>,
 }
 
 impl PacketSender {
     pub(crate) fn new(mailbox: Arc<Mailbox>, attachment: Box<dyn Attachment>) -> PacketSender {
-        PacketSender {
-            mailbox,
-            attachment,
-            events: Vec::new(),
-            dissolved: None,
-            missed: BTreeMap::new(),
-        }
+        PacketSender { mailbox, attachment, events: Vec::new(), missed: BTreeMap::new() }
     }
 
     pub(crate) fn receive_packets(&mut self) -> Vec<Received> {
         let inbox = self.mailbox.take_inbox();
         self.events.extend(inbox.events);
-        self.dissolved = inbox.dissolved;
         inbox.packets
     }
 
     pub(crate) fn take_events(&mut self) -> Vec<PeerEvent> {
         take(&mut self.events)
-    }
-
-    /// The founding of which we were told, along with the last packets, that it was dissolved.
-    pub(crate) fn dissolved(&self) -> Option<u64> {
-        self.dissolved
-    }
-
-    pub(crate) fn add_tombstone(&self, group_id: u64) {
-        self.attachment.add_tombstone(group_id);
     }
 
     pub(crate) fn send_packet(&self, to: &Address, packet: Packet) -> Result<(), Dropped> {

@@ -326,6 +326,7 @@ fn a_lone_founder_that_was_once_removed_and_added_again_still_yields() {
     wait_for_voters(&[&one, &two, &three]);
     drop((one, two, three));
 
+    std::fs::remove_dir_all(disks.folder(1)).unwrap();
     disks.host(1).erase("main").unwrap();
     let one = disks.boot(1);
     write(&one, 100..105);

@@ -14,7 +14,7 @@ fn run_all<const N: usize>(hosts: &[Host; N], group: &str, config: &Config) -> [
 }
 
 #[test]
-fn a_group_is_dissolved_and_created_again_while_another_one_runs() {
+fn a_group_is_deleted_and_created_again_while_another_one_runs() {
     let disks = Disks::new(3, 0);
     let hosts = [1, 2, 3].map(|id| disks.host(id));
     let other = run_all(&hosts, "other", &disks.config);
@@ -22,11 +22,8 @@ fn a_group_is_dissolved_and_created_again_while_another_one_runs() {
     write(&other[0], 200..205);
     write(&tenant[0], 0..5);
 
-    assert_eq!(tenant[1].dissolve().wait(), Ok(()));
-    for (host, replica) in hosts.iter().zip(&tenant) {
-        wait_for_end(replica, FenceReason::Dissolved);
-        // The next tenant must never get to see this one's data.
-        wait_for_end(&run(host, "tenant", &disks.config), FenceReason::Dissolved);
+    drop(tenant);
+    for host in &hosts {
         host.erase("tenant").unwrap();
     }
     assert!(!disks.dir(1).join("groups/tenant").exists());
@@ -38,72 +35,99 @@ fn a_group_is_dissolved_and_created_again_while_another_one_runs() {
     assert_has(&other[2], 200..205);
 }
 
-/// The group is dissolved while machine 3 is off, and the other two erase it and shut down.
-fn dissolved_without_the_third() -> Disks {
+/// Three voters take some writes and stop. Then these machines erase the group.
+fn erased_on(ids: &[usize]) -> Disks {
     let disks = Disks::new(3, 0);
-    // The hosts outlive their replicas, so the first to end can still tell the second.
-    let hosts = [1, 2].map(|id| disks.host(id));
-    let replicas = hosts.each_ref().map(|host| run(host, "main", &disks.config));
-    write(&disks.boot(3), 0..5);
-    assert_eq!(replicas[0].dissolve().wait(), Ok(()));
-    for (host, replica) in hosts.iter().zip(&replicas) {
-        wait_for_end(replica, FenceReason::Dissolved);
-        host.erase("main").unwrap();
+    let hosts = [1, 2, 3].map(|id| disks.host(id));
+    write(&run_all(&hosts, "main", &disks.config)[2], 0..5);
+    for id in ids {
+        hosts[id - 1].erase("main").unwrap();
     }
     disks
 }
 
 #[test]
-fn a_host_that_was_off_is_told_of_the_dissolution_by_one_that_no_longer_has_the_group() {
-    let disks = dissolved_without_the_third();
-    let _host = disks.host(2);
-    wait_for_end(&disks.boot(3), FenceReason::Dissolved);
+fn a_straggler_of_a_deleted_group_serves_no_calls() {
+    let disks = erased_on(&[1, 2]).impatient();
+    let [one, _two, three] = [1, 2, 3].map(|id| disks.boot(id));
+    wait_for_reason(&one, NotMemberReason::Wiped);
+    let (read, write) = (three.read(|_| ()), three.submit(5));
+    assert!(read.wait().is_err() && write.wait().is_err());
 }
 
 #[test]
-fn a_host_that_was_off_takes_part_in_the_new_founding_once_it_is_erased() {
-    let disks = dissolved_without_the_third();
-    let [one, two] = [1, 2].map(|id| disks.boot(id));
-    wait_for_end(&disks.boot(3), FenceReason::Dissolved);
+fn a_straggler_takes_part_in_the_next_bootstrap_once_it_is_erased() {
+    let disks = erased_on(&[1, 2]);
+    let [one, two, three] = [1, 2, 3].map(|id| disks.boot(id));
+    wait_for_reason(&one, NotMemberReason::Wiped);
+    wait_for_reason(&two, NotMemberReason::Wiped);
+    drop(three);
     disks.host(3).erase("main").unwrap();
     let three = disks.boot(3);
+    wait_for_voters(&[&one, &two, &three]);
     write(&three, 100..105);
     assert_has(&one, 100..105);
-    wait_for_voters(&[&one, &two, &three]);
 }
 
 #[test]
-fn a_member_of_a_dissolved_group_does_not_supersede_the_lone_founder_of_the_next() {
-    let disks = dissolved_without_the_third();
+fn a_straggler_does_not_supersede_the_lone_initial_member_of_the_next_group() {
+    keep_warnings();
+    let disks = erased_on(&[1, 2]);
     let one = disks.boot_with(1, disks.listing(&[1]));
     write(&one, 100..105);
-    wait_for_end(&disks.boot(3), FenceReason::Dissolved);
+    let three = disks.boot(3);
+    wait_for_warning(&format!("{} of main ignores {}", one.address(), three.address()));
+    drop(three);
     assert_has(&disks.erase_and_add(3, &one), 100..105);
 }
 
 #[test]
-fn a_founder_that_has_met_a_straggler_goes_ahead_once_any_seed_knows_of_the_dissolution() {
-    let disks = Disks::new(2, 1);
-    let hosts = [1, 2].map(|id| disks.host(id));
-    let [one, two] = run_all(&hosts, "main", &disks.config);
-    let three = disks.boot(3);
-    add(&one, &three);
-    wait_for_voters(&[&one, &two, &three]);
-    drop(three);
-    assert_eq!(one.dissolve().wait(), Ok(()));
-    wait_for_end(&one, FenceReason::Dissolved);
-    wait_for_end(&two, FenceReason::Dissolved);
-    drop((one, two, hosts));
-
-    // With a new disk, this founder does not know of the dissolution either.
+fn once_a_straggler_is_gone_only_a_host_that_has_not_erased_its_group_needs_a_restart() {
+    let disks = erased_on(&[2]);
     disks.wipe(1);
-    let [one, three] = [1, 3].map(|id| disks.boot(id));
+    let config = disks.listing(&[1, 2]);
+    let three = disks.boot(3);
+    let one = disks.boot_with(1, config.clone());
     wait_for_reason(&one, NotMemberReason::Wiped);
-    disks.host(2).erase("main").unwrap();
-    let two = disks.boot(2);
-    wait_for_end(&three, FenceReason::Dissolved);
-    write(&one, 100..105);
+    let two = disks.boot_with(2, config.clone());
+    wait_for_reason(&two, NotMemberReason::Wiped);
+    drop(three);
+    wait_for_reason(&two, NotMemberReason::NoOffer { addresses: disks.addresses_of(&[1]) });
+
+    drop(one);
+    let one = disks.boot_with(1, config);
     wait_for_voters(&[&one, &two]);
+    assert_has(&two, 0..0);
+}
+
+#[test]
+fn an_erased_member_that_has_bootstrapped_alone_is_superseded_if_its_group_lives_on() {
+    let disks = erased_on(&[1]);
+    let one = disks.boot_with(1, disks.listing(&[1]));
+    write(&one, 100..105);
+    let [two, _three] = [2, 3].map(|id| disks.boot(id));
+    wait_for_end(&one, FenceReason::Superseded);
+    assert_has(&disks.erase_and_add(1, &two), 0..5);
+}
+
+#[test]
+fn a_group_is_not_presumed_deleted_because_a_fenced_member_was_erased() {
+    let disks = erased_on(&[]);
+    let old_copy = Image::of(&disks.dir(1));
+    let [one, two] = [1, 2].map(|id| disks.boot(id));
+    write(&one, 5..10);
+    // This makes replica 2 ask who is there, so it learns of the restart.
+    add(&two, &one);
+    drop(one);
+    old_copy.write_to(&disks.dir(1));
+    wait_for_end(&disks.boot(1), FenceReason::RolledBack);
+    drop(two);
+
+    disks.host(1).erase("main").unwrap();
+    let one = disks.boot_with(1, disks.listing(&[1]));
+    write(&one, 100..105);
+    let _two = disks.boot(2);
+    wait_for_end(&one, FenceReason::Superseded);
 }
 
 #[test]

@@ -163,28 +163,6 @@ fn adding_a_voter_again_does_not_wait_for_it_to_catch_up() {
 }
 
 #[test]
-fn a_dissolved_group_ends_at_all_members_even_at_one_that_was_down() {
-    let mut cluster = TestCluster::of(Sum::default(), 3);
-    cluster.submit(1).unwrap();
-    cluster.crash(3);
-    assert_eq!(cluster.replica(1).dissolve().wait(), Ok(()));
-    let dissolved = Error::Fenced(FenceReason::Dissolved);
-    for id in [1, 2] {
-        assert_eq!(
-            cluster.replica(id).wait_until_stopped().unwrap_err().downcast::<Error>().unwrap(),
-            dissolved
-        );
-    }
-    cluster.restart_all();
-    cluster.restart(3);
-    for replica in cluster.running() {
-        assert_eq!(replica.read(|_| ()).wait(), Err(dissolved.clone()));
-        assert_eq!(replica.submit(1).wait(), Err(dissolved.clone()));
-        assert_eq!(replica.dissolve().wait(), Err(dissolved.clone()));
-    }
-}
-
-#[test]
 fn a_crashed_leader_is_replaced_without_an_election_timeout() {
     // The timeouts are such that only the first election happens by itself before a call times out.
     let network = ChannelNetwork::default();

@@ -32,7 +32,7 @@ fn hosts_keep_their_promises_under_rare_faults() {
         "bits flipped on the wire",
         "cloned clusters",
         "copied disks",
-        "dissolved groups",
+        "deleted groups",
         "disks that were mounted over",
         "errors: busy",
         "errors: outdated",

@@ -128,7 +128,7 @@ impl Applier {
                 Transition::Command { .. } => has_commands = true,
                 Transition::ComputeHash(round) => self.round = Some(*round),
                 Transition::VerifyHash(result) => self.send(Event::CheckResult(*result)),
-                Transition::Noop | Transition::Dissolve => {}
+                Transition::Noop => {}
             }
         }
         if !(has_commands || position.is_some()) || !self.is_applying() {

@@ -48,8 +48,6 @@ pub(super) enum Frame<'a> {
     Streaming { group: &'a str },
     /// "This group is not running here." It becomes a `Hint::Down`.
     NotRunning { group: &'a str },
-    /// "The founding that your packet belongs to was dissolved."
-    Dissolved { group: &'a str, group_id: u64 },
 }
 
 #[derive(Serialize, Deserialize)]

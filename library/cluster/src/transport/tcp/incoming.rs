@@ -309,11 +309,6 @@ impl Reader<'_> {
                         group.mailbox.logger.warn_if_lasting(&text);
                     }
                 }
-                Frame::Dissolved { group, group_id } => {
-                    if let Some(group) = self.peers.group(group) {
-                        group.mailbox.tell_dissolved(group_id);
-                    }
-                }
                 _ => return Err(invalid("it has sent a second handshake")),
             }
             let length = HEADER_BYTES + body.len();
@@ -323,11 +318,6 @@ impl Reader<'_> {
 
     fn handle_piece(&mut self, piece: Piece<'_>) -> io::Result<()> {
         let group_id = piece.group_id;
-        if self.peers.tombstones.read().contains(&group_id) {
-            self.partial.remove(piece.group);
-            self.link.update(|state| state.report_dissolved(piece.group, group_id));
-            return Ok(());
-        }
         let Some(group) = self.peers.group(piece.group) else {
             self.partial.remove(piece.group);
             self.link.update(|state| state.report_not_running(piece.group));

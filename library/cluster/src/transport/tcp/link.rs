@@ -46,8 +46,6 @@ pub(super) struct LinkState {
     pub(super) streaming: BTreeSet<Arc<str>>,
     /// The groups for which we owe the peer a `NotRunning` frame.
     pub(super) not_running: BTreeSet<String>,
-    /// The groups for which we owe the peer a `Dissolved` frame, each with its founding.
-    pub(super) dissolved: BTreeMap<String, u64>,
     /// The process that answered when we last dialed the peer.
     process: Option<ProcessID>,
     /// The connection from the peer on which something has arrived since our last report.
@@ -153,8 +151,7 @@ impl LinkState {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        let has_absent_groups = !self.not_running.is_empty() || !self.dissolved.is_empty();
-        !self.queues.is_empty() || !self.streaming.is_empty() || has_absent_groups
+        !self.queues.is_empty() || !self.streaming.is_empty() || !self.not_running.is_empty()
     }
 
     /// Drops all that is waiting.
@@ -162,7 +159,6 @@ impl LinkState {
         self.queues.clear();
         self.streaming.clear();
         self.not_running.clear();
-        self.dissolved.clear();
     }
 
     /// Arranges to tell the peer that a group is not running here.
@@ -171,13 +167,6 @@ impl LinkState {
         self.queues.remove(group);
         if self.not_running.len() < MAX_ABSENT_GROUPS.get() {
             self.not_running.insert(group.into());
-        }
-    }
-
-    /// Arranges to tell the peer that its group no longer exists.
-    pub(super) fn report_dissolved(&mut self, group: &str, group_id: u64) {
-        if self.dissolved.len() < MAX_ABSENT_GROUPS.get() {
-            self.dissolved.insert(group.into(), group_id);
         }
     }
 }

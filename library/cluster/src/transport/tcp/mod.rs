@@ -160,11 +160,6 @@ impl TcpNetwork {
         self.port.peers.links().iter().map(|(to, link)| (to.to_string(), count(link))).collect()
     }
 
-    /// From now on, whoever sends us a packet of this founding is told that it was dissolved.
-    pub(crate) fn add_tombstone(&self, group_id: u64) {
-        self.port.peers.tombstones.write().insert(group_id);
-    }
-
     /// Takes over a connection that a peer has dialed with a [custom](Transport::custom) transport,
     /// and returns at once. We use the `sender` in warnings, and to reach a peer whose own address
     /// is one like `0.0.0.0:7000`.
@@ -257,10 +252,6 @@ impl Attachment for TcpAttachment {
             return Err(Dropped);
         }
         Ok(())
-    }
-
-    fn add_tombstone(&self, group_id: u64) {
-        self.network.add_tombstone(group_id);
     }
 }
 

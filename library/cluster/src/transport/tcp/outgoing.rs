@@ -266,9 +266,6 @@ impl Writer<'_> {
         for group in take(&mut state.not_running) {
             Frame::NotRunning { group: &group }.write(&mut self.buffer)?;
         }
-        for (group, group_id) in take(&mut state.dissolved) {
-            Frame::Dissolved { group: &group, group_id }.write(&mut self.buffer)?;
-        }
         Ok(())
     }
 

@@ -22,7 +22,7 @@ use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::{Mutex, RwLock};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
@@ -43,8 +43,6 @@ pub(super) struct Peers {
     pub(super) process: ProcessID,
     pub(super) transport: Transport,
     pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
-    /// The foundings of which we know that they were dissolved.
-    pub(super) tombstones: RwLock<BTreeSet<u64>>,
     pub(super) logger: Logger,
     table: Mutex<Table>,
 }
@@ -94,7 +92,6 @@ impl Peers {
             process: ProcessID(system::random()),
             transport,
             groups: RwLock::default(),
-            tombstones: RwLock::default(),
             table: Mutex::default(),
         }
     }
