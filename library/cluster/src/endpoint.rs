@@ -3,6 +3,7 @@
 //! A packet is a [`EndpointHeader`], followed by one of the core's messages, encoded by name.
 
 use crate::api::address::Address;
+use crate::protocol::meta::GroupID;
 use crate::protocol::packet::Packet;
 use crate::transport::inbox::{PeerEvent, Received};
 use crate::transport::mailbox::Mailbox;
@@ -126,7 +127,7 @@ impl Endpoint {
             logger.warn(&format!("ignores replica {from}, which runs another program"));
             return None;
         };
-        if group_id != self.group_id {
+        if group_id != Some(GroupID(self.group_id)) {
             let advice = "replace the one that is wrong";
             logger.warn(&format!("ignores {from}, which has other founders: {advice}"));
             return None;
@@ -156,7 +157,7 @@ where
     Message<T, D>: Serialize + DeserializeOwned,
 {
     let header = postcard::to_stdvec(&EndpointHeader { magic: MAGIC, term: message.term })?;
-    Ok(Packet::new(group_id, [header, encode(message)?].concat()))
+    Ok(Packet::new(Some(GroupID(group_id)), [header, encode(message)?].concat()))
 }
 
 impl<T, D> Cluster<T, D> for Endpoint

@@ -175,10 +175,10 @@ impl Joiner {
     }
 
     pub(crate) fn on_packet(
-        &mut self, from: &Address, group_id: u64, header: &Header, message: &PeerMessage,
-        now: Instant,
+        &mut self, from: &Address, group_id: Option<GroupID>, header: &Header,
+        message: &PeerMessage, now: Instant,
     ) {
-        let group = GroupID(group_id);
+        let Some(group) = group_id else { return };
         if message.shows_leader() {
             self.presumed_deleted.remove(&group);
         } else if let Some(heard_at) = self.presumed_deleted.get_mut(&group) {
@@ -192,8 +192,8 @@ impl Joiner {
     }
 
     pub(crate) fn on_response(
-        &mut self, from: Address, group_id: u64, header: &Header, response: DiscoveryResponse,
-        now: Instant,
+        &mut self, from: Address, group_id: Option<GroupID>, header: &Header,
+        response: DiscoveryResponse, now: Instant,
     ) {
         if response.nonce != self.nonce {
             return;
@@ -201,11 +201,12 @@ impl Joiner {
         let heard = match response.presence {
             Presence::Joiner { offer } => Heard::Joiner { id: header.from, offer, at: now },
             Presence::Consenting => Heard::Consenting { id: header.from, at: now },
-            Presence::Member(committed) => Heard::Member { group: GroupID(group_id), committed },
+            Presence::Member(committed) => {
+                let Some(group) = group_id else { return };
+                self.existing.insert(group, from.clone());
+                Heard::Member { group, committed }
+            }
         };
-        if let Heard::Member { group, .. } = &heard {
-            self.existing.insert(*group, from.clone());
-        }
         self.heard.insert(from, heard);
     }
 

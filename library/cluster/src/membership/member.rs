@@ -42,7 +42,7 @@ pub(crate) enum Origin {
     /// A replica of our group that means us.
     Peer,
     /// A replica of another group with our name, which expects one of its members at our address.
-    Rival,
+    Rival(GroupID),
     /// Anybody else. We only answer its questions.
     Stranger,
 }
@@ -126,10 +126,11 @@ impl LocalMember {
 
     /// Call this for each packet, before you act on it. `last` is the end of our log.
     pub(crate) fn on_header(
-        &mut self, from: &Address, group_id: u64, header: &Header, last: LogId,
+        &mut self, from: &Address, group_id: Option<GroupID>, header: &Header, last: LogId,
     ) -> Origin {
-        if GroupID(group_id) != self.member_meta.group {
-            return if header.to.is_some() { Origin::Rival } else { Origin::Stranger };
+        let Some(group) = group_id else { return Origin::Stranger };
+        if group != self.member_meta.group {
+            return if header.to.is_some() { Origin::Rival(group) } else { Origin::Stranger };
         }
         let own = header.marks.get(&self.member_meta.id);
         if own.is_some_and(|mark| !self.member_meta.incarnations.covers(*mark, last.index)) {
@@ -223,8 +224,8 @@ impl LocalMember {
         }
     }
 
-    /// Whether we should ask the leader to add an applicant. `bootstrapping` is that of its packet.
-    pub(crate) fn supports(&self, joiner: &Newcomer, group_id: u64) -> bool {
+    /// Whether we should ask the leader to add an applicant. `group_id` is that of its packet.
+    pub(crate) fn supports(&self, joiner: &Newcomer, group_id: Option<GroupID>) -> bool {
         let members = &self.committed.members;
         self.could_admit(group_id)
             && !members.contains_key(&joiner.id)
@@ -232,8 +233,8 @@ impl LocalMember {
     }
 
     /// Whether a replica whose packets have this founding is blank, or has our group's data.
-    pub(crate) fn could_admit(&self, group_id: u64) -> bool {
-        group_id == 0 || GroupID(group_id) == self.member_meta.group
+    pub(crate) fn could_admit(&self, group_id: Option<GroupID>) -> bool {
+        group_id.is_none_or(|group| group == self.member_meta.group)
     }
 
     /// If we are a learner that wants a vote, returns whom the leader has to promote.

@@ -3,6 +3,7 @@
 
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{Digest, RoundID, StreamID, Transition};
+use super::meta::GroupID;
 use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
@@ -162,7 +163,9 @@ impl PeerMessage {
         }
     }
 
-    pub(crate) fn into_packet(self, group_id: u64, header: &Header) -> io::Result<Packet> {
+    pub(crate) fn into_packet(
+        self, group_id: Option<GroupID>, header: &Header,
+    ) -> io::Result<Packet> {
         Ok(Packet::new(group_id, encode_sized(&(header, &self))?))
     }
 

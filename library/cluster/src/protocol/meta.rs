@@ -70,11 +70,6 @@ impl GroupID {
     }
 }
 
-/// What the packets of a replica with this group carry as their founding.
-pub(crate) fn founding_of(group: Option<GroupID>) -> u64 {
-    group.map_or(0, |GroupID(number)| number)
-}
-
 impl ReplicaMeta {
     pub(crate) fn uninitialized() -> ReplicaMeta {
         ReplicaMeta::Uninitialized { salt: system::random() }
@@ -128,7 +123,8 @@ impl MemberMeta {
     }
 
     pub(crate) fn owner(&self) -> Owner {
-        Owner { group: founding_of(Some(self.group)), replica: self.first_id() }
+        let GroupID(group) = self.group;
+        Owner { group, replica: self.first_id() }
     }
 }
 

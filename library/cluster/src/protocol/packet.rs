@@ -1,5 +1,6 @@
 //! The bytes that a network is given to send.
 
+use super::meta::GroupID;
 use little_raft_system::Limit;
 use postcard::ser_flavors::Size;
 use serde::Serialize;
@@ -18,15 +19,15 @@ pub(crate) const MAX_PACKET_BYTES: usize = (1 << 30) + (2 << 20);
 /// A packet on its way out. It is a reader, so that a chunk can be sent straight from its file.
 pub(crate) struct Packet {
     /// Tells groups of the same name apart. It is the group's ID or, for an `Endpoint`, a checksum
-    /// of its founders.
-    pub(crate) group_id: u64,
+    /// of its initial members. `None` if the sender has no data yet.
+    pub(crate) group_id: Option<GroupID>,
     /// How many bytes have not been read yet.
     remaining: usize,
     reader: Box<dyn Read + Send>,
 }
 
 impl Packet {
-    pub(crate) fn new(group_id: u64, bytes: Vec<u8>) -> Packet {
+    pub(crate) fn new(group_id: Option<GroupID>, bytes: Vec<u8>) -> Packet {
         Packet { group_id, remaining: bytes.len(), reader: Box::new(Cursor::new(bytes)) }
     }
 

@@ -11,7 +11,7 @@ use crate::api::snapshot_writer::Encoder;
 use crate::membership::joiner::{Decision, Joiner};
 use crate::protocol::discovery::BootstrapOffer;
 use crate::protocol::message::PeerMessage;
-use crate::protocol::meta::{MemberMeta, ORIGIN, ReplicaMeta, founding_of};
+use crate::protocol::meta::{GroupID, MemberMeta, ORIGIN, ReplicaMeta};
 use crate::storage::replica_storage::{OpenLog, ReplicaStorage, begin_log, cannot_store};
 use crate::transport::inbox::Received;
 use crate::transport::sender::PacketSender;
@@ -64,7 +64,7 @@ pub(super) fn join_group(
         has_had_data,
     );
     joiner.presume_deleted(storage.left_groups(), system::now());
-    let group_id = founding_of(previous.map(|member_meta| member_meta.group));
+    let group_id = previous.map(|member_meta| member_meta.group);
     let mut join = Join { shared, sender, joiner, group_id, ask_at: None };
     let (member_meta, is_bootstrapping) = match join.run() {
         Outcome::Join(member_meta) => (member_meta, false),
@@ -130,7 +130,7 @@ struct Join<'a> {
     shared: &'a Shared,
     sender: &'a mut PacketSender,
     joiner: Joiner,
-    group_id: u64,
+    group_id: Option<GroupID>,
     /// When we ask next. `None` before the first time.
     ask_at: Option<Instant>,
 }

@@ -8,7 +8,7 @@ use crate::membership::member::{LocalMember, Origin};
 use crate::protocol::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer, Presence};
 use crate::protocol::entry::entry_size;
 use crate::protocol::message::{Change, Leadership, PeerMessage, RaftMessage};
-use crate::protocol::meta::{GroupID, HighWaterMark, founding_of};
+use crate::protocol::meta::{GroupID, HighWaterMark};
 use crate::protocol::packet::Packet;
 use crate::protocol::stats::PeerStats;
 use crate::snapshot::sender::Reply;
@@ -53,7 +53,7 @@ pub(super) struct Delivery {
 pub(super) struct Source {
     pub(super) id: ReplicaID,
     address: Address,
-    group_id: u64,
+    group_id: Option<GroupID>,
     /// Its high-water mark, according to itself.
     mark: Option<HighWaterMark>,
 }
@@ -76,8 +76,8 @@ impl MessageBus {
         }
     }
 
-    fn group_id(&self) -> u64 {
-        founding_of(Some(self.local_member.group()))
+    fn group_id(&self) -> GroupID {
+        self.local_member.group()
     }
 
     pub(super) fn is_fenced(&self) -> bool {
@@ -142,7 +142,7 @@ impl MessageBus {
     /// The source of the messages that we send to ourselves.
     pub(super) fn own_source(&self) -> Source {
         let Mailbox { id, address, .. } = &*self.shared.mailbox;
-        Source { id: *id, address: address.clone(), group_id: self.group_id(), mark: None }
+        Source { id: *id, address: address.clone(), group_id: Some(self.group_id()), mark: None }
     }
 
     /// Checks the packets that have arrived, and returns the messages that we may act on.
@@ -161,8 +161,8 @@ impl MessageBus {
                 }
             };
             let origin = self.local_member.on_header(&from, group_id, &header, last);
-            if origin == Origin::Rival {
-                self.on_rival(&from, GroupID(group_id), &message);
+            if let Origin::Rival(rival) = origin {
+                self.on_rival(&from, rival, &message);
             }
             if origin != Origin::Peer && !message.is_discovery() {
                 logger.ignore(format_args!("a packet from {from} that is for another replica"));
@@ -228,7 +228,7 @@ impl MessageBus {
         &mut self, source: &Source, response: DiscoveryResponse, leadership: Option<Leadership>,
     ) {
         if let Presence::Member(committed) = &response.presence {
-            if GroupID(source.group_id) == self.local_member.group() {
+            if source.group_id == Some(self.group_id()) {
                 self.local_member.on_response(source.id, source.mark, committed);
                 self.reported_leadership = self.reported_leadership.max(leadership);
             } else if response.nonce == self.local_member.request().nonce {
@@ -338,9 +338,9 @@ impl MessageBus {
 }
 
 fn pack(
-    shared: &Shared, group_id: u64, header: &Header, message: PeerMessage,
+    shared: &Shared, group_id: GroupID, header: &Header, message: PeerMessage,
 ) -> Result<Packet, Dropped> {
-    message.into_packet(group_id, header).map_err(|error| {
+    message.into_packet(Some(group_id), header).map_err(|error| {
         shared.mailbox.logger.warn(&format!("cannot encode a packet: {error}"));
         Dropped
     })

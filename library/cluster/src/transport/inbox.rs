@@ -2,6 +2,7 @@
 
 use crate::api::address::Address;
 use crate::protocol::entry::queued_size;
+use crate::protocol::meta::GroupID;
 use little_raft::{Hint, ReplicaID};
 use little_raft_system::Limit;
 
@@ -21,7 +22,7 @@ pub(crate) struct Inbox {
 pub(crate) struct Received {
     pub(crate) from: Address,
     /// As in `Packet`.
-    pub(crate) group_id: u64,
+    pub(crate) group_id: Option<GroupID>,
     pub(crate) bytes: Vec<u8>,
 }
 

@@ -5,6 +5,7 @@ use super::mailbox::Mailbox;
 use super::sender::{Attachment, Dropped, PacketSender};
 use crate::api::address::Address;
 use crate::endpoint::Endpoint;
+use crate::protocol::meta::GroupID;
 use crate::protocol::packet::Packet;
 use little_raft::ReplicaID;
 use little_raft_system::sync::Mutex;
@@ -53,7 +54,7 @@ struct Links {
 struct InFlight {
     from: ReplicaID,
     to: ReplicaID,
-    group_id: u64,
+    group_id: Option<GroupID>,
     packet: Vec<u8>,
 }
 

@@ -76,7 +76,7 @@ fn start(id: usize) -> (TcpNetwork, Handle<Sum>) {
 /// Takes a replica's mark out of each packet of a connection. The mark describes the replica that
 /// took part in the recording, so any other one would conclude that it was rolled back.
 fn without_mark(id: usize, sent: &[u8]) -> Vec<u8> {
-    type Piece<'a> = (u8, &'a str, u64, bool, bool, &'a [u8]);
+    type Piece<'a> = (u8, &'a str, Option<u64>, bool, bool, &'a [u8]);
     /// The sender, the receiver, and the marks, each with its incarnation and its index.
     type Header = (usize, Option<usize>, BTreeMap<usize, (usize, u32, usize)>);
 
@@ -86,7 +86,8 @@ fn without_mark(id: usize, sent: &[u8]) -> Vec<u8> {
         let length = u16::from_le_bytes([*low, *high]).into();
         let Some((body, tail)) = tail.split_at_checked(length) else { break };
         rest = tail;
-        let Ok((PIECE, group, founding, true, true, packet)) = postcard::from_bytes::<Piece>(body)
+        let Ok((PIECE, group, Some(founding), true, true, packet)) =
+            postcard::from_bytes::<Piece>(body)
         else {
             edited.extend(frame(body));
             continue;

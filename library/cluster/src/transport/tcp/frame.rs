@@ -8,6 +8,7 @@
 //! we notice a corrupt one at once, rather than wait for bytes that never come.
 
 use crate::api::address::Address;
+use crate::protocol::meta::GroupID;
 use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
@@ -67,7 +68,7 @@ pub(super) struct Hello {
 pub(super) struct Piece<'a> {
     pub(super) group: &'a str,
     /// As in `Packet`.
-    pub(super) group_id: u64,
+    pub(super) group_id: Option<GroupID>,
     pub(super) is_first: bool,
     pub(super) is_last: bool,
     #[serde(serialize_with = "as_bytes")]
