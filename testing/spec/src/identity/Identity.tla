@@ -4,15 +4,15 @@ Raft assumes that a replica is one disk that never forgets, and that everybody a
 voters. Operators wipe disks, copy them, start them at other addresses and mistype lists. This is
 what `little_raft_cluster` adds to Raft to cope with that:
 
-  * A blank folder's replica ID is a hash of a random salt and its address, and a bound folder that
-    starts at another address draws a fresh ID. So a wiped, moved or copied folder is an applicant
-    with a new ID. It takes no part in Raft until a view, which is a committed membership, names
-    that ID. Then it binds to that group.
+  * An uninitialized folder's replica ID is a hash of a random salt and its address, and an
+    initialized folder that starts at another address draws a fresh ID. So a wiped, moved or copied
+    folder is a joiner with a new ID. It takes no part in Raft until a committed membership names
+    that ID. Then it joins that group.
 
-  * A group is founded by all of the hosts on a list, and gets a random group ID.
+  * A group is only bootstrapped if all of its initial members agree, and it gets a random group ID.
 
   * An old copy at the same address has the same ID, so only its peers can give it away. They
-    remember its mark, which is how many committed entries it has held.
+    remember its high-water mark, or mark for short: how many committed entries it has held.
 
   * If a quorum is gone, `recover` turns the stopped folders into the first state of a new group.
 
@@ -24,12 +24,12 @@ EXTENDS Naturals, Sequences, FiniteSets
 
 CONSTANTS
     Hosts,          \* The addresses that have a folder at the start, from 1 to 9.
-    FirstVoters,    \* Those that start out as group 1. The others are blank.
-    Founders,       \* The list of founders in everybody's configuration.
+    FirstVoters,    \* Those that start out as group 1. The others are uninitialized.
+    InitialMembers, \* The list in everybody's configuration.
     Misconfigured,  \* The hosts that may list only themselves instead.
     Wiped, Cloned,  \* The hosts to which this may happen, once each.
     Moved,          \* The addresses between which folders are carried and copied.
-    Restorers,      \* The hosts that may found a group with what `recover` returns.
+    Restorers,      \* The hosts that may bootstrap a group with what `recover` returns.
     Watched,        \* The replica ID whose mark we track, or 0. Marks do not affect each other.
     Elections, Writes, Changes, Moves,  \* How often each of these may happen.
     Without         \* Rules and assumptions to leave out, such as {"DialBack"}.
@@ -41,9 +41,9 @@ VARIABLES
     wiped,          \* The hosts that have been wiped.
     committed,      \* The longest logs that each group has committed.
     rolledBack,     \* For the invariants: the replica IDs whose folder was replaced by an old copy.
-    unwitnessed     \* For the invariants: whether one of those has taken part in Raft unnoticed.
+    undetected      \* For the invariants: whether one of those has taken part in Raft unnoticed.
 
-vars == <<disk, strays, left, wiped, committed, rolledBack, unwitnessed>>
+vars == <<disk, strays, left, wiped, committed, rolledBack, undetected>>
 
 Follows(rule) == rule \notin Without
 Max(S) == CHOOSE x \in S : \A y \in S : y <= x
@@ -54,8 +54,8 @@ Spend(kind) == left[kind] > 0 /\ left' = [left EXCEPT ![kind] = @ - 1]
 ---------------------------------------------------------------------------
 (* Folders and IDs *)
 
-\* Our hash appends the address to the salt as a decimal digit. A blank folder has the salt 1, or 2
-\* after a wipe, or 3 for a restore. So host 3 starts out as 13, and is 23 after a wipe.
+\* Our hash appends the address to the salt as a decimal digit. An uninitialized folder has the salt
+\* 1, or 2 after a wipe, or 3 for a restore. So host 3 starts out as 13, and is 23 after a wipe.
 Hash(salt, address) == 10 * salt + address
 
 \* A random ID. Each move leaves fewer moves, so no two get the same one. Without the rule, a folder
@@ -68,18 +68,18 @@ IsClone(a) == a > 10
 Machines == DOMAIN disk
 Becomes(a, d) == disk' = [b \in Machines \cup {a} |-> IF b = a THEN d ELSE disk[b]]
 
-Blank(id) ==
-    [id |-> id, group |-> 0, term |-> 0, leads |-> FALSE, log |-> <<>>, mark |-> 0, end |-> "None",
-     admitted |-> 0,            \* The index of the view with which it bound.
-     isLoneFounder |-> FALSE,
-     formerIDs |-> {},          \* The IDs with which it was bound at other addresses.
-     freshID |-> 0,             \* The ID that it drew after a move, until it binds. Only in memory.
-     answers |-> {}]            \* The IDs of the founders that have answered. Only in memory.
+Uninitialized(id) ==
+    [id |-> id, group |-> 0, term |-> 0, leads |-> FALSE, log |-> <<>>, mark |-> 0, fenced |-> "None",
+     joinedAt |-> 0,            \* The index of the committed membership with which it joined.
+     bootstrappedAlone |-> FALSE,
+     formerIDs |-> {},          \* The IDs with which it has joined at other addresses.
+     freshID |-> 0,             \* The ID that it drew after a move, until it joins. Only in memory.
+     responses |-> {}]          \* The initial members that have responded. Only in memory.
 
-IsBlank(a) == disk[a].group = 0
+IsUninitialized(a) == disk[a].group = 0
 HasMoved(a) == Follows("AddressInID") /\ Address(disk[a].id) # Address(a)
-IsBound(a) == ~IsBlank(a) /\ ~HasMoved(a)
-IsActive(a) == IsBound(a) /\ disk[a].end = "None"
+HasJoined(a) == ~IsUninitialized(a) /\ ~HasMoved(a)
+IsActive(a) == HasJoined(a) /\ disk[a].fenced = "None"
 
 ID(a) == IF HasMoved(a) THEN disk[a].freshID ELSE disk[a].id
 FormerIDs(a) == disk[a].formerIDs \cup IF HasMoved(a) THEN {disk[a].id} ELSE {}
@@ -89,7 +89,7 @@ IDs(machines) == {ID(a) : a \in machines}
 Hears(a, b) == Follows("DialBack") => IsClone(a) = IsClone(b)
 
 ---------------------------------------------------------------------------
-(* Logs and views *)
+(* Logs and memberships *)
 
 \* Every entry has a membership. `outgoing` has the previous voters during a joint change.
 Membership(voters, outgoing, learners) ==
@@ -117,13 +117,13 @@ IsNoNewer(a, b) ==
 IsCommitted(a, k) ==
     \E c \in committed : c.group = disk[a].group /\ IsPrefix(SubSeq(Log(a), 1, k), c.log)
 
-\* An answer can take any time to arrive, so every view that there ever was can still turn up.
-Views ==
+\* A response can take any time to arrive, so any committed membership can still turn up.
+CommittedMemberships ==
     LET Of(c) == {[group |-> c.group, index |-> k, members |-> Members(c.log[k].membership)] :
                     k \in {k \in DOMAIN c.log : /\ c.log[k].membership.outgoing = {}
                                                 /\ \A j \in k + 1..Len(c.log) : c.log[j].term > 0}}
     IN UNION {Of(c) : c \in committed}
-           \cup IF Follows("CommittedViews") THEN {} ELSE UNION {Of(disk[a]) : a \in Machines}
+           \cup IF Follows("OnlyCommitted") THEN {} ELSE UNION {Of(disk[a]) : a \in Machines}
 
 ---------------------------------------------------------------------------
 (* Raft *)
@@ -132,17 +132,17 @@ ArePeers(a, b) ==
     /\ IsActive(a) /\ IsActive(b) /\ Hears(a, b)
     /\ Follows("SameGroup") => disk[a].group = disk[b].group
 
-IsWitness(witness, a) == ID(a) = Watched /\ Len(Log(a)) < disk[witness].mark
+Exposes(peer, a) == ID(a) = Watched /\ Len(Log(a)) < disk[peer].mark
 
-\* A replica that hears from a witness ends before it handles the packet. See `EndRolledBack`.
-Talks(a, b) == ArePeers(a, b) /\ (Follows("CheckMarks") => ~IsWitness(a, b) /\ ~IsWitness(b, a))
+\* A replica is fenced before it handles a packet that exposes it. See `FenceRolledBack`.
+Talks(a, b) == ArePeers(a, b) /\ (Follows("CheckMarks") => ~Exposes(a, b) /\ ~Exposes(b, a))
 
 \* The machines in `S` exchange packets, which carry their marks, and `a` becomes `New(a)`.
 Exchange(S, New(_)) ==
     /\ disk' = [a \in Machines |->
                   IF a \in S THEN [New(a) EXCEPT !.mark = Max({disk[b].mark : b \in S})] ELSE disk[a]]
-    /\ unwitnessed' = (unwitnessed \/ \E a \in S : /\ ID(a) \in rolledBack
-                                                   /\ \A b \in S : ~IsWitness(b, a))
+    /\ undetected' = (undetected \/ \E a \in S : /\ ID(a) \in rolledBack
+                                                 /\ \A b \in S : ~Exposes(b, a))
 
 Appended(d, a, m) == [d EXCEPT !.log = Append(@, Entry(d.term, a, m))]
 
@@ -193,7 +193,8 @@ Change(leader, voters, learners) ==
 
 Add(leader, a) ==
     /\ Spend("changes")
-    /\ Hears(leader, a) /\ disk[a].end = "None" /\ (IsBound(a) => disk[a].group = disk[leader].group)
+    /\ Hears(leader, a) /\ disk[a].fenced = "None"
+    /\ HasJoined(a) => disk[a].group = disk[leader].group
     /\ ID(a) \notin Members(Latest(leader))
     /\ Change(leader, Latest(leader).voters, Latest(leader).learners \cup {ID(a)})
 
@@ -201,7 +202,7 @@ Promote(leader, a) ==
     LET old == Latest(leader)
         replaced == {r \in old.voters : Address(r) = Address(a) \/ r \in FormerIDs(a)}
     IN /\ ID(a) \in old.learners
-       /\ Follows("CatchUpFirst") => IsBound(a) /\ Log(a) = Log(leader)
+       /\ Follows("CatchUpFirst") => HasJoined(a) /\ Log(a) = Log(leader)
        /\ Change(leader, (old.voters \ replaced) \cup {ID(a)}, old.learners \ {ID(a)})
 
 Remove(leader, r) ==
@@ -212,91 +213,97 @@ EndChange(leader) ==
     /\ Propose(leader, [Latest(leader) EXCEPT !.outgoing = {}])
 
 ---------------------------------------------------------------------------
-(* Founding and binding *)
+(* Bootstrapping and joining *)
 
-List(a) == IF a \in strays THEN {a} ELSE Founders
-MayFound(a) == IsBlank(a) /\ a \in List(a) /\ (Follows("LowestFounds") => \A b \in List(a) : a <= b)
+List(a) == IF a \in strays THEN {a} ELSE InitialMembers
+MayBootstrap(a) ==
+    IsUninitialized(a) /\ a \in List(a) /\ (Follows("LowestBootstraps") => \A b \in List(a) : a <= b)
 
-\* The founder keeps the answer, although `a` may bind or be wiped right afterwards.
-Answer(founder, a) ==
-    /\ MayFound(founder) /\ a \in List(founder) \ {founder} /\ IsBlank(a)
-    /\ Follows("SameList") => List(a) = List(founder)
-    /\ Becomes(founder, [disk[founder] EXCEPT !.answers = {r \in @ : Address(r) # a} \cup {ID(a)}])
+\* The initiator keeps the response, although `a` may join a group or be wiped right afterwards.
+Respond(initiator, a) ==
+    /\ MayBootstrap(initiator) /\ a \in List(initiator) \ {initiator} /\ IsUninitialized(a)
+    /\ Follows("SameList") => List(a) = List(initiator)
+    /\ Becomes(initiator,
+               [disk[initiator] EXCEPT !.responses = {r \in @ : Address(r) # a} \cup {ID(a)}])
 
 \* Group IDs count from 1, so the invariants can tell which group is older.
-Founded(d, log, isLoneFounder) ==
+Bootstrapped(d, log, bootstrappedAlone) ==
     [d EXCEPT !.group = IF Follows("NewGroupID") THEN 1 + Max({0} \cup {c.group : c \in committed})
                         ELSE 1,
-              !.log = log, !.admitted = Len(log),
-              !.isLoneFounder = isLoneFounder \/ ~Follows("OnlyLoneFounders"),
-              !.answers = IF Follows("FreshAnswers") THEN {} ELSE @]
+              !.log = log, !.joinedAt = Len(log),
+              !.bootstrappedAlone = bootstrappedAlone \/ ~Follows("OnlyLoneBootstraps"),
+              !.responses = IF Follows("FreshResponses") THEN {} ELSE @]
 
-Found(a) ==
-    LET voters == disk[a].answers \cup {ID(a)}
-        answered == {Address(r) : r \in voters}
-    IN /\ MayFound(a)
-       /\ IF Follows("Unanimous") THEN answered = List(a) ELSE IsMajority(answered, List(a))
-       /\ Becomes(a, Founded(disk[a], <<Snapshot(voters)>>, answered = {a}))
+Bootstrap(a) ==
+    LET voters == disk[a].responses \cup {ID(a)}
+        responded == {Address(r) : r \in voters}
+    IN /\ MayBootstrap(a)
+       /\ IF Follows("Unanimous") THEN responded = List(a) ELSE IsMajority(responded, List(a))
+       /\ Becomes(a, Bootstrapped(disk[a], <<Snapshot(voters)>>, responded = {a}))
 
-Bind(a, view) ==
-    /\ disk[a].end = "None" /\ ID(a) \in view.members
-    /\ IsBound(a) => ~Follows("BindOnce") /\ view.group # disk[a].group
-    /\ HasMoved(a) /\ Follows("KeepGroup") => view.group = disk[a].group
-    /\ Becomes(a, [disk[a] EXCEPT !.id = ID(a), !.group = view.group, !.admitted = view.index,
+Join(a, known) ==
+    /\ disk[a].fenced = "None" /\ ID(a) \in known.members
+    /\ HasJoined(a) => ~Follows("JoinOnce") /\ known.group # disk[a].group
+    /\ HasMoved(a) /\ Follows("KeepGroup") => known.group = disk[a].group
+    /\ Becomes(a, [disk[a] EXCEPT !.id = ID(a), !.group = known.group, !.joinedAt = known.index,
                                   !.formerIDs = FormerIDs(a), !.freshID = 0,
-                                  !.isLoneFounder = FALSE, !.answers = {}])
+                                  !.bootstrappedAlone = FALSE, !.responses = {}])
 
 ---------------------------------------------------------------------------
-(* Ends, which are final *)
+(* Fencing, which is final *)
 
-Ended(a, end) == [disk[a] EXCEPT !.end = end, !.leads = FALSE]
+Fenced(a, reason) == [disk[a] EXCEPT !.fenced = reason, !.leads = FALSE]
 
-EndRemoved(a, view) ==
-    /\ IsActive(a) /\ view.group = disk[a].group /\ ID(a) \notin view.members
-    /\ Follows("ViewAfterAdmission") => view.index > disk[a].admitted
-    /\ Follows("ViewCoversLog") => view.index >= Len(Log(a))
-    /\ Becomes(a, Ended(a, "Removed"))
+FenceRemoved(a, known) ==
+    /\ IsActive(a) /\ known.group = disk[a].group /\ ID(a) \notin known.members
+    /\ Follows("RemovalAfterJoin") => known.index > disk[a].joinedAt
+    /\ Follows("RemovalCoversLog") => known.index >= Len(Log(a))
+    /\ Becomes(a, Fenced(a, "Removed"))
 
-EndRolledBack(a, witness) ==
-    ArePeers(a, witness) /\ IsWitness(witness, a) /\ Becomes(a, Ended(a, "RolledBack"))
+FenceRolledBack(a, peer) ==
+    ArePeers(a, peer) /\ Exposes(peer, a) /\ Becomes(a, Fenced(a, "RolledBack"))
 
-EndSuperseded(a, sender) ==
-    /\ IsActive(a) /\ disk[a].isLoneFounder
+\* If the host of `a` has erased the sender's group, the library only takes this step once that
+\* group shows a leader. The step is never forced here, so the invariants hold with that rule too.
+FenceSuperseded(a, sender) ==
+    /\ IsActive(a) /\ disk[a].bootstrappedAlone
     /\ IsActive(sender) /\ Hears(a, sender) /\ disk[sender].group # disk[a].group
     /\ Follows("CountsAddress") => \E r \in Members(Latest(sender)) : Address(r) = Address(a)
-    /\ Becomes(a, Ended(a, "Superseded"))
+    /\ Becomes(a, Fenced(a, "Superseded"))
 
 ---------------------------------------------------------------------------
 (* What operators do *)
 
 Restarted(a) == [disk[a] EXCEPT !.leads = FALSE]
 
-\* Without `FreshAnswers`, answers that were meant for the old folder reach the new one.
+\* This stands for a lost disk, and also for `Host::erase`.
+\* Without `FreshResponses`, responses that were meant for the old folder reach the new one.
 Wipe(a) ==
     /\ a \in Wiped \ wiped /\ wiped' = wiped \cup {a}
-    /\ Becomes(a, [Blank(Hash(IF Follows("NewSaltOnWipe") THEN 2 ELSE 1, a))
-                      EXCEPT !.answers = IF Follows("FreshAnswers") THEN {} ELSE disk[a].answers])
+    /\ Becomes(a, [Uninitialized(Hash(IF Follows("NewSaltOnWipe") THEN 2 ELSE 1, a)) EXCEPT
+                      !.responses = IF Follows("FreshResponses") THEN {} ELSE disk[a].responses])
 
-\* A folder that returns to the address where it is bound keeps its ID. If it replaces a newer
+\* A folder that returns to the address where it joined keeps its ID. If it replaces a newer
 \* version of itself there, that is a rollback.
 Move(from, to, isCopy) ==
-    /\ Spend("moves") /\ from \in Moved /\ to # from /\ ~IsBlank(from)
+    /\ Spend("moves") /\ from \in Moved /\ to # from /\ ~IsUninitialized(from)
     /\ LET freshID == IF Address(disk[from].id) = to THEN 0 ELSE FreshID(to)
        IN disk' = [a \in (Machines \ IF isCopy THEN {} ELSE {from}) \cup {to} |->
                      IF a = to THEN [Restarted(from) EXCEPT !.freshID = freshID] ELSE disk[a]]
-    /\ rolledBack' = IF /\ to \in Machines /\ IsBound(to) /\ disk[from].id = ID(to)
+    /\ rolledBack' = IF /\ to \in Machines /\ HasJoined(to) /\ disk[from].id = ID(to)
                         /\ Log(from) # Log(to) \/ disk[from].term # disk[to].term
                      THEN rolledBack \cup {ID(to)} ELSE rolledBack
 
 Clone(a) ==
-    /\ a \in Cloned /\ a + 10 \notin Machines /\ IsBound(a)
+    /\ a \in Cloned /\ a + 10 \notin Machines /\ HasJoined(a)
     /\ Follows("FewClones") => ~IsQuorum(IDs({b \in Machines : IsClone(b) \/ b = a}), Latest(a))
     /\ Becomes(a + 10, Restarted(a))
 
 \* `recover` goes by the IDs that the folders have stored, wherever they are now. Then `host` is
-\* erased and founds a group alone. We keep the old entries, which stand for the recovered state.
+\* erased and bootstraps a group alone. We keep the old entries, which stand for the recovered
+\* state.
 Recover(folders, newest, host) ==
-    LET counted == {a \in folders : Follows("SkipRolledBack") => disk[a].end # "RolledBack"}
+    LET counted == {a \in folders : Follows("SkipRolledBack") => disk[a].fenced # "RolledBack"}
         ids == {disk[a].id : a \in counted}
         Count(voters) == IF Follows("DistinctIDs") THEN Cardinality(ids \cap voters)
                          ELSE Cardinality({a \in counted : disk[a].id \in voters})
@@ -308,12 +315,12 @@ Recover(folders, newest, host) ==
        /\ Follows("NewestLog") => \A a \in folders : IsNoNewer(a, newest)
        /\ Follows("RecoverQuorum") =>
              Suffices(m.voters) /\ (Follows("BothHalves") /\ m.outgoing # {} => Suffices(m.outgoing))
-       /\ Follows("NoOldCopies") => \A a \in folders : disk[a].end # "RolledBack" =>
+       /\ Follows("NoOldCopies") => \A a \in folders : disk[a].fenced # "RolledBack" =>
              /\ disk[a].id \notin rolledBack
              /\ \A b \in Machines : disk[b].id = disk[a].id => IsNoNewer(b, a)
        /\ disk' = [a \in Machines \cup {host} |->
-                     IF a = host THEN Founded(Blank(Hash(3, host)), log, FALSE)
-                     ELSE IF Follows("OldMachinesOff") /\ disk[a].id \in ids THEN Ended(a, "Off")
+                     IF a = host THEN Bootstrapped(Uninitialized(Hash(3, host)), log, FALSE)
+                     ELSE IF Follows("OldMachinesOff") /\ disk[a].id \in ids THEN Fenced(a, "Off")
                      ELSE disk[a]]
 
 ---------------------------------------------------------------------------
@@ -322,26 +329,26 @@ Recover(folders, newest, host) ==
 Init ==
     LET log == <<Snapshot({Hash(1, a) : a \in FirstVoters})>>
     IN /\ disk = [a \in Hosts |->
-                    IF a \notin FirstVoters THEN Blank(Hash(1, a))
-                    ELSE [Blank(Hash(1, a)) EXCEPT !.group = 1, !.log = log, !.admitted = 1]]
+                    IF a \notin FirstVoters THEN Uninitialized(Hash(1, a))
+                    ELSE [Uninitialized(Hash(1, a)) EXCEPT !.group = 1, !.log = log, !.joinedAt = 1]]
        /\ committed = IF FirstVoters = {} THEN {} ELSE {[group |-> 1, log |-> log]}
        /\ left = [elections |-> Elections, writes |-> Writes, changes |-> Changes, moves |-> Moves,
                   recoveries |-> 1]
-       /\ strays \in {{}, Misconfigured} /\ wiped = {} /\ rolledBack = {} /\ unwitnessed = FALSE
+       /\ strays \in {{}, Misconfigured} /\ wiped = {} /\ rolledBack = {} /\ undetected = FALSE
 
 Step(a) ==
     \/ /\ (\E S \in SUBSET Machines : Elect(a, S)) \/ (\E b \in Machines : Replicate(a, b))
        /\ UNCHANGED <<wiped, rolledBack>>
     \/ /\ \/ Write(a) \/ (\E b \in Machines : Add(a, b)) \/ (\E r \in Members(Latest(a)) : Remove(a, r))
           \/ \E host \in Restorers, S \in SUBSET Machines : a \in S /\ Recover(S, a, host)
-       /\ UNCHANGED <<wiped, rolledBack, unwitnessed>>
-    \/ /\ \/ EndChange(a) \/ Found(a) \/ Clone(a)
-          \/ \E view \in Views : Bind(a, view) \/ EndRemoved(a, view)
-          \/ \E b \in Machines : \/ RaiseMark(a, b) \/ Promote(a, b) \/ Answer(a, b)
-                                 \/ EndRolledBack(a, b) \/ EndSuperseded(a, b)
-       /\ UNCHANGED <<left, wiped, rolledBack, unwitnessed>>
-    \/ Wipe(a) /\ UNCHANGED <<left, rolledBack, unwitnessed>>
-    \/ (\E to \in Moved, isCopy \in BOOLEAN : Move(a, to, isCopy)) /\ UNCHANGED <<wiped, unwitnessed>>
+       /\ UNCHANGED <<wiped, rolledBack, undetected>>
+    \/ /\ \/ EndChange(a) \/ Bootstrap(a) \/ Clone(a)
+          \/ \E known \in CommittedMemberships : Join(a, known) \/ FenceRemoved(a, known)
+          \/ \E b \in Machines : \/ RaiseMark(a, b) \/ Promote(a, b) \/ Respond(a, b)
+                                 \/ FenceRolledBack(a, b) \/ FenceSuperseded(a, b)
+       /\ UNCHANGED <<left, wiped, rolledBack, undetected>>
+    \/ Wipe(a) /\ UNCHANGED <<left, rolledBack, undetected>>
+    \/ (\E to \in Moved, isCopy \in BOOLEAN : Move(a, to, isCopy)) /\ UNCHANGED <<wiped, undetected>>
 
 \* If a quorum has a leader's last entry, each of them has committed what it holds up to there.
 \* A first snapshot is committed from the start.
@@ -366,22 +373,22 @@ Spec == Init /\ [][Next]_vars
 ---------------------------------------------------------------------------
 (* Invariants. `Clone` and `Recover` have the other assumptions. *)
 
-\* A replica that was rolled back hears from a witness before it votes, campaigns or takes entries.
-RollbacksAreWitnessed == Follows("WitnessFirst") => ~unwitnessed
+\* A rollback is detected before the replica votes, campaigns or takes entries.
+RollbacksAreDetected == Follows("DetectedInTime") => ~undetected
 
-\* Any two lists of founders overlap, and a majority of each list keep their disks.
-FoundersRemember ==
+\* Any two lists of initial members overlap, and a majority of each list keep their disks.
+InitialMembersRemember ==
     LET lists == {List(a) : a \in Hosts} \ {{}}
     IN /\ Follows("ListsOverlap") => \A s, t \in lists : s \cap t # {}
        /\ Follows("FewWipes") => \A s \in lists : IsMajority(s \ wiped, s)
 
 Agree(c, d) == IsPrefix(c.log, d.log) \/ IsPrefix(d.log, c.log)
 
-OneLogPerGroup == RollbacksAreWitnessed => \A c, d \in committed : c.group = d.group => Agree(c, d)
+OneLogPerGroup == RollbacksAreDetected => \A c, d \in committed : c.group = d.group => Agree(c, d)
 
 \* All groups commit along one log, except for those that never get past their initial state.
 NothingIsLost ==
-    RollbacksAreWitnessed /\ FoundersRemember =>
+    RollbacksAreDetected /\ InitialMembersRemember =>
         \A c, d \in committed : Len(c.log) > 1 /\ Len(d.log) > 1 => Agree(c, d)
 
 \* A removed replica may have been added again as a learner, but it cannot have a vote.
@@ -393,9 +400,9 @@ WasRemoved(d) ==
 
 LacksOlderData(d) == \E c \in committed : c.group < d.group /\ ~IsPrefix(c.log, d.log)
 
-EndsAreJustified ==
+FencingIsJustified ==
     \A a \in Machines :
-        /\ disk[a].end = "Removed" => WasRemoved(disk[a])
-        /\ disk[a].end = "RolledBack" => disk[a].id \in rolledBack
-        /\ disk[a].end = "Superseded" => LacksOlderData(disk[a])
+        /\ disk[a].fenced = "Removed" => WasRemoved(disk[a])
+        /\ disk[a].fenced = "RolledBack" => disk[a].id \in rolledBack
+        /\ disk[a].fenced = "Superseded" => LacksOlderData(disk[a])
 ===========================================================================

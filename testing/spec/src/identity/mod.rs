@@ -17,29 +17,29 @@ use stateright::{Model, Property};
 /// A rule of the library, or an assumption about its operator, that a search can leave out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// A folder at another address is an applicant with a new ID.
+    /// A folder at another address is a joiner with a new ID.
     AddressInID,
-    /// A blank folder has a new salt.
+    /// An uninitialized folder has a new salt.
     NewSaltOnWipe,
-    /// A bound folder draws a fresh ID after each move, even to an address that a copy has had.
+    /// A folder with data draws a fresh ID after each move, even to an address that a copy has had.
     FreshIDOnMove,
     /// A host only hears the process that answers at the sender's address.
     DialBack,
-    /// Every listed founder has to answer, and not just a majority.
+    /// Every initial member has to respond, and not just a majority.
     Unanimous,
-    /// All founders offer the same list.
+    /// All initial members offer the same list.
     SameList,
-    /// Only the lowest address on a list founds the group.
-    LowestFounds,
-    /// A founder only counts answers that were given since its folder was created.
-    FreshAnswers,
-    /// Each founding draws a new group ID.
+    /// Only the lowest address on a list bootstraps the group.
+    LowestBootstraps,
+    /// An initial member only counts responses that were given since its folder was created.
+    FreshResponses,
+    /// Each bootstrap draws a new group ID.
     NewGroupID,
     /// A replica only accepts packets with its group ID.
     SameGroup,
-    /// A replica that is bound never binds to another group.
-    BindOnce,
-    /// A moved folder only binds to the group whose data it has.
+    /// A replica that has joined a group never joins another.
+    JoinOnce,
+    /// A moved folder only joins the group whose data it has.
     KeepGroup,
     /// A learner is only promoted once it has the log.
     CatchUpFirst,
@@ -47,15 +47,15 @@ pub enum Rule {
     CheckMarks,
     /// A mark only covers committed entries.
     CommittedMarks,
-    /// Only a committed membership is a view.
-    CommittedViews,
-    /// Only a view that is newer than a replica's admission can remove it.
-    ViewAfterAdmission,
-    /// Only a view that is not older than the end of a replica's log can remove it.
-    ViewCoversLog,
-    /// Only a replica that founded its group alone, and not as a restore, can be superseded.
-    OnlyLoneFounders,
-    /// Only a group that counts a founder's address as a member can supersede it.
+    /// Replicas only tell each other of memberships that are committed.
+    OnlyCommitted,
+    /// Only a membership that is newer than the one with which a replica joined can remove it.
+    RemovalAfterJoin,
+    /// Only a membership that is not older than the end of a replica's log can remove it.
+    RemovalCoversLog,
+    /// Only a replica that bootstrapped its group alone, and not as a restore, can be superseded.
+    OnlyLoneBootstraps,
+    /// Only a group that counts a replica's address as a member can supersede it.
     CountsAddress,
     /// `recover` takes the most up-to-date log.
     NewestLog,
@@ -65,13 +65,13 @@ pub enum Rule {
     BothHalves,
     /// `recover` counts two folders with the same replica ID once.
     DistinctIDs,
-    /// `recover` does not count a folder that has ended as rolled back.
+    /// `recover` does not count a folder that is fenced as rolled back.
     SkipRolledBack,
-    /// We assume that a replica that was rolled back meets a witness before it takes part in Raft.
-    WitnessFirst,
-    /// We assume that any two lists of founders have a host in common.
+    /// We assume that a rollback is detected before the replica takes part in Raft.
+    DetectedInTime,
+    /// We assume that any two lists of initial members have a host in common.
     ListsOverlap,
-    /// We assume that a majority of the founders keep their disks while founding is on.
+    /// We assume that a majority of the initial members keep their disks while they may bootstrap.
     FewWipes,
     /// We assume that nobody clones a quorum.
     FewClones,
@@ -86,7 +86,7 @@ pub enum Rule {
 pub struct Identity {
     hosts: Vec<Machine>,
     first_voters: Vec<Machine>,
-    founders: Vec<Machine>,
+    initial_members: Vec<Machine>,
     misconfigured: Vec<Machine>,
     wiped: Vec<Machine>,
     cloned: Vec<Machine>,
@@ -106,7 +106,7 @@ impl Identity {
         Identity {
             hosts: constants.set("Hosts"),
             first_voters: constants.set("FirstVoters"),
-            founders: constants.set("Founders"),
+            initial_members: constants.set("InitialMembers"),
             misconfigured: constants.set("Misconfigured"),
             wiped: constants.set("Wiped"),
             cloned: constants.set("Cloned"),

@@ -1,6 +1,6 @@
 //! The invariants of `Identity.tla`, and situations that show that a search is not vacuous.
 
-use super::state::{Commit, End, Folder, Membership, State, is_majority};
+use super::state::{Commit, FenceReason, Folder, Membership, State, is_majority};
 use super::{Identity, Rule};
 use stateright::Property;
 
@@ -11,43 +11,43 @@ pub enum Invariant {
     OneLogPerGroup,
     /// All groups that get past their initial state commit along one log.
     NothingIsLost,
-    /// A replica only ends if it really was removed or rolled back, or lacks an older group's data.
-    EndsAreJustified,
+    /// A replica is only fenced if it was removed or rolled back, or lacks an older group's data.
+    FencingIsJustified,
 }
 
 impl Invariant {
     pub(super) const ALL: [Invariant; 3] =
-        [Invariant::OneLogPerGroup, Invariant::NothingIsLost, Invariant::EndsAreJustified];
+        [Invariant::OneLogPerGroup, Invariant::NothingIsLost, Invariant::FencingIsJustified];
 
     pub(super) fn property(self) -> Property<Identity> {
         let always = Property::<Identity>::always;
         match self {
             Invariant::OneLogPerGroup => always("OneLogPerGroup", |model, state| {
-                !rollbacks_are_witnessed(model, state)
+                !rollbacks_are_detected(model, state)
                     || conflicts(state).all(|(one, other)| one.group != other.group)
             }),
             Invariant::NothingIsLost => always("NothingIsLost", |model, state| {
                 !(has_loss(state)
-                    && rollbacks_are_witnessed(model, state)
-                    && founders_remember(model, state))
+                    && rollbacks_are_detected(model, state)
+                    && initial_members_remember(model, state))
             }),
-            Invariant::EndsAreJustified => always("EndsAreJustified", |_, state| {
-                state.disk.values().all(|folder| match folder.end {
-                    Some(End::Removed) => was_removed(state, folder),
-                    Some(End::RolledBack) => state.rolled_back.contains(&folder.id),
-                    Some(End::Superseded) => lacks_older_data(state, folder),
-                    Some(End::Off) | None => true,
+            Invariant::FencingIsJustified => always("FencingIsJustified", |_, state| {
+                state.disk.values().all(|folder| match folder.fenced {
+                    Some(FenceReason::Removed) => was_removed(state, folder),
+                    Some(FenceReason::RolledBack) => state.rolled_back.contains(&folder.id),
+                    Some(FenceReason::Superseded) => lacks_older_data(state, folder),
+                    Some(FenceReason::Off) | None => true,
                 })
             }),
         }
     }
 }
 
-fn rollbacks_are_witnessed(model: &Identity, state: &State) -> bool {
-    model.obeys(Rule::WitnessFirst, !state.unwitnessed)
+fn rollbacks_are_detected(model: &Identity, state: &State) -> bool {
+    model.obeys(Rule::DetectedInTime, !state.undetected)
 }
 
-fn founders_remember(model: &Identity, state: &State) -> bool {
+fn initial_members_remember(model: &Identity, state: &State) -> bool {
     let lists = || model.hosts.iter().map(|&at| model.list(state, at)).filter(|it| !it.is_empty());
     let overlap = lists().all(|one| lists().all(|other| !one.is_disjoint(&other)));
     let few_wipes = lists().all(|list| is_majority(&(&list - &state.wiped), &list));
@@ -86,27 +86,27 @@ fn lacks_older_data(state: &State, folder: &Folder) -> bool {
 /// What holds in some state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Situation {
-    /// A second group has been founded or restored, and has committed an entry.
+    /// A second group has been bootstrapped or restored, and has committed an entry.
     SecondGroupCommits,
     /// A wiped or moved folder has become a voter in place of one of the first voters.
     NewcomerReplacesVoter,
     /// A replica has learned that it was removed.
     RemovalIsLearned,
-    /// A witness has ended a replica that was rolled back.
+    /// A replica that was rolled back has been exposed by a peer, and is fenced.
     RollbackIsCaught,
-    /// A lone founder has been superseded, after it had committed an entry.
-    FounderIsSuperseded,
+    /// A lone initial member has been superseded, after it had committed an entry.
+    LoneBootstrapIsSuperseded,
     /// `recover` has taken a log that ends in a joint membership.
     RecoveredDuringChange,
     /// A limit: a rollback of which nobody knows has lost a committed entry.
-    LossWithoutWitness,
-    /// A limit: a rollback has lost a committed entry, because the witness was out of reach.
-    LossDespiteWitness,
-    /// A limit: an answer that has gone stale has founded a rival, although one founder has
-    /// kept the first group's entries.
-    StaleAnswerFoundsRival,
-    /// A limit: a replica that was removed and added again has ended all the same.
-    ReaddedLearnerEnds,
+    LossWithoutDetection,
+    /// A limit: a rollback has lost a committed entry, because the peer that knew was out of reach.
+    LossBeforeDetection,
+    /// A limit: a response that has gone stale has bootstrapped a rival, although one initial
+    /// member has kept the first group's entries.
+    StaleResponseCreatesRival,
+    /// A limit: a replica that was removed and added again is fenced all the same.
+    ReaddedLearnerIsFenced,
 }
 
 impl Situation {
@@ -123,36 +123,41 @@ impl Situation {
                     !latest(commit).is_joint() && now != first && now.len() == first.len()
                 })
             }),
-            Situation::RemovalIsLearned => {
-                sometimes("RemovalIsLearned", |_, state| ended(state, End::Removed).count() > 0)
-            }
+            Situation::RemovalIsLearned => sometimes("RemovalIsLearned", |_, state| {
+                fenced(state, FenceReason::Removed).count() > 0
+            }),
             Situation::RollbackIsCaught => sometimes("RollbackIsCaught", |_, state| {
-                ended(state, End::RolledBack).count() > 0 && !state.unwitnessed
+                fenced(state, FenceReason::RolledBack).count() > 0 && !state.undetected
             }),
-            Situation::FounderIsSuperseded => sometimes("FounderIsSuperseded", |_, state| {
-                ended(state, End::Superseded).any(|folder| folder.log.len() > 1)
-            }),
+            Situation::LoneBootstrapIsSuperseded => {
+                sometimes("LoneBootstrapIsSuperseded", |_, state| {
+                    fenced(state, FenceReason::Superseded).any(|folder| folder.log.len() > 1)
+                })
+            }
             Situation::RecoveredDuringChange => sometimes("RecoveredDuringChange", |_, state| {
                 let mut pairs = state.committed.iter().flat_map(|commit| commit.log.windows(2));
                 pairs.any(|pair| pair[0].membership.is_joint() && pair[1].term == 0)
             }),
-            Situation::LossWithoutWitness => sometimes("LossWithoutWitness", |_, state| {
+            Situation::LossWithoutDetection => sometimes("LossWithoutDetection", |_, state| {
                 has_loss(state) && state.disk.values().all(|folder| folder.mark == 0)
             }),
-            Situation::LossDespiteWitness => sometimes("LossDespiteWitness", |_, state| {
-                has_loss(state) && ended(state, End::RolledBack).count() > 0
+            Situation::LossBeforeDetection => sometimes("LossBeforeDetection", |_, state| {
+                has_loss(state) && fenced(state, FenceReason::RolledBack).count() > 0
             }),
-            Situation::StaleAnswerFoundsRival => sometimes("StaleAnswerFoundsRival", |_, state| {
-                has_loss(state) && state.disk.values().any(|it| it.group == 1 && it.log.len() > 1)
-            }),
-            Situation::ReaddedLearnerEnds => sometimes("ReaddedLearnerEnds", |_, state| {
+            Situation::StaleResponseCreatesRival => {
+                sometimes("StaleResponseCreatesRival", |_, state| {
+                    has_loss(state)
+                        && state.disk.values().any(|it| it.group == 1 && it.log.len() > 1)
+                })
+            }
+            Situation::ReaddedLearnerIsFenced => sometimes("ReaddedLearnerIsFenced", |_, state| {
                 let is_member = |id| state.committed.iter().any(|it| latest(it).has_member(id));
-                ended(state, End::Removed).any(|folder| is_member(folder.id))
+                fenced(state, FenceReason::Removed).any(|folder| is_member(folder.id))
             }),
         }
     }
 }
 
-fn ended(state: &State, end: End) -> impl Iterator<Item = &Folder> {
-    state.disk.values().filter(move |folder| folder.end == Some(end))
+fn fenced(state: &State, reason: FenceReason) -> impl Iterator<Item = &Folder> {
+    state.disk.values().filter(move |folder| folder.fenced == Some(reason))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 /// A machine is named after its address, from 1 to 9. Its clone has that number plus 10.
 pub(super) type Machine = u8;
-/// Groups are numbered from 1, in the order in which they are founded.
+/// Groups are numbered from 1, in the order in which they are bootstrapped.
 pub(super) type GroupID = u8;
 pub(super) type Replicas = BTreeSet<ReplicaID>;
 /// Logs are shared, because the search spends much of its time copying states.
@@ -85,7 +85,7 @@ impl Entry {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum End {
+pub(super) enum FenceReason {
     Removed,
     RolledBack,
     Superseded,
@@ -102,22 +102,22 @@ pub(super) struct Folder {
     pub(super) log: Log,
     /// What this replica knows of the mark of the watched one.
     pub(super) mark: usize,
-    pub(super) end: Option<End>,
-    pub(super) admitted: usize,
-    pub(super) is_lone_founder: bool,
-    /// The IDs with which it was bound at other addresses.
+    pub(super) fenced: Option<FenceReason>,
+    pub(super) joined_at: usize,
+    pub(super) bootstrapped_alone: bool,
+    /// The IDs with which it has joined at other addresses.
     pub(super) former_ids: Replicas,
-    /// The ID that it drew after a move, until it binds.
+    /// The ID that it drew after a move, until it joins.
     pub(super) fresh_id: Option<ReplicaID>,
-    pub(super) answers: Replicas,
+    pub(super) responses: Replicas,
 }
 
 impl Folder {
-    pub(super) fn blank(salt: u32, machine: Machine) -> Folder {
+    pub(super) fn uninitialized(salt: u32, machine: Machine) -> Folder {
         Folder { id: ReplicaID::new(salt, machine), ..Folder::default() }
     }
 
-    pub(super) fn is_blank(&self) -> bool {
+    pub(super) fn is_uninitialized(&self) -> bool {
         self.group == NO_GROUP
     }
 
@@ -137,8 +137,8 @@ impl Folder {
     }
 
     pub(super) fn is_no_newer(&self, other: &Folder) -> bool {
-        let end = |log: &Log| (log.last().map_or(0, |entry| entry.term), log.len());
-        end(&self.log) <= end(&other.log)
+        let last = |log: &Log| (log.last().map_or(0, |entry| entry.term), log.len());
+        last(&self.log) <= last(&other.log)
     }
 
     pub(super) fn append(&mut self, author: Machine, membership: Membership) {
@@ -150,8 +150,8 @@ impl Folder {
         Folder { leads: false, ..self.clone() }
     }
 
-    pub(super) fn stop(&mut self, end: End) {
-        self.end = Some(end);
+    pub(super) fn fence(&mut self, reason: FenceReason) {
+        self.fenced = Some(reason);
         self.leads = false;
     }
 }
@@ -181,7 +181,7 @@ pub struct State {
     pub(super) wiped: BTreeSet<Machine>,
     pub(super) committed: BTreeSet<Commit>,
     pub(super) rolled_back: Replicas,
-    pub(super) unwitnessed: bool,
+    pub(super) undetected: bool,
 }
 
 impl State {
@@ -190,9 +190,9 @@ impl State {
         let voters = model.first_voters.iter().map(|&host| ReplicaID::new(FIRST_SALT, host));
         let log = Log::from([Entry::snapshot(voters.collect())]);
         for &host in &model.hosts {
-            let mut folder = Folder::blank(FIRST_SALT, host);
+            let mut folder = Folder::uninitialized(FIRST_SALT, host);
             if model.first_voters.contains(&host) {
-                folder = Folder { group: 1, log: log.clone(), admitted: 1, ..folder };
+                folder = Folder { group: 1, log: log.clone(), joined_at: 1, ..folder };
                 state.commit(Commit { group: 1, log: log.clone() });
             }
             state.disk.insert(host, folder);

@@ -2,8 +2,9 @@
 //! `None` if the step is impossible.
 
 use super::state::{
-    CLONE_OFFSET, Commit, End, Entry, FIRST_SALT, Folder, GroupID, Log, Machine, Membership,
-    NO_GROUP, ReplicaID, Replicas, SALT_AFTER_WIPE, SALT_FOR_RESTORE, State, is_majority,
+    CLONE_OFFSET, Commit, Entry, FIRST_SALT, FenceReason, Folder, GroupID, Log, Machine,
+    Membership, NO_GROUP, ReplicaID, Replicas, SALT_AFTER_WIPE, SALT_FOR_RESTORE, State,
+    is_majority,
 };
 use super::{Identity, Rule};
 use std::collections::BTreeSet;
@@ -23,16 +24,20 @@ impl Debug for Step {
 }
 
 /// A committed membership that is not joint, with its index.
-struct View<'a> {
+struct CommittedMembership<'a> {
     group: GroupID,
     index: usize,
     membership: &'a Membership,
 }
 
-fn views_in(group: GroupID, log: &Log) -> impl Iterator<Item = View<'_>> {
+fn memberships_in(group: GroupID, log: &Log) -> impl Iterator<Item = CommittedMembership<'_>> {
     let snapshot = log.iter().rposition(|entry| entry.term == 0).unwrap_or(0);
     let entries = (1..).zip(log.iter()).skip(snapshot).filter(|(_, it)| !it.membership.is_joint());
-    entries.map(move |(index, entry)| View { group, index, membership: &entry.membership })
+    entries.map(move |(index, entry)| CommittedMembership {
+        group,
+        index,
+        membership: &entry.membership,
+    })
 }
 
 /// The sets of machines that include `machine`.
@@ -60,15 +65,19 @@ impl Identity {
                 steps.push(Step { name: name.to_string(), next });
             }
         };
-        let mut views: Vec<View<'_>> =
-            state.committed.iter().flat_map(|commit| views_in(commit.group, &commit.log)).collect();
-        if !self.follows(Rule::CommittedViews) {
-            views.extend(state.disk.values().flat_map(|it| views_in(it.group, &it.log)));
+        let mut memberships: Vec<CommittedMembership<'_>> = state
+            .committed
+            .iter()
+            .flat_map(|commit| memberships_in(commit.group, &commit.log))
+            .collect();
+        if !self.follows(Rule::OnlyCommitted) {
+            memberships
+                .extend(state.disk.values().flat_map(|it| memberships_in(it.group, &it.log)));
         }
         for (&a, folder) in &state.disk {
             step(format_args!("Write({a})"), write(state, a));
             step(format_args!("EndChange({a})"), end_change(state, a));
-            step(format_args!("Found({a})"), self.found(state, a));
+            step(format_args!("Bootstrap({a})"), self.bootstrap(state, a));
             step(format_args!("Wipe({a})"), self.wipe(state, a));
             step(format_args!("Clone({a})"), self.clone_machine(state, a));
             for id in folder.latest().members() {
@@ -79,13 +88,19 @@ impl Identity {
                 step(format_args!("RaiseMark({a}, {b})"), self.raise_mark(state, a, b));
                 step(format_args!("Add({a}, {b})"), self.add(state, a, b));
                 step(format_args!("Promote({a}, {b})"), self.promote(state, a, b));
-                step(format_args!("Answer({a}, {b})"), self.answer(state, a, b));
-                step(format_args!("EndRolledBack({a}, {b})"), self.end_rolled_back(state, a, b));
-                step(format_args!("EndSuperseded({a}, {b})"), self.end_superseded(state, a, b));
+                step(format_args!("Respond({a}, {b})"), self.respond(state, a, b));
+                step(
+                    format_args!("FenceRolledBack({a}, {b})"),
+                    self.fence_rolled_back(state, a, b),
+                );
+                step(format_args!("FenceSuperseded({a}, {b})"), self.fence_superseded(state, a, b));
             }
-            for view @ View { group, index, .. } in &views {
-                step(format_args!("Bind({a}, {group}@{index})"), self.bind(state, a, view));
-                step(format_args!("EndRemoved({a}, {index})"), self.end_removed(state, a, view));
+            for known @ CommittedMembership { group, index, .. } in &memberships {
+                step(format_args!("Join({a}, {group}@{index})"), self.join(state, a, known));
+                step(
+                    format_args!("FenceRemoved({a}, {index})"),
+                    self.fence_removed(state, a, known),
+                );
             }
             for &b in &self.moved {
                 step(format_args!("Move({a}, {b}, FALSE)"), self.move_folder(state, a, b, false));
@@ -128,12 +143,12 @@ impl Identity {
         self.follows(Rule::AddressInID) && !state.disk[&at].id.is_at(at)
     }
 
-    fn is_bound(&self, state: &State, at: Machine) -> bool {
-        !state.disk[&at].is_blank() && !self.has_moved(state, at)
+    fn has_joined(&self, state: &State, at: Machine) -> bool {
+        !state.disk[&at].is_uninitialized() && !self.has_moved(state, at)
     }
 
     fn is_active(&self, state: &State, at: Machine) -> bool {
-        self.is_bound(state, at) && state.disk[&at].end.is_none()
+        self.has_joined(state, at) && state.disk[&at].fenced.is_none()
     }
 
     fn id(&self, state: &State, at: Machine) -> ReplicaID {
@@ -164,12 +179,12 @@ impl Identity {
             && self.obeys(Rule::SameGroup, state.disk[&one].group == state.disk[&other].group)
     }
 
-    fn is_witness(&self, state: &State, witness: Machine, of: Machine) -> bool {
-        state.disk[&of].log.len() < state.disk[&witness].mark && self.id(state, of) == self.watched
+    fn exposes(&self, state: &State, peer: Machine, of: Machine) -> bool {
+        state.disk[&of].log.len() < state.disk[&peer].mark && self.id(state, of) == self.watched
     }
 
     fn talks(&self, state: &State, one: Machine, other: Machine) -> bool {
-        let is_exposed = self.is_witness(state, one, other) || self.is_witness(state, other, one);
+        let is_exposed = self.exposes(state, one, other) || self.exposes(state, other, one);
         self.are_peers(state, one, other) && self.obeys(Rule::CheckMarks, !is_exposed)
     }
 
@@ -180,8 +195,8 @@ impl Identity {
         for &at in machines {
             *next.folder_mut(at) =
                 Folder { mark, term, leads: at == leader, ..state.disk[&at].clone() };
-            let has_witness = machines.iter().any(|&other| self.is_witness(state, other, at));
-            next.unwitnessed |= state.rolled_back.contains(&state.disk[&at].id) && !has_witness;
+            let is_exposed = machines.iter().any(|&other| self.exposes(state, other, at));
+            next.undetected |= state.rolled_back.contains(&state.disk[&at].id) && !is_exposed;
         }
         next
     }
@@ -228,8 +243,8 @@ impl Identity {
 
     fn add(&self, state: &State, leader: Machine, host: Machine) -> Option<State> {
         let (ours, theirs) = (&state.disk[&leader], &state.disk[&host]);
-        require(state.left.changes > 0 && self.hears(leader, host) && theirs.end.is_none())?;
-        require(!self.is_bound(state, host) || theirs.group == ours.group)?;
+        require(state.left.changes > 0 && self.hears(leader, host) && theirs.fenced.is_none())?;
+        require(!self.has_joined(state, host) || theirs.group == ours.group)?;
         let id = self.id(state, host);
         require(!ours.latest().has_member(id))?;
         let mut next = change(state, leader, |new| new.learners.extend([id]))?;
@@ -241,7 +256,7 @@ impl Identity {
         let (ours, theirs) = (&state.disk[&leader], &state.disk[&learner]);
         let id = self.id(state, learner);
         require(ours.latest().learners.contains(&id))?;
-        let has_caught_up = self.is_bound(state, learner) && theirs.log == ours.log;
+        let has_caught_up = self.has_joined(state, learner) && theirs.log == ours.log;
         require(self.obeys(Rule::CatchUpFirst, has_caught_up))?;
         let former_ids = self.former_ids(state, learner);
         change(state, leader, |new| {
@@ -255,97 +270,107 @@ impl Identity {
         if state.strays.contains(&at) {
             [at].into()
         } else {
-            self.founders.iter().copied().collect()
+            self.initial_members.iter().copied().collect()
         }
     }
 
-    /// The list of `at`, if it may found a group.
-    fn may_found(&self, state: &State, at: Machine) -> Option<BTreeSet<Machine>> {
-        require(state.disk[&at].is_blank())?;
+    /// The list of `at`, if it may bootstrap a group.
+    fn may_bootstrap(&self, state: &State, at: Machine) -> Option<BTreeSet<Machine>> {
+        require(state.disk[&at].is_uninitialized())?;
         let list = self.list(state, at);
-        require(list.contains(&at) && self.obeys(Rule::LowestFounds, list.first() == Some(&at)))?;
+        require(
+            list.contains(&at) && self.obeys(Rule::LowestBootstraps, list.first() == Some(&at)),
+        )?;
         Some(list)
     }
 
-    fn answer(&self, state: &State, founder: Machine, from: Machine) -> Option<State> {
-        let list = self.may_found(state, founder)?;
-        require(from != founder && list.contains(&from) && state.disk[&from].is_blank())?;
+    fn respond(&self, state: &State, initiator: Machine, from: Machine) -> Option<State> {
+        let list = self.may_bootstrap(state, initiator)?;
+        require(from != initiator && list.contains(&from) && state.disk[&from].is_uninitialized())?;
         require(self.obeys(Rule::SameList, self.list(state, from) == list))?;
-        Some(state.with(founder, |folder| {
-            folder.answers.retain(|id| !id.is_at(from));
-            folder.answers.insert(state.disk[&from].id);
+        Some(state.with(initiator, |folder| {
+            folder.responses.retain(|id| !id.is_at(from));
+            folder.responses.insert(state.disk[&from].id);
         }))
     }
 
-    fn founded(&self, state: &State, blank: Folder, log: Log, is_lone_founder: bool) -> Folder {
+    fn bootstrapped(
+        &self, state: &State, uninitialized: Folder, log: Log, bootstrapped_alone: bool,
+    ) -> Folder {
         let youngest = state.committed.last().map_or(NO_GROUP, |commit| commit.group);
         Folder {
             group: if self.follows(Rule::NewGroupID) { youngest + 1 } else { 1 },
-            admitted: log.len(),
+            joined_at: log.len(),
             log,
-            is_lone_founder: is_lone_founder || !self.follows(Rule::OnlyLoneFounders),
-            answers: self.leftover_answers(&blank),
-            ..blank
+            bootstrapped_alone: bootstrapped_alone || !self.follows(Rule::OnlyLoneBootstraps),
+            responses: self.leftover_responses(&uninitialized),
+            ..uninitialized
         }
     }
 
-    fn leftover_answers(&self, folder: &Folder) -> Replicas {
-        if self.follows(Rule::FreshAnswers) { Replicas::new() } else { folder.answers.clone() }
+    fn leftover_responses(&self, folder: &Folder) -> Replicas {
+        if self.follows(Rule::FreshResponses) { Replicas::new() } else { folder.responses.clone() }
     }
 
-    fn found(&self, state: &State, founder: Machine) -> Option<State> {
-        let list = self.may_found(state, founder)?;
-        let blank = state.disk[&founder].clone();
-        let voters: Replicas = blank.answers.iter().copied().chain([blank.id]).collect();
-        let answered = voters.iter().map(|voter| voter.address()).collect();
-        require(is_majority(&answered, &list) && self.obeys(Rule::Unanimous, answered == list))?;
+    fn bootstrap(&self, state: &State, initiator: Machine) -> Option<State> {
+        let list = self.may_bootstrap(state, initiator)?;
+        let uninitialized = state.disk[&initiator].clone();
+        let voters: Replicas =
+            uninitialized.responses.iter().copied().chain([uninitialized.id]).collect();
+        let responded = voters.iter().map(|voter| voter.address()).collect();
+        require(is_majority(&responded, &list) && self.obeys(Rule::Unanimous, responded == list))?;
         let log = Log::from([Entry::snapshot(voters)]);
-        Some(state.with(founder, |it| *it = self.founded(state, blank, log, answered.len() == 1)))
-    }
-
-    fn bind(&self, state: &State, at: Machine, view: &View<'_>) -> Option<State> {
-        let id = self.id(state, at);
-        let is_own_group = view.group == state.disk[&at].group;
-        require(state.disk[&at].end.is_none() && view.membership.has_member(id))?;
-        require(!self.is_bound(state, at) || !(self.follows(Rule::BindOnce) || is_own_group))?;
-        require(!self.has_moved(state, at) || self.obeys(Rule::KeepGroup, is_own_group))?;
-        Some(state.with(at, |folder| {
-            folder.id = id;
-            folder.group = view.group;
-            folder.admitted = view.index;
-            folder.former_ids = self.former_ids(state, at);
-            folder.fresh_id = None;
-            folder.is_lone_founder = false;
-            folder.answers.clear();
+        Some(state.with(initiator, |it| {
+            *it = self.bootstrapped(state, uninitialized, log, responded.len() == 1)
         }))
     }
 
-    fn end_removed(&self, state: &State, at: Machine, view: &View<'_>) -> Option<State> {
+    fn join(&self, state: &State, at: Machine, known: &CommittedMembership<'_>) -> Option<State> {
+        let id = self.id(state, at);
+        let is_own_group = known.group == state.disk[&at].group;
+        require(state.disk[&at].fenced.is_none() && known.membership.has_member(id))?;
+        require(!self.has_joined(state, at) || !(self.follows(Rule::JoinOnce) || is_own_group))?;
+        require(!self.has_moved(state, at) || self.obeys(Rule::KeepGroup, is_own_group))?;
+        Some(state.with(at, |folder| {
+            folder.id = id;
+            folder.group = known.group;
+            folder.joined_at = known.index;
+            folder.former_ids = self.former_ids(state, at);
+            folder.fresh_id = None;
+            folder.bootstrapped_alone = false;
+            folder.responses.clear();
+        }))
+    }
+
+    fn fence_removed(
+        &self, state: &State, at: Machine, known: &CommittedMembership<'_>,
+    ) -> Option<State> {
         let folder = &state.disk[&at];
-        require(view.group == folder.group && !view.membership.has_member(folder.id))?;
-        require(self.obeys(Rule::ViewAfterAdmission, view.index > folder.admitted))?;
-        require(self.obeys(Rule::ViewCoversLog, view.index >= folder.log.len()))?;
-        self.is_active(state, at).then(|| state.with(at, |it| it.stop(End::Removed)))
+        require(known.group == folder.group && !known.membership.has_member(folder.id))?;
+        require(self.obeys(Rule::RemovalAfterJoin, known.index > folder.joined_at))?;
+        require(self.obeys(Rule::RemovalCoversLog, known.index >= folder.log.len()))?;
+        self.is_active(state, at).then(|| state.with(at, |it| it.fence(FenceReason::Removed)))
     }
 
-    fn end_rolled_back(&self, state: &State, at: Machine, witness: Machine) -> Option<State> {
-        require(self.is_witness(state, witness, at) && self.are_peers(state, at, witness))?;
-        Some(state.with(at, |folder| folder.stop(End::RolledBack)))
+    fn fence_rolled_back(&self, state: &State, at: Machine, peer: Machine) -> Option<State> {
+        require(self.exposes(state, peer, at) && self.are_peers(state, at, peer))?;
+        Some(state.with(at, |folder| folder.fence(FenceReason::RolledBack)))
     }
 
-    fn end_superseded(&self, state: &State, at: Machine, sender: Machine) -> Option<State> {
+    fn fence_superseded(&self, state: &State, at: Machine, sender: Machine) -> Option<State> {
         let (ours, theirs) = (&state.disk[&at], &state.disk[&sender]);
-        require(ours.is_lone_founder && theirs.group != ours.group && self.hears(at, sender))?;
+        require(ours.bootstrapped_alone && theirs.group != ours.group && self.hears(at, sender))?;
         require(self.is_active(state, at) && self.is_active(state, sender))?;
         require(self.obeys(Rule::CountsAddress, theirs.latest().members().any(|id| id.is_at(at))))?;
-        Some(state.with(at, |folder| folder.stop(End::Superseded)))
+        Some(state.with(at, |folder| folder.fence(FenceReason::Superseded)))
     }
 
     fn wipe(&self, state: &State, at: Machine) -> Option<State> {
         require(self.wiped.contains(&at) && !state.wiped.contains(&at))?;
         let salt = if self.follows(Rule::NewSaltOnWipe) { SALT_AFTER_WIPE } else { FIRST_SALT };
-        let answers = self.leftover_answers(&state.disk[&at]);
-        let mut next = state.with(at, |it| *it = Folder { answers, ..Folder::blank(salt, at) });
+        let responses = self.leftover_responses(&state.disk[&at]);
+        let mut next =
+            state.with(at, |it| *it = Folder { responses, ..Folder::uninitialized(salt, at) });
         next.wiped.insert(at);
         Some(next)
     }
@@ -353,13 +378,13 @@ impl Identity {
     fn move_folder(&self, state: &State, from: Machine, to: Machine, copy: bool) -> Option<State> {
         let folder = &state.disk[&from];
         require(state.left.moves > 0 && self.moved.contains(&from))?;
-        require(to != from && !folder.is_blank())?;
+        require(to != from && !folder.is_uninitialized())?;
         let fresh_id = (!folder.id.is_at(to)).then(|| self.fresh_id(state, to));
         let mut next = state.with(to, |it| *it = Folder { fresh_id, ..folder.restarted() });
         next.left.moves -= 1;
         next.disk.retain(|&at, _| copy || at != from);
         let overwritten = state.disk.get(&to).filter(|old| {
-            self.is_bound(state, to)
+            self.has_joined(state, to)
                 && old.id == folder.id
                 && (old.log != folder.log || old.term != folder.term)
         });
@@ -368,7 +393,7 @@ impl Identity {
     }
 
     fn clone_machine(&self, state: &State, of: Machine) -> Option<State> {
-        require(self.cloned.contains(&of) && self.is_bound(state, of))?;
+        require(self.cloned.contains(&of) && self.has_joined(state, of))?;
         require(!state.disk.contains_key(&(of + CLONE_OFFSET)))?;
         let next = state.with(of + CLONE_OFFSET, |it| *it = state.disk[&of].restarted());
         let clones = next.disk.range(CLONE_OFFSET..).map(|(_, clone)| clone.id).collect();
@@ -384,7 +409,7 @@ impl Identity {
         for folder in folders.iter().map(|machine| &state.disk[machine]) {
             require(folder.group == newest.group)?;
             require(self.obeys(Rule::NewestLog, folder.is_no_newer(newest)))?;
-            let is_exposed = folder.end == Some(End::RolledBack);
+            let is_exposed = folder.fenced == Some(FenceReason::RolledBack);
             let is_old_copy = state.rolled_back.contains(&folder.id)
                 || state.disk.values().any(|it| it.id == folder.id && !it.is_no_newer(folder));
             require(self.obeys(Rule::NoOldCopies, is_exposed || !is_old_copy))?;
@@ -403,12 +428,17 @@ impl Identity {
         next.left.recoveries -= 1;
         for folder in next.disk.values_mut() {
             if self.follows(Rule::OldMachinesOff) && ids.contains(&folder.id) {
-                folder.stop(End::Off);
+                folder.fence(FenceReason::Off);
             }
         }
-        let blank = Folder::blank(SALT_FOR_RESTORE, host);
-        let log = newest.log.iter().cloned().chain([Entry::snapshot([blank.id].into())]).collect();
-        next.disk.insert(host, self.founded(state, blank, log, false));
+        let uninitialized = Folder::uninitialized(SALT_FOR_RESTORE, host);
+        let log = newest
+            .log
+            .iter()
+            .cloned()
+            .chain([Entry::snapshot([uninitialized.id].into())])
+            .collect();
+        next.disk.insert(host, self.bootstrapped(state, uninitialized, log, false));
         Some(next)
     }
 }

@@ -1,7 +1,7 @@
 //! Searches the twin of `Identity.tla`, with all of its rules and without each of them.
 
 use crate::checks::{assert_fails, assert_passes, read};
-use spec::identity::Invariant::{self, EndsAreJustified, NothingIsLost, OneLogPerGroup};
+use spec::identity::Invariant::{self, FencingIsJustified, NothingIsLost, OneLogPerGroup};
 use spec::identity::{Identity, Rule, Situation};
 use stateright::Model;
 
@@ -19,13 +19,13 @@ fn assert_needed(rule: Rule, config: &str, invariant: Invariant) {
 }
 
 #[test]
-fn founders_start_one_group_unless_a_majority_is_wiped() {
-    search("Founding", &[Situation::SecondGroupCommits, Situation::StaleAnswerFoundsRival]);
+fn initial_members_bootstrap_one_group_unless_a_majority_is_wiped() {
+    search("Bootstrap", &[Situation::SecondGroupCommits, Situation::StaleResponseCreatesRival]);
 }
 
 #[test]
-fn a_lone_founder_that_was_wiped_is_superseded() {
-    search("LoneFounder", &[Situation::FounderIsSuperseded]);
+fn a_lone_initial_member_that_was_wiped_is_superseded() {
+    search("LoneBootstrap", &[Situation::LoneBootstrapIsSuperseded]);
 }
 
 #[test]
@@ -49,15 +49,18 @@ fn a_clone_is_not_heard() {
 }
 
 #[test]
-fn a_rollback_loses_nothing_if_it_meets_a_witness_first() {
-    let situations =
-        [Situation::RollbackIsCaught, Situation::LossWithoutWitness, Situation::LossDespiteWitness];
+fn a_rollback_loses_nothing_if_it_is_detected_in_time() {
+    let situations = [
+        Situation::RollbackIsCaught,
+        Situation::LossWithoutDetection,
+        Situation::LossBeforeDetection,
+    ];
     search("Rollback", &situations);
 }
 
 #[test]
-fn only_a_removed_replica_ends_as_removed() {
-    search("Removal", &[Situation::RemovalIsLearned, Situation::ReaddedLearnerEnds]);
+fn only_a_removed_replica_is_fenced_as_removed() {
+    search("Removal", &[Situation::RemovalIsLearned, Situation::ReaddedLearnerIsFenced]);
 }
 
 #[test]
@@ -75,35 +78,35 @@ fn each_rule_about_replica_ids_is_needed() {
 }
 
 #[test]
-fn each_rule_for_founding_is_needed() {
-    assert_needed(Rule::Unanimous, "Founding", NothingIsLost);
-    assert_needed(Rule::SameList, "Founding", NothingIsLost);
-    assert_needed(Rule::LowestFounds, "Founding", NothingIsLost);
-    assert_needed(Rule::FreshAnswers, "Founding", NothingIsLost);
+fn each_rule_for_bootstrapping_is_needed() {
+    assert_needed(Rule::Unanimous, "Bootstrap", NothingIsLost);
+    assert_needed(Rule::SameList, "Bootstrap", NothingIsLost);
+    assert_needed(Rule::LowestBootstraps, "Bootstrap", NothingIsLost);
+    assert_needed(Rule::FreshResponses, "Bootstrap", NothingIsLost);
 }
 
 #[test]
 fn each_rule_that_keeps_groups_apart_is_needed() {
-    assert_needed(Rule::NewGroupID, "LoneFounder", OneLogPerGroup);
+    assert_needed(Rule::NewGroupID, "LoneBootstrap", OneLogPerGroup);
     assert_needed(Rule::SameGroup, "TwoGroups", OneLogPerGroup);
-    assert_needed(Rule::BindOnce, "TwoGroups", OneLogPerGroup);
+    assert_needed(Rule::JoinOnce, "TwoGroups", OneLogPerGroup);
     assert_needed(Rule::KeepGroup, "TwoGroups", OneLogPerGroup);
 }
 
 #[test]
 fn each_rule_about_marks_is_needed() {
     assert_needed(Rule::CheckMarks, "Rollback", OneLogPerGroup);
-    assert_needed(Rule::CommittedMarks, "Rollback", EndsAreJustified);
+    assert_needed(Rule::CommittedMarks, "Rollback", FencingIsJustified);
 }
 
 #[test]
-fn each_rule_that_protects_a_replica_from_ending_is_needed() {
-    assert_needed(Rule::CommittedViews, "Removal", EndsAreJustified);
-    assert_needed(Rule::ViewAfterAdmission, "Removal", EndsAreJustified);
-    assert_needed(Rule::ViewCoversLog, "Removal", EndsAreJustified);
-    assert_needed(Rule::CatchUpFirst, "Removal", EndsAreJustified);
-    assert_needed(Rule::OnlyLoneFounders, "RecoverCopies", EndsAreJustified);
-    assert_needed(Rule::CountsAddress, "TwoGroups", EndsAreJustified);
+fn each_rule_that_protects_a_replica_from_being_fenced_is_needed() {
+    assert_needed(Rule::OnlyCommitted, "Removal", FencingIsJustified);
+    assert_needed(Rule::RemovalAfterJoin, "Removal", FencingIsJustified);
+    assert_needed(Rule::RemovalCoversLog, "Removal", FencingIsJustified);
+    assert_needed(Rule::CatchUpFirst, "Removal", FencingIsJustified);
+    assert_needed(Rule::OnlyLoneBootstraps, "RecoverCopies", FencingIsJustified);
+    assert_needed(Rule::CountsAddress, "TwoGroups", FencingIsJustified);
 }
 
 #[test]
@@ -117,9 +120,9 @@ fn each_rule_for_recovering_is_needed() {
 
 #[test]
 fn each_assumption_is_needed() {
-    assert_needed(Rule::WitnessFirst, "Rollback", OneLogPerGroup);
+    assert_needed(Rule::DetectedInTime, "Rollback", OneLogPerGroup);
     assert_needed(Rule::ListsOverlap, "TwoGroups", NothingIsLost);
-    assert_needed(Rule::FewWipes, "LoneFounder", NothingIsLost);
+    assert_needed(Rule::FewWipes, "LoneBootstrap", NothingIsLost);
     assert_needed(Rule::FewClones, "Clone", OneLogPerGroup);
     assert_needed(Rule::NoOldCopies, "RecoverCopies", NothingIsLost);
     assert_needed(Rule::OldMachinesOff, "Recover", NothingIsLost);
