@@ -14,6 +14,7 @@ use crate::handle::Handle;
 use crate::monitor::placement::HostLoad;
 use crate::protocol::entry::Transition;
 use crate::protocol::identity::Identity;
+use crate::protocol::meta::GroupID;
 use crate::protocol::packet::Packet;
 use crate::protocol::snapshot::SnapshotData;
 use crate::replica::start::{Resources, start};
@@ -147,7 +148,7 @@ impl TcpNetwork {
         let initial_members = postcard::to_stdvec(&BTreeSet::from_iter(initial_members));
         let checksum = crc32fast::hash(&initial_members.map_err(io::Error::other)?);
         let sender = self.multiplexer.attach(group, self.id)?;
-        Ok(Endpoint::new(sender, checksum.into(), AddressBook::Tcp(self.contacts.clone())))
+        Ok(Endpoint::new(sender, GroupID(checksum.into()), AddressBook::Tcp(self.contacts.clone())))
     }
 }
 
@@ -157,7 +158,7 @@ impl ChannelNetwork {
     /// # Panics
     /// If another endpoint with this id still exists.
     pub fn endpoint(&self, id: ReplicaID) -> Endpoint {
-        Endpoint::new(self.attach(id), 0, AddressBook::Channels)
+        Endpoint::new(self.attach(id), GroupID(1), AddressBook::Channels)
     }
 }
 
@@ -242,7 +243,7 @@ pub struct Endpoint {
     status: StatusWriter,
     next_introduction: Instant,
     /// As in `Packet`.
-    group_id: u64,
+    group_id: GroupID,
     /// The user's unchecked fields, with their paths from the top of a message.
     unchecked_fields: Vec<String>,
     /// A leader that sent us something that our types cannot hold, and its term.
@@ -280,7 +281,7 @@ impl Drop for StatusWriter {
 }
 
 impl Endpoint {
-    fn new(sender: PacketSender, group_id: u64, addresses: AddressBook) -> Endpoint {
+    fn new(sender: PacketSender, group_id: GroupID, addresses: AddressBook) -> Endpoint {
         let now = system::now();
         let election_timeout = Duration::from_millis(500);
         let latest = LatestStatus { status: None, reported_at: now, election_timeout };
@@ -334,7 +335,7 @@ impl Endpoint {
             let header = EndpointHeader { magic: MAGIC, from_id: self.id(), to_id, term: 0 };
             let Ok(bytes) = postcard::to_stdvec(&header) else { continue };
             // If it is dropped, the next introduction will do.
-            let _ = self.sender.send_packet(&address, Packet::new(self.group_id, bytes));
+            let _ = self.sender.send_packet(&address, Packet::new(Some(self.group_id), bytes));
         }
     }
 
@@ -345,7 +346,7 @@ impl Endpoint {
         else {
             return Err("runs another program: check its addresses".into());
         };
-        if packet.group_id != self.group_id {
+        if packet.group_id != Some(self.group_id) {
             return Err("has other initial members: replace the replica that is wrong".into());
         }
         if to_id != self.id() {
@@ -395,13 +396,13 @@ impl Endpoint {
     }
 }
 
-fn pack<T, D>(group_id: u64, message: &Message<T, D>) -> Result<Packet, Box<dyn Error>>
+fn pack<T, D>(group_id: GroupID, message: &Message<T, D>) -> Result<Packet, Box<dyn Error>>
 where
     Message<T, D>: Serialize + DeserializeOwned,
 {
     let Message { from_id, to_id, term, .. } = *message;
     let header = postcard::to_stdvec(&EndpointHeader { magic: MAGIC, from_id, to_id, term })?;
-    Ok(Packet::new(group_id, [header, encode(message)?].concat()))
+    Ok(Packet::new(Some(group_id), [header, encode(message)?].concat()))
 }
 
 impl<T, D> Cluster<T, D> for Endpoint

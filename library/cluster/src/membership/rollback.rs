@@ -21,8 +21,7 @@
 //! An incarnation only has a mark once it takes part in replication. Until then it has acknowledged
 //! nothing, so if it is a copy that was started by mistake, the original may still come back.
 
-use crate::protocol::meta::MAX_EARLIER;
-use crate::protocol::meta::{HighWaterMark, HighWaterMarks, Incarnation, IncarnationHistory};
+use crate::protocol::meta::{HighWaterMark, HighWaterMarks, Incarnation};
 use little_raft::{Index, ReplicaID, Role, Status};
 use std::collections::BTreeMap;
 

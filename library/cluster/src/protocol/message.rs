@@ -3,6 +3,7 @@
 
 use super::discovery::{DiscoveryRequest, DiscoveryResponse, Header, Newcomer};
 use super::entry::{Digest, RoundID, StreamID, Transition};
+use super::meta::GroupID;
 use super::packet::{Packet, encode_sized};
 use super::snapshot::{Chunk, Fetch, SnapshotData, SnapshotID};
 use super::stats::GroupHealth;
@@ -105,8 +106,6 @@ pub(crate) enum Change {
     Set { voters: BTreeSet<Address>, learners: BTreeSet<Address> },
     /// This voter is the leader.
     Transfer(Address),
-    /// The group is dissolved. No leader answers this, because the caller's replica stops too.
-    Dissolve,
     /// Every voter has written a new entry.
     Probe,
 }
@@ -153,7 +152,20 @@ impl PeerMessage {
         self.is_discovery() || matches!(self, PeerMessage::Changed { .. })
     }
 
-    pub(crate) fn into_packet(self, group_id: u64, header: &Header) -> io::Result<Packet> {
+    /// Whether this message shows that its sender's group has a leader.
+    pub(crate) fn shows_leader(&self) -> bool {
+        match self {
+            PeerMessage::Raft(message) => {
+                matches!(message.body, Body::Append { .. } | Body::InstallSnapshot { .. })
+            }
+            PeerMessage::DiscoveryResponse { leadership, .. } => leadership.is_some(),
+            _ => false,
+        }
+    }
+
+    pub(crate) fn into_packet(
+        self, group_id: Option<GroupID>, header: &Header,
+    ) -> io::Result<Packet> {
         Ok(Packet::new(group_id, encode_sized(&(header, &self))?))
     }
 

@@ -2,6 +2,7 @@
 
 use crate::api::address::Address;
 use crate::protocol::entry::queued_size;
+use crate::protocol::meta::GroupID;
 use little_raft::{Hint, ReplicaID};
 use little_raft_system::Limit;
 
@@ -15,15 +16,13 @@ const MAX_UNREAD_BYTES: Limit = Limit::new("unread bytes", 16 << 20, 1024);
 pub(crate) struct Inbox {
     pub(super) packets: Vec<Received>,
     pub(super) events: Vec<PeerEvent>,
-    /// The founding of which a peer has last told us that it was dissolved.
-    pub(crate) dissolved: Option<u64>,
     bytes: usize,
 }
 
 pub(crate) struct Received {
     pub(crate) from: Address,
     /// As in `Packet`.
-    pub(crate) group_id: u64,
+    pub(crate) group_id: Option<GroupID>,
     pub(crate) bytes: Vec<u8>,
 }
 

@@ -1,6 +1,6 @@
 //! What an operator does to the machines of a cluster, and what they check afterwards.
 
-use crate::support::{wait_for_status, *};
+use crate::support::*;
 use little_raft_cluster::error::{FenceReason, NotMemberReason};
 use little_raft_cluster::{Config, Error, Handle, Host, State};
 use serde::{Deserialize, Serialize};

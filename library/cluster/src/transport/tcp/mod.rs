@@ -108,11 +108,6 @@ impl Multiplexer {
         self.port.peers.links().iter().map(|(to, link)| (to.to_string(), count(link))).collect()
     }
 
-    /// From now on, whoever sends us a packet of this founding is told that it was dissolved.
-    pub(crate) fn add_tombstone(&self, group_id: u64) {
-        self.port.peers.tombstones.write().insert(group_id);
-    }
-
     /// Takes over a connection that the program has accepted.
     pub(crate) fn accept(&self, stream: impl Stream + 'static) -> io::Result<()> {
         self.port.incoming.add(Arc::new(stream), None)
@@ -159,10 +154,6 @@ impl Attachment for TcpAttachment {
             return Err(Dropped);
         }
         Ok(())
-    }
-
-    fn add_tombstone(&self, group_id: u64) {
-        self.network.add_tombstone(group_id);
     }
 }
 

@@ -14,7 +14,7 @@ use little_raft_system as system;
 use little_raft_system::Limit;
 use little_raft_system::streams::Stream;
 use little_raft_system::sync::{Mutex, RwLock};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 /// We accept no further peers once we have this many, because each one can cost us two threads. No
@@ -27,8 +27,6 @@ pub(super) struct Peers {
     pub(super) process: ProcessID,
     pub(super) transport: Transport,
     pub(super) groups: RwLock<BTreeMap<Arc<str>, Arc<Group>>>,
-    /// The foundings of which we know that they were dissolved.
-    pub(super) tombstones: RwLock<BTreeSet<u64>>,
     pub(super) logger: Logger,
     table: Mutex<Table>,
 }
@@ -67,7 +65,6 @@ impl Peers {
             process: ProcessID(system::random()),
             transport,
             groups: RwLock::default(),
-            tombstones: RwLock::default(),
             table: Mutex::default(),
         }
     }
