@@ -22,7 +22,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
-      - run: cargo test -p little_raft -p little_raft_cluster
+      - run: cargo test -p little_raft -p little_raft_cluster -p cluster_tests
       - run: cargo test -p little_raft_simulator --test simulator traces::
       - run: cargo check -p little_raft_methods -p little_raft_simulator
   packaging:

@@ -107,9 +107,10 @@ async fn an_observer_sees_all_that_a_leader_proclaims() {
 #[tokio::test]
 async fn progress_comes_after_everything_that_it_promises() {
     let cluster = Cluster::start(3).await;
-    let mut writer = KvClient::new(connect(&cluster, 0).await);
-    for _ in 0..2000 {
-        writer.put(put("a", 0)).await.unwrap();
+    let writer = KvClient::new(connect(&cluster, 0).await);
+    for _ in 0..40 {
+        let puts = (0..50).map(|_| async { writer.clone().put(put("a", 0)).await.unwrap() });
+        futures_util::future::join_all(puts).await;
     }
     for index in 0..3 {
         // A linearizable read makes the node catch up.

@@ -183,3 +183,12 @@ fn main() -> Result<(), String> {
     println!("all invariants hold with {seeds} seeds");
     Ok(())
 }
+
+#[test]
+fn the_example_violates_no_invariant_and_is_really_tested() {
+    let counters = run(0..60).expect("all invariants hold");
+    for (name, count) in counters.all() {
+        let is_needed = ["acknowledged", "snapshots_sent", "restarts", "reads_ready"];
+        assert!(count > 0 || !is_needed.contains(&name), "never in all these runs: {name}");
+    }
+}

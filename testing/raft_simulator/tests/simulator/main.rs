@@ -6,4 +6,3 @@ mod simulation;
 mod storages;
 mod subjects;
 mod traces;
-mod your_state_machine;
