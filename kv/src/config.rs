@@ -18,7 +18,7 @@ pub const ETCD_VERSION: &str = "3.7.1";
 /// Our part of a data directory that we share with etcd.
 pub(crate) const SUBDIRECTORY: &str = "kv";
 /// A sanity limit. Every voter adds work to each write, and few clusters need more than five.
-const MAX_FOUNDERS: usize = 9;
+const MAX_INITIAL_MEMBERS: usize = 9;
 /// The smallest `memory_bytes`. Incoming requests get an eighth of the budget, and a single one is
 /// charged at most half of that (see `budget.rs`). At this size, that is just enough to account for
 /// a request of [`MAX_TRANSACTION`] bytes in full.
@@ -41,7 +41,7 @@ pub const MAX_TRANSACTION: usize = 2 << 20;
 pub struct Config {
     /// The name of the cluster. A node refuses peers that have a different one.
     pub cluster: String,
-    /// The nodes of the cluster. With `replicas`, parsing fills this with the founders.
+    /// The nodes of the cluster. With `replicas`, parsing fills this with the initial members.
     pub nodes: Vec<NodeConfig>,
     /// Address patterns for numbered replicas, as an alternative to listing `nodes`.
     pub replicas: Option<Replicas>,
@@ -421,7 +421,7 @@ impl Config {
         let outline: Outline = serde_saphyr::from_str(text).map_err(unreadable)?;
         let node_lines = outline.nodes.iter().map(|node| node.referenced.line()).collect();
         let source = Source { text, node_lines };
-        config.list_founders(&source)?;
+        config.list_initial_members(&source)?;
         config.check_names_and_keys(&source)?;
         config.check_nodes(&source)?;
         config.check_times(&source)?;
@@ -445,7 +445,7 @@ impl Config {
     }
 
     /// The nodes that a bootstrap creates the cluster with.
-    pub(crate) fn founders(&self) -> impl Iterator<Item = &NodeConfig> {
+    pub(crate) fn initial_members(&self) -> impl Iterator<Item = &NodeConfig> {
         self.nodes.iter().filter(|node| !node.joining)
     }
 
@@ -666,13 +666,13 @@ impl Config {
         Ok(())
     }
 
-    fn list_founders(&mut self, source: &Source) -> Result<(), ConfigError> {
+    fn list_initial_members(&mut self, source: &Source) -> Result<(), ConfigError> {
         let Some(replicas) = &self.replicas else { return Ok(()) };
         if !self.nodes.is_empty() {
             return source.refuse("replicas", "use either `nodes` or `replicas`, not both");
         }
-        if !(1..=MAX_FOUNDERS).contains(&replicas.founders) {
-            let reason = format!("founders must be from 1 to {MAX_FOUNDERS}, usually 3");
+        if !(1..=MAX_INITIAL_MEMBERS).contains(&replicas.founders) {
+            let reason = format!("founders must be from 1 to {MAX_INITIAL_MEMBERS}, usually 3");
             return source.refuse("replicas", reason);
         }
         if !replicas.raft.contains("{}") || !replicas.http.contains("{}") {

@@ -10,16 +10,16 @@ use little_raft_cluster::store::create_dir;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use tempfile::{NamedTempFile, TempDir};
+use tempfile::{NamedTempFile, TempDir, TempPath};
 
-/// Loads an uploaded backup or snapshot, and returns the directory of the new store.
+/// Tries out an uploaded backup or snapshot, and returns it as a backup.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if we refuse a backup, and any other kind if we cannot convert a
 /// snapshot, or if the disk fails.
-pub(crate) fn stage_upload(
+pub(crate) fn check_upload(
     upload: NamedTempFile, config: &Config, directory: &Directory,
-) -> io::Result<TempDir> {
+) -> io::Result<TempPath> {
     let (file, backup) = upload.into_parts();
     if snapshot::is_snapshot(&file) {
         let converted = new_dir(directory)?;
@@ -32,7 +32,7 @@ pub(crate) fn stage_upload(
     let store = load(&backup, staged.path())?;
     check_quota(&store, config)?;
     check_against_etcd(&store, config)?;
-    Ok(staged)
+    Ok(backup)
 }
 
 /// Loads the `db` that `etcdutl snapshot restore` has written, and returns the directory of the new
@@ -101,12 +101,12 @@ fn check_against_etcd(store: &DurableStore, config: &Config) -> io::Result<()> {
              and run this command again before you restart any node"
         )));
     }
-    let founders = config.founders().count();
+    let planned = config.initial_members().count();
     if let Ok(members) = snapshot::count_members(&db)
-        && members > founders
+        && members > planned
     {
         return Err(refusal(format!(
-            "etcd has {members} members, but the new cluster would only have {founders}. List them \
+            "etcd has {members} members, but the new cluster would only have {planned}. List them \
              all in this node's --initial-cluster. To go on with fewer, move `member` out of the \
              data directories, and run this command again before you restart any node"
         )));

@@ -14,12 +14,12 @@
 //! }
 //! ```
 
-use crate::call::Consistency;
 use crate::header::Header;
 use crate::offline::{pack, scratch_beside, try_migration, try_migration_in, unpack};
 use crate::replicated::{Replicated, state_dir};
 use crate::service::Service;
 use crate::service_store::ServiceStore;
+use crate::shared::Shared;
 use crate::state::Kind;
 use clap::{Args, FromArgMatches, Subcommand};
 use little_raft_admin::Admin;
@@ -32,7 +32,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf, absolute};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
@@ -64,12 +64,6 @@ enum Command {
 /// The commands that the running node carries out.
 #[derive(Debug, Subcommand, Serialize, Deserialize)]
 enum Request {
-    /// Creates the cluster. Run it once, at one of the seeds, while all of those are waiting
-    Bootstrap {
-        /// Starts with the data of this backup. Keep the old nodes off
-        #[arg(long, value_name = "FILE")]
-        from: Option<PathBuf>,
-    },
     /// Shows the cluster version, and fails unless it is that of the running release
     Version,
     /// Tries a migration again that has failed, and waits for the outcome
@@ -154,12 +148,7 @@ fn carry_out<S: Service>(
     let dir = dir.ok_or("name the node's directory with --data");
     match command {
         Command::Run(options) => run(dir?, &options, serve).map(|()| "the node has stopped".into()),
-        Command::Online(mut request) => {
-            if let Request::Bootstrap { from: Some(backup) } = &mut request {
-                *backup = absolute(&backup)?;
-            }
-            little_raft_admin::ask(dir?, &request)
-        }
+        Command::Online(request) => little_raft_admin::ask(dir?, &request),
         Command::TryMigration { backup } => {
             let trial = try_migration::<S>(backup)?;
             let from = trial.from_version;
@@ -210,16 +199,23 @@ fn run<S: Service>(
 ) -> StoreResult<()> {
     let host = Host::open_with(dir, &options.cluster, &options.address, options.transport()?)?;
     let config = options.config::<S>(host.address());
-    let server = Arc::new(Server { admin: Admin::open(host)?, config, replica: Mutex::new(None) });
-    // A request that comes while the replica is starting waits for this lock.
-    let mut slot = server.replica.lock();
-    let weak = Arc::downgrade(&server);
-    server.admin.on_request(move |request| {
-        weak.upgrade().ok_or("the node is stopping")?.carry_out(request)
+    let admin = Admin::open(host)?;
+    let dir = admin.host().dir().to_path_buf();
+    let store = ServiceStore::open(state_dir(&dir, GROUP))?;
+    let shared = store.shared.clone();
+    admin.before_bootstrap(move |_, backup| check_bootstrap::<S>(&dir, &shared, backup));
+    let replica =
+        Replicated::start_with(config, store, |config, store| admin.start(GROUP, config, store))?;
+    admin.on_request({
+        let replica = replica.clone();
+        move |request| answer(&replica, &request)
     });
-    *slot = Some(server.start(server.config.clone(), None)?);
-    drop(slot);
-    let replica = server.wait_until_member()?;
+    while replica.handle().group_id().is_none() {
+        if replica.handle().status().is_none() {
+            return Ok(replica.wait_until_stopped()?);
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
     let served = Arc::new(Mutex::new(Ok(())));
     let serve_and_stop = {
         let replica = replica.clone();
@@ -273,108 +269,40 @@ impl Options {
     }
 }
 
-struct Server<S: Service> {
-    admin: Admin,
-    config: Config,
-    /// Until it is a member, `bootstrap` may replace it. It is `None` if that has failed.
-    replica: Mutex<Option<Replicated<S>>>,
+/// The library would accept a backup whose migration fails. It also takes whatever the store has
+/// as the initial state, even the data of a `restore` that the operator has called off.
+fn check_bootstrap<S: Service>(
+    dir: &Path, shared: &Shared, backup: Option<&Path>,
+) -> StoreResult<()> {
+    if let Some(backup) = backup {
+        try_migration_in::<S>(TempDir::new_in(dir)?.path(), backup).map_err(|error| {
+            format!("this program cannot use the backup {}: {error}", backup.display())
+        })?;
+    } else if shared.header() != Header::new(1) {
+        let advice = "repeat that with --from, or empty its directory";
+        return Err(format!("this node has data, such as that of a restore: {advice}").into());
+    }
+    Ok(())
 }
 
-fn in_slot<S: Service>(slot: &Option<Replicated<S>>) -> StoreResult<&Replicated<S>> {
-    Ok(slot.as_ref().ok_or("the replica could not be started again")?)
-}
-
-impl<S: Service> Server<S> {
-    fn start(&self, config: Config, backup: Option<&Path>) -> StoreResult<Replicated<S>> {
-        let store = ServiceStore::open(state_dir(self.admin.host().dir(), GROUP))?;
-        let start = |config, store| match backup {
-            Some(backup) => self.admin.restore(GROUP, config, store, backup),
-            None => self.admin.start(GROUP, config, store),
-        };
-        Ok(Replicated::start_with(config, store, start)?)
-    }
-
-    fn replica(&self) -> StoreResult<Replicated<S>> {
-        in_slot(&self.replica.lock()).cloned()
-    }
-
-    fn wait_until_member(&self) -> StoreResult<Replicated<S>> {
-        loop {
-            let slot = self.replica.lock();
-            let replica = in_slot(&slot)?;
-            if replica.handle().group_id().is_some() {
-                return Ok(replica.clone());
-            }
-            if replica.shared().stop.get().is_some() {
-                replica.wait_until_stopped()?;
-            }
-            drop(slot);
-            thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    fn carry_out(&self, request: Request) -> StoreResult<String> {
-        match request {
-            Request::Bootstrap { from } => {
-                self.offer_to_found(from.as_deref())?;
-                let serves = self.replica()?.read(Consistency::Linearizable, |_| ()).wait();
-                let how_long = match from {
-                    Some(_) => "even after a restart, unless you empty its directory",
-                    None => "until it is stopped",
-                };
-                serves.map_err(|error| format!("{error}. The node keeps trying, {how_long}"))?;
-                Ok("the cluster is running".into())
-            }
-            Request::Version => {
-                let replica = self.replica()?;
-                replica.handle().read_barrier().wait()?;
-                let text = format!("the cluster version is {}", replica.version());
-                match replica.migration_error() {
-                    _ if replica.version() == S::VERSION => Ok(text),
-                    Some(error) => Err(format!("{text}, because {error}").into()),
-                    None => {
-                        Err(format!("{text}, until all nodes have version {}", S::VERSION).into())
-                    }
-                }
-            }
-            Request::Migrate => {
-                self.replica()?.migrate().wait()?;
-                Ok(format!("the cluster version is {}", S::VERSION))
-            }
-            Request::ResetTime => {
-                self.replica()?.reset_time().wait()?;
-                Ok("the cluster time is that of the clocks".into())
+fn answer<S: Service>(replica: &Replicated<S>, request: &Request) -> StoreResult<String> {
+    match request {
+        Request::Version => {
+            replica.handle().read_barrier().wait()?;
+            let text = format!("the cluster version is {}", replica.version());
+            match replica.migration_error() {
+                _ if replica.version() == S::VERSION => Ok(text),
+                Some(error) => Err(format!("{text}, because {error}").into()),
+                None => Err(format!("{text}, until all nodes have version {}", S::VERSION).into()),
             }
         }
-    }
-
-    /// Starts the replica again as a founder. The other seeds consent to that.
-    fn offer_to_found(&self, backup: Option<&Path>) -> StoreResult<()> {
-        let mut slot = self.replica.lock();
-        let waiting = in_slot(&slot)?;
-        if waiting.handle().group_id().is_some() {
-            return Err("this node is a member of a cluster already".into());
+        Request::Migrate => {
+            replica.migrate().wait()?;
+            Ok(format!("the cluster version is {}", S::VERSION))
         }
-        if let Some(backup) = backup {
-            // This way, a backup that we cannot use leaves the node as it was.
-            let scratch = TempDir::new_in(self.admin.host().dir())?;
-            try_migration_in::<S>(scratch.path(), backup).map_err(|error| {
-                format!("this program cannot use the backup {}: {error}", backup.display())
-            })?;
-        } else if waiting.shared().header() != Header::new(1) {
-            let advice = "repeat that with --from, or empty its directory";
-            return Err(format!("this node has data, such as that of a restore: {advice}").into());
+        Request::ResetTime => {
+            replica.reset_time().wait()?;
+            Ok("the cluster time is that of the clocks".into())
         }
-        // Another request may still be using it, so dropping it would not be enough.
-        waiting.stop()?;
-        *slot = None;
-        match self.start(self.config.clone().bootstrapping(), backup) {
-            Ok(replica) => *slot = Some(replica),
-            Err(error) => {
-                *slot = Some(self.start(self.config.clone(), None)?);
-                return Err(error);
-            }
-        }
-        Ok(())
     }
 }

@@ -84,11 +84,6 @@ impl<S: Service> Replicated<S> {
         &self.running.node
     }
 
-    #[cfg(all(feature = "cli", unix))]
-    pub(crate) fn shared(&self) -> &crate::shared::Shared {
-        &self.node().shared
-    }
-
     /// Returns the type that `#[replicated]` has generated, which has your methods.
     pub fn client(&self) -> S::Client
     where

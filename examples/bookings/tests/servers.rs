@@ -54,7 +54,7 @@ struct Servers {
     processes: BTreeMap<usize, Child>,
     webhook: Option<String>,
     /// The option that says how they become members.
-    founding: &'static str,
+    membership_flag: &'static str,
 }
 
 impl Servers {
@@ -65,7 +65,7 @@ impl Servers {
             http: (0..count).map(|_| free_address()).collect(),
             processes: BTreeMap::new(),
             webhook: None,
-            founding: "--bootstrap",
+            membership_flag: "--bootstrap",
         }
     }
 
@@ -112,7 +112,7 @@ impl Servers {
         let directory: PathBuf = self.directory.path().join(index.to_string());
         let arguments = format!(
             "run {} --address {} --data {} --seeds {}",
-            self.founding,
+            self.membership_flag,
             self.nodes[index],
             directory.display(),
             self.nodes.join(",")
@@ -267,11 +267,11 @@ fn every_seat_is_sold_once_while_servers_are_killed_and_upgraded() {
     }
 }
 
-/// An operator's commands, from a new cluster to a lost disk and a restore.
+/// An operator's commands and mistakes, from a new cluster to a lost disk and a restore.
 #[test]
 fn a_cluster_waits_for_its_bootstrap_heals_a_lost_disk_and_is_restored() {
     let mut servers = Servers::new(SERVERS);
-    servers.founding = "--auto-join";
+    servers.membership_flag = "--auto-join";
     let backup = servers.directory.path().join("backup").display().to_string();
     let start_empty = |servers: &mut Servers, index: usize| {
         let _ = fs::remove_dir_all(servers.directory.path().join(index.to_string()));
@@ -291,19 +291,27 @@ fn a_cluster_waits_for_its_bootstrap_heals_a_lost_disk_and_is_restored() {
 
     (0..SERVERS).for_each(|index| servers.kill(index));
     (0..2).for_each(|index| start_empty(&mut servers, index));
-    assert!(!servers.administer(1, &["bootstrap", "--from", "missing"]));
-    // A seed is still missing, so the node has to remember this across a restart.
-    thread::scope(|scope| {
-        let command = scope.spawn(|| servers.administer(1, &["bootstrap", "--from", &backup]));
-        while !servers.directory.path().join("1/admin/main.backup").exists() {
-            assert!(!command.is_finished(), "the node has not kept the backup");
-            thread::sleep(Duration::from_millis(10));
-        }
-        servers.signal(1, "-KILL");
-    });
-    servers.kill(1);
-    servers.start(1, 2);
+    // A seed is missing. If this offer stood, its start would create an empty cluster, or at least
+    // keep the restore from going ahead.
+    assert!(!servers.administer(1, &["bootstrap"]));
     start_empty(&mut servers, 2);
+    let cut_short = format!("{backup}.cut");
+    let bytes = fs::read(&backup).unwrap();
+    fs::write(&cut_short, &bytes[..bytes.len() - 20]).unwrap();
+    for wrong in ["missing", &cut_short] {
+        assert!(!servers.administer(1, &["bootstrap", "--from", wrong]));
+    }
+    assert!(!servers.administer(1, &["health"]));
+    assert!(servers.administer(1, &["bootstrap", "--from", &backup]));
+    assert!(!servers.administer(1, &["bootstrap", "--from", &backup]));
+    assert!(servers.administer(1, &["wait", "60"]));
+
+    // The cluster no longer needs the file, and a member without its disk creates no second one.
+    fs::write(&backup, "overwritten").unwrap();
+    (0..SERVERS).for_each(|index| servers.kill(index));
+    (1..SERVERS).for_each(|index| servers.start(index, 2));
+    start_empty(&mut servers, 0);
+    assert!(!servers.administer(0, &["bootstrap"]));
     servers.repeat(2, &["version"]);
     let hold = format!("/events/{event}/1/1/hold");
     let (is_held, answer) = ask(&servers.http[2..], &hold, &json!({ "customer": "Ann" }));

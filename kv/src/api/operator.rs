@@ -7,13 +7,13 @@ use crate::database::Failure;
 use crate::proto::etcdserverpb::{Empty, SnapshotResponse, StatusResponse};
 use crate::proto::kv::caller::Credential;
 use crate::proto::kv::operator_server::Operator;
-use crate::proto::kv::{BackupPiece, FoundersResponse};
-use crate::restore::stage_upload;
+use crate::proto::kv::{BackupPiece, InitialMembersResponse};
+use crate::restore::check_upload;
 use crate::store::Access;
 use little_raft_cluster::store::create_dir;
 use std::io;
 use std::sync::Arc;
-use tempfile::{NamedTempFile, TempDir};
+use tempfile::{NamedTempFile, TempPath};
 use tokio::io::AsyncWriteExt;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -42,11 +42,11 @@ impl Server {
         )))
     }
 
-    /// Loads an uploaded backup into a new store. Returns `None` if the stream is empty, which asks
+    /// Stores an uploaded backup, and checks it. Returns `None` if the stream is empty, which asks
     /// for an empty cluster.
     async fn receive_backup(
         &self, client: &Client, mut pieces: Streaming<BackupPiece>,
-    ) -> Result<Option<TempDir>, Status> {
+    ) -> Result<Option<TempPath>, Status> {
         let Some(first) = pieces.message().await? else { return Ok(None) };
         self.check_may_upload(client, &first.token)?;
         let dir = self.database.directory().scratch();
@@ -60,10 +60,10 @@ impl Server {
         file.flush().await.map_err(unusable)?;
         drop(file);
         let database = self.database.clone();
-        let staging = tokio::task::spawn_blocking(move || {
-            stage_upload(upload, database.config(), database.directory())
+        let checking = tokio::task::spawn_blocking(move || {
+            check_upload(upload, database.config(), database.directory())
         });
-        staging.await.map_err(|error| unusable(error.into()))?.map(Some).map_err(unusable)
+        checking.await.map_err(|error| unusable(error.into()))?.map(Some).map_err(unusable)
     }
 }
 
@@ -84,25 +84,24 @@ impl Operator for Arc<Server> {
         // An empty node has no users yet, so the root token is the only thing we can check.
         Access::default().check_root(&client.caller)?;
         self.database.check_can_bootstrap()?;
-        let restored = self.receive_backup(&client, request.into_inner()).await?;
-        let database = self.database.clone();
-        match tokio::spawn(async move { database.bootstrap(restored).await }).await {
-            Ok(Ok(())) => Ok(Response::new(Empty {})),
-            Ok(Err(Failure::Refused(reason))) => Err(Status::failed_precondition(reason)),
+        let backup = self.receive_backup(&client, request.into_inner()).await?;
+        match self.database.bootstrap(backup).await {
+            Ok(()) => Ok(Response::new(Empty {})),
+            Err(Failure::Refused(reason)) => Err(Status::failed_precondition(reason)),
             // `kv bootstrap` recognizes this case by `Aborted`. With `Unavailable`, it would assume
             // that nothing was done, and go on to the next node.
             _ => Err(Status::aborted("the cluster may or may not exist now; see `kv status`")),
         }
     }
 
-    async fn founders(&self, request: Request<Empty>) -> RpcResult<FoundersResponse> {
+    async fn initial_members(&self, request: Request<Empty>) -> RpcResult<InitialMembersResponse> {
         Access::default().check_root(&client_of(&request)?.caller)?;
         let database = &self.database;
-        let mut response = FoundersResponse {
+        let mut response = InitialMembersResponse {
             id: database.own().id,
-            founders: database.config().founders().map(|node| node.id).collect(),
+            initial_members: database.config().initial_members().map(|node| node.id).collect(),
             may_be_partial: database.config().replaces_etcd,
-            ..FoundersResponse::default()
+            ..InitialMembersResponse::default()
         };
         if let Some(token) = &database.bootstrap_token
             && database.check_can_bootstrap().is_ok()

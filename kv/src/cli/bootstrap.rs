@@ -13,7 +13,7 @@ use kv::proto::etcdserverpb::Empty;
 use kv::proto::health::CheckRequest;
 use kv::proto::health::health_client::HealthClient;
 use kv::proto::kv::operator_client::OperatorClient;
-use kv::proto::kv::{BackupPiece, FoundersResponse};
+use kv::proto::kv::{BackupPiece, InitialMembersResponse};
 use serde_json::json;
 use std::fs::File;
 use std::io::Read;
@@ -30,8 +30,8 @@ pub(crate) struct Bootstrap {
     /// need no copy; /dev/stdin works too
     #[arg(long, value_name = "BACKUP")]
     from: Option<PathBuf>,
-    /// The content of the file bootstrap-token in a founder's data directory. An upload needs it,
-    /// unless you have the root token or a certificate, or can read that file from here
+    /// The content of the file bootstrap-token in an initial member's data directory. An upload
+    /// needs it, unless you have the root token or a certificate, or can read that file from here
     #[arg(long, env = "KV_BOOTSTRAP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     bootstrap_token: Option<String>,
 }
@@ -54,7 +54,7 @@ fn pieces(file: Arc<File>, token: String) -> impl Stream<Item = BackupPiece> {
 impl Bootstrap {
     /// The bootstrap token of a node, if we have it. The node names the file, so we only ever send
     /// what it has proved to know already.
-    fn token_for(&self, node: &FoundersResponse) -> Option<String> {
+    fn token_for(&self, node: &InitialMembersResponse) -> Option<String> {
         let file = Path::new(&node.token_file);
         let is_token = file.ends_with(BOOTSTRAP_TOKEN) && file.is_file();
         let read = is_token.then(|| std::fs::read_to_string(file).ok()).flatten();
@@ -63,22 +63,26 @@ impl Bootstrap {
     }
 }
 
-/// Asks the nodes that the operator has named for their lists of founders. The list that covers most of
-/// them comes first. They need not agree: kubeadm only tells each node about those that joined before it.
-async fn ask_for_founders(
+/// Asks the nodes that the operator has named for their lists of initial members. The list that
+/// covers most of them comes first. They need not agree: kubeadm only tells each node about those
+/// that joined before it.
+async fn ask_for_initial_members(
     client: &Client, bootstrap: &Bootstrap,
-) -> Vec<(Client, FoundersResponse)> {
+) -> Vec<(Client, InitialMembersResponse)> {
     let ask = client.each().map(async |node| {
         let mut quick = node.clone();
         quick.timeout = quick.timeout.min(STATUS_TIMEOUT);
-        let list = quick.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::founders);
+        let list =
+            quick.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::initial_members);
         Some((node, list.await.ok()?))
     });
     let mut answers: Vec<_> = join_all(ask).await.into_iter().flatten().collect();
-    answers.retain(|(_, list)| list.founders.contains(&list.id));
+    answers.retain(|(_, list)| list.initial_members.contains(&list.id));
     let named: Vec<u64> = answers.iter().map(|(_, list)| list.id).collect();
     let missing = |ids: &[u64]| named.iter().filter(|id| !ids.contains(id)).count();
-    answers.sort_by_key(|(_, list)| (missing(&list.founders), bootstrap.token_for(list).is_none()));
+    answers.sort_by_key(|(_, list)| {
+        (missing(&list.initial_members), bootstrap.token_for(list).is_none())
+    });
     answers
 }
 
@@ -94,13 +98,14 @@ pub(crate) async fn bootstrap(
     client
         .call(Repeat::Yes, CheckRequest::default(), HealthClient::new, HealthClient::check)
         .await?;
-    let answers = ask_for_founders(client, &bootstrap).await;
-    let is_short = |list: &FoundersResponse| list.founders.len() < client.each().count();
+    let answers = ask_for_initial_members(client, &bootstrap).await;
+    let is_short =
+        |list: &InitialMembersResponse| list.initial_members.len() < client.each().count();
     if answers.first().is_some_and(|(_, list)| list.may_be_partial && is_short(list)) {
         let advice = "start all of these nodes, and list them all in one node's --initial-cluster";
         return Err(Failure::usage(format!("the cluster would lack a member: {advice}")));
     }
-    let client = answers.first().map_or(client, |(founder, _)| founder);
+    let client = answers.first().map_or(client, |(node, _)| node);
     let progress = spinner("{spinner} bootstrapping");
     let token = answers.first().and_then(|(_, list)| bootstrap.token_for(list)).unwrap_or_default();
     let send = async |node: &mut OperatorClient<_>, request: Request<Option<Arc<File>>>| {

@@ -23,7 +23,7 @@ pub(crate) struct Serve {
     /// The cluster's configuration file
     #[arg(long, env = "KV_CONFIG", value_name = "FILE", default_value = "cluster.yaml")]
     config: PathBuf,
-    /// Create the cluster without `kv bootstrap`. For development only: if all founders lose
+    /// Create the cluster without `kv bootstrap`. For development only: if all nodes lose
     /// their disks, you silently get a new, empty cluster
     #[arg(long, env = "KV_BOOTSTRAP")]
     bootstrap: bool,
@@ -123,7 +123,7 @@ fn notify_systemd() -> io::Result<()> {
     socket.send_to(b"READY=1", path).map(drop)
 }
 
-/// Works out which node to run. A replica that is not one of the founders is added to `config`.
+/// Works out which node to run. A replica that is not an initial member is added to `config`.
 fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Failure> {
     let ordinal = match (&config.replicas, name) {
         (None, Some(name)) => return Ok(name),

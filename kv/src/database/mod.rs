@@ -5,7 +5,7 @@
 //! every change. For a linearizable read, we first ask the leader how far we have to catch up, and
 //! reads that arrive together share that request.
 //!
-//! * `replica` starts and stops the library's replica, and `bootstrapping` creates a cluster.
+//! * `replica` starts and stops the library's replica, and `bootstrap` creates a cluster.
 //! * `writes` makes the calls, and `batches` decides which requests go together.
 //! * `status` translates what the library reports into kv's IDs and advice.
 //! * `members` changes the membership, and `notes` keeps the nodes informed about each other.
@@ -13,7 +13,7 @@
 //!   the state machine. `stall` is one of its decisions.
 
 mod batches;
-mod founding;
+mod bootstrap;
 mod members;
 mod notes;
 mod replica;
@@ -70,8 +70,6 @@ pub struct Database {
     etcd_data: EtcdData,
     /// Set if the node started empty. See [`Directory::bootstrap_token`].
     pub(crate) bootstrap_token: Option<String>,
-    /// Locked during a bootstrap.
-    founding: tokio::sync::Mutex<()>,
     /// The disk is nearly full, so backups have to give their space back.
     pub(crate) is_disk_short: AtomicBool,
     store: Stores,
@@ -181,7 +179,7 @@ impl Database {
             let config = config.clone();
             let own = own.clone();
             let metrics = metrics.clone();
-            move || founding::start_replica(&config, &own, Shared { tls, metrics, readers })
+            move || bootstrap::start_replica(&config, &own, Shared { tls, metrics, readers })
         });
         let started = starting.await.map_err(io::Error::other)??;
         let replica = Arc::new(started.replica);
@@ -207,7 +205,6 @@ impl Database {
             client_tls,
             etcd_data: started.etcd_data,
             bootstrap_token: started.bootstrap_token,
-            founding: tokio::sync::Mutex::default(),
             is_disk_short: AtomicBool::new(false),
             store,
             role,
@@ -519,7 +516,7 @@ async fn follow_role(database: Arc<Database>, role: watch::Sender<Role>) {
     let changes = database.metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
     let essence = |update: Update| (update.leader, update.term, update.applied > 0);
     loop {
-        // We subscribe in every round, because a bootstrap may have replaced the replica.
+        // A new subscription begins with the current update, so this does not wait.
         let mut subscription = database.replica.with(Handle::subscribe);
         let mut next_update = async || subscription.as_mut()?.changed().await.ok();
         let seen = next_update().await;

@@ -1,9 +1,8 @@
-//! Runs the library's replica. A bootstrap has to start it again with other settings, so nobody
-//! else holds on to its handle.
+//! Runs the library's replica.
 
 use crate::budget::Budget;
 use crate::clock::Clock;
-use crate::config::{Config, NodeConfig, dialable, is_any_port};
+use crate::config::{Config, NodeConfig, dialable, is_any_port, is_same_address};
 use crate::directory::{Directory, GROUP, remove_dir, sync_parent};
 use crate::lock;
 use crate::metrics::Metrics;
@@ -13,12 +12,12 @@ use little_raft_cluster::config::{Bootstrap, Consent, Joining};
 use little_raft_cluster::error::FenceReason;
 use little_raft_cluster::store::create_dir;
 use little_raft_cluster::transport::{Tls, Traffic, Transport};
-use little_raft_cluster::{self as raft, Error, Handle, Host, Pending, Store as _};
+use little_raft_cluster::{self as raft, Error, Handle, Host, Pending};
 use metrics::histogram;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpStream;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -40,18 +39,14 @@ pub(super) struct Replica {
     pub(super) clock: Arc<Mutex<Clock>>,
     /// The zero of the monotonic clock that we pass to `clock`.
     pub(super) started: Instant,
-    /// The settings of a start without an [`Offer`].
-    settings: raft::Config,
-    release: u32,
-    metrics: Metrics,
+    heartbeat: Duration,
     /// `None` once the node has stopped.
     parts: RwLock<Option<Parts>>,
     failure: OnceLock<String>,
 }
 
 struct Parts {
-    /// `None` while the replica is being started.
-    handle: Option<Arc<Handle<DurableStore>>>,
+    handle: Arc<Handle<DurableStore>>,
     host: Host,
     readers: watch::Sender<Option<Arc<Store>>>,
 }
@@ -64,10 +59,10 @@ pub(super) struct Shared {
     pub(super) readers: watch::Sender<Option<Arc<Store>>>,
 }
 
-/// An offer to create the cluster.
+/// An offer to create the cluster that stands from the start, without `kv bootstrap`.
 pub(super) struct Offer {
     /// Their Raft addresses.
-    pub(super) founders: Vec<String>,
+    pub(super) initial_members: Vec<String>,
     /// The directory of a store with a backup in it, or `None` for an empty cluster.
     pub(super) restored: Option<TempDir>,
 }
@@ -102,113 +97,103 @@ fn transport(config: &Config, own: &NodeConfig) -> Transport {
     Transport::tcp_at(&config.listeners(own).raft[0])
 }
 
+/// Locks the directory and opens the Raft port.
+pub(super) fn open_host(
+    config: &Config, own: &NodeConfig, directory: &Directory, tls: Option<Tls>,
+) -> io::Result<Host> {
+    let mut transport = transport(config, own);
+    if let Some(tls) = tls {
+        transport = transport.with_tls(tls);
+    }
+    create_dir(&directory.path)?;
+    let host = Host::open_with(directory.raft(), &config.cluster, &dialable(&own.raft), transport)?;
+    remove_dir(&directory.scratch())?;
+    Ok(host)
+}
+
+/// Opens the node's store. If the node has no data, `restored` takes its place.
+fn open_store(directory: &Directory, restored: Option<TempDir>) -> io::Result<DurableStore> {
+    let path = directory.store();
+    let open = || DurableStore::open(&path).map_err(io::Error::other);
+    let store = open()?;
+    if directory.has_data()? {
+        return Ok(store);
+    }
+    // An interrupted bootstrap may have left its backup behind. Any other data is precious.
+    if !store.store().is_restored() && store.has_served() {
+        let text = format!("{} is missing; put it back, or {REPLACE}", directory.raft().display());
+        return Err(io::Error::other(text));
+    }
+    drop(store);
+    remove_dir(&path)?;
+    if let Some(restored) = restored {
+        std::fs::rename(restored.path(), &path)?;
+        sync_parent(&path)?;
+    }
+    open()
+}
+
 impl Replica {
-    /// Locks the directory and opens the Raft port. Call [`start`](Self::start) next.
-    pub(super) fn open(
-        config: &Config, own: &NodeConfig, directory: Directory, consent: Consent, shared: Shared,
+    /// Starts the replica. This blocks.
+    pub(super) fn start(
+        config: &Config, host: Host, directory: Directory, consent: Consent, offer: Option<Offer>,
+        shared: Shared,
     ) -> io::Result<Replica> {
         let Shared { tls, metrics, readers } = shared;
-        let mut transport = transport(config, own);
-        if let Some(tls) = &tls {
-            transport = transport.with_tls(tls.clone());
-        }
-        create_dir(&directory.path)?;
-        let host =
-            Host::open_with(directory.raft(), &config.cluster, &dialable(&own.raft), transport)?;
-        remove_dir(&directory.scratch())?;
         let mut settings = settings(config);
         settings.consent = consent;
-        Ok(Replica {
-            directory,
-            tls,
-            clock: Arc::default(),
-            started: Instant::now(),
-            settings,
-            release: config.release,
-            metrics,
-            parts: RwLock::new(Some(Parts { handle: None, host, readers })),
-            failure: OnceLock::new(),
-        })
-    }
-
-    /// Starts the replica, after stopping the one that is running. This blocks.
-    pub(super) fn start(&self, offer: Option<Offer>) -> io::Result<()> {
-        let mut parts = self.write();
-        let Some(Parts { handle, host, readers }) = &mut *parts else { return Ok(()) };
-        let previous = handle.take();
-        let host = host.clone();
-        let readers = readers.clone();
-        drop(parts);
-        drop(previous);
-
-        let mut settings = self.settings.clone();
+        // A bootstrap makes all seeds initial members, so leave out the nodes that join later.
+        let initial_members =
+            Vec::from_iter(config.initial_members().map(|node| dialable(&node.raft)));
+        let is_initial = initial_members.iter().any(|it| is_same_address(it, host.address()));
+        if is_initial && !directory.has_data()? {
+            settings.seeds = initial_members;
+        }
         let mut restored = None;
         if let Some(offer) = offer {
-            settings.seeds = offer.founders.iter().map(|address| dialable(address)).collect();
+            settings.seeds =
+                offer.initial_members.iter().map(|address| dialable(address)).collect();
             restored = offer.restored;
             settings.bootstrap =
                 if restored.is_some() { Bootstrap::Restore } else { Bootstrap::New };
         }
-        let mut store = self.open_store(restored)?;
-        store.serve(self.release, readers);
-        let handle = host.start(GROUP, settings, store)?;
-        let clock = self.clock.clone();
-        let started = self.started;
-        handle.stamp_entries(move || {
-            let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            Call::stamp(lock(&clock).advance(started.elapsed()), wall.as_secs() as i64)
+        let mut store = open_store(&directory, restored)?;
+        store.serve(config.release, readers.clone());
+        let handle = Arc::new(host.start(GROUP, settings, store)?);
+        let clock = Arc::<Mutex<Clock>>::default();
+        let started = Instant::now();
+        handle.stamp_entries({
+            let clock = clock.clone();
+            move || {
+                let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+                Call::stamp(lock(&clock).advance(started.elapsed()), wall.as_secs() as i64)
+            }
         });
-        let fsyncs = self.metrics.scope(|| histogram!("etcd_disk_wal_fsync_duration_seconds"));
+        let fsyncs = metrics.scope(|| histogram!("etcd_disk_wal_fsync_duration_seconds"));
         handle.observe_log_writes(move |duration| fsyncs.record(duration));
-        if let Some(parts) = &mut *self.write() {
-            parts.handle = Some(Arc::new(handle));
-        }
-        Ok(())
-    }
-
-    /// Opens the node's store. If the node has no data, `restored` takes its place.
-    fn open_store(&self, restored: Option<TempDir>) -> io::Result<DurableStore> {
-        let path = self.directory.store();
-        let open = || DurableStore::open(&path).map_err(io::Error::other);
-        let store = open()?;
-        if self.directory.has_data()? {
-            return match restored {
-                Some(_) => Err(io::Error::other("the node has joined a cluster in the meantime")),
-                None => Ok(store),
-            };
-        }
-        // A bootstrap that has failed may have left its backup behind. Any other data is precious.
-        if !store.store().is_restored() && store.committed().map_err(io::Error::other)?.is_some() {
-            let raft = self.directory.raft();
-            let text = format!("{} is missing; put it back, or {REPLACE}", raft.display());
-            return Err(io::Error::other(text));
-        }
-        drop(store);
-        remove_dir(&path)?;
-        if let Some(restored) = restored {
-            std::fs::rename(restored.path(), &path)?;
-            sync_parent(&path)?;
-        }
-        open()
+        Ok(Replica {
+            directory,
+            tls,
+            clock,
+            started,
+            heartbeat: config.heartbeat,
+            parts: RwLock::new(Some(Parts { handle, host, readers })),
+            failure: OnceLock::new(),
+        })
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Option<Parts>> {
         self.parts.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Option<Parts>> {
-        self.parts.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Runs something quick on the handle. Returns `None` if no replica is running.
+    /// Runs something quick on the handle. Returns `None` if the node has stopped.
     pub(super) fn with<T>(&self, run: impl FnOnce(&Handle<DurableStore>) -> T) -> Option<T> {
-        Some(run(self.read().as_ref()?.handle.as_ref()?))
+        Some(run(&self.read().as_ref()?.handle))
     }
 
-    /// The handle, for work that blocks. Only a member may use this, because it keeps the store
-    /// open.
+    /// The handle, for work that blocks. It keeps the store open.
     pub(super) fn handle(&self) -> Option<Arc<Handle<DurableStore>>> {
-        self.read().as_ref()?.handle.clone()
+        Some(self.read().as_ref()?.handle.clone())
     }
 
     /// Makes a call at once, and returns its result later.
@@ -240,7 +225,7 @@ impl Replica {
             });
             if let Err(error) = accepted {
                 log::warn!("cannot accept a connection from a peer: {error}");
-                tokio::time::sleep(self.settings.heartbeat_interval).await;
+                tokio::time::sleep(self.heartbeat).await;
             }
         }
     }
@@ -251,8 +236,8 @@ impl Replica {
 
     /// Stops the replica, and releases its port and its files. This blocks.
     pub(super) fn stop(&self) -> io::Result<()> {
-        let parts = self.write().take();
-        let result = parts.and_then(|parts| parts.handle).map_or(Ok(()), |handle| handle.stop());
+        let parts = self.parts.write().unwrap_or_else(PoisonError::into_inner).take();
+        let result = parts.map_or(Ok(()), |parts| parts.handle.stop());
         if let Some(reason) = self.failure.get() {
             return Err(io::Error::other(reason.clone()));
         }

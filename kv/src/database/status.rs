@@ -79,12 +79,9 @@ impl Database {
         if !self.is_running() {
             return None;
         }
-        let mut node = NodeStatus { id: self.own.id, ..NodeStatus::default() };
-        // A bootstrap may be restarting the replica.
-        node.health.phase = Phase::Waiting;
-        let report = self.replica.with(|it| (it.id(), it.health(), it.status(), it.members()));
-        let Some((own, health, status, addresses)) = report else { return Some(node) };
-        node.health = health;
+        let (own, health, status, addresses) =
+            self.replica.with(|it| (it.id(), it.health(), it.status(), it.members()))?;
+        let mut node = NodeStatus { id: self.own.id, health, ..NodeStatus::default() };
         let Some(status) = status else { return Some(node) };
         let voters = status.membership.all_voters();
         // The members in `health` are a moment old, so they could lack a change that has succeeded.
@@ -149,7 +146,7 @@ impl Database {
     }
 
     /// Why the node is not a member yet, or `None` if it is or was one.
-    pub(super) fn waiting(&self) -> Option<NotMemberReason> {
+    fn waiting(&self) -> Option<NotMemberReason> {
         // A member's read could have to wait for the apply thread.
         let ask =
             |handle: &Handle<_>| handle.group_id().is_none().then(|| handle.read_stale(|_| ()));
@@ -226,7 +223,7 @@ impl Database {
         let names = |addresses: &[String]| Vec::from_iter(addresses.iter().map(name)).join(", ");
         match reason {
             NotMemberReason::NoAnswer { addresses } => format!(
-                "{} cannot be reached; start all founders, and check their Raft addresses",
+                "{} cannot be reached; start all initial members, and check their Raft addresses",
                 names(addresses)
             ),
             NotMemberReason::NoOffer { addresses } => format!(
@@ -234,13 +231,23 @@ impl Database {
                  `kv bootstrap --from FILE`, and with data of its own, nothing",
                 names(addresses)
             ),
-            NotMemberReason::OtherInitialMembers { address, initial_members: founders } => {
-                format!("{} has other founders: {}", name(address), founders.join(", "))
+            NotMemberReason::OtherInitialMembers { address, initial_members } => {
+                format!(
+                    "{} has other initial members: {}",
+                    name(address),
+                    initial_members.join(", ")
+                )
             }
             NotMemberReason::OtherState { address } => {
                 format!("{} has other data; restore the same snapshot everywhere", name(address))
             }
-            NotMemberReason::Bootstrapping => "the founders have not all agreed yet".into(),
+            NotMemberReason::Bootstrapping => "the initial members have not all agreed yet".into(),
+            NotMemberReason::Lost => {
+                "this node has had data, or has crashed during a restore; repeat that restore, or \
+                 empty its data directory"
+                    .into()
+            }
+            NotMemberReason::Wiped => format!("this node {}", self.explain_wait(reason)),
             _ => "the cluster exists already; use `kv members add`, or empty all nodes".into(),
         }
     }

@@ -7,7 +7,7 @@
 
 use crate::config::{Config, NodeConfig, SUBDIRECTORY};
 use crate::directory::{Directory, write_durably};
-use crate::etcd::restored::founders_to_restore;
+use crate::etcd::restored::initial_members_to_restore;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -63,7 +63,7 @@ pub(crate) enum EtcdData {
     /// The node has to wait for a snapshot of it.
     AwaitsSnapshot { advice: String },
     /// It comes from `etcdutl snapshot restore`, for a cluster with these Raft addresses.
-    Restored { db: PathBuf, founders: Vec<String> },
+    Restored { db: PathBuf, initial_members: Vec<String> },
 }
 
 /// Looks for etcd's data before a node starts. Fails if the node's own data may be outdated.
@@ -88,8 +88,8 @@ pub(crate) fn check_data(
     let checksum = crc32fast::hash(&pages).to_string();
     if !directory.has_data()? {
         write_durably(&dir.join(CHECKSUM), checksum.as_bytes())?;
-        if let Some(founders) = founders_to_restore(member, dir, own)? {
-            return Ok(EtcdData::Restored { db: member.join("snap/db"), founders });
+        if let Some(initial_members) = initial_members_to_restore(member, dir, own)? {
+            return Ok(EtcdData::Restored { db: member.join("snap/db"), initial_members });
         }
         let advice = format!(
             "{theirs} holds etcd's data, so this node waits instead of starting empty. Take a \

@@ -61,8 +61,8 @@ pub fn take_over_restore(data_dir: &Path) -> io::Result<()> {
     write_durably(&member.join(MARK), b"")
 }
 
-/// The Raft addresses of the founders, if the empty node in `dir` is meant to restore `member`.
-pub(super) fn founders_to_restore(
+/// The Raft addresses of the initial members, if the empty node in `dir` is to restore `member`.
+pub(super) fn initial_members_to_restore(
     member: &Path, dir: &Path, own: &NodeConfig,
 ) -> io::Result<Option<Vec<String>>> {
     if !dir.join(REQUEST).exists() {
@@ -70,16 +70,18 @@ pub(super) fn founders_to_restore(
     }
     match restored_members(member) {
         // Without `--initial-cluster`, etcdutl makes up an address for the only member.
-        Some(founders) if founders.len() == 1 => Ok(Some(vec![own.raft.clone()])),
-        Some(founders) if !founders.iter().any(|it| is_same_address(it, &own.raft)) => {
+        Some(initial_members) if initial_members.len() == 1 => Ok(Some(vec![own.raft.clone()])),
+        Some(initial_members)
+            if !initial_members.iter().any(|it| is_same_address(it, &own.raft)) =>
+        {
             Err(io::Error::other(format!(
                 "the snapshot was restored for the members {}, but this node is {}; restore it again \
                  with this node's --initial-cluster",
-                founders.join(", "),
+                initial_members.join(", "),
                 own.raft
             )))
         }
-        founders => Ok(founders),
+        initial_members => Ok(initial_members),
     }
 }
 

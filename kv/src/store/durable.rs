@@ -144,6 +144,12 @@ impl DurableStore {
         &self.store
     }
 
+    /// Whether the store has been part of a cluster. A bootstrap that fails only gives it a position
+    /// outside of any log.
+    pub(crate) fn has_served(&self) -> bool {
+        self.position.is_some_and(Position::is_in_group)
+    }
+
     /// Applies encoded commands in order, and returns their results.
     ///
     /// # Errors

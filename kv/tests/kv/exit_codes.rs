@@ -81,7 +81,9 @@ impl Operator for ScriptedNode {
         Err(self.failure.clone())
     }
 
-    async fn founders(&self, _: Request<Empty>) -> RpcResult<kv::proto::kv::FoundersResponse> {
+    async fn initial_members(
+        &self, _: Request<Empty>,
+    ) -> RpcResult<kv::proto::kv::InitialMembersResponse> {
         Err(self.failure.clone())
     }
 

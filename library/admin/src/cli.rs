@@ -32,6 +32,12 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Creates the cluster. Run it once, at one of the seeds, while all of those are waiting
+    Bootstrap {
+        /// Starts with the data of this backup. Keep the old nodes off
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
+    },
     /// Shows what this replica and each member are doing
     Status,
     /// Fails unless this replica is serving (a readiness probe)
@@ -134,6 +140,7 @@ fn carry_out<S: Store>(
         client()?.change(&action(address.clone()), address, outcome)
     };
     match &arguments.command {
+        Command::Bootstrap { from } => client()?.bootstrap(from.as_deref()),
         Command::Status => client()?.status(),
         Command::Health { live } => client()?.health(*live),
         Command::Wait { seconds } => client()?.wait(Duration::from_secs(*seconds)),

@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The program answers a request for its health at once, unless it is paused as a whole.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `bootstrap` waits for a program that is still starting its groups. It is arbitrary.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The host that a command is for, and the group if the operator has named one.
 pub(crate) struct Client<'a> {
@@ -145,15 +147,45 @@ impl Client<'_> {
         Ok(Report::done(format!("{address} {outcome}")))
     }
 
-    pub(crate) fn backup(&self, file: &Path) -> StoreResult<Report> {
-        let groups = Vec::from_iter(self.running_healths()?.into_keys());
-        let [group] = &groups[..] else {
-            return Err(
-                format!("a backup has one group: choose among {groups:?} with --group").into()
-            );
+    pub(crate) fn bootstrap(&self, backup: Option<&Path>) -> StoreResult<Report> {
+        let began = Instant::now();
+        let is_running = |health: &Health| health.reason != NOT_RUNNING;
+        while !self.all_healths()?.values().any(is_running) && began.elapsed() < START_TIMEOUT {
+            thread::sleep(POLL_INTERVAL);
+        }
+        let groups = match backup {
+            Some(_) => vec![self.only_group()?],
+            None => self.groups_to_bootstrap()?,
         };
-        self.act(group, &Action::Backup(absolute(file)?), None)?;
+        let action = Action::Bootstrap(backup.map(absolute).transpose()?);
+        for group in groups {
+            self.act(&group, &action, None).map_err(|error| format!("{group}: {error}"))?;
+        }
+        Ok(Report::done("the cluster is running".into()))
+    }
+
+    /// Leaves out the groups that exist, unless all do. So a command that has failed halfway can be
+    /// repeated.
+    fn groups_to_bootstrap(&self) -> StoreResult<Vec<String>> {
+        let mut healths = self.running_healths()?;
+        if healths.values().any(|health| health.phase == Phase::Waiting) {
+            healths.retain(|_, health| health.phase == Phase::Waiting);
+        }
+        Ok(healths.into_keys().collect())
+    }
+
+    pub(crate) fn backup(&self, file: &Path) -> StoreResult<Report> {
+        self.act(&self.only_group()?, &Action::Backup(absolute(file)?), None)?;
         Ok(Report::done(format!("wrote {}", file.display())))
+    }
+
+    fn only_group(&self) -> StoreResult<String> {
+        match &Vec::from_iter(self.running_healths()?.into_keys())[..] {
+            [group] => Ok(group.clone()),
+            groups => {
+                Err(format!("a backup has one group: choose among {groups:?} with --group").into())
+            }
+        }
     }
 
     /// Shows the progress meanwhile. A new member may need much longer than a call lasts, so we

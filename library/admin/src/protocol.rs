@@ -35,6 +35,8 @@ pub(crate) enum Action {
     MakeLeader(String),
     Probe,
     Backup(PathBuf),
+    /// With the backup to start from, if any.
+    Bootstrap(Option<PathBuf>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

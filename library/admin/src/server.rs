@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 /// How often we update the metrics. Prometheus usually asks far less often.
@@ -25,6 +25,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long we pause after `accept` fails. It only keeps us from spinning.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a new group gets for its first election, and how often we look. Both are arbitrary.
+const SERVING_TIMEOUT: Duration = Duration::from_secs(30);
+const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Takes an operator's commands for a [`Host`], and reports its metrics, until it is dropped. The
 /// front page has an example.
@@ -46,10 +49,12 @@ struct Shared {
     /// Held during a backup, because two for the same file must not overlap.
     backup: Mutex<()>,
     handler: Mutex<Option<Handler>>,
+    bootstrap_check: Mutex<Option<BootstrapCheck>>,
     is_closing: AtomicBool,
 }
 
 type Handler = Arc<dyn Fn(Value) -> StoreResult<String> + Send + Sync>;
+type BootstrapCheck = Arc<dyn Fn(&str, Option<&Path>) -> StoreResult<()> + Send + Sync>;
 
 /// A [`Handle`] whose store we don't know.
 trait Replica: Send + Sync {
@@ -76,6 +81,7 @@ impl Admin {
             restoring: Mutex::default(),
             backup: Mutex::default(),
             handler: Mutex::default(),
+            bootstrap_check: Mutex::default(),
             is_closing: AtomicBool::new(false),
         });
         let mut admin = Admin { host, shared: shared.clone(), listener: None, watcher: None };
@@ -97,6 +103,14 @@ impl Admin {
     ) {
         let handler = move |request| handle(serde_json::from_value(request)?);
         *lock(&self.shared.handler) = Some(Arc::new(handler));
+    }
+
+    /// From now on, the command `bootstrap` first calls `check` with the name of the group and the
+    /// backup, if there is one, and does nothing if that fails.
+    pub fn before_bootstrap(
+        &self, check: impl Fn(&str, Option<&Path>) -> StoreResult<()> + Send + Sync + 'static,
+    ) {
+        *lock(&self.shared.bootstrap_check) = Some(Arc::new(check));
     }
 
     /// Like [`Host::start`], but the replica also takes commands and reports metrics. If the
@@ -135,31 +149,6 @@ impl Admin {
         } else if config.bootstrap != Bootstrap::Never {
             self.shared.check_not_forgotten(group)?;
         }
-        self.start_replica(group, config, store, is_restoring)
-    }
-
-    /// Does what the command `restore` and then [`start`](Self::start) would, for a running
-    /// program. We keep a copy of the backup until the group serves, so a restart does not cancel
-    /// this.
-    ///
-    /// # Errors
-    /// If the group has data here, or as for [`backup::restore`] and [`Host::start`]. Unless it is
-    /// the start that fails, we keep no copy.
-    pub fn restore<S: Store>(
-        &self, group: &str, config: Config, mut store: S, backup: &Path,
-    ) -> io::Result<Arc<Handle<S>>> {
-        if has_data(self.host.dir(), group)? {
-            let text = format!("{group} has data here, and a restore never replaces any");
-            return Err(io::Error::new(ErrorKind::AlreadyExists, text));
-        }
-        backup::restore(backup, &mut store)?;
-        self.shared.folder.stage_backup(group, fs::File::open(backup)?)?;
-        self.start_replica(group, config.restoring(), store, true)
-    }
-
-    fn start_replica<S: Store>(
-        &self, group: &str, config: Config, store: S, is_restoring: bool,
-    ) -> io::Result<Arc<Handle<S>>> {
         let replica = Arc::new(self.host.start(group, config, store)?);
         let weak = Arc::downgrade(&replica);
         lock(&self.shared.groups).insert(group.into(), weak);
@@ -253,8 +242,25 @@ impl Shared {
         let Some(replica) = lock(&self.groups).get(group).and_then(Weak::upgrade) else {
             return Response::Failed(format!("the group {group} is not running here"));
         };
+        if let Action::Bootstrap(backup) = &action
+            && let Err(error) = self.check_bootstrap(group, backup.as_deref())
+        {
+            return Response::Failed(error.to_string());
+        }
         let _backup = matches!(action, Action::Backup(_)).then(|| lock(&self.backup));
         replica.act(action)
+    }
+
+    fn check_bootstrap(&self, group: &str, backup: Option<&Path>) -> StoreResult<()> {
+        // The replica itself refuses these two cases, and has the better explanation.
+        if has_data(&self.dir, group)? || lock(&self.restoring).contains(group) {
+            return Ok(());
+        }
+        if backup.is_none() {
+            self.check_not_forgotten(group)?;
+        }
+        let check = lock(&self.bootstrap_check).clone();
+        check.map_or(Ok(()), |check| check(group, backup))
     }
 
     /// This includes the groups that have data here, but no replica yet. Otherwise, `wait` could
@@ -313,6 +319,29 @@ impl Shared {
     }
 }
 
+/// Waits until a new group serves. A large backup takes long to reach the other members, so we
+/// only give up once nobody has worked on a snapshot for a while.
+fn finish_bootstrap(replica: &dyn Replica, result: Result<(), Error>) -> Response {
+    if let Err(error) = result {
+        let outcome = if error.is_definite() { "nothing was done" } else { "see `status`" };
+        return Response::Failed(format!("{error} ({outcome})"));
+    }
+    let mut active_at = Instant::now();
+    loop {
+        let Health { phase, reason, progress, members, .. } = replica.health();
+        if phase == Phase::Serving {
+            return Response::Done;
+        }
+        if !progress.is_empty() || members.iter().any(|member| member.progress.is_some()) {
+            active_at = Instant::now();
+        }
+        if phase == Phase::Stopped || active_at.elapsed() > SERVING_TIMEOUT {
+            return Response::Failed(format!("the group exists now, but does not serve: {reason}"));
+        }
+        thread::sleep(SERVING_POLL_INTERVAL);
+    }
+}
+
 impl<S: Store> Replica for Handle<S> {
     fn health(&self) -> Health {
         Handle::health(self)
@@ -325,6 +354,10 @@ impl<S: Store> Replica for Handle<S> {
             Action::Remove(address) => self.remove_member(&address),
             Action::MakeLeader(address) => self.transfer_leadership(&address),
             Action::Probe => self.probe_voters(),
+            Action::Bootstrap(None) => return finish_bootstrap(self, self.bootstrap()),
+            Action::Bootstrap(Some(file)) => {
+                return finish_bootstrap(self, self.bootstrap_from(file));
+            }
             Action::Backup(file) => {
                 let failed = |error: io::Error| Response::Failed(error.to_string());
                 return self.write_backup(file).map_or_else(failed, |()| Response::Done);

@@ -2,6 +2,7 @@
 #![cfg(unix)]
 
 use little_raft_admin::{Admin, run_to};
+use little_raft_cluster::config::{Bootstrap, Consent};
 use little_raft_cluster::health::Phase;
 use little_raft_cluster::{Config, Handle, Host, State};
 use serde::{Deserialize, Serialize};
@@ -398,6 +399,28 @@ fn prometheus_gets_the_metrics_that_the_readme_lists() {
 
     drop(replica);
     wait_until(|| has("little_raft_phase", "\"serving\"} 0") && has("little_raft_is_leader", " 0"));
+}
+
+#[test]
+fn bootstrap_creates_the_groups_that_are_waiting() {
+    let mut machines = Machines::new(2, 0);
+    machines.config.bootstrap = Bootstrap::Never;
+    machines.config.consent = Consent::ToAny;
+    let programs = [0, 1].map(|machine| machines.start(machine));
+    let start_other =
+        |it: &Program| it.admin.start("other", machines.config.clone(), Sum::default()).unwrap();
+    let others = programs.each_ref().map(start_other);
+    let file = machines.path("backup");
+    little_raft_cluster::backup::write(&file, &Sum { value: 40 }).unwrap();
+    programs[1].admin.before_bootstrap(|_, _| Err("not here".into()));
+    assert!(machines.fail(1, "bootstrap").contains("not here"));
+
+    assert!(machines.fail(0, &format!("bootstrap --from {file}")).contains("--group"));
+    machines.run(0, &format!("bootstrap --from {file} --group main"));
+    machines.run(0, "bootstrap");
+    machines.fail(0, "bootstrap");
+    assert_eq!(programs[0].replica.submit(2).wait(), Ok(42));
+    assert_eq!(others[0].submit(2).wait(), Ok(2));
 }
 
 #[test]

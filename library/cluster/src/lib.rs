@@ -51,7 +51,7 @@ pub mod config {
 
 /// The reasons that an [`Error`] can carry.
 pub mod error {
-    pub use crate::api::error::{FenceReason, NotMemberReason};
+    pub use crate::api::error::{BootstrapRefusal, FenceReason, NotMemberReason};
 }
 
 /// What a [`Handle`] reports about its replica and its group.

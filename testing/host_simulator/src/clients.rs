@@ -42,6 +42,8 @@ pub(crate) trait AnyClient {
 
     fn change(&self, change: &Change);
 
+    fn bootstrap(&self, backup: Option<&str>) -> Result<(), Error>;
+
     /// Where this replica thinks that a member is.
     fn machine_of(&self, id: ReplicaID) -> Option<MachineID>;
 
@@ -339,6 +341,10 @@ impl<S: Release> Client<S> {
 impl<S: Release> AnyClient for Client<S> {
     fn process(&self) -> ProcessID {
         self.process
+    }
+
+    fn bootstrap(&self, backup: Option<&str>) -> Result<(), Error> {
+        backup.map_or_else(|| self.handle.bootstrap(), |file| self.handle.bootstrap_from(file))
     }
 
     fn change(&self, change: &Change) {

@@ -46,6 +46,7 @@
 // 5. `operator`, `mistakes`, `audit` and `nemesis` make trouble, `service` demands a recovery,
 //    `stories` and `situations` make more trouble, and `phases` directs them all.
 mod audit;
+mod bootstrap;
 mod clients;
 mod database;
 mod history;

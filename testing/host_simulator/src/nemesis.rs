@@ -277,7 +277,9 @@ fn kill_after_rename(machine: MachineID, skip: usize) {
     });
 }
 
-fn trap(machine: MachineID, after: Option<Call>, skip: usize, action: impl FnOnce() + 'static) {
+pub(crate) fn trap(
+    machine: MachineID, after: Option<Call>, skip: usize, action: impl FnOnce() + 'static,
+) {
     disk::with(machine, |disk| disk.traps.push(Trap { after, skip, action: Box::new(action) }));
 }
 

@@ -13,7 +13,7 @@ use crate::os::scheduler::{self, NEVER, count, trace};
 use crate::os::{self, disk, network};
 use crate::scenario::{Fault, scenario};
 use crate::service::{expect_repair, expect_service, is_lost};
-use crate::{audit, logs, mistakes, operator, program, replicas, situations, stories};
+use crate::{audit, bootstrap, logs, mistakes, operator, program, replicas, situations, stories};
 use little_raft_cluster::config::Joining;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -65,6 +65,9 @@ fn set_up() {
             machine.off_until = dice::up_to(scenario.faults_end / spread);
         });
         scheduler::spawn("supervisor", move || program::supervise(id));
+    }
+    if scenario.bootstraps_by_call {
+        bootstrap::begin();
     }
     if scenario.has_stranger {
         mistakes::start_stranger();

@@ -167,7 +167,7 @@ fn configure(group: GroupID, is_mistyped: bool) -> (Config, Ledger) {
     }
     // Nothing keeps a replica from consenting, so an operator only allows that for the first time.
     let only_consents = scenario.has_one_offer && id != 1 && !is_founded;
-    if only_consents {
+    if only_consents || (scenario.bootstraps_by_call && !is_founded) {
         config.bootstrap = Bootstrap::Never;
         config.consent = Consent::ToAny;
     }

@@ -138,6 +138,8 @@ pub(crate) struct Scenario {
     pub(crate) mended_at: Duration,
     /// Whether only machine 1 offers to found the groups, and the other founders consent.
     pub(crate) has_one_offer: bool,
+    /// Whether that offer comes from an operator's calls rather than from its `Config`.
+    pub(crate) bootstraps_by_call: bool,
     /// Founding needs all machines at once, so some runs only begin their faults after that.
     pub(crate) has_calm_start: bool,
     pub(crate) state_bytes: usize,
@@ -218,7 +220,7 @@ impl Scenario {
         // It takes about this long to found a group.
         let founding_time = 4 * election;
         let faults_end = founding_time + election * one_of([5, 15, 30, 50]);
-        Scenario {
+        let mut scenario = Scenario {
             kind: one_of([
                 Kind::State,
                 Kind::State,
@@ -238,6 +240,7 @@ impl Scenario {
             mended_at: up_to(faults_end / 2).max(founding_time),
             has_one_offer: has_calm_start && chance(0.3),
             has_calm_start,
+            bootstraps_by_call: false,
             state_bytes: one_of([0, 0, 700, 5000, 20_000]),
             command_bytes: one_of([0, 0, 300, 2000]),
             clients,
@@ -253,7 +256,9 @@ impl Scenario {
             faults,
             fault_interval: election * one_of([3, 8, 16]),
             faults_end,
-        }
+        };
+        scenario.bootstraps_by_call = scenario.has_one_offer && chance(0.7);
+        scenario
     }
 
     /// Three hosts with the default timeouts, little load, and no faults to begin with.
@@ -263,6 +268,7 @@ impl Scenario {
         self.config.snapshot_bytes = one_of([8 << 10, 1 << 20]);
         self.initial_members = 3;
         self.odd_founder = None;
+        self.bootstraps_by_call = false;
         self.groups = 1;
         self.spares = 0;
         self.has_stranger = false;

@@ -88,8 +88,8 @@ pub enum Bootstrap {
 /// lists it. It then gets that founder's initial state.
 ///
 /// This lets an operator create or restore a group with a command to just one of its hosts, which
-/// starts its replica again with [`bootstrapping`](Config::bootstrapping) or
-/// [`restoring`](Config::restoring). It still takes all founders, without data.
+/// calls [`Handle::bootstrap`](crate::Handle::bootstrap).
+/// It still takes all founders, without data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consent {

@@ -61,6 +61,23 @@ pub enum Error {
     NotVoter,
     /// The other replica did not take over the leadership within an election timeout. It still may.
     TransferFailed,
+    /// This replica has refused to [bootstrap](crate::Handle::bootstrap), for this reason.
+    CannotBootstrap(BootstrapRefusal),
+}
+
+/// Why a replica cannot bootstrap its group, whatever the other initial members say.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BootstrapRefusal {
+    /// It has the data of a group, or has joined somebody else's during the call.
+    AlreadyMember,
+    /// Its address is not among its [seeds](crate::Config::seeds).
+    NotASeed,
+    /// Another call is in progress, or it was started with
+    /// [`Config::restoring`](crate::Config::restoring).
+    InProgress,
+    /// The backup is missing or damaged, or the store could not load it. This is the error's text.
+    UnusableBackup(String),
 }
 
 /// Why a replica is not a member yet. Its log says the same, under the target
@@ -93,7 +110,7 @@ pub enum NotMemberReason {
     /// We would be a founder, but since our start we have heard of a group of that name at `member`.
     EarlierGroup { member: String },
     /// We would be a founder, but our host or our store has had this group before, and its folder
-    /// is missing.
+    /// is missing. A crash in [`bootstrap_from`](crate::Handle::bootstrap_from) has the same effect.
     Lost,
     /// Our data is that of the member at another address.
     Moved { from: String },
@@ -161,6 +178,7 @@ impl fmt::Display for Error {
                 return write!(f, "this replica is not a member yet: {reason}");
             }
             Error::Fenced(reason) => return reason.fmt(f),
+            Error::CannotBootstrap(reason) => return reason.fmt(f),
             Error::NotCurrent => {
                 "this replica is still catching up: try again soon, or ask another one"
             }
@@ -206,6 +224,25 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+impl fmt::Display for BootstrapRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            BootstrapRefusal::AlreadyMember => {
+                "this replica belongs to a group already: to replace that group, stop and erase \
+                 all of its replicas first"
+            }
+            BootstrapRefusal::NotASeed => {
+                "this replica is not among its seeds, which are the initial members: bootstrap at \
+                 one of those"
+            }
+            BootstrapRefusal::InProgress => {
+                "a bootstrap or a restore is in progress at this replica: wait for it to finish"
+            }
+            BootstrapRefusal::UnusableBackup(error) => error,
+        })
+    }
+}
+
 impl fmt::Display for NotMemberReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -220,8 +257,8 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::NoOffer { addresses } => write!(
                 f,
-                "there is no offer to found the group from {}: see the log there, and erase any \
-                 data that a restore is meant to replace",
+                "there is no offer to found the group from {}: see the log and the \
+                 `Config::consent` there, and erase any data that a restore is meant to replace",
                 addresses.join(", ")
             ),
             NotMemberReason::NoGroup => f.write_str(
@@ -256,8 +293,8 @@ impl fmt::Display for NotMemberReason {
             ),
             NotMemberReason::Lost => f.write_str(
                 "the group's folder is missing from its directory: put it back and restart, or call \
-                 `add_voter` at another member. To found the group again, call `Host::erase` \
-                 first, and use a new store",
+                 `add_voter` at another member. If a restore was interrupted, repeat it. To \
+                 bootstrap an empty group, call `Host::erase` first, and use a new store",
             ),
             NotMemberReason::Moved { from } => write!(
                 f,

@@ -110,7 +110,8 @@ pub trait Store: Send + Sync + 'static {
     /// has succeeded.
     fn restore(&mut self, from: &mut dyn Read) -> StoreResult<()>;
 
-    /// Like [`restore`](Self::restore), but for [`backup::restore`](crate::backup::restore). Override
+    /// Like [`restore`](Self::restore), but for [`backup::restore`](crate::backup::restore) and
+    /// [`Handle::bootstrap_from`](crate::Handle::bootstrap_from). Override
     /// it if a new group needs more than the old data, such as a higher revision. All founders have
     /// to arrive at the same result.
     fn restore_backup(&mut self, from: &mut dyn Read) -> StoreResult<()> {
@@ -203,6 +204,12 @@ impl Position {
     /// What a store has while a backup is being restored into it.
     pub(crate) const RESTORING: Position =
         Position { owner: Owner { group: 0, replica: 1 }, ..Position::NOWHERE };
+
+    /// Whether the store has belonged to a member. Restoring a backup commits positions too, but
+    /// those are in no group.
+    pub fn is_in_group(self) -> bool {
+        self.owner.group != Position::NOWHERE.owner.group
+    }
 
     /// Returns the position as 32 bytes.
     pub fn to_bytes(self) -> Vec<u8> {

@@ -18,6 +18,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, absolute};
 
 const MAGIC: &str = "little_raft_cluster backup";
+pub(crate) const IF_CORRUPT: &str = "use another backup";
 
 /// Writes a state or a store to a file, and blocks until that is durable. An existing backup is
 /// replaced atomically, but two calls for the same path must not overlap. For a running replica,
@@ -142,19 +143,24 @@ pub fn read_exactly<S: State>(file: impl AsRef<Path>) -> io::Result<S> {
 fn read_verified<R: Send>(
     path: &Path, read: impl FnOnce(&mut dyn Read) -> io::Result<R> + Send,
 ) -> io::Result<R> {
+    let data = open(path)?;
+    with_large_stack(|| data.restore(&Meters::default(), IF_CORRUPT, read))?
+}
+
+/// Opens a backup without verifying its checksum.
+pub(crate) fn open(path: &Path) -> io::Result<SnapshotData> {
     let open = || {
         let mut file = files().open(path, Access::Read)?;
         let header = read_header(&mut file)?;
         let Ok(rest) = strip_format_line(&header, MAGIC, path) else { return Ok(None) };
         SnapshotData::in_file(file, path, header.len() - rest.len())
     };
-    let data = open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
+    open().map_err(|error| explain(error, "read", path))?.ok_or_else(|| {
         let path = path.display();
         let text =
             format!("{path} is damaged, or is no backup that this release knows: use another one");
         io::Error::new(ErrorKind::InvalidData, text)
-    })?;
-    with_large_stack(|| data.restore(&Meters::default(), "use another backup", read))?
+    })
 }
 
 type Decode<S> = fn(&[u8], &[&str]) -> Result<S, little_raft_codec::Error>;

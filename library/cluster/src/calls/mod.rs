@@ -12,9 +12,11 @@
 //! | a write                          | `writes`          | `proposals`       |
 //! | a read                           | `reads`           | the core          |
 //! | a change of members or of leader | `changes`         | `reconfigurer`           |
+//! | a bootstrap                      | `bootstrap`       | none              |
 //! | a snapshot                       | `snapshots`       | none              |
 
 pub(crate) mod batcher;
+pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod commit_notifier;
 pub(crate) mod proposals;
@@ -28,6 +30,7 @@ pub(crate) mod writes;
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::pending::Wakers;
+use bootstrap::BootstrapCall;
 use changes::Changes;
 use reads::Reads;
 use snapshots::SnapshotCalls;
@@ -40,6 +43,7 @@ pub(crate) struct Calls {
     pub(crate) reads: Reads,
     pub(crate) changes: Changes,
     pub(crate) snapshots: SnapshotCalls,
+    pub(crate) bootstrap: BootstrapCall,
 }
 
 impl Calls {
@@ -49,6 +53,7 @@ impl Calls {
             reads: Reads::new(config),
             changes: Changes::new(config),
             snapshots: SnapshotCalls::default(),
+            bootstrap: BootstrapCall::default(),
         }
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct Joiner {
     /// If we have moved here with our data, who we were before.
     previous: Option<MemberMeta>,
     seeds: BTreeSet<Address>,
-    /// Set if our configuration asks us to found the group.
+    /// Set if our configuration or a call asks us to bootstrap the group.
     offer: Option<BootstrapOffer>,
     is_restore: bool,
     consent: Consent,
@@ -52,6 +52,8 @@ pub(crate) struct Joiner {
     presumed_deleted: BTreeMap<GroupID, Instant>,
     /// How the offer of somebody who counts us as a founder differed from ours, and when.
     dissent: Option<(NotMemberReason, Instant)>,
+    /// Whether another initial member may bootstrap the group on the strength of our offer.
+    has_backed_another: bool,
 }
 
 /// The latest that we know about an address.
@@ -99,7 +101,21 @@ impl Joiner {
             existing: BTreeMap::new(),
             presumed_deleted: BTreeMap::new(),
             dissent: None,
+            has_backed_another: false,
         }
+    }
+
+    /// Takes over again from the joiner of a call that has failed. We have heard nothing meanwhile,
+    /// so we listen again before we act on an offer of our own.
+    pub(crate) fn resume_after(&mut self, mut other: Joiner, listens_until: Instant) {
+        self.existing.extend(other.existing);
+        other.presumed_deleted.retain(|group, _| self.presumed_deleted.contains_key(group));
+        self.presumed_deleted = other.presumed_deleted;
+        self.listens_until = listens_until;
+    }
+
+    pub(crate) fn has_backed_another(&self) -> bool {
+        self.has_backed_another
     }
 
     pub(crate) fn header(&self) -> Header {
@@ -158,6 +174,10 @@ impl Joiner {
             Presence::Consenting
         } else {
             let offer = if self.objection(now).is_none() { self.offer.clone() } else { None };
+            if let Some((own, other)) = offer.as_ref().zip(other) {
+                let is_same = compare(own, other, from.to_string()).is_ok();
+                self.has_backed_another |= is_same && *from < self.own.address;
+            }
             Presence::Joiner { offer }
         };
         DiscoveryResponse {

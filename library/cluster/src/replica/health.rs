@@ -61,10 +61,15 @@ impl Shared {
         let group_health = leader.and_then(|_| published.group_health.clone());
         let group_health = group_health
             .unwrap_or_else(|| group_health_without_leader(&published.members, status.as_ref()));
-        // The replica's own thread exports the initial state, and usually imports a `State`.
+        // The replica's own thread loads a backup, writes the initial snapshot, and usually restores
+        // a `State`.
         let is_bootstrapping = status.as_ref().is_some_and(|status| status.commit == 0);
         let is_excused = progress.iter().any(|progress| match progress.task {
-            SnapshotTask::Writing => is_bootstrapping,
+            SnapshotTask::Verifying | SnapshotTask::Restoring | SnapshotTask::Writing
+                if is_bootstrapping =>
+            {
+                true
+            }
             task => self.apply_mode.blocks_replica(task),
         });
         let phase = match status.as_ref().map(|status| self.phase(stage, status, &progress, now)) {

@@ -1,18 +1,26 @@
 //! What a replica's thread does until it is a member: it runs an [`Joiner`]. The core is not
 //! started yet, and the log is not even opened, so nothing that arrives can change our data.
+//!
+//! A call to bootstrap gets a joiner of its own, which makes the offer. To our peers that looks like
+//! a restart with another `Config`, so the protocol needs no rules for it. If the call fails, we
+//! withdraw the offer by going back to the previous joiner.
 
 use super::apply::applier::write_snapshot;
+use super::bootstrap::{self, Undo};
 use super::lifecycle::Stage;
 use super::shared::Shared;
 use crate::api::address::Address;
 use crate::api::config::Bootstrap;
-use crate::api::error::{FenceReason, NotMemberReason};
+use crate::api::error::{BootstrapRefusal, Error, FenceReason, NotMemberReason};
 use crate::api::snapshot_writer::Encoder;
+use crate::api::store::Position;
+use crate::calls::bootstrap::{BootstrapRequest, Effect};
 use crate::membership::joiner::{Decision, Joiner};
 use crate::protocol::discovery::BootstrapOffer;
 use crate::protocol::message::PeerMessage;
 use crate::protocol::meta::{GroupID, MemberMeta, ORIGIN, ReplicaMeta};
-use crate::storage::replica_storage::{OpenLog, ReplicaStorage, begin_log, cannot_store};
+use crate::protocol::snapshot::SnapshotData;
+use crate::storage::replica_storage::{OpenLog, ReplicaStorage, begin_log};
 use crate::transport::inbox::Received;
 use crate::transport::sender::PacketSender;
 use crate::util::stack::with_large_stack;
@@ -20,6 +28,7 @@ use little_raft::Status;
 use little_raft_system as system;
 use little_raft_system::thread;
 use std::io;
+use std::mem::replace;
 use std::time::{Duration, Instant};
 
 /// How often an applicant looks into its inbox. It is arbitrary, and short enough that founding
@@ -51,9 +60,18 @@ pub(super) fn join_group(
         let log = storage.open_log(&member_meta, snapshot_bytes)?;
         return Ok(Some(Joined { member_meta, log }));
     }
+    let offer = standing_offer(shared, &meta)?;
+    let joiner = new_joiner(shared, storage, previous, offer)?;
+    let group_id = previous.map(|member_meta| member_meta.group);
+    Join { shared, sender, storage, previous, joiner, call: None, group_id, ask_at: None }.run()
+}
+
+fn new_joiner(
+    shared: &Shared, storage: &ReplicaStorage, previous: Option<&MemberMeta>,
+    offer: Option<BootstrapOffer>,
+) -> io::Result<Joiner> {
     let has_had_data =
         storage.has_had_data() || shared.state.inspect(|store| store.position())?.is_some();
-    let offer = prepare_offer(shared, &meta)?;
     let mut joiner = Joiner::new(
         shared.mailbox.id,
         shared.mailbox.address.clone(),
@@ -64,38 +82,7 @@ pub(super) fn join_group(
         has_had_data,
     );
     joiner.presume_deleted(storage.left_groups(), system::now());
-    let group_id = previous.map(|member_meta| member_meta.group);
-    let mut join = Join { shared, sender, joiner, group_id, ask_at: None };
-    let (member_meta, is_bootstrapping) = match join.run() {
-        Outcome::Join(member_meta) => (member_meta, false),
-        Outcome::Bootstrap(member_meta) => (member_meta, true),
-        Outcome::Halted => return Ok(None),
-    };
-    shared.enter(Stage::CatchingUp);
-    if previous.is_none() {
-        storage.create_log(&member_meta)?;
-    }
-    let mut log = storage.open_log(&member_meta, snapshot_bytes)?;
-    if is_bootstrapping {
-        let result = begin_log(&mut log.log_storage, &member_meta.joined_in, || {
-            let writer = shared.state.inspect(|store| store.snapshot())?;
-            let files = log.files.clone();
-            let write = || write_snapshot(shared, files, ORIGIN, writer, Encoder::Buffered);
-            Ok(with_large_stack(write)??.data)
-        });
-        // Stopping cuts the export short. Our seat is still blank, so we have founded nothing.
-        if shared.mailbox.should_halt() {
-            return Ok(None);
-        }
-        result?;
-    }
-    let action = if is_bootstrapping { "founds" } else { "joins" };
-    log::info!(
-        "{} {action} the group, with the ID {}",
-        shared.mailbox.logger.name(),
-        member_meta.id
-    );
-    Ok(Some(Joined { member_meta, log }))
+    Ok(joiner)
 }
 
 /// A restore never replaces data. It is also how the operator decides for a superseded group.
@@ -108,52 +95,67 @@ fn keep_instead_of_restoring(shared: &Shared, member_meta: &mut MemberMeta) {
     member_meta.fenced.take_if(|reason| *reason == FenceReason::Superseded);
 }
 
-/// If we are a founder, returns our offer.
-fn prepare_offer(shared: &Shared, meta: &ReplicaMeta) -> io::Result<Option<BootstrapOffer>> {
+/// The offer that our `Config` makes, if any.
+fn standing_offer(shared: &Shared, meta: &ReplicaMeta) -> io::Result<Option<BootstrapOffer>> {
     let is_listed = shared.seeds.contains(&shared.mailbox.address);
     if shared.config.bootstrap == Bootstrap::Never || !is_listed || meta.member_meta().is_some() {
         return Ok(None);
     }
-    let is_restore = shared.config.bootstrap == Bootstrap::Restore;
-    if is_restore {
-        shared.state.inspect(|store| store.check_complete())?;
-    }
-    // This runs on a short-lived thread, so that the allocator can release its temporary copies.
-    let digest = with_large_stack(|| match shared.state.inspect(|store| store.digest())? {
-        Some(digest) => Ok(digest),
-        None => shared.state.inspect(|store| store.snapshot())?.fingerprint().map_err(cannot_store),
-    })??;
-    Ok(Some(BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore }))
+    bootstrap::offer_of_store(shared, shared.config.bootstrap == Bootstrap::Restore).map(Some)
 }
 
 struct Join<'a> {
     shared: &'a Shared,
     sender: &'a mut PacketSender,
+    storage: &'a mut ReplicaStorage,
+    /// If we have moved here with our data, who we were before.
+    previous: Option<&'a MemberMeta>,
     joiner: Joiner,
+    call: Option<Call>,
     group_id: Option<GroupID>,
     /// When we ask next. `None` before the first time.
     ask_at: Option<Instant>,
 }
 
-enum Outcome {
-    Join(MemberMeta),
-    Bootstrap(MemberMeta),
-    Halted,
+/// A call to bootstrap whose offer is open.
+struct Call {
+    backup: Option<SnapshotData>,
+    deadline: Instant,
+    /// The joiner that we had before.
+    suspended: Joiner,
 }
 
 impl Join<'_> {
-    fn run(&mut self) -> Outcome {
+    fn run(&mut self) -> io::Result<Option<Joined>> {
         while !self.shared.mailbox.should_halt() {
+            let request = self.shared.calls.lock().bootstrap.take_request();
+            if let Some(request) = request {
+                self.begin_call(request)?;
+            }
             let now = system::now();
             for packet in self.sender.receive_packets() {
                 self.handle(packet, now);
             }
             self.sender.take_events();
             self.joiner.forget_deleted_groups(now);
+            if self.joiner.has_backed_another() {
+                self.set_effect(Effect::BackedAnother);
+            }
             match self.joiner.decide(now) {
+                Decision::Wait(reason) if self.should_give_up(&reason, now) => {
+                    self.fail_call(Error::NotMember(reason));
+                }
                 Decision::Wait(reason) => self.publish(reason, now),
-                Decision::Join(member_meta) => return Outcome::Join(member_meta),
-                Decision::Bootstrap(member_meta) => return Outcome::Bootstrap(member_meta),
+                Decision::Join(member_meta) => {
+                    let log = self.open_log(&member_meta)?;
+                    return Ok(Some(self.finish("joins", member_meta, log)));
+                }
+                Decision::Bootstrap(member_meta) => {
+                    if let Some(log) = self.bootstrap(&member_meta)? {
+                        self.set_effect(Effect::Created);
+                        return Ok(Some(self.finish("bootstraps", member_meta, log)));
+                    }
+                }
             }
             if self.ask_at.is_none_or(|at| now >= at) {
                 self.ask_at = Some(now + self.shared.config.heartbeat_interval);
@@ -163,7 +165,122 @@ impl Join<'_> {
             }
             thread::sleep(POLL_INTERVAL);
         }
-        Outcome::Halted
+        Ok(None)
+    }
+
+    fn begin_call(&mut self, BootstrapRequest { backup }: BootstrapRequest) -> io::Result<()> {
+        let shared = self.shared;
+        let position = shared.state.inspect(|store| store.position())?;
+        let offer = match &backup {
+            _ if self.previous.is_some() => {
+                Err(Error::CannotBootstrap(BootstrapRefusal::AlreadyMember))
+            }
+            // This store may have the last copy of some group's data.
+            _ if position.is_some_and(Position::is_in_group) => {
+                Err(Error::NotMember(NotMemberReason::Lost))
+            }
+            Some(backup) => Ok(bootstrap::offer_of_backup(shared, backup)),
+            None if position.is_some() => Err(Error::NotMember(NotMemberReason::Lost)),
+            None => bootstrap::offer_of_store(shared, false)
+                .map_err(|error| bootstrap::snapshot_failed(shared, &error)),
+        };
+        match offer {
+            Ok(offer) => {
+                let joiner = new_joiner(shared, self.storage, None, Some(offer))?;
+                let suspended = replace(&mut self.joiner, joiner);
+                let deadline = shared.config.deadline() + shared.config.shortest_election_timeout();
+                self.call = Some(Call { backup, deadline, suspended });
+            }
+            Err(error) => self.fail_call(error),
+        }
+        Ok(())
+    }
+
+    fn should_give_up(&self, reason: &NotMemberReason, now: Instant) -> bool {
+        let Some(call) = &self.call else { return false };
+        now >= call.deadline || bootstrap::rules_out_bootstrap(reason)
+    }
+
+    fn set_effect(&self, effect: Effect) {
+        if self.call.is_some() {
+            self.shared.calls.lock().bootstrap.set_effect(effect);
+        }
+    }
+
+    /// Withdraws the call's offer, and only then tells the caller.
+    fn fail_call(&mut self, error: Error) {
+        if let Some(call) = self.call.take() {
+            let withdrawn = replace(&mut self.joiner, call.suspended);
+            let now = system::now();
+            self.joiner
+                .resume_after(withdrawn, now + self.shared.config.shortest_election_timeout());
+            // The caller may ask at once what we are waiting for now.
+            if let Decision::Wait(reason) = self.joiner.decide(now) {
+                self.publish(reason, now);
+            }
+        }
+        self.shared.update_calls(|calls, wakers| calls.bootstrap.fail(error, wakers));
+    }
+
+    /// Prepares the log of a new group. Returns `None` if the call has failed, or we have to stop.
+    fn bootstrap(&mut self, member_meta: &MemberMeta) -> io::Result<Option<OpenLog>> {
+        let shared = self.shared;
+        let Some(backup) = self.call.as_mut().and_then(|call| call.backup.take()) else {
+            return self.begin_log(member_meta);
+        };
+        self.publish(NotMemberReason::Bootstrapping, system::now());
+        let undo = match Undo::prepare(shared, self.storage, member_meta) {
+            Ok(undo) => undo,
+            Err(error) => {
+                self.fail_call(bootstrap::snapshot_failed(shared, &error));
+                return Ok(None);
+            }
+        };
+        // After a crash, a part of the backup must not pass for the initial state. The store's
+        // position would show that too, but not every store keeps one.
+        self.storage.set_has_had_data(true)?;
+        if let Err(error) = bootstrap::load_backup(shared, &backup) {
+            undo.run(shared, self.storage)?;
+            self.fail_call(error);
+            return Ok(None);
+        }
+        let log = self.begin_log(member_meta);
+        if matches!(log, Ok(Some(_))) {
+            return log;
+        }
+        let undone = undo.run(shared, self.storage);
+        log.and(undone).map(|()| None)
+    }
+
+    /// Creates a log that begins with the store's state. Returns `None` if we have to stop.
+    fn begin_log(&mut self, member_meta: &MemberMeta) -> io::Result<Option<OpenLog>> {
+        let shared = self.shared;
+        let mut log = self.open_log(member_meta)?;
+        let result = begin_log(&mut log.log_storage, &member_meta.joined_in, || {
+            let writer = shared.state.inspect(|store| store.snapshot())?;
+            let files = log.files.clone();
+            let write = || write_snapshot(shared, files, ORIGIN, writer, Encoder::Buffered);
+            Ok(with_large_stack(write)??.data)
+        });
+        // Stopping cuts the snapshot short. We have not stored the meta, so there is no group.
+        if shared.mailbox.should_halt() {
+            return Ok(None);
+        }
+        result.map(|()| Some(log))
+    }
+
+    fn open_log(&mut self, member_meta: &MemberMeta) -> io::Result<OpenLog> {
+        self.shared.enter(Stage::CatchingUp);
+        if self.previous.is_none() {
+            self.storage.create_log(member_meta)?;
+        }
+        self.storage.open_log(member_meta, self.shared.config.snapshot_bytes)
+    }
+
+    fn finish(&self, action: &str, member_meta: MemberMeta, log: OpenLog) -> Joined {
+        let name = self.shared.mailbox.logger.name();
+        log::info!("{name} {action} the group, with the ID {}", member_meta.id);
+        Joined { member_meta, log }
     }
 
     fn handle(&mut self, Received { from, group_id, bytes }: Received, now: Instant) {

@@ -106,6 +106,9 @@ impl Lifecycle {
         if let Err(error) = self.admit_store_call() {
             calls.fail_store_calls(&error, wakers);
         }
+        if let Err(error) = self.check_running() {
+            calls.bootstrap.fail(error, wakers);
+        }
         // A replica that has asked for its own removal may be fenced before it gets the answer.
         let awaits_answers = matches!(self.stage, Stage::Fenced(_)) && !self.is_stopped;
         if !awaits_answers && let Err(error) = self.admit_change() {

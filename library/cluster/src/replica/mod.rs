@@ -32,6 +32,7 @@
 //! and `io_timers`. Only the simulator needs `simulated`.
 
 mod apply;
+pub(crate) mod bootstrap;
 mod driver;
 mod health;
 mod io_timers;

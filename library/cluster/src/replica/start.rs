@@ -129,6 +129,7 @@ fn load(shared: &Arc<Shared>, resources: Resources) -> io::Result<Option<(Driver
     });
     let mut driver =
         Driver::new(shared.clone(), bus, owner, shown, files, applied_file, crash_marker)?;
+    shared.update_calls(|calls, wakers| calls.bootstrap.on_member(wakers));
     if let Some(stored) = &stored {
         driver.replay(stored, resumed, applied_record.applied);
     }
@@ -157,7 +158,7 @@ fn resume_point(
     let refuse =
         |kind, text| Err(io::Error::new(kind, format!("{} {text}", shared.mailbox.logger.name())));
     let position = shared.state.inspect(|store| store.position())?;
-    let is_foreign = position.is_some_and(|it| it.owner.group != owner.group);
+    let is_foreign = position.is_some_and(|it| it.is_in_group() && it.owner.group != owner.group);
     if is_foreign && shared.config.bootstrap != Bootstrap::Restore {
         let text = "was given the store of another group: start it with its own, or with a new one";
         return refuse(ErrorKind::InvalidInput, text);

@@ -72,6 +72,14 @@ impl GroupDir {
         self.reservation.data_dir.manifest().groups.contains(&self.reservation.name)
     }
 
+    pub(crate) fn set_has_had_data(&self, has_had_data: bool) -> io::Result<()> {
+        let Reservation { data_dir, name } = &self.reservation;
+        data_dir.edit(|manifest| match has_had_data {
+            true => _ = manifest.groups.insert(name.clone()),
+            false => _ = manifest.groups.remove(name),
+        })
+    }
+
     /// As in `Manifest::left`.
     pub(crate) fn left_groups(&self) -> BTreeSet<GroupID> {
         self.reservation.data_dir.manifest().left
@@ -128,7 +136,7 @@ impl GroupDir {
             data_dir.edit(|manifest| _ = manifest.left.insert(member_meta.group))?;
         }
         self.store(&ReplicaMeta::uninitialized())?;
-        data_dir.edit(|manifest| _ = manifest.groups.remove(name))?;
+        self.set_has_had_data(false)?;
         data_dir.write(|| self.delete_log())?;
         // What is left is as good as no folder, so it does not matter if this fails.
         let _ = files().remove_file(&self.path.join(META));

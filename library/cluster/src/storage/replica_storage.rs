@@ -5,8 +5,8 @@ use super::log::GroupStorage;
 use super::snapshot_files::SnapshotFiles;
 use crate::api::address::Address;
 use crate::api::dyn_store::DynStore;
-use crate::api::progress::{Meters, SnapshotTask};
-use crate::api::snapshot_writer::Encoder;
+use crate::api::progress::{Meter, Meters, SnapshotTask};
+use crate::api::snapshot_writer::{Encoder, SnapshotWriter};
 use crate::protocol::entry::{Transition, snapshot_at};
 use crate::protocol::meta::ReplicaMeta;
 use crate::protocol::meta::{Addresses, CommittedMembership, GroupID, MemberMeta, ORIGIN};
@@ -44,6 +44,25 @@ impl ReplicaStorage {
 
     pub(crate) fn has_had_data(&self) -> bool {
         matches!(self, ReplicaStorage::Disk(group_dir) if group_dir.has_had_data())
+    }
+
+    pub(crate) fn set_has_had_data(&self, has_had_data: bool) -> io::Result<()> {
+        let ReplicaStorage::Disk(group_dir) = self else { return Ok(()) };
+        group_dir.set_has_had_data(has_had_data)
+    }
+
+    /// Writes a snapshot that only lasts until it is dropped.
+    pub(crate) fn write_scratch(
+        &self, member_meta: &MemberMeta, writer: SnapshotWriter, meter: Meter,
+    ) -> io::Result<SnapshotData> {
+        let (data, _) = match self {
+            ReplicaStorage::Disk(group_dir) => {
+                SnapshotFiles { dir: group_dir.log_dir(member_meta) }
+                    .create_scratch(writer, meter)?
+            }
+            ReplicaStorage::Memory { .. } => write_to_memory(writer, Encoder::Buffered, meter)?,
+        };
+        Ok(data)
     }
 
     pub(crate) fn left_groups(&self) -> BTreeSet<GroupID> {

@@ -3,6 +3,7 @@
 mod addresses;
 mod audit;
 mod backups;
+mod bootstrap_call;
 mod calls;
 mod divergence;
 mod endpoints;

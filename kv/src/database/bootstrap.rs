@@ -1,26 +1,26 @@
 //! Creates a cluster, either empty or from a backup.
 //!
-//! The library founds a group once all founders agree. An empty node consents to whatever another
-//! founder offers, so `kv bootstrap` only has to make one of them restart its replica with an
-//! offer. If the others do not all agree in time, that node withdraws the offer in the same way.
+//! The library creates a group once all initial members agree. An empty node consents to whatever
+//! another one offers, so `kv bootstrap` is a call to just one of them.
 
 use crate::config::{Config, NodeConfig, new_token};
-use crate::database::replica::{Offer, Replica, Shared};
+use crate::database::replica::{Offer, Replica, Shared, open_host};
 use crate::database::{Database, Failure, TICK};
 use crate::directory::{Directory, write_durably};
 use crate::etcd::{EtcdData, check_data};
 use crate::restore;
+use little_raft_cluster::Error;
 use little_raft_cluster::config::Consent;
-use little_raft_cluster::error::NotMemberReason;
+use little_raft_cluster::error::{BootstrapRefusal, NotMemberReason};
 use little_raft_cluster::health::Phase;
 use std::io;
 use std::net::TcpListener;
 use std::time::Duration;
-use tempfile::TempDir;
+use tempfile::TempPath;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-/// How long a bootstrap waits for a founder that does not answer, since that may be starting up.
+/// How long a bootstrap waits for an initial member that may still be starting up.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 const HAS_CLUSTER: &str = "this node already belongs to a cluster, and `kv bootstrap` needs empty \
@@ -38,10 +38,6 @@ pub(super) struct Started {
     pub(super) further_listeners: Vec<TcpListener>,
 }
 
-fn founders(config: &Config) -> Vec<String> {
-    config.founders().map(|node| node.raft.clone()).collect()
-}
-
 /// Starts the replica of the node `own`. This blocks.
 pub(super) fn start_replica(
     config: &Config, own: &NodeConfig, shared: Shared,
@@ -52,7 +48,7 @@ pub(super) fn start_replica(
         EtcdData::None => Consent::ToAny,
         _ => Consent::ToRestore,
     };
-    let replica = Replica::open(config, own, directory.clone(), consent, shared)?;
+    let host = open_host(config, own, &directory, shared.tls.clone())?;
     let mut further_listeners = Vec::new();
     for address in &config.listeners(own).raft[1..] {
         let explain = |error| io::Error::other(format!("cannot listen on {address}: {error}"));
@@ -69,20 +65,21 @@ pub(super) fn start_replica(
     }
     let offer = match &etcd_data {
         EtcdData::None if config.bootstraps && !own.joining => {
-            Some(Offer { founders: founders(config), restored: None })
+            let initial_members = config.initial_members().map(|node| node.raft.clone());
+            Some(Offer { initial_members: initial_members.collect(), restored: None })
         }
-        EtcdData::Restored { db, founders } => {
+        EtcdData::Restored { db, initial_members } => {
             let restored = Some(restore::stage_etcd_db(db, config, &directory)?);
-            Some(Offer { founders: founders.clone(), restored })
+            Some(Offer { initial_members: initial_members.clone(), restored })
         }
         _ => None,
     };
-    replica.start(offer)?;
+    let replica = Replica::start(config, host, directory, consent, offer, shared)?;
     Ok(Started { replica, etcd_data, bootstrap_token, further_listeners })
 }
 
 impl Database {
-    /// Fails if this node has data, is restoring some, or is no founder.
+    /// Fails if this node has data, is restoring some, or is not an initial member.
     pub(crate) fn check_can_bootstrap(&self) -> Result<(), Failure> {
         if self.directory().has_data().unwrap_or(true) {
             return Err(Failure::Refused(HAS_CLUSTER.into()));
@@ -92,35 +89,42 @@ impl Database {
             return Err(Failure::Refused(reason.into()));
         }
         if self.own.joining {
-            return Err(Failure::Refused("this node is no founder; ask one that is".into()));
+            return Err(Failure::Refused(
+                "this node is not an initial member; ask one that is".into(),
+            ));
         }
         Ok(())
     }
 
-    /// Creates the cluster with the `restored` store, or an empty one. Returns once all founders
-    /// have the data. Do not drop this future, or the offer stays open.
-    pub(crate) async fn bootstrap(&self, restored: Option<TempDir>) -> Result<(), Failure> {
-        let in_progress = |_| Failure::Refused("another bootstrap is in progress".into());
-        let _only_one = self.founding.try_lock().map_err(in_progress)?;
-        self.check_can_bootstrap()?;
-        let knows_cluster = self.waiting().is_some_and(|reason| reason.needs_operator());
-        if restored.is_none() && (knows_cluster || self.etcd_advice().is_some()) {
-            return Err(Failure::Refused(self.notice().unwrap_or_default()));
+    /// Creates the cluster from a backup, or an empty one. Returns once all initial members have
+    /// the data.
+    pub(crate) async fn bootstrap(&self, backup: Option<TempPath>) -> Result<(), Failure> {
+        if let (None, Some(advice)) = (&backup, self.etcd_advice()) {
+            return Err(Failure::Refused(advice.into()));
         }
-        let offer = Offer { founders: founders(&self.config), restored };
-        let obstacle = match self.restart(Some(offer)).await {
-            Ok(()) => match self.wait_for_consent().await {
-                Ok(()) => return self.wait_for_founders().await,
-                Err(reason) => self.explain_obstacle(&reason),
-            },
-            Err(error) => error.to_string(),
+        let handle = self.replica.handle().ok_or(Failure::Stopped)?;
+        let deadline = Instant::now() + PATIENCE;
+        let call = spawn_blocking(move || {
+            loop {
+                let result = match &backup {
+                    Some(backup) => handle.bootstrap_from(backup),
+                    None => handle.bootstrap(),
+                };
+                // One call only waits for the request timeout, which may be much shorter.
+                let lacks_answer =
+                    matches!(result, Err(Error::NotMember(NotMemberReason::NoAnswer { .. })));
+                if !lacks_answer || Instant::now() > deadline {
+                    return result;
+                }
+            }
+        });
+        let obstacle = match call.await.map_err(|_| Failure::OutcomeUnknown)? {
+            Ok(()) => return self.wait_for_initial_members().await,
+            Err(Error::NotMember(reason)) => self.explain_obstacle(&reason),
+            Err(Error::CannotBootstrap(BootstrapRefusal::AlreadyMember)) => HAS_CLUSTER.into(),
+            Err(error) if error.is_definite() => error.to_string(),
+            Err(_) => return Err(Failure::OutcomeUnknown),
         };
-        if let Err(error) = self.restart(self.standing_offer()).await {
-            self.fail(Some(error.to_string()));
-            return Err(Failure::OutcomeUnknown);
-        }
-        // The last founder may have agreed just before we withdrew.
-        self.check_can_bootstrap().map_err(|_| Failure::OutcomeUnknown)?;
         Err(Failure::Refused(format!("nothing was done: {obstacle}")))
     }
 
@@ -132,31 +136,8 @@ impl Database {
         }
     }
 
-    fn standing_offer(&self) -> Option<Offer> {
-        let offers = self.config.bootstraps && self.etcd_advice().is_none();
-        offers.then(|| Offer { founders: founders(&self.config), restored: None })
-    }
-
-    async fn restart(&self, offer: Option<Offer>) -> io::Result<()> {
-        let replica = self.replica.clone();
-        spawn_blocking(move || replica.start(offer)).await.map_err(io::Error::other)?
-    }
-
-    async fn wait_for_consent(&self) -> Result<(), NotMemberReason> {
-        // The library listens for an existing group for one election timeout.
-        let (listening, _) = self.config.election_timeout;
-        let deadline = Instant::now() + listening + PATIENCE;
-        while let Some(reason) = self.waiting() {
-            if reason.needs_operator() || Instant::now() > deadline {
-                return Err(reason);
-            }
-            sleep(TICK).await;
-        }
-        Ok(())
-    }
-
-    /// Loading a large backup may take long, so we only give up if a founder seems to be gone.
-    async fn wait_for_founders(&self) -> Result<(), Failure> {
+    /// Loading a large backup may take long, so we only give up if a member seems to be gone.
+    async fn wait_for_initial_members(&self) -> Result<(), Failure> {
         let (_, election) = self.config.election_timeout;
         let mut deadline = Instant::now() + PATIENCE + election;
         while let Some(status) = self.node_status()

@@ -1,0 +1,156 @@
+//! The steps of a bootstrap that involve the caller or the store. `join` runs the protocol.
+//!
+//! ```text
+//!     verify the backup ──► offer ──► load the backup ──► begin the log ──► store the meta
+//! ```
+//!
+//! The group exists once its meta is stored, and a call that fails earlier must leave no trace. An
+//! offer is only in memory, so we make it before we touch the store. If a later step fails, an
+//! [`Undo`] gives the store its initial state back.
+
+use super::lifecycle::Stage;
+use super::shared::Shared;
+use crate::api::config::Bootstrap;
+use crate::api::dyn_store::DynStore;
+use crate::api::error::{BootstrapRefusal, Error, NotMemberReason};
+use crate::api::progress::{Meters, SnapshotTask};
+use crate::api::store::Position;
+use crate::backup::file::{IF_CORRUPT, open};
+use crate::calls::Calls;
+use crate::calls::bootstrap::BootstrapRequest;
+use crate::protocol::discovery::BootstrapOffer;
+use crate::protocol::meta::MemberMeta;
+use crate::protocol::snapshot::SnapshotData;
+use crate::storage::replica_storage::{ReplicaStorage, cannot_store};
+use crate::util::stack::with_large_stack;
+use std::io;
+use std::path::Path;
+
+/// Runs on the caller's thread, so that the replica keeps answering while we verify the backup.
+pub(crate) fn call(shared: &Shared, backup: Option<&Path>) -> Result<(), Error> {
+    let is_restore = backup.is_some();
+    // Verifying may take minutes, so we check both before and after it.
+    admit(shared, &shared.calls.lock(), is_restore)?;
+    let verify = |path| {
+        let data = open(path)?;
+        data.restore(&shared.mailbox.meters, IF_CORRUPT, |_| Ok(()))?;
+        Ok(data)
+    };
+    let backup = backup.map(verify).transpose().map_err(|error| unusable(shared, &error))?;
+    let mut calls = shared.calls.lock();
+    admit(shared, &calls, is_restore)?;
+    let pending = calls.bootstrap.begin(BootstrapRequest { backup });
+    drop(calls);
+    pending.wait()
+}
+
+fn admit(shared: &Shared, calls: &Calls, is_restore: bool) -> Result<(), Error> {
+    let refuse = |reason| Err(Error::CannotBootstrap(reason));
+    let lifecycle = shared.lifecycle();
+    lifecycle.check_running()?;
+    if calls.bootstrap.is_in_progress() {
+        return refuse(BootstrapRefusal::InProgress);
+    }
+    let Stage::NotMember(reason) = lifecycle.stage() else {
+        return refuse(BootstrapRefusal::AlreadyMember);
+    };
+    if shared.config.bootstrap == Bootstrap::Restore {
+        return refuse(BootstrapRefusal::InProgress);
+    }
+    if !shared.seeds.contains(&shared.mailbox.address) {
+        return refuse(BootstrapRefusal::NotASeed);
+    }
+    // Whoever restores a backup knows that there was an earlier group, which may be gone by now.
+    if !is_restore && rules_out_bootstrap(reason) {
+        return Err(Error::NotMember(reason.clone()));
+    }
+    Ok(())
+}
+
+/// Whether a call has no reason to wait for its deadline.
+pub(super) fn rules_out_bootstrap(reason: &NotMemberReason) -> bool {
+    reason.needs_operator() || *reason == NotMemberReason::Joining
+}
+
+/// The offer to bootstrap with what the store has now.
+pub(super) fn offer_of_store(shared: &Shared, is_restore: bool) -> io::Result<BootstrapOffer> {
+    if is_restore {
+        shared.state.inspect(|store| store.check_complete())?;
+    }
+    // This runs on a short-lived thread, so that the allocator can release its temporary copies.
+    let digest = with_large_stack(|| match shared.state.inspect(|store| store.digest())? {
+        Some(digest) => Ok(digest),
+        None => shared.state.inspect(|store| store.snapshot())?.fingerprint().map_err(cannot_store),
+    })??;
+    Ok(BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore })
+}
+
+/// We have not loaded the backup yet, so its size and its checksum stand in for the state's digest.
+pub(super) fn offer_of_backup(shared: &Shared, backup: &SnapshotData) -> BootstrapOffer {
+    let digest = (backup.size << u32::BITS) | u64::from(backup.checksum);
+    BootstrapOffer { initial_members: shared.seeds.clone(), digest, is_restore: true }
+}
+
+/// The store keeps the position `RESTORING` until it gets the new group's first snapshot.
+pub(super) fn load_backup(shared: &Shared, backup: &SnapshotData) -> Result<(), Error> {
+    let result = modify(shared, |store| {
+        store.commit(Position::RESTORING, true)?;
+        backup.restore(&shared.mailbox.meters, IF_CORRUPT, |from| store.restore_backup(from))?;
+        store.commit(Position::RESTORING, true)
+    });
+    result.map_err(|error| {
+        unusable(shared, &io::Error::other(format!("cannot load the backup: {error}")))
+    })
+}
+
+/// What a replica had before it loaded a backup.
+pub(super) struct Undo {
+    /// `None` if the store only had the remains of an earlier attempt.
+    state: Option<SnapshotData>,
+    has_had_data: bool,
+}
+
+impl Undo {
+    pub(super) fn prepare(
+        shared: &Shared, storage: &ReplicaStorage, member_meta: &MemberMeta,
+    ) -> io::Result<Undo> {
+        let mut state = None;
+        if shared.state.inspect(|store| store.position())?.is_none() {
+            let writer = shared.state.inspect(|store| store.snapshot())?;
+            let meter = shared.mailbox.meters.start(SnapshotTask::Writing, None);
+            state = Some(storage.write_scratch(member_meta, writer, meter)?);
+        }
+        Ok(Undo { state, has_had_data: storage.has_had_data() })
+    }
+
+    pub(super) fn run(self, shared: &Shared, storage: &ReplicaStorage) -> io::Result<()> {
+        if let Some(state) = self.state {
+            modify(shared, |store| {
+                // The replica's own meters would cancel this if it is stopping.
+                state.restore(&Meters::default(), "check the disk", |from| store.restore(from))?;
+                store.commit(Position::NOWHERE, true)
+            })?;
+        }
+        storage.set_has_had_data(self.has_had_data)
+    }
+}
+
+/// Nobody can read the store before we are a member, so there are no readers to give up on.
+fn modify(
+    shared: &Shared, modify: impl FnOnce(&mut dyn DynStore) -> io::Result<()>,
+) -> io::Result<()> {
+    shared.state.modify(|| false, modify)
+}
+
+fn unusable(shared: &Shared, error: &io::Error) -> Error {
+    if shared.mailbox.should_halt() {
+        return Error::Stopped;
+    }
+    Error::CannotBootstrap(BootstrapRefusal::UnusableBackup(error.to_string()))
+}
+
+/// Logs why the initial state could not be written, and returns the caller's error.
+pub(super) fn snapshot_failed(shared: &Shared, error: &io::Error) -> Error {
+    shared.mailbox.logger.warn(&format!("cannot take a snapshot of its initial state: {error}"));
+    Error::SnapshotFailed
+}
